@@ -1,4 +1,4 @@
-"""What all tests need."""
+"""Fixtures and settings shared by all tests."""
 
 import gc
 import logging
@@ -24,7 +24,7 @@ def pytest_collection_finish() -> None:
 
 @pytest.fixture(autouse=True, scope="session")
 def folders(tmp_path_factory):
-    """Let no command of a test find a `fogactors up` that is not its own, or write to the user's data."""
+    """Isolate tests from the user's data and from unrelated `fogactors up` instances."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("FOGACTORS_RUNTIME_DIR", str(tmp_path_factory.mktemp("runtime")))
         patch.setenv("XDG_DATA_HOME", str(tmp_path_factory.mktemp("data")))

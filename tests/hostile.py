@@ -1,5 +1,8 @@
-"""Messages that mean harm: random values in valid envelopes, truncated, nested, of wrong types, with extreme times and
-numbers. The same seed makes the same messages."""
+"""A generator of hostile messages for fuzz tests.
+
+The messages are truncated, deeply nested, or valid envelopes with random values, wrong types, and extreme times and
+numbers. The same seed always produces the same messages.
+"""
 
 from __future__ import annotations
 
@@ -76,14 +79,16 @@ FIELDS: dict[type[Struct], dict[str, Any]] = {
     Control: {"command": "where", "at": AT, "task_id": "t", "reply_to": "reply.x"},
     RpcRequest: {"service": "s", "args": {}, "created": AT, "timeout_s": 5, "reply_to": "reply.x"},
 }
-"""Valid values of what a message needs, without its id."""
+"""Valid field values for each message type, excluding the ID."""
 
 IDS = {TaskResult: "task_id", EventMessage: "event_id", NodeMetrics: "node"}
 
 
 def messages(kind: type[Struct], count: int, seed: int, **fields: Any) -> Iterator[Message]:
-    """`count` messages that say that they are `kind`, each with an id of its own, which an attack may have replaced.
-    `fields`: more valid values."""
+    """Yield `count` hostile messages that claim to be of type `kind`.
+
+    Each starts with a unique ID, which a mutation may overwrite. `fields` supplies additional valid values.
+    """
     rng = random.Random(f"{seed} {kind.__name__}")
     names = [each.encode_name for each in msgspec.structs.fields(kind) if each.name != "schema"]
     schema = schema_of(kind)

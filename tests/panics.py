@@ -1,5 +1,5 @@
-"""The exception that is no `Exception`."""
+"""A test exception that does not inherit from `Exception`."""
 
 
 class PanicException(BaseException):
-    """What a Rust extension (polars, pydantic-core, cryptography) raises when it panics, as pyo3 makes it."""
+    """A stand-in for the exception that PyO3 raises when a Rust extension, such as polars or pydantic-core, panics."""

@@ -1,4 +1,4 @@
-"""The journal: what it has after a crash, a full disk and a damaged file, and how the broker goes on from it."""
+"""Tests of the journal's contents and broker recovery after a restart, a full disk or file corruption."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ OURS = Topology((Exchange("x", "direct"),), (Queue("q"),), (Binding("x", "k", "q
 
 
 class Life:
-    """One process's broker on the journal in a folder."""
+    """One run of a broker that uses the journal in the given directory."""
 
     def __init__(self, folder: Path, ours: Topology = OURS) -> None:
         self._folder = folder
@@ -55,7 +55,7 @@ class Life:
         return await inbox.take(count)
 
 
-async def test_messages_come_back_in_their_order_with_all_that_they_had(tmp_path):
+async def test_restart_preserves_message_order_and_properties(tmp_path):
     async with Life(tmp_path) as life:
         for number in range(5):
             await life.bus.publish("x", "k", Message(b"%d" % number, type="t", correlation_id="c", priority=number % 2))
@@ -65,7 +65,7 @@ async def test_messages_come_back_in_their_order_with_all_that_they_had(tmp_path
         assert {(each.type, each.correlation_id, each.redelivered) for each in found} == {("t", "c", False)}
 
 
-async def test_a_long_queue_keeps_its_order_and_its_priorities_across_restarts(tmp_path):
+async def test_long_queue_keeps_order_and_priorities_across_restarts(tmp_path):
     def key(body: bytes) -> tuple[int, int]:
         return -(int(body) % 2), int(body)
 
@@ -93,7 +93,7 @@ async def test_a_long_queue_keeps_its_order_and_its_priorities_across_restarts(t
         assert rest == expected[3_000:]
 
 
-async def test_a_long_queue_can_be_purged(tmp_path):
+async def test_long_queue_can_be_purged(tmp_path):
     async with Life(tmp_path) as life:
         async with anyio.create_task_group() as group:
             for _ in range(5_000):
@@ -109,7 +109,7 @@ async def test_a_long_queue_can_be_purged(tmp_path):
         assert (await life.bus.inspect("q")).ready == 1
 
 
-async def test_what_was_settled_stays_away_and_what_was_delivered_comes_again(tmp_path):
+async def test_restart_redelivers_only_unacknowledged_messages(tmp_path):
     async with Life(tmp_path) as life:
         for body in (b"done", b"held", b"waiting"):
             await life.bus.publish("x", "k", Message(body))
@@ -126,7 +126,7 @@ async def test_what_was_settled_stays_away_and_what_was_delivered_comes_again(tm
         ]
 
 
-async def test_delays_and_dead_letters_go_on(tmp_path):
+async def test_delays_and_dead_lettering_resume_after_restart(tmp_path):
     delay = Queue("delay", policy=Policy(message_ttl_ms=300, dead_letter_exchange="", dead_letter_routing_key="q"))
     async with Life(tmp_path) as life:
         await life.bus.declare(Topology(queues=(delay,), bindings=(Binding("x", "later", "delay"),)))
@@ -138,7 +138,7 @@ async def test_delays_and_dead_letters_go_on(tmp_path):
         assert life.broker.depths()["delay"].ready == 1
 
 
-async def test_bindings_between_exchanges_come_back_and_what_deletes_itself_does_not(tmp_path):
+async def test_restart_restores_exchange_bindings_but_not_auto_delete_queues(tmp_path):
     second = Exchange("second", "direct")
     async with Life(tmp_path) as life:
         life.broker.declare(Topology((second,), bindings=(Binding("second", "k", "x", to_exchange=True),)))
@@ -152,7 +152,7 @@ async def test_bindings_between_exchanges_come_back_and_what_deletes_itself_does
         assert "gone" not in life.broker.depths()
 
 
-async def test_nothing_is_lost_with_a_queue_that_a_later_version_does_not_have(tmp_path):
+async def test_messages_survive_removal_of_queue_from_topology(tmp_path):
     async with Life(tmp_path) as life:
         await life.bus.declare(Topology(queues=(Queue("other"),), bindings=(Binding("x", "other", "other"),)))
         await life.bus.publish("x", "k", Message(b"one"))
@@ -161,7 +161,7 @@ async def test_nothing_is_lost_with_a_queue_that_a_later_version_does_not_have(t
         assert one.body == b"one"
 
 
-async def test_calls_that_an_older_version_saved_are_removed(tmp_path, monkeypatch):
+async def test_rpc_calls_saved_by_older_version_are_removed(tmp_path, monkeypatch):
     calls = Topology(queues=(Queue("rpc.shop"),), bindings=(Binding("x", "call", "rpc.shop"),))
     with monkeypatch.context() as older:
         older.setattr("fogactors.bus.embedded.broker.RPC_PREFIX", "no queue")
@@ -175,7 +175,7 @@ async def test_calls_that_an_older_version_saved_are_removed(tmp_path, monkeypat
         assert life.broker.depths()["rpc.shop"].ready == 0
 
 
-async def test_the_policy_of_a_queue_family_survives_a_restart(tmp_path):
+async def test_queue_family_policy_survives_restart(tmp_path):
     family = QueueFamily("audit.", Policy(max_length=7))
     async with Life(tmp_path) as life:
         await life.bus.declare(Topology(queues=(Queue("audit.all"),), families=(family,)))
@@ -183,7 +183,7 @@ async def test_the_policy_of_a_queue_family_survives_a_restart(tmp_path):
         assert life.broker.depths()["audit.all"].max_length == 7
 
 
-async def test_a_stream_keeps_its_offsets(tmp_path):
+async def test_stream_offsets_survive_restart(tmp_path):
     log = Topology(queues=(Queue("log", "stream"),), bindings=(Binding("x", "log", "log"),))
     async with Life(tmp_path) as life:
         await life.bus.declare(log)
@@ -196,7 +196,7 @@ async def test_a_stream_keeps_its_offsets(tmp_path):
         assert [(each.offset, each.body) for each in await inbox.take(3)] == [(1, b"1"), (2, b"2"), (3, b"3")]
 
 
-async def test_a_full_disk_is_an_error_for_publishers_and_passes(tmp_path):
+async def test_full_disk_fails_publishes_until_space_is_available(tmp_path):
     async with Life(tmp_path) as life:
         await life.bus.publish("x", "k", Message(b"before"))
         connection: sqlite3.Connection = life.journal._connection
@@ -206,7 +206,7 @@ async def test_a_full_disk_is_an_error_for_publishers_and_passes(tmp_path):
             await life.bus.publish("x", "k", Message(b"x" * 100_000))
         with pytest.raises(BusError, match="disk is full"):
             await life.bus.publish("x", "k", Message(b"refused at once"))
-        [before, _] = await life.take("q", 2)  # consumers go on
+        [before, _] = await life.take("q", 2)  # Consumers are unaffected.
         await before.ack()
         connection.execute("PRAGMA max_page_count = 100000")
         with anyio.fail_after(10):
@@ -217,7 +217,7 @@ async def test_a_full_disk_is_an_error_for_publishers_and_passes(tmp_path):
         assert {each.body[:5] for each in await life.take("q", 2)} == {b"xxxxx", b"after"}
 
 
-async def test_the_file_shrinks_when_its_messages_are_gone(tmp_path):
+async def test_file_shrinks_after_purge(tmp_path):
     def size() -> int:
         return sum(file.stat().st_size for file in tmp_path.iterdir())
 
@@ -230,7 +230,7 @@ async def test_the_file_shrinks_when_its_messages_are_gone(tmp_path):
     assert size() < 1_000_000
 
 
-async def test_permits_and_steps_survive_a_restart(tmp_path):
+async def test_permits_and_steps_survive_restart(tmp_path):
     for holder in ("1", "2"):
         async with Life(tmp_path) as life:
             keyspace = Keyspace()
@@ -241,7 +241,7 @@ async def test_permits_and_steps_survive_a_restart(tmp_path):
             assert await store.steps.put("task", "charge", holder, 60) == "1"
 
 
-async def test_a_key_that_cannot_be_saved_is_an_error_for_its_caller_alone(tmp_path):
+async def test_unencodable_key_fails_only_its_caller(tmp_path):
     async with Life(tmp_path) as life:
         keyspace = Keyspace()
         keyspace.keep(life.journal)
@@ -252,7 +252,7 @@ async def test_a_key_that_cannot_be_saved_is_an_error_for_its_caller_alone(tmp_p
             assert (await store.claim("cafe.txt", "one", ttl_s=60)).task_id == "one"
 
 
-async def test_a_backup_of_a_journal_in_use_has_all_messages(tmp_path):
+async def test_backup_of_open_journal_contains_all_messages(tmp_path):
     async with Life(tmp_path / "data") as life:
         await life.bus.publish("x", "k", Message(b"one"))
         assert copy(tmp_path / "data", tmp_path / "copy") > 0
@@ -262,7 +262,7 @@ async def test_a_backup_of_a_journal_in_use_has_all_messages(tmp_path):
         assert [each.body for each in await life.take("q", 1)] == [b"one"]
 
 
-async def test_a_damaged_file_is_set_aside(tmp_path):
+async def test_corrupt_file_is_set_aside(tmp_path):
     (tmp_path / NAME).write_bytes(b"this is no database" * 100)
     async with Life(tmp_path) as life:
         assert life.journal.set_aside is not None
@@ -270,7 +270,7 @@ async def test_a_damaged_file_is_set_aside(tmp_path):
         await life.bus.publish("x", "k", Message(b"new"))
 
 
-async def test_a_journal_of_the_first_version_is_brought_up_to_date(tmp_path):
+async def test_version_1_journal_is_migrated(tmp_path):
     with closing(sqlite3.connect(tmp_path / NAME)) as old:
         old.executescript((Path(__file__).parent / "journal_1.sql").read_text())
     async with Life(tmp_path) as life:
@@ -279,7 +279,7 @@ async def test_a_journal_of_the_first_version_is_brought_up_to_date(tmp_path):
         assert [each.body for each in await life.take("other", 1)] == [b"elsewhere"]
 
 
-async def test_a_folder_has_one_process_and_no_newer_version(tmp_path):
+async def test_locked_or_newer_journal_is_rejected(tmp_path):
     async with Journal.open(tmp_path):
         with raises(ConfigError, code="in_use"):
             await Journal.open(tmp_path).__aenter__()

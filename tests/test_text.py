@@ -1,4 +1,4 @@
-"""Text that somebody else wrote reaches neither a terminal nor a log as anything but text."""
+"""Untrusted text cannot inject control characters into a terminal or a log."""
 
 import json
 import logging
@@ -14,18 +14,18 @@ HOSTILE = ["\x1b[2J", "a\nb", "\x9b31m", "\u202eevil", "\x7f", "\u2028"]
 
 
 @pytest.mark.parametrize("text", [*HOSTILE, "\ud800"])
-def test_no_character_is_left_that_a_terminal_would_obey(text):
+def test_control_characters_are_escaped(text):
     assert printable(text).isprintable()
 
 
 @pytest.mark.parametrize("text", HOSTILE)
-def test_json_is_escaped_and_means_the_same(text):
+def test_escaped_json_decodes_to_same_value(text):
     safe = printable_json(json.dumps({text: [text]}, ensure_ascii=False))
     assert safe.isprintable()
     assert json.loads(safe) == {text: [text]}
 
 
-def test_an_error_from_a_message_cannot_forge_a_line_of_the_log(caplog):
+def test_remote_error_cannot_forge_log_line(caplog):
     error, traceback = "no\nERROR forged", "a\n  b\x1b[2J"
     fact = RequestFailed(
         at=datetime.now(UTC), path="a", service="shop", request_id="1", error=error, traceback=traceback

@@ -1,5 +1,8 @@
-"""A developer on Windows imports every module, and publishes, submits, calls and tests. Simulated: what Python has not
-there is taken away, once the libraries, which have versions for Windows, are imported."""
+"""Check that every module can be imported on Windows, and that publishing, submitting and testing work there.
+
+The test simulates Windows by removing Unix-only parts of the standard library. It imports third-party libraries first,
+because they have separate Windows builds.
+"""
 
 from __future__ import annotations
 
@@ -54,6 +57,6 @@ with blocking.EventBus("memory://", source="shop") as bus, blocking.TaskQueue("m
 """
 
 
-def test_a_developer_on_windows_imports_all_and_works():
+def test_imports_and_client_api_work_on_simulated_windows():
     done = subprocess.run([sys.executable, "-c", PROGRAM], cwd=ROOT, capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr

@@ -61,7 +61,7 @@ def rabbit(services: Services) -> Iterator[BlockingBackend]:
 
 @pytest.fixture
 def programs(tmp_path: Path) -> Iterator[Programs]:
-    """Starts programs of a user, and cleans up after them."""
+    """Start user programs and clean them up after the test."""
     started = Programs(tmp_path)
     yield started
     started.clean_up()

@@ -1,4 +1,4 @@
-"""Programs of a user as processes of their own: what they print goes to a file, and none outlives its test."""
+"""Run user programs as subprocesses that write their output to a file and never outlive the test."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Program:
         return self.said.splitlines()
 
     def until(self, text: str) -> None:
-        """Wait until it has printed this."""
+        """Wait until the program has printed `text`."""
         deadline = time.monotonic() + DEADLINE_S
         while text not in self.said:
             assert self.process.poll() is None, f"it has ended with {self.process.returncode}, and said:\n{self.said}"
@@ -36,8 +36,11 @@ class Program:
             time.sleep(0.02)
 
     def signal(self, number: signal.Signals) -> None:
-        """Sent once it blocks in a call that signals stop: a handler may have begun before its main thread got there,
-        and until then SIGTERM ends it as it ends any program."""
+        """Send a signal once the program has installed its signal handlers.
+
+        An event handler can start before the main thread enters the blocking call that installs them. Until then,
+        SIGTERM would kill the program.
+        """
         deadline = time.monotonic() + DEADLINE_S
         while not self._catches(signal.SIGTERM):
             assert self.process.poll() is None, f"it has ended with {self.process.returncode}, and said:\n{self.said}"
@@ -46,7 +49,7 @@ class Program:
         self.process.send_signal(number)
 
     def _catches(self, number: signal.Signals) -> bool:
-        """As the kernel says; where it does not (no /proc), it is taken for granted."""
+        """Return whether the process handles the signal. Assume that it does if /proc is unavailable."""
         try:
             status = Path(f"/proc/{self.process.pid}/status").read_text()
         except FileNotFoundError:
@@ -55,7 +58,7 @@ class Program:
         return bool(int(caught, 16) >> (number - 1) & 1)
 
     def end(self, timeout: float = DEADLINE_S) -> int:
-        """Its exit code."""
+        """Wait for the program to exit and return its exit code."""
         try:
             return self.process.wait(timeout)
         except subprocess.TimeoutExpired:
@@ -63,14 +66,14 @@ class Program:
 
 
 class Programs:
-    """Starts them in a folder of the test's own."""
+    """A launcher that runs programs in the test's temporary directory."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self._started: list[Program] = []
 
     def start(self, text: str, *words: str, **environment: str) -> Program:
-        """`text`: of the program. Its output and its errors are one."""
+        """Start a program with the source code `text`. Its stdout and stderr are merged."""
         number = len(self._started)
         path, out = self.folder / f"program{number}.py", self.folder / f"program{number}.out"
         path.write_text(dedent(text))
@@ -83,7 +86,7 @@ class Programs:
                 stdin=subprocess.DEVNULL,
                 stdout=to,
                 stderr=subprocess.STDOUT,
-                start_new_session=True,  # Ctrl-C is for the tests, which then clean up
+                start_new_session=True,  # Ctrl-C must reach only pytest, which then cleans up.
             )
         program = Program(process, out)
         self._started.append(program)

@@ -1,4 +1,4 @@
-"""What the tests of the blocking facade share."""
+"""Shared helpers for the blocking API tests."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from typing import Any
 from uuid import uuid4
 
 DEADLINE_S = 20.0
-"""How long a test waits for what must come. Never reached when the code is right."""
+"""The timeout for an expected event, in seconds. A passing test never reaches it."""
 
 
 class Heard:
-    """Collects from any thread, and can be waited for."""
+    """A thread-safe collector that a test can wait on."""
 
     def __init__(self) -> None:
         self.all: list[Any] = []
@@ -24,7 +24,7 @@ class Heard:
             self._changed.notify_all()
 
     def wait(self, count: int) -> list[Any]:
-        """All of them, once there are `count` at least."""
+        """Wait for at least `count` items and return all items."""
         with self._changed:
             if not self._changed.wait_for(lambda: len(self.all) >= count, DEADLINE_S):
                 raise AssertionError(f"{len(self.all)} instead of {count} within {DEADLINE_S:g} s: {self.all}")
@@ -32,7 +32,7 @@ class Heard:
 
 
 class Worker(threading.Thread):
-    """Runs one function; `join` raises what it raised, or that it did not end."""
+    """A thread that runs one function. Waiting for it re-raises its exception, or fails if it hangs."""
 
     def __init__(self, function: Callable[..., Any], *args: Any) -> None:
         super().__init__(daemon=True)
@@ -60,5 +60,5 @@ def assert_one_line(error: BaseException) -> None:
 
 
 def word() -> str:
-    """The first word of this test's own names, so that tests share a broker without meeting."""
+    """Return a unique name prefix, so that tests can share a broker without interfering."""
     return f"t{uuid4().hex[:8]}"

@@ -1,4 +1,4 @@
-"""The event bus without asyncio: on the embedded broker and on RabbitMQ alike."""
+"""The blocking event bus, on both the embedded broker and RabbitMQ."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_connect_publish_subscribe_disconnect(backend: BlockingBackend):
     s, heard = word(), Heard()
     bus = EventBus(backend.url, source="fabrication-service")
     bus.connect()
-    bus.connect()  # it is
+    bus.connect()  # Connecting twice is harmless.
     bus.subscribe(f"{s}.print.#", heard.add)
     told = bus.publish(f"{s}.print.started", {"job_id": "print_123"})
     (event,) = heard.wait(1)
@@ -47,14 +47,14 @@ def test_connect_publish_subscribe_disconnect(backend: BlockingBackend):
     assert (event.event_id, event.timestamp, event.attempt) == (told.event_id, told.timestamp, 1)
     assert bus.is_connected
     bus.disconnect()
-    bus.disconnect()  # it is
+    bus.disconnect()  # Disconnecting twice is harmless.
     assert not bus.is_connected
-    bus.connect()  # once more
+    bus.connect()  # The bus can reconnect.
     assert bus.publish(f"{s}.print.ended").data is None
     bus.disconnect()
 
 
-def test_a_group_is_a_durable_queue_until_it_is_forgotten(backend: BlockingBackend):
+def test_group_queue_is_durable_until_forgotten(backend: BlockingBackend):
     with bus_at(backend) as bus:
         s, heard = word(), Heard()
         bus.subscribe(f"{s}.#", heard.add, group="audit").unsubscribe()
@@ -67,7 +67,7 @@ def test_a_group_is_a_durable_queue_until_it_is_forgotten(backend: BlockingBacke
             f"{s}.#",
         )
         bus.unsubscribe(subscription, forget=True)
-        bus.unsubscribe(subscription, forget=True)  # gone already
+        bus.unsubscribe(subscription, forget=True)  # The queue is already deleted.
         bus.publish(f"{s}.two", 2)
         bus.subscribe(f"{s}.#", heard.add, group="audit")
         bus.publish(f"{s}.three", 3)
@@ -76,7 +76,7 @@ def test_a_group_is_a_durable_queue_until_it_is_forgotten(backend: BlockingBacke
         assert bus._subscriptions[-1].stats.handled <= 1
 
 
-def test_a_declared_queue_is_read_as_it_is(backend: BlockingBackend):
+def test_declared_queue_is_consumed_unchanged(backend: BlockingBackend):
     with bus_at(backend) as bus:
         s, heard = word(), Heard()
         queue = f"{s}.events"
@@ -85,7 +85,7 @@ def test_a_declared_queue_is_read_as_it_is(backend: BlockingBackend):
         bus.publish(f"{s}.print.started", 1)
         subscription = bus.subscribe("#", heard.add, queue=queue)
         heard.wait(1)
-        subscription.unsubscribe(forget=True)  # not ours to delete
+        subscription.unsubscribe(forget=True)  # The subscription does not own the queue.
         bus.publish(f"{s}.print.ended", 2)
         bus.subscribe("#", heard.add, queue=queue)
         assert [event.data for event in heard.wait(2)] == [1, 2]
@@ -106,14 +106,14 @@ def test_stop_lets_start_consuming_return_after_running_handlers(backend: Blocki
         bus.publish(f"{s}.one", 1)
         assert entered.wait(10)
         consuming = Worker(bus.start_consuming)
-        bus.stop()  # also when it comes first
+        bus.stop()  # This works even if start_consuming() has not started yet.
         eventually_sync(lambda: bool(bus._waits) or not consuming.is_alive(), "it waits")
         bus.stop()
         assert heard.all == []
         go.set()
         consuming.end()
         assert heard.all == [1]
-        bus.publish(f"{s}.two", 2)  # it is still connected, and nobody reads
+        bus.publish(f"{s}.two", 2)  # The bus is still connected, but has no consumer.
         with raises(ConfigError, "subscribe()"):
             bus.start_consuming()
         bus.subscribe(f"{s}.#", heard.add, group="audit")
@@ -121,7 +121,7 @@ def test_stop_lets_start_consuming_return_after_running_handlers(backend: Blocki
 
 
 @pytest.mark.parametrize("how", ["start_consuming", "disconnect"])
-def test_all_subscriptions_end_at_the_same_time(backend: BlockingBackend, how: str):
+def test_all_subscriptions_stop_concurrently(backend: BlockingBackend, how: str):
     s, heard, go = word(), Heard(), threading.Event()
 
     async def shorten_drain(inner: Any) -> None:
@@ -152,20 +152,20 @@ def test_all_subscriptions_end_at_the_same_time(backend: BlockingBackend, how: s
         again = Heard()
         for number in range(4):
             other.subscribe(f"{s}.{number}", again.add, group="a")
-        again.wait(8)  # what was not settled has come back; and nobody else has taken anything
+        again.wait(8)  # Unsettled events were requeued, and the old subscriptions consumed no more.
         assert sorted(heard.all) == [0, 1, 2, 3]
 
 
-def test_a_stop_that_comes_first_is_not_lost(backend: BlockingBackend):
+def test_stop_before_start_consuming_takes_effect(backend: BlockingBackend):
     with bus_at(backend) as bus:
         s, heard = word(), Heard()
         bus.subscribe(f"{s}.#", lambda event: (bus.stop(), heard.add(event)))
         bus.publish(f"{s}.one")
         heard.wait(1)
-        bus.start_consuming()  # returns
+        bus.start_consuming()  # This returns immediately.
 
 
-def test_a_handler_may_publish_while_it_is_disconnected(backend: BlockingBackend):
+def test_handler_can_publish_during_disconnect(backend: BlockingBackend):
     s, heard, entered, go = word(), Heard(), threading.Event(), threading.Event()
     with bus_at(backend, "audit") as audit:
         audit.subscribe(f"{s}.two", heard.add)
@@ -189,7 +189,7 @@ def test_a_handler_may_publish_while_it_is_disconnected(backend: BlockingBackend
             bus.publish(f"{s}.two")
 
 
-def test_a_handler_may_stop_it_and_publish_but_not_disconnect(backend: BlockingBackend):
+def test_handler_can_stop_and_publish_but_not_disconnect(backend: BlockingBackend):
     with bus_at(backend) as bus:
         s, heard = word(), Heard()
 
@@ -209,7 +209,7 @@ def test_a_handler_may_stop_it_and_publish_but_not_disconnect(backend: BlockingB
         assert heard.all == [(1, "request-7", told.event_id)]
 
 
-def test_several_threads_publish_at_once(backend: BlockingBackend):
+def test_several_threads_publish_concurrently(backend: BlockingBackend):
     with bus_at(backend) as bus:
         s, heard = word(), Heard()
         bus.subscribe(f"{s}.#", heard.add, group="audit", concurrency=4)
@@ -230,7 +230,7 @@ class Started:
     layers: int = 0
 
 
-def test_data_has_the_type_that_the_handler_asks_for(backend: BlockingBackend):
+def test_data_is_converted_to_annotated_type(backend: BlockingBackend):
     with bus_at(backend) as bus:
         s, heard = word(), Heard()
 
@@ -245,7 +245,7 @@ def test_data_has_the_type_that_the_handler_asks_for(backend: BlockingBackend):
         assert heard.wait(2) == [Started("print_123", 7), Started("print_124")]
 
 
-def test_a_failing_event_is_retried_and_blocks_no_other(backend: BlockingBackend):
+def test_failing_event_is_retried_without_blocking_others(backend: BlockingBackend):
     with bus_at(backend) as bus:
         s, heard = word(), Heard()
 
@@ -286,7 +286,7 @@ def test_events_dropped_by_a_slow_group_are_counted(backend: BlockingBackend):
         assert len(heard.all) < 60
 
 
-def test_an_invalid_publish_is_an_error_of_one_line(backend: BlockingBackend):
+def test_invalid_publish_raises_one_line_error(backend: BlockingBackend):
     with bus_at(backend, max_body=1000) as bus:
         for event_type, data, kind in (
             ("not a type", 1, ConfigError),
@@ -298,7 +298,7 @@ def test_an_invalid_publish_is_an_error_of_one_line(backend: BlockingBackend):
             assert_one_line(raised.value)
 
 
-def test_publish_accepts_the_properties_of_pika():
+def test_publish_accepts_pika_properties():
     with EventBus(f"memory://{word()}", "shop") as bus:
         pika = SimpleNamespace(delivery_mode=2, correlation_id="request-7")
         assert bus.publish("a.b", properties=pika).correlation_id == "request-7"
@@ -307,7 +307,7 @@ def test_publish_accepts_the_properties_of_pika():
             bus.publish("a.b", properties=SimpleNamespace(delivery_mode=1, correlation_id=None))
 
 
-def test_what_cannot_be_is_said_at_once():
+def test_invalid_usage_is_rejected_immediately():
     async def handle(event: Event[Any]) -> None: ...
 
     class Handler:
@@ -327,10 +327,10 @@ def test_what_cannot_be_is_said_at_once():
         EventBus(f"memory://{word()}", exchange="kitty.events").connect()
     bus = EventBus("memory://", "shop")
     assert bus.source == "shop"
-    assert EventBus("memory://").source  # the program's name
+    assert EventBus("memory://").source  # The default is the program name.
 
 
-# -- a broker that has bad days
+# -- broker failures
 
 
 def test_publishing_and_handling_continue_after_a_lost_connection(backend: BlockingBackend):
@@ -341,7 +341,7 @@ def test_publishing_and_handling_continue_after_a_lost_connection(backend: Block
         def publish(number: int) -> bool:
             try:
                 bus.publish(f"{s}.one", number, event_id=f"{s}-{number}")
-            except BusUnavailable as error:  # it was on its way when the connection went
+            except BusUnavailable as error:  # The publish was in flight when the connection was lost.
                 assert_one_line(error)
                 return False
             return True
@@ -353,7 +353,7 @@ def test_publishing_and_handling_continue_after_a_lost_connection(backend: Block
         assert {event.data for event in heard.all} == {0, 1, 2, 3}
 
 
-def test_while_the_broker_is_down_a_publish_fails_in_its_time_and_later_works(backend: BlockingBackend):
+def test_publish_times_out_during_outage_and_succeeds_afterward(backend: BlockingBackend):
     with bus_at(backend) as bus:
         s, heard = word(), Heard()
         bus.subscribe(f"{s}.#", heard.add, group="audit")
@@ -374,7 +374,7 @@ def test_while_the_broker_is_down_a_publish_fails_in_its_time_and_later_works(ba
         eventually_sync(lambda: "late" in [event.data for event in heard.all], "what was published is heard")
 
 
-def test_stop_and_disconnect_take_no_time_while_the_broker_is_down(backend: BlockingBackend):
+def test_stop_and_disconnect_return_promptly_during_outage(backend: BlockingBackend):
     bus = EventBus(backend.url, "shop")
     bus.connect()
     bus.subscribe(f"{word()}.#", print, group="audit")

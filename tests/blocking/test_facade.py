@@ -1,4 +1,4 @@
-"""What the blocking classes share: the loop's thread, signals, defaults, and what they say when used wrongly."""
+"""Behavior common to the blocking classes: the event loop thread, signals, defaults and usage errors."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from .support import Heard, Worker, assert_one_line, word
         ("memory://shop", {"RABBITMQ_URL": "amqp://no", "RABBITMQ_USER": "kitty"}, "memory://shop"),
     ],
 )
-def test_the_environment_completes_the_url(url: str | None, environment: dict[str, str], expected: str):
+def test_environment_supplies_missing_url_parts(url: str | None, environment: dict[str, str], expected: str):
     assert broker_url(url, environment) == expected
 
 
@@ -49,7 +49,7 @@ def facades() -> list[Any]:
     return [EventBus(url, "shop"), RPCClient(url), server]
 
 
-def test_calls_after_disconnect_say_that_it_is_disconnected():
+def test_calls_after_disconnect_raise_disconnected_error():
     bus, client, server = facades()
     calls = (lambda: bus.publish("a.b"), lambda: bus.subscribe("#", print), bus.start_consuming)
     calls = (*calls, lambda: client.call("math.rpc", 1), server.start)
@@ -64,7 +64,7 @@ def test_calls_after_disconnect_say_that_it_is_disconnected():
                 each()
 
 
-def test_the_first_use_connects():
+def test_connects_on_first_use():
     url = f"memory://{word()}"
     with EventBus(url, "audit") as audit:
         told = SimpleQueue[str]()
@@ -90,7 +90,7 @@ def no_exchange(kind: str, url: str, exchange: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["events", "tasks", "caller", "server"])
-def test_a_missing_exchange_is_an_error_that_names_the_command_to_run(backend: BlockingBackend, kind: str):
+def test_missing_exchange_error_suggests_command(backend: BlockingBackend, kind: str):
     exchange = f"{word()}.nowhere"
     with raises(TopologyMismatch, exchange, "fogactors topology apply") as raised:
         no_exchange(kind, backend.url, exchange)
@@ -98,7 +98,7 @@ def test_a_missing_exchange_is_an_error_that_names_the_command_to_run(backend: B
 
 
 @pytest.mark.asyncio
-async def test_blocking_calls_are_refused_in_a_thread_with_an_event_loop():
+async def test_blocking_calls_are_rejected_in_event_loop_thread():
     bus, client, server = facades()
     for facade in (bus, client, server):
         with raises(ConfigError, code="deadlock"):
@@ -114,7 +114,7 @@ async def test_blocking_calls_are_refused_in_a_thread_with_an_event_loop():
 
 
 @pytest.mark.parametrize("delay_s", [0, 0.001, 0.003, 0.01, None])
-def test_disconnect_ends_blocking_calls_that_wait_or_begin(delay_s: float | None):
+def test_disconnect_ends_waiting_and_starting_calls(delay_s: float | None):
     bus, client, server = facades()
     queue = TaskQueue(f"memory://{word()}", "research.tasks")
     queue.register_handler("work", print)
@@ -126,7 +126,7 @@ def test_disconnect_ends_blocking_calls_that_wait_or_begin(delay_s: float | None
         else:
             time.sleep(delay_s)
     for each in waiting:
-        with suppress(ConfigError):  # it had not begun
+        with suppress(ConfigError):  # The call had not started before the disconnect.
             each.end()
 
 
@@ -139,7 +139,7 @@ def test_all_blocking_objects_share_one_thread_and_broker():
         assert [each.name for each in threading.enumerate()].count("fogactors loop") == 1
 
 
-def test_stopping_the_loop_waits_for_a_shielded_block():
+def test_stopping_loop_waits_for_shielded_block():
     loop, entered = LoopThread(), threading.Event()
 
     async def work() -> str:
@@ -154,7 +154,7 @@ def test_stopping_the_loop_waits_for_a_shielded_block():
     assert call.result() == "finished"
 
 
-def test_ctrl_c_cancels_a_call_after_its_shielded_block():
+def test_ctrl_c_cancels_call_after_shielded_block_finishes():
     loop, entered, ended = current(), threading.Event(), threading.Event()
     proceed = asyncio.Queue[None]()
 
@@ -180,11 +180,11 @@ def test_ctrl_c_cancels_a_call_after_its_shielded_block():
     assert ended.wait(10)
 
 
-def test_a_loop_that_is_stopped_ends_its_thread():
+def test_stopping_loop_ends_its_thread():
     loop = LoopThread()
     loop.stop(10)
     assert not loop.is_alive
-    loop.stop(10)  # it is
+    loop.stop(10)  # Stopping twice is harmless.
     with pytest.raises(BusUnavailable):
         loop.call(anyio.sleep, 0)
 
@@ -193,7 +193,7 @@ def test_a_loop_that_is_stopped_ends_its_thread():
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_signal_stops_all_waits_and_signal_handlers_are_restored(number: signal.Signals):
+def test_signal_stops_all_waits_and_restores_handlers(number: signal.Signals):
     before = signal.getsignal(number)
     bus, _, server = facades()
     with bus, server:
@@ -219,7 +219,7 @@ def send_signals(server: RPCServer, *numbers: int, delay_s: float = 0) -> None:
         signal.pthread_kill(threading.main_thread().ident or 0, number)
 
 
-def test_a_signal_handler_of_the_program_is_kept():
+def test_application_signal_handler_is_preserved():
     got: list[int] = []
     _, _, server = facades()
 
@@ -240,7 +240,7 @@ def test_a_signal_handler_of_the_program_is_kept():
     assert got == [signal.SIGTERM]
 
 
-def test_a_signal_at_any_moment_of_a_wait_stops_it():
+def test_signal_interrupts_wait_at_any_point():
     _, _, server = facades()
     with server:
         for delay_s in (0.0001, 0.001, 0.01):

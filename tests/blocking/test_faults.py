@@ -1,4 +1,4 @@
-"""The blocking facade when a real broker is down, restarts or refuses; in this process and as programs of a user."""
+"""The blocking API when RabbitMQ is down, restarts or denies access, both in-process and in subprocesses."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from .support import Heard, Worker, assert_one_line, word
 pytestmark = pytest.mark.services
 
 
-# -- at connect
+# -- while connecting
 
 
 def facades(url: str, timeout: float) -> list[EventBus | RPCClient | RPCServer]:
@@ -41,7 +41,7 @@ def facades(url: str, timeout: float) -> list[EventBus | RPCClient | RPCServer]:
     ]
 
 
-def test_connect_waits_for_a_broker_that_is_down_and_no_longer_than_it_should(rabbit: BlockingBackend):
+def test_connect_waits_for_broker_until_timeout(rabbit: BlockingBackend):
     rabbit.down()
     for facade in facades(rabbit.url, 0.5):
         began = time.monotonic()
@@ -58,7 +58,7 @@ def test_connect_waits_for_a_broker_that_is_down_and_no_longer_than_it_should(ra
     bus.disconnect()
 
 
-def test_a_refused_connection_is_an_error_at_once_without_the_password(services: Services):
+def test_refused_connection_fails_immediately_without_revealing_password(services: Services):
     nowhere = services.in_vhost("/nowhere").amqp_url
     wrong = services.as_user("kitty", "a-wrong-secret").amqp_url
     for url in (wrong, nowhere):
@@ -73,7 +73,7 @@ def test_a_refused_connection_is_an_error_at_once_without_the_password(services:
 
 @contextmanager
 def restricted(services: Services, **permissions: str) -> Iterator[str]:
-    """The URL of a user who may do no more than this."""
+    """Yield the URL of a user who has only the given permissions."""
     name, vhost = f"user-{uuid4().hex[:6]}", quote(services.vhost, safe="")
     services.api("PUT", f"/users/{name}", {"password": "secret", "tags": ""})
     try:
@@ -84,8 +84,8 @@ def restricted(services: Services, **permissions: str) -> Iterator[str]:
         services.api("DELETE", f"/users/{name}")
 
 
-def test_a_missing_permission_is_an_error_of_one_line(services: Services):
-    # From 4.3 on to look for its exchange, at connect(), needs `configure`.
+def test_missing_permission_raises_one_line_error(services: Services):
+    # Since RabbitMQ 4.3, the exchange check in connect() requires the `configure` permission.
     with restricted(services, configure=r"^events\.topic$") as url, EventBus(url, "shop") as bus:
         calls: tuple[Callable[[], Any], ...] = (
             lambda: bus.publish("a.b"),
@@ -102,17 +102,17 @@ def test_a_missing_permission_is_an_error_of_one_line(services: Services):
             server.start()
 
 
-def test_a_missing_queue_is_an_error_at_once(services: Services):
+def test_missing_queue_fails_immediately(services: Services):
     with EventBus(services.amqp_url, "shop") as bus, pytest.raises(FogError, match=r"audit\.nowhere"):
         bus.subscribe("#", print, queue="audit.nowhere")
 
 
-# -- in mid use
+# -- while connected
 
 
 @pytest.mark.system
-def test_heartbeats_go_on_while_a_handler_blocks(rabbit: BlockingBackend, monkeypatch: pytest.MonkeyPatch):
-    """With one a second: the broker would close a connection that is silent for two."""
+def test_heartbeats_continue_while_handler_blocks(rabbit: BlockingBackend, monkeypatch: pytest.MonkeyPatch):
+    """With a one-second heartbeat, the broker closes a connection that is silent for two seconds."""
     quick = partial(fogactors.bus.amqp.AmqpBus, heartbeat_s=1)
     monkeypatch.setattr(fogactors.bus.amqp, "AmqpBus", quick)
     s, heard = word(), Heard()
@@ -130,7 +130,7 @@ def test_heartbeats_go_on_while_a_handler_blocks(rabbit: BlockingBackend, monkey
         assert rabbit.proxy.accepted == before
 
 
-def test_publish_times_out_when_the_broker_stops_answering(rabbit: BlockingBackend):
+def test_publish_times_out_when_broker_stops_responding(rabbit: BlockingBackend):
     with EventBus(rabbit.url, "shop") as bus:
         rabbit.portal.call(rabbit.proxy.stall)
         try:
@@ -150,8 +150,8 @@ def own() -> Iterator[Own]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kill", [False, True])
-def test_a_restart_of_the_broker_loses_nothing_that_was_published(own: Own, kill: bool):
-    """Published again with the same id when it failed, handled once by the group."""
+def test_broker_restart_loses_no_published_events(own: Own, kill: bool):
+    """A failed publish is retried with the same ID, and the group handles the event once."""
     s, heard, done = word(), Heard(), threading.Event()
     published: list[int] = []
     with EventBus(own.services.amqp_url, "shop") as bus:
@@ -212,7 +212,7 @@ CONSUMER = """
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_lets_the_handler_finish_and_the_rest_goes_to_the_next(
+def test_signal_finishes_handler_and_leaves_remaining_events_queued(
     services: Services, programs: Programs, number: signal.Signals
 ):
     s = word()
@@ -230,7 +230,7 @@ def test_a_signal_lets_the_handler_finish_and_the_rest_goes_to_the_next(
         assert [event.data for event in heard.wait(2)] == [1, 2]
 
 
-def test_a_signal_ends_it_while_the_broker_is_down(rabbit: BlockingBackend, programs: Programs):
+def test_signal_stops_program_during_outage(rabbit: BlockingBackend, programs: Programs):
     program = programs.start(CONSUMER, f"{word()}.#", RABBITMQ_URL=rabbit.url)
     program.until("ready")
     rabbit.down()
@@ -248,7 +248,7 @@ def test_a_signal_ends_it_while_the_broker_is_down(rabbit: BlockingBackend, prog
     ],
 )
 @pytest.mark.system
-def test_a_program_that_cannot_connect_ends_with_one_line_and_an_exit_code(
+def test_connection_failure_exits_with_one_line_error(
     services: Services, programs: Programs, wrong: dict[str, str], code: int, says: str
 ):
     user, _, rest = services.amqp_url.removeprefix("amqp://").rpartition("@")
@@ -265,7 +265,7 @@ def test_a_program_that_cannot_connect_ends_with_one_line_and_an_exit_code(
     assert says in program.said
 
 
-def test_the_environment_says_where_the_broker_is(services: Services, programs: Programs):
+def test_broker_url_is_read_from_environment(services: Services, programs: Programs):
     user, _, rest = services.amqp_url.removeprefix("amqp://").rpartition("@")
     name, _, password = user.partition(":")
     program = programs.start(

@@ -1,5 +1,7 @@
-"""The programs of the messaging guide, as somebody who comes from its library would write them: with another import,
-and the URL of the broker in the environment or in the program. Each of them works the first time."""
+"""Run the example programs from the older messaging library's guide.
+
+Only the imports and the broker URL, which is set in the environment or in the program, are changed.
+"""
 
 from __future__ import annotations
 
@@ -156,7 +158,7 @@ def test_pattern_1_events(guide: Guide):
 
 
 def test_pattern_2_tasks(guide: Guide):
-    (said,) = guide.run(SUBMIT)  # nobody works yet: it waits
+    (said,) = guide.run(SUBMIT)  # No worker is running yet, so the task stays queued.
     assert said.startswith("Task submitted: ")
     worker = guide.start(WORK)
     worker.until(f"Processing research task: {said.removeprefix('Task submitted: ')}")
@@ -166,7 +168,7 @@ def test_pattern_2_tasks(guide: Guide):
 def test_pattern_3_calls(guide: Guide):
     server = guide.start(SERVE)
     server.until("ready")
-    while True:  # it has printed that, and begins to serve a moment later
+    while True:  # The server prints "ready" shortly before it starts serving.
         client = guide.start(CALL)
         if client.end() == 0:
             break
@@ -175,7 +177,7 @@ def test_pattern_3_calls(guide: Guide):
     stop(server)
 
 
-def test_the_guides_persistence_and_queues(services: Services):
+def test_guide_examples_for_persistence_and_queues(services: Services):
     bus = EventBus(services.amqp_url, source="my-service")
     bus.connect()
     for index in range(100):

@@ -1,5 +1,7 @@
-"""Programs of a user, as processes: signals, ends, forks. On the embedded broker, which is in the process itself; those
-with a real one are in `test_trouble.py`."""
+"""Signals, exits and forks in user programs that run as subprocesses.
+
+These tests use the in-process embedded broker. See `test_faults.py` for tests with RabbitMQ.
+"""
 
 from __future__ import annotations
 
@@ -66,10 +68,8 @@ def text(program: str, seconds: float) -> str:
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 @pytest.mark.parametrize("program", [CONSUMER, SERVER])
-def test_a_signal_in_mid_handler_lets_it_finish_and_ends_the_program_with_0(
-    programs: Programs, program: str, number: signal.Signals
-):
-    """Without disconnect(), as in the guide."""
+def test_signal_lets_running_handler_finish_and_exits_with_0(programs: Programs, program: str, number: signal.Signals):
+    """As in the guide, the program does not call `disconnect()`."""
     started = programs.start(text(program, 0.5))
     started.until("begun")
     started.signal(number)
@@ -80,12 +80,12 @@ def test_a_signal_in_mid_handler_lets_it_finish_and_ends_the_program_with_0(
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])
-def test_a_second_signal_ends_it_at_once(programs: Programs, number: signal.Signals, code: int):
+def test_second_signal_exits_immediately(programs: Programs, number: signal.Signals, code: int):
     started = programs.start("import logging; logging.basicConfig(level='INFO')\n" + DEDENTED_LONG)
     started.until("begun")
     started.signal(number)
-    started.until("stops: SIG")
-    # The same signal within 0.2 s is the first once more.
+    started.until("stopping: SIG")
+    # A repeat of the same signal within 0.2 s does not count as a second signal.
     while started.process.poll() is None:
         started.signal(number)
         try:
@@ -114,7 +114,7 @@ with EventBus("memory://", source="audit-service") as bus:
 
 
 @pytest.mark.system
-def test_leaving_waits_ten_seconds_at_most_for_a_hanging_handler(programs: Programs):
+def test_exit_waits_at_most_ten_seconds_for_hung_handler(programs: Programs):
     started = programs.start(DEDENTED_LONG)
     started.until("begun")
     started.signal(signal.SIGTERM)
@@ -122,7 +122,7 @@ def test_leaving_waits_ten_seconds_at_most_for_a_hanging_handler(programs: Progr
     assert "done" not in started.lines
 
 
-def test_a_program_without_disconnect_ends_after_its_handlers(programs: Programs):
+def test_program_without_disconnect_exits_after_handlers_finish(programs: Programs):
     started = programs.start(
         """
         import threading, time
@@ -148,7 +148,7 @@ def test_a_program_without_disconnect_ends_after_its_handlers(programs: Programs
     assert started.lines == ["done"]
 
 
-def test_a_wait_in_another_thread_ends_with_the_main_one(programs: Programs):
+def test_wait_in_other_thread_ends_with_main_thread(programs: Programs):
     started = programs.start(
         """
         import threading
@@ -164,7 +164,7 @@ def test_a_wait_in_another_thread_ends_with_the_main_one(programs: Programs):
     assert started.end() == 0, started.said
 
 
-def test_a_forked_process_has_a_connection_of_its_own(programs: Programs):
+def test_forked_process_uses_separate_connection(programs: Programs):
     started = programs.start(
         """
         import gc, os, sys, threading
@@ -200,7 +200,7 @@ def test_a_forked_process_has_a_connection_of_its_own(programs: Programs):
     assert started.lines == ["child", "parent"]
 
 
-def test_signals_end_a_process_that_a_handler_forked(programs: Programs):
+def test_signals_stop_process_forked_by_handler(programs: Programs):
     started = programs.start(
         """
         import os, signal, time
@@ -228,7 +228,7 @@ def test_signals_end_a_process_that_a_handler_forked(programs: Programs):
     assert started.lines == ["-15"]
 
 
-def test_calls_end_when_the_loops_thread_dies_and_connect_starts_a_new_one(programs: Programs):
+def test_calls_fail_when_loop_thread_dies_and_connect_restarts_it(programs: Programs):
     started = programs.start(
         """
         import asyncio, threading, time
@@ -279,8 +279,8 @@ def test_calls_end_when_the_loops_thread_dies_and_connect_starts_a_new_one(progr
         """
     )
     assert started.end(timeout=10) == 0, started.said
-    said = started.said  # as a whole: several threads write, and a line may end behind the next
-    assert said.count("the event loop ends unexpectedly, and with it all connections") == 1
+    said = started.said  # Search the whole output, because lines from different threads can interleave.
+    assert said.count("the event loop stopped unexpectedly, which closes all connections") == 1
     assert said.count("the event loop has stopped") == 5, said
     assert said == Mentions("EventBus", "shop", "connect()")
     assert "over" in said
@@ -317,14 +317,14 @@ RUN = """
         ("raise KeyboardInterrupt", 130, ""),
     ],
 )
-def test_run_ends_a_program_with_one_line_and_an_exit_code(programs: Programs, body: str, code: int, says: str):
+def test_run_exits_with_one_line_error_and_exit_code(programs: Programs, body: str, code: int, says: str):
     started = programs.start(RUN.replace("{body}", body))
     assert started.end() == code, started.said
     assert len(started.lines) == (1 if says else 0), started.said
     assert started.said == Mentions(says)
 
 
-def test_run_leaves_a_bug_its_traceback(programs: Programs):
+def test_run_prints_traceback_for_unexpected_error(programs: Programs):
     started = programs.start(RUN.replace("{body}", "raise ValueError('a bug')"))
     assert started.end() == 1
     assert "Traceback" in started.said

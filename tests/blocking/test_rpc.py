@@ -1,4 +1,4 @@
-"""Calls without asyncio: on the embedded broker and on RabbitMQ alike."""
+"""Blocking RPC, on both the embedded broker and RabbitMQ."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def echo(request: Any) -> Any:
     return request
 
 
-def test_a_call_and_its_answer(backend: BlockingBackend):
+def test_call_returns_reply(backend: BlockingBackend):
     def add(request: dict[str, int]) -> dict[str, int]:
         return {"result": request["a"] + request["b"]}
 
@@ -71,7 +71,7 @@ class Cost:
     usd: float
 
 
-def test_types_errors_and_the_conversation_go_both_ways(backend: BlockingBackend):
+def test_call_propagates_types_errors_and_correlation_id(backend: BlockingBackend):
     def estimate(volume: float, material: str = "pla") -> Cost:
         return Cost(volume * {"pla": 2.0}[material])
 
@@ -87,7 +87,7 @@ def test_types_errors_and_the_conversation_go_both_ways(backend: BlockingBackend
             assert client.call(other.service, None) == "request-7"
 
 
-def test_a_hundred_threads_call_at_once_without_waiting_for_each_other(backend: BlockingBackend):
+def test_hundred_threads_call_concurrently(backend: BlockingBackend):
     together = threading.Barrier(100)
 
     def answer(request: int) -> int:
@@ -113,7 +113,7 @@ def test_call_without_a_server_fails_before_its_timeout(backend: BlockingBackend
         assert time.monotonic() - began < 10
 
 
-def test_no_answer_in_time(backend: BlockingBackend):
+def test_call_times_out_without_reply(backend: BlockingBackend):
     go = threading.Event()
 
     def slow(request: Any) -> None:
@@ -126,7 +126,7 @@ def test_no_answer_in_time(backend: BlockingBackend):
         go.set()
 
 
-def test_no_more_threads_than_the_server_allows(backend: BlockingBackend):
+def test_server_concurrency_limits_threads(backend: BlockingBackend):
     running, most, lock = 0, 0, threading.Lock()
 
     def count(request: Any) -> None:
@@ -144,7 +144,7 @@ def test_no_more_threads_than_the_server_allows(backend: BlockingBackend):
     assert most == 1
 
 
-def test_a_stop_finishes_running_requests_and_the_server_can_start_again(backend: BlockingBackend):
+def test_stop_finishes_running_requests_and_allows_restart(backend: BlockingBackend):
     entered, go = threading.Event(), threading.Event()
 
     def slow(request: Any) -> str:
@@ -170,7 +170,7 @@ def test_a_stop_finishes_running_requests_and_the_server_can_start_again(backend
                 client.call(server.service, None)
 
 
-def test_a_server_needs_exactly_one_valid_handler():
+def test_server_needs_exactly_one_valid_handler():
     async def answer(request: Any) -> None: ...
 
     with raises(ConfigError, code="invalid_name"):
@@ -189,10 +189,10 @@ def test_a_server_needs_exactly_one_valid_handler():
         server.start()
 
 
-# -- a broker that has bad days
+# -- broker failures
 
 
-def test_a_connection_lost_in_mid_call_is_an_error_at_once_and_both_come_back(backend: BlockingBackend):
+def test_connection_loss_fails_call_immediately_and_both_sides_recover(backend: BlockingBackend):
     entered, go = Heard(), threading.Event()
 
     def slow(request: Any) -> str:
@@ -209,7 +209,7 @@ def test_a_connection_lost_in_mid_call_is_an_error_at_once_and_both_come_back(ba
         for each in calls:
             with pytest.raises(CallLost):
                 each.end()
-        assert time.monotonic() - began < 10  # and not after 30
+        assert time.monotonic() - began < 10  # The timeout is 30 s.
         go.set()
 
         def works() -> bool:
@@ -221,7 +221,7 @@ def test_a_connection_lost_in_mid_call_is_an_error_at_once_and_both_come_back(ba
         eventually_sync(works, "both are back")
 
 
-def test_while_the_broker_is_down_a_call_fails_in_its_time(backend: BlockingBackend):
+def test_call_times_out_during_outage(backend: BlockingBackend):
     with serving(backend, echo) as server, RPCClient(backend.url) as client:
         client.call(server.service, 1)
         backend.down()
@@ -241,7 +241,7 @@ def test_while_the_broker_is_down_a_call_fails_in_its_time(backend: BlockingBack
         eventually_sync(lambda: is_served(client, server.service), "it works again")
 
 
-def test_a_full_queue_refuses_tasks(backend: BlockingBackend):
+def test_full_queue_rejects_calls(backend: BlockingBackend):
     service = f"{word()}.rpc"
     backend.limit(Queue(f"rpc.{service}", policy=Policy(max_length=2, overflow="reject-publish")))
     go = threading.Event()
@@ -262,7 +262,7 @@ def test_a_full_queue_refuses_tasks(backend: BlockingBackend):
                 assert_one_line(error)
                 return True
             except CallTimeout:
-                return False  # and its request goes from the queue with its time: so several at once
+                return False  # The request expires from the queue, so filling it takes concurrent calls.
             return False
 
         def one_of_ten_is_refused() -> bool:
@@ -275,7 +275,7 @@ def test_a_full_queue_refuses_tasks(backend: BlockingBackend):
         thread.end()
 
 
-def test_disconnect_in_mid_call_is_an_error_at_once(backend: BlockingBackend):
+def test_disconnect_fails_pending_call_immediately(backend: BlockingBackend):
     entered, go = threading.Event(), threading.Event()
 
     def slow(request: Any) -> None:

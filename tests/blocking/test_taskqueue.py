@@ -1,4 +1,4 @@
-"""Task queues without asyncio: on the embedded broker and on RabbitMQ alike."""
+"""Blocking task queues, on both the embedded broker and RabbitMQ."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ TIMEOUT_S = 30.0
 def working(
     backend: BlockingBackend, prefetch_count: int = 2, **handlers: Callable[[QueueTask[Any]], Any]
 ) -> Iterator[TaskQueue]:
-    """One queue that is submitted to, and worked on by another of the same name."""
+    """Yield a queue for submitting tasks, while a second instance with the same name runs a worker."""
     name = f"{word()}.tasks"
     with (
         TaskQueue(backend.url, name, store=backend.store) as queue,
@@ -62,7 +62,7 @@ def working(
         thread.end()
 
 
-def test_a_task_its_result_and_what_its_handler_sees(backend: BlockingBackend):
+def test_handler_receives_task_and_returns_result(backend: BlockingBackend):
     heard = Heard()
 
     def process_research(task: QueueTask[Any]) -> dict[str, Any]:
@@ -94,7 +94,7 @@ def test_a_task_its_result_and_what_its_handler_sees(backend: BlockingBackend):
         assert repr(task_id) == f"<Handle {task_id}>"
 
 
-def test_no_more_tasks_run_at_once_than_the_worker_allows(backend: BlockingBackend):
+def test_worker_concurrency_limits_running_tasks(backend: BlockingBackend):
     running, most, lock, heard = 0, 0, threading.Lock(), Heard()
 
     def count(task: QueueTask[Any]) -> None:
@@ -115,7 +115,7 @@ def test_no_more_tasks_run_at_once_than_the_worker_allows(backend: BlockingBacke
     assert most == 3
 
 
-def test_the_guides_own_retry_logic(backend: BlockingBackend):
+def test_guide_example_for_custom_retry_logic(backend: BlockingBackend):
     heard = Heard()
 
     def process_with_retry(task: QueueTask[str]) -> str:
@@ -149,7 +149,7 @@ class Paper:
     pages: int = 10
 
 
-def test_types_progress_and_the_conversation(backend: BlockingBackend):
+def test_task_propagates_types_progress_and_correlation_id(backend: BlockingBackend):
     said, go = threading.Event(), threading.Event()
 
     def read(task: QueueTask[Paper]) -> Paper:
@@ -173,7 +173,7 @@ def test_types_progress_and_the_conversation(backend: BlockingBackend):
             handle.result(TIMEOUT_S, returns=int)
 
 
-def test_queued_tasks_can_be_cancelled_and_a_key_makes_one_task(backend: BlockingBackend):
+def test_queued_tasks_can_be_cancelled_and_deduplicated_by_key(backend: BlockingBackend):
     name = f"{word()}.tasks"
     with TaskQueue(backend.url, name, store=backend.store) as queue:
         one = queue.submit("work", 1, idempotency_key="order-7")
@@ -211,7 +211,7 @@ def is_stopping(queue: TaskQueue) -> bool:
     return "stopping" in queue.ask(states)
 
 
-def test_a_stop_finishes_running_tasks_and_hands_back_the_others(backend: BlockingBackend):
+def test_stop_finishes_running_tasks_and_requeues_others(backend: BlockingBackend):
     entered, gates = Heard(), [threading.Event() for _ in range(3)]
 
     def slow(task: QueueTask[int]) -> int:
@@ -222,14 +222,14 @@ def test_a_stop_finishes_running_tasks_and_hands_back_the_others(backend: Blocki
     with TaskQueue(backend.url, f"{word()}.tasks", store=backend.store) as queue:
         queue.handler("slow")(slow)
         handles = [queue.submit("slow", number) for number in range(3)]
-        for begun in (1, 2):  # it can start again
+        for begun in (1, 2):  # The worker can be restarted.
             thread = Worker(queue.start_worker, 1)
             running = entered.wait(begun)[-1]
             queue.stop()
             eventually_sync(lambda: is_stopping(queue), "it takes no more")
             gates[running].set()
             thread.end()
-            assert len(entered.all) == begun  # no other
+            assert len(entered.all) == begun  # No other task has started.
             assert handles[running].result(TIMEOUT_S) == running
         for gate in gates:
             gate.set()
@@ -240,7 +240,7 @@ def test_a_stop_finishes_running_tasks_and_hands_back_the_others(backend: Blocki
     assert sorted(entered.all) == [0, 1, 2]
 
 
-def test_a_worker_stops_while_the_connection_is_lost(backend: BlockingBackend):
+def test_worker_stops_while_connection_is_lost(backend: BlockingBackend):
     entered, go = Heard(), threading.Event()
 
     def blocks(task: QueueTask[int]) -> None:
@@ -268,7 +268,7 @@ def test_a_worker_stops_while_the_connection_is_lost(backend: BlockingBackend):
         thread.end()
 
 
-def test_disconnect_ends_the_wait_for_a_result_at_once(backend: BlockingBackend):
+def test_disconnect_immediately_ends_wait_for_result(backend: BlockingBackend):
     queue = TaskQueue(backend.url, f"{word()}.tasks", store=backend.store)
     with queue:
         handle = queue.submit("nobody.does.it")
@@ -287,7 +287,7 @@ def _waiting(queue: TaskQueue) -> int:
     return sum(len(each) for each in held.inner.submitter._waiting.values())
 
 
-def test_a_handler_may_submit_and_publish(backend: BlockingBackend):
+def test_handler_can_submit_and_publish(backend: BlockingBackend):
     heard, name = Heard(), f"{word()}.tasks"
     with TaskQueue(backend.url, name, store=backend.store) as queue, EventBus(backend.url, "shop") as bus:
 
@@ -311,7 +311,7 @@ def test_a_handler_may_submit_and_publish(backend: BlockingBackend):
         thread.end()
 
 
-def test_a_handler_may_wait_for_a_task_of_its_own_queue(backend: BlockingBackend):
+def test_handler_can_wait_for_task_on_same_queue(backend: BlockingBackend):
     def whole(_: QueueTask[Any]) -> int:
         return 2 * queue.submit("part").result(TIMEOUT_S)
 
@@ -319,7 +319,7 @@ def test_a_handler_may_wait_for_a_task_of_its_own_queue(backend: BlockingBackend
         assert queue.submit("whole").result(TIMEOUT_S) == 8
 
 
-def test_what_cannot_be_is_said_at_once():
+def test_invalid_usage_is_rejected_immediately():
     async def work(task: QueueTask[Any]) -> None: ...
 
     with raises(ConfigError, code="invalid_name"):
@@ -354,10 +354,10 @@ def test_what_cannot_be_is_said_at_once():
         assert isinstance(queue.submit("work"), Handle)
 
 
-# -- a broker that has bad days
+# -- broker failures
 
 
-def test_a_full_queue_refuses_tasks(backend: BlockingBackend):
+def test_full_queue_rejects_tasks(backend: BlockingBackend):
     name = f"{word()}.tasks"
     backend.limit(Queue(f"work.{name}", policy=Policy(max_length=2, overflow="reject-publish")))
     with TaskQueue(backend.url, name, store=backend.store) as queue:
@@ -380,7 +380,7 @@ def test_submitting_and_working_continue_after_a_lost_connection(backend: Blocki
         def submit(number: int) -> bool:
             try:
                 queue.submit("work", number, idempotency_key=str(number))
-            except BusUnavailable:  # it was on its way when the connection went
+            except BusUnavailable:  # The task was in flight when the connection was lost.
                 return False
             return True
 
@@ -391,7 +391,7 @@ def test_submitting_and_working_continue_after_a_lost_connection(backend: Blocki
     assert set(heard.all) == {0, 1, 2, 3}
 
 
-def test_during_an_outage_a_submit_times_out_and_a_stop_is_immediate(backend: BlockingBackend):
+def test_submit_times_out_and_stop_is_immediate_during_outage(backend: BlockingBackend):
     heard, name = Heard(), f"{word()}.tasks"
     with TaskQueue(backend.url, name, store=backend.store, publish_timeout_s=2) as queue:
         queue.register_handler("work", lambda task: heard.add(task.data))

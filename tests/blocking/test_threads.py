@@ -1,4 +1,4 @@
-"""A thread cannot be ended: when nobody waits for it any more it keeps its place, and none meets it in a handler."""
+"""Threads cannot be killed, so an abandoned handler thread keeps its concurrency slot until it returns."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from .support import Heard, Worker, word
 
 
 class Blocks:
-    """A handler that waits to be let go at "slow". `most`: how many threads were in it at once."""
+    """A handler that blocks on "slow" until released. `most` is the peak number of concurrent calls."""
 
     def __init__(self) -> None:
         self.entered, self.go = Heard(), threading.Event()
@@ -47,7 +47,7 @@ class Blocks:
 
 @contextmanager
 def served(server: RPCServer) -> Generator[Worker]:
-    """While it serves; it ends without waiting for threads that are let go only later."""
+    """Run the server in a thread. Exiting does not wait for handlers that are still blocked."""
     serves = Worker(server.start)
     try:
         yield serves
@@ -57,7 +57,7 @@ def served(server: RPCServer) -> Generator[Worker]:
 
 
 def call(client: RPCClient, server: RPCServer, request: Any, timeout: float = 20) -> Any:
-    """Once it serves."""
+    """Call the server, retrying until it is available."""
     answers: list[Any] = []
 
     def answered() -> bool:
@@ -74,7 +74,7 @@ def call(client: RPCClient, server: RPCServer, request: Any, timeout: float = 20
 # -- calls
 
 
-def test_a_thread_that_outlasts_its_caller_keeps_its_place(backend: BlockingBackend, caplog: pytest.LogCaptureFixture):
+def test_thread_that_outlives_caller_keeps_its_slot(backend: BlockingBackend, caplog: pytest.LogCaptureFixture):
     caplog.set_level("INFO", "fogactors.calls")
     blocks = Blocks()
     with RPCServer(backend.url, f"{word()}.rpc", concurrency=1) as server, RPCClient(backend.url) as client:
@@ -89,12 +89,12 @@ def test_a_thread_that_outlasts_its_caller_keeps_its_place(backend: BlockingBack
             again = Worker(client.call, server.service, "again")
             blocks.go.set()
             assert again.end() == "again"
-            # What has waited in vain is not run later either: nobody wants its answer.
+            # A request that expired while queued does not run later, because its caller has timed out.
             assert blocks.entered.all == ["ready", "slow", "again"]
     assert blocks.most == 1
 
 
-def test_an_abandoned_thread_keeps_its_place_after_a_stop_and_a_reconnect(backend: BlockingBackend):
+def test_abandoned_thread_keeps_slot_after_stop_and_reconnect(backend: BlockingBackend):
     blocks = Blocks()
     server = RPCServer(backend.url, f"{word()}.rpc", concurrency=1, drain_s=0.1)
     server.register_handler(blocks.request)
@@ -121,7 +121,7 @@ def test_an_abandoned_thread_keeps_its_place_after_a_stop_and_a_reconnect(backen
     assert blocks.most == 1
 
 
-def test_a_stop_hands_back_requests_that_wait_for_a_thread(backend: BlockingBackend):
+def test_stop_requeues_requests_waiting_for_thread(backend: BlockingBackend):
     blocks, others, service = Blocks(), Blocks(), f"{word()}.rpc"
     with (
         RPCServer(backend.url, service, concurrency=1, prefetch=2) as first,
@@ -147,7 +147,7 @@ def test_a_stop_hands_back_requests_that_wait_for_a_thread(backend: BlockingBack
 # -- events
 
 
-def test_a_thread_that_exceeds_its_time_limit_keeps_its_place(backend: BlockingBackend):
+def test_thread_that_exceeds_timeout_keeps_its_slot(backend: BlockingBackend):
     s, blocks = word(), Blocks()
     with EventBus(backend.url, "shop") as bus:
         subscription = bus.subscribe(
@@ -156,7 +156,7 @@ def test_a_thread_that_exceeds_its_time_limit_keeps_its_place(backend: BlockingB
         for data in ("slow", 1, 2):
             bus.publish(f"{s}.one", data)
         eventually_sync(lambda: subscription.stats.retried == 1, "the first has failed")
-        # Its retry is back after a second, and waits as the others do; that is no time of theirs.
+        # The retry arrives after a second and waits with the others. Waiting does not count toward their timeout.
         bus.publish(f"{s}.one", 3)
         stays_alone(blocks, 1.5)
         backend.cut()
@@ -170,7 +170,7 @@ def test_a_thread_that_exceeds_its_time_limit_keeps_its_place(backend: BlockingB
     assert subscription.stats.dead_lettered == 0
 
 
-def test_an_event_is_not_retried_while_its_first_run_continues(backend: BlockingBackend):
+def test_event_is_not_retried_while_its_first_run_continues(backend: BlockingBackend):
     s, blocks = word(), Blocks()
     with EventBus(backend.url, "shop") as bus:
         policy = RetryPolicy(attempts=2, first_s=1.0, jitter=False)
@@ -179,15 +179,13 @@ def test_an_event_is_not_retried_while_its_first_run_continues(backend: Blocking
         eventually_sync(lambda: subscription.stats.retried == 1, "it has failed")
         stays_alone(blocks, 1.5)
         bus.publish(f"{s}.one", 1)
-        assert blocks.entered.wait(2) == ["slow", 1]  # another has its place
+        assert blocks.entered.wait(2) == ["slow", 1]  # Another event runs instead of the retry.
         blocks.go.set()
         assert blocks.entered.wait(3) == ["slow", 1, "slow"]
 
 
-def test_an_event_without_a_free_thread_goes_to_another_process(
-    backend: BlockingBackend, monkeypatch: pytest.MonkeyPatch
-):
-    """In time: before the broker takes back what was in hand for too long."""
+def test_event_without_free_thread_goes_to_another_process(backend: BlockingBackend, monkeypatch: pytest.MonkeyPatch):
+    """The event must be released before the broker's consumer timeout expires."""
     monkeypatch.setattr(subscriber, "longest_s", lambda: 1.0)
     s, blocks, heard = word(), Blocks(), Heard()
     with EventBus(backend.url, "shop") as bus, EventBus(backend.url, "shop") as other:
@@ -222,7 +220,7 @@ def test_unsubscribe_does_not_wait_for_abandoned_threads(backend: BlockingBacken
 
 
 def stays_alone(blocks: Blocks, seconds: float) -> None:
-    """Nobody else enters meanwhile. A wait for what must not come has no event; it can only miss what is wrong."""
+    """Check that no other call enters the handler for `seconds`. A short wait can miss a bug but cannot flake."""
     until, count = time.monotonic() + seconds, len(blocks.entered.all)
     while time.monotonic() < until:
         assert len(blocks.entered.all) == count

@@ -1,4 +1,4 @@
-"""A strictly typed program of a user, checked by the type checker that this project uses."""
+"""Check a strictly typed user program with the project's type checker."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ if __name__ == "__main__":
 
 
 def check(folder: Path, text: str) -> list[str]:
-    """What the checker says in its strictest mode, other than that the program is not in a package."""
+    """Return the strict-mode diagnostics, except the one about the program not being in a package."""
     (folder / "program.py").write_text(text)
     settings = {
         "include": ["program.py"],
@@ -133,10 +133,10 @@ def check(folder: Path, text: str) -> list[str]:
     return [f"{each['range']['start']['line'] + 1}: {each['message']} ({each.get('rule')})" for each in found]
 
 
-def test_a_typed_program_passes_the_strict_checker(tmp_path: Path):
+def test_typed_program_passes_strict_type_check(tmp_path: Path):
     assert check(tmp_path, PROGRAM) == []
 
 
-def test_a_wrongly_typed_program_fails_the_strict_checker(tmp_path: Path):
+def test_incorrectly_typed_program_fails_strict_type_check(tmp_path: Path):
     wrong = PROGRAM.replace("priority=7", "priority='high'").replace("returns=Cost), Cost)", "returns=Cost), int)")
     assert len(check(tmp_path, wrong)) >= 5

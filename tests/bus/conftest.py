@@ -1,4 +1,4 @@
-"""The brokers that the contract suite runs against. Another one is another entry of `BROKERS`."""
+"""The brokers that the contract suite runs against. To add one, add an entry to `BROKERS`."""
 
 from __future__ import annotations
 
@@ -23,17 +23,19 @@ from .support import Names
 
 
 class World(Protocol):
-    """A broker, and what the contract needs beyond the Bus protocol. It must try refused dead letters again
-    within `DEADLINE_S`."""
+    """A broker, with the operations that contract tests need beyond the `Bus` protocol.
+
+    The broker must retry rejected dead letters within `DEADLINE_S`.
+    """
 
     async def client(self, *, max_body: int | None = None) -> Bus:
-        """A new client, connected; closed when the world ends."""
+        """Return a new connected client, which is closed when the world exits."""
 
     async def kill(self, bus: Bus) -> None:
-        """End a client's connection from the broker's side."""
+        """Close a client's connection from the broker's side."""
 
     async def delete(self, queue: str) -> None:
-        """Delete a queue behind its consumers' backs."""
+        """Delete a queue without involving its consumers."""
 
 
 @dataclass
@@ -78,8 +80,10 @@ class PoliciesFirst:
 
 @dataclass
 class RabbitWorld:
-    """A real RabbitMQ. Policies go over HTTP, everything else over AMQP and a proxy for each client, which can cut
-    it."""
+    """A real RabbitMQ broker.
+
+    Policies are set over HTTP. Each client uses AMQP through a separate proxy that can cut the connection.
+    """
 
     url: str
     management: Management
@@ -112,7 +116,7 @@ async def rabbitmq_world() -> AsyncIterator[World]:
 
 @dataclass
 class ServedWorld(MemoryWorld):
-    """The embedded broker behind its AMQP port: another process's way to it."""
+    """The embedded broker, accessed through its AMQP port as another process would."""
 
     url: str
 
@@ -128,7 +132,7 @@ class ServedWorld(MemoryWorld):
 
 
 class DeclaredFirst:
-    """A bus whose `declare` sets the policies as well: the embedded broker takes them from its owner."""
+    """A bus whose `declare` also sets policies, which the embedded broker accepts only from its owner."""
 
     def __init__(self, bus: AmqpBus, broker: MemoryBroker) -> None:
         self._bus = bus
@@ -161,8 +165,7 @@ _REAL = pytest.param("rabbitmq", marks=[pytest.mark.services, pytest.mark.versio
 
 @pytest.fixture(params=["memory", "served", _REAL])
 def open_world(request: pytest.FixtureRequest) -> OpenWorld:
-    """`async with open_world() as world:` in the test itself: a task group must not span a fixture's
-    `yield`."""
+    """Return a context manager for the test to enter, because a task group must not span a fixture's `yield`."""
     return BROKERS[request.param]
 
 
@@ -183,7 +186,7 @@ def _running(version: str) -> Iterator[RabbitMQ]:
 
 @pytest.fixture(scope="session")
 def rabbit() -> Iterator[RabbitMQ]:
-    """A broker that the tests may kill, choke and reconfigure. Each leaves it running."""
+    """A broker that tests may kill, block and reconfigure. Each test must leave it running."""
     yield from _running("4.3")
 
 

@@ -1,4 +1,4 @@
-"""What the tests of the bus share: an inbox, waiting, and small topologies."""
+"""Shared helpers for the bus tests: an inbox, waiting functions and small topologies."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from fogactors.bus import Bus, Delivery, MemoryBroker, MemoryBus, Message
 from fogactors.wire import Binding, Exchange, Policy, Queue, Topology
 
 DEADLINE_S = 10.0
-"""How long a test waits for what must come. Never reached when the code is right."""
+"""The timeout for an expected event, in seconds. A passing test never reaches it."""
 
 
 @dataclass
 class Inbox:
-    """A delivery handler that collects, and can be waited for."""
+    """A handler that collects deliveries for a test to wait on."""
 
     deliveries: list[Delivery] = field(default_factory=list)
     came: anyio.Event = field(default_factory=anyio.Event)
@@ -29,7 +29,7 @@ class Inbox:
         self.came.set()
 
     async def take(self, count: int = 1) -> list[Delivery]:
-        """The next `count` deliveries; fails when they do not come."""
+        """Return the next `count` deliveries, or fail on timeout."""
         with anyio.fail_after(DEADLINE_S):
             while len(self.deliveries) < count:
                 self.came = anyio.Event()
@@ -42,7 +42,7 @@ class Inbox:
 
 
 class Names:
-    """Names of one test's own, so that tests share a broker without meeting."""
+    """Names that are unique to one test, so that tests can share a broker without interfering."""
 
     def __init__(self) -> None:
         self.prefix = f"t{uuid4().hex[:8]}"
@@ -52,8 +52,7 @@ class Names:
 
 
 def work(n: Names, policy: Policy | None = None, **more: Policy) -> Topology:
-    """A direct exchange `x` with a queue `q` behind the key `k`, and further queues behind their names as
-    keys."""
+    """Return a direct exchange `x` with a queue `q` bound to the key `k`. Extra queues are bound by their names."""
     queues = {"q": policy or Policy(), **more}
     return Topology(
         exchanges=(Exchange(n("x"), "direct"),),
@@ -72,7 +71,7 @@ def bodies(deliveries) -> list[bytes]:
 
 
 def limited(n: Names, **policy) -> Policy:
-    """At-least-once dead-lettering to the queue `dead`."""
+    """Return a policy with at-least-once dead-lettering to the queue `dead`."""
     return Policy(
         overflow="reject-publish",
         dead_letter_exchange=n("x"),
@@ -96,7 +95,7 @@ def ladder(n: Names, ttl_ms: int) -> Topology:
     )
 
 
-# -- the embedded broker alone
+# -- helpers for the embedded broker only
 
 
 def queue(policy: Policy | None = None, kind="quorum") -> Topology:
@@ -117,5 +116,5 @@ async def client(topology: Topology, **options):
 
 
 def virtually(main) -> None:
-    """Run on trio with a clock that jumps to the next deadline whenever everybody waits."""
+    """Run on trio with a clock that jumps to the next deadline whenever all tasks are blocked."""
     trio.run(main, clock=MockClock(autojump_threshold=0))

@@ -1,7 +1,6 @@
-"""What every bus does: the embedded one and RabbitMQ 4.0 to 4.3 alike. The other half is
-`test_contract_loss.py`.
+"""The contract of every bus, on the embedded broker and RabbitMQ 4.0 to 4.3. See also `test_contract_loss.py`.
 
-Only what is true of all of them is asserted: limits of queues are soft, counts that lag are polled.
+The tests assert only behavior common to all brokers. They treat queue limits as approximate and poll counts that lag.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ pytestmark = pytest.mark.asyncio
 # -- publishing and routing
 
 
-async def test_a_message_arrives_as_it_was_sent(open_world: OpenWorld, n: Names):
+async def test_message_arrives_unchanged(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, inbox = await world.client(), Inbox()
         await bus.declare(work(n))
@@ -49,8 +48,8 @@ async def test_a_message_arrives_as_it_was_sent(open_world: OpenWorld, n: Names)
         assert (bus.stats.published, bus.stats.settled, bus.stats.stale_settles) == (1, 1, 0)
 
 
-async def test_a_body_of_any_size_arrives_whole(open_world: OpenWorld, n: Names):
-    """A frame of RabbitMQ takes 131,064 bytes of it."""
+async def test_body_of_any_size_arrives_intact(open_world: OpenWorld, n: Names):
+    """One RabbitMQ frame holds 131,064 bytes of the body."""
     async with open_world() as world:
         bus, inbox = await world.client(), Inbox()
         await bus.declare(work(n))
@@ -60,7 +59,7 @@ async def test_a_body_of_any_size_arrives_whole(open_world: OpenWorld, n: Names)
         assert bodies(await inbox.take(5)) == sent
 
 
-async def test_what_is_sent_without_waiting_arrives_or_is_lost_without_an_error(open_world: OpenWorld, n: Names):
+async def test_fire_and_forget_message_arrives_or_is_silently_dropped(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, inbox = await world.client(), Inbox()
         await bus.declare(work(n))
@@ -72,7 +71,7 @@ async def test_what_is_sent_without_waiting_arrives_or_is_lost_without_an_error(
         bus.send(n("x"), "k", Message(b"closed"))
 
 
-async def test_message_ids_are_made_up_and_differ(open_world: OpenWorld, n: Names):
+async def test_generated_message_ids_are_unique(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, inbox = await world.client(), Inbox()
         await bus.declare(work(n))
@@ -83,7 +82,7 @@ async def test_message_ids_are_made_up_and_differ(open_world: OpenWorld, n: Name
         assert first.message_id != second.message_id
 
 
-async def test_a_confirmed_message_is_in_the_queue(open_world: OpenWorld, n: Names):
+async def test_confirmed_message_is_queued(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus = await world.client()
         await bus.declare(work(n))
@@ -92,7 +91,7 @@ async def test_a_confirmed_message_is_in_the_queue(open_world: OpenWorld, n: Nam
         assert (info.name, info.ready, info.consumers) == (n("q"), 3, 0)
 
 
-async def test_mandatory_and_unroutable_raises_with_the_message(open_world: OpenWorld, n: Names):
+async def test_unroutable_mandatory_publish_raises_with_message(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus = await world.client()
         await bus.declare(work(n))
@@ -151,7 +150,7 @@ async def test_every_bound_queue_gets_one_copy(open_world: OpenWorld, n: Names):
         assert [(await bus.inspect(n(name))).ready for name in "ab"] == [1, 1]
 
 
-async def test_a_body_over_the_limit_is_refused_before_it_is_sent(open_world: OpenWorld, n: Names):
+async def test_oversized_body_is_rejected_before_sending(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus = await world.client(max_body=100)
         await bus.declare(work(n))
@@ -163,7 +162,7 @@ async def test_a_body_over_the_limit_is_refused_before_it_is_sent(open_world: Op
         assert (await bus.inspect(n("q"))).ready == 1
 
 
-async def test_a_queue_of_a_family_has_its_policy_whoever_makes_it(open_world: OpenWorld, n: Names):
+async def test_family_policy_applies_regardless_of_who_declares_queue(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus = await world.client()
         names = (n("f.durable"), n("other"))
@@ -184,7 +183,7 @@ async def test_a_queue_of_a_family_has_its_policy_whoever_makes_it(open_world: O
         assert (await bus.inspect(names[1])).ready == 20
 
 
-async def test_an_exclusive_queue_with_a_bound_drops_its_oldest(open_world: OpenWorld, n: Names):
+async def test_bounded_exclusive_queue_drops_oldest_message(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, inbox = await world.client(), Inbox()
         await bus.declare(work(n))
@@ -198,7 +197,7 @@ async def test_an_exclusive_queue_with_a_bound_drops_its_oldest(open_world: Open
 # -- consuming and settling
 
 
-async def test_prefetch_bounds_what_is_unsettled(open_world: OpenWorld, n: Names):
+async def test_prefetch_limits_unsettled_deliveries(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, inbox = await world.client(), Inbox()
         await bus.declare(work(n))
@@ -211,7 +210,7 @@ async def test_prefetch_bounds_what_is_unsettled(open_world: OpenWorld, n: Names
         assert (await inbox.one()).body == b"3"
 
 
-async def test_what_is_acked_does_not_come_back(open_world: OpenWorld, n: Names):
+async def test_acked_message_is_not_redelivered(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, inbox = await world.client(), Inbox()
         await bus.declare(work(n))
@@ -225,7 +224,7 @@ async def test_what_is_acked_does_not_come_back(open_world: OpenWorld, n: Names)
         assert not inbox.deliveries
 
 
-async def test_a_deleted_queue_is_gone_with_what_was_in_it_and_its_consumer_is_told(open_world: OpenWorld, n: Names):
+async def test_deleting_queue_discards_messages_and_notifies_consumer(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, inbox, lost = await world.client(), Inbox(), anyio.Event()
         await bus.declare(work(n))
@@ -237,24 +236,24 @@ async def test_a_deleted_queue_is_gone_with_what_was_in_it_and_its_consumer_is_t
         await eventually(lost.is_set)
         with pytest.raises(QueueMissing):
             await other.inspect(n("q"))
-        await other.delete(n("q"))  # gone already is as good
+        await other.delete(n("q"))  # Deleting a missing queue succeeds.
         with pytest.raises(Unroutable):
             await send(other, n, b"3")
 
 
-async def test_a_queue_that_expires_lives_as_long_as_it_has_a_consumer(open_world: OpenWorld, n: Names):
+async def test_queue_does_not_expire_while_it_has_consumer(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, inbox = await world.client(), Inbox()
         await bus.declare(work(n, Policy(expires_ms=300)))
         consumer = await bus.consume(n("q"), inbox, prefetch=1)
-        await anyio.sleep(0.6)  # beyond its time, which does not run while somebody consumes
+        await anyio.sleep(0.6)  # Wait past the expiry time, which does not apply while the queue has a consumer.
         await send(bus, n, b"1")
         await (await inbox.one()).ack()
         await consumer.close()
 
         async def gone() -> bool:
-            # Not `inspect`: a declare is a use. And seldom: a publish in the very moment in which the queue goes ends
-            # the connection on 4.0, with INTERNAL_ERROR.
+            # Avoid `inspect`, because a declare resets the expiry timer. Poll slowly, because on RabbitMQ 4.0
+            # publishing just as the queue expires closes the connection with INTERNAL_ERROR.
             await anyio.sleep(1.0)
             try:
                 await bus.publish(n("x"), "k", Message(b"2"))
@@ -265,10 +264,10 @@ async def test_a_queue_that_expires_lives_as_long_as_it_has_a_consumer(open_worl
         await eventually(gone)
 
 
-async def test_requeue_comes_next_and_says_so(open_world: OpenWorld, n: Names):
+async def test_requeued_message_is_delivered_next_and_marked_redelivered(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, inbox = await world.client(), Inbox()
-        # With a limit, as every queue of tasks has one: without, 4.0 puts what is requeued at the end of the queue.
+        # Set a delivery limit, as on task queues. Without one, RabbitMQ 4.0 requeues at the back of the queue.
         await bus.declare(work(n, Policy(delivery_limit=20)))
         await send(bus, n, b"1", b"2")
         await bus.consume(n("q"), inbox, prefetch=1)
@@ -306,7 +305,7 @@ async def test_settling_on_a_closed_channel_is_counted(open_world: OpenWorld, n:
         assert (await inbox.one()).redelivered
 
 
-async def test_what_a_cancelled_consumer_holds_is_still_its_own(open_world: OpenWorld, n: Names):
+async def test_cancelled_consumer_keeps_unsettled_deliveries(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, inbox, other = await world.client(), Inbox(), Inbox()
 
@@ -318,7 +317,7 @@ async def test_what_a_cancelled_consumer_holds_is_still_its_own(open_world: Open
         consumer = await bus.consume(n("q"), inbox, prefetch=5)
         held = await inbox.one()
         await consumer.cancel()
-        # It is counted: a server that finishes what it has seems to be there.
+        # The cancelled consumer is still counted, so a draining server appears to be available.
         assert await counts(1)
         await bus.consume(n("q"), other, prefetch=5)
         await send(bus, n, b"2")
@@ -329,7 +328,7 @@ async def test_what_a_cancelled_consumer_holds_is_still_its_own(open_world: Open
         await eventually(lambda: counts(1))
 
 
-async def test_what_is_on_its_way_when_a_consumer_is_cancelled_is_still_delivered(open_world: OpenWorld, n: Names):
+async def test_in_flight_messages_are_delivered_after_consumer_cancel(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus = await world.client()
         await bus.declare(work(n))
@@ -340,7 +339,7 @@ async def test_what_is_on_its_way_when_a_consumer_is_cancelled_is_still_delivere
         while len(seen) < len(expected):
             inbox = Inbox()
             consumer = await bus.consume(n("q"), inbox, prefetch=20)
-            first = await inbox.one()  # the others are on their way
+            first = await inbox.one()  # The other messages are in flight.
             await consumer.cancel()
             cancels += 1
             held = [first, *inbox.deliveries]
@@ -349,11 +348,11 @@ async def test_what_is_on_its_way_when_a_consumer_is_cancelled_is_still_delivere
                 await each.ack()
             seen |= {each.body for each in held}
             await consumer.close()
-        # One that the queue has assigned and the broker's channel does not know yet no client ever sees.
+        # A message that the queue has assigned but not yet passed to the channel is requeued without being seen.
         assert charged <= cancels
 
 
-async def test_the_higher_consumer_priority_is_served_first(open_world: OpenWorld, n: Names):
+async def test_higher_priority_consumer_is_served_first(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, low, high = await world.client(), Inbox(), Inbox()
         await bus.declare(work(n))
@@ -374,7 +373,7 @@ async def test_equal_consumers_take_turns(open_world: OpenWorld, n: Names):
         assert sorted(bodies(await a.take(2)) + bodies(await b.take(2))) == [b"1", b"2", b"3", b"4"]
 
 
-async def test_a_missing_queue(open_world: OpenWorld, n: Names):
+async def test_missing_queue_raises_queue_missing(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus = await world.client()
         with pytest.raises(QueueMissing, match="nothing"):
@@ -383,7 +382,7 @@ async def test_a_missing_queue(open_world: OpenWorld, n: Names):
             await bus.inspect(n("nothing"))
 
 
-async def test_purge_throws_away_what_waits(open_world: OpenWorld, n: Names):
+async def test_purge_discards_queued_messages(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, inbox = await world.client(), Inbox()
         await bus.declare(work(n))
@@ -396,7 +395,7 @@ async def test_purge_throws_away_what_waits(open_world: OpenWorld, n: Names):
         assert (await inbox.one()).body == b"4"
 
 
-async def test_it_is_a_bus(open_world: OpenWorld):
+async def test_implements_bus_protocol(open_world: OpenWorld):
     async with open_world() as world:
         bus = await world.client()
         # Since Python 3.12, isinstance() does not see attributes that a wrapper provides through __getattr__.

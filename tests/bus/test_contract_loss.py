@@ -1,6 +1,6 @@
-"""The contract's other half: what happens when connections, consumers and patience end.
+"""The bus contract for lost connections, lost consumers and timeouts.
 
-As in `test_contract.py`, only what is true of the embedded broker and of RabbitMQ 4.0 to 4.3 alike.
+As in `test_contract.py`, the tests assert only behavior common to the embedded broker and RabbitMQ 4.0 to 4.3.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from .support import DEADLINE_S, Inbox, Names, bodies, ladder, limited, send, wo
 pytestmark = pytest.mark.asyncio
 
 
-# -- losing things
+# -- lost connections and consumers
 
 
-async def test_a_lost_connection_gives_everything_back_in_order(open_world: OpenWorld, n: Names):
+async def test_connection_loss_requeues_deliveries_in_order(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         victim, heir, inbox, second = await world.client(), await world.client(), Inbox(), Inbox()
         await victim.declare(work(n))
@@ -41,7 +41,7 @@ async def test_a_lost_connection_gives_everything_back_in_order(open_world: Open
         assert victim.stats.stale_settles == 1
 
 
-async def test_on_lost_is_called_once_when_the_connection_goes(open_world: OpenWorld, n: Names):
+async def test_on_lost_is_called_once_on_connection_loss(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, reasons = await world.client(), list[str]()
         await bus.declare(work(n))
@@ -66,7 +66,7 @@ async def test_on_lost_is_called_when_the_queue_is_deleted(open_world: OpenWorld
             await bus.inspect(n("q"))
 
 
-async def test_on_lost_is_not_called_for_our_own_doing(open_world: OpenWorld, n: Names):
+async def test_on_lost_is_not_called_for_client_initiated_close(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, reasons = await world.client(), list[str]()
         await bus.declare(work(n))
@@ -80,7 +80,7 @@ async def test_on_lost_is_not_called_for_our_own_doing(open_world: OpenWorld, n:
         assert reasons == []
 
 
-async def test_a_closed_bus_refuses_at_once_and_can_be_opened_again(open_world: OpenWorld, n: Names):
+async def test_closed_bus_fails_immediately_and_can_be_reopened(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus = await world.client()
         await bus.declare(work(n))
@@ -94,7 +94,7 @@ async def test_a_closed_bus_refuses_at_once_and_can_be_opened_again(open_world: 
         assert (bus.stats.connections, bus.stats.published) == (2, 1)
 
 
-async def test_a_publish_without_a_connection_raises_in_time_with_the_message(open_world: OpenWorld, n: Names):
+async def test_publish_without_connection_times_out_with_unsent_message(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus = await world.client()
         await bus.close()
@@ -105,7 +105,7 @@ async def test_a_publish_without_a_connection_raises_in_time_with_the_message(op
         assert caught.value.unsent is message
 
 
-async def test_a_publish_waits_for_the_connection(open_world: OpenWorld, n: Names):
+async def test_publish_waits_for_connection(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, other = await world.client(), await world.client()
         await bus.declare(work(n))
@@ -121,7 +121,7 @@ async def test_a_publish_waits_for_the_connection(open_world: OpenWorld, n: Name
 # -- limits, dead letters, delays
 
 
-async def test_a_rejected_message_is_dead_lettered(open_world: OpenWorld, n: Names):
+async def test_rejected_message_is_dead_lettered(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, inbox, dead = await world.client(), Inbox(), Inbox()
         await bus.declare(work(n, limited(n), dead=Policy()))
@@ -134,8 +134,8 @@ async def test_a_rejected_message_is_dead_lettered(open_world: OpenWorld, n: Nam
         assert (letter.death, letter.routing_key) == (Death(n("q"), "rejected"), "dead")
 
 
-async def test_the_delivery_limit_counts_returns(open_world: OpenWorld, n: Names):
-    """Limit 3: four deliveries, then the dead-letter exchange."""
+async def test_delivery_limit_counts_requeues(open_world: OpenWorld, n: Names):
+    """With a limit of 3, a message is delivered four times and then dead-lettered."""
     async with open_world() as world:
         bus, inbox, dead = await world.client(), Inbox(), Inbox()
         await bus.declare(work(n, limited(n, delivery_limit=3), dead=Policy()))
@@ -156,9 +156,7 @@ async def test_the_delivery_limit_counts_returns(open_world: OpenWorld, n: Names
         assert not inbox.deliveries
 
 
-async def test_a_consumer_that_dies_too_often_with_a_message_loses_it_to_the_dead_letters(
-    open_world: OpenWorld, n: Names
-):
+async def test_repeated_consumer_crashes_dead_letter_message(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, dead = await world.client(), Inbox()
         await bus.declare(work(n, limited(n, delivery_limit=0), dead=Policy()))
@@ -171,7 +169,7 @@ async def test_a_consumer_that_dies_too_often_with_a_message_loses_it_to_the_dea
         assert (await dead.one()).death == Death(n("q"), "delivery_limit")
 
 
-async def test_a_full_queue_refuses_with_the_message(open_world: OpenWorld, n: Names):
+async def test_full_queue_raises_with_unsent_message(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus = await world.client()
         await bus.declare(work(n, Policy(max_length=5, overflow="reject-publish")))
@@ -203,12 +201,12 @@ async def test_drop_head_keeps_the_newest(open_world: OpenWorld, n: Names):
         assert bodies(await inbox.take(3)) == [b"7", b"8", b"9"]
 
 
-async def test_the_retry_ladder_returns_to_the_queue_that_the_key_names(open_world: OpenWorld, n: Names):
+async def test_retry_ladder_returns_message_to_queue_in_routing_key(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, inbox = await world.client(), Inbox()
         await bus.declare(work(n) + ladder(n, 50))
         await bus.consume(n("q"), inbox, prefetch=1)
-        for _ in range(3):  # a client's republish starts a fresh history: no cycle detection drops it
+        for _ in range(3):  # Republishing resets the history, so cycle detection does not drop the message.
             sent = anyio.current_time()
             await bus.publish(n("retry"), n("q"), Message(b"later"))
             back = await inbox.one()
@@ -218,7 +216,7 @@ async def test_the_retry_ladder_returns_to_the_queue_that_the_key_names(open_wor
             await back.ack()
 
 
-async def test_a_message_expires_by_itself(open_world: OpenWorld, n: Names):
+async def test_message_expires_automatically(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, dead = await world.client(), Inbox()
         await bus.declare(work(n, limited(n), dead=Policy()))
@@ -227,7 +225,7 @@ async def test_a_message_expires_by_itself(open_world: OpenWorld, n: Names):
         assert (await dead.one()).death == Death(n("q"), "expired")
 
 
-async def test_dead_letters_for_a_full_queue_are_kept_and_tried_again(open_world: OpenWorld, n: Names):
+async def test_dead_letters_for_full_queue_are_kept_and_retried(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, inbox, probe = await world.client(), Inbox(), Inbox()
         full = Policy(max_length=2, overflow="reject-publish")
@@ -250,7 +248,7 @@ async def test_dead_letters_for_a_full_queue_are_kept_and_tried_again(open_world
 # -- streams, exclusive queues, declaring
 
 
-async def test_a_stream_is_read_again_and_again(open_world: OpenWorld, n: Names):
+async def test_stream_can_be_read_repeatedly(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, first, again, tail = await world.client(), Inbox(), Inbox(), Inbox()
         await bus.declare(
@@ -274,7 +272,7 @@ async def test_a_stream_is_read_again_and_again(open_world: OpenWorld, n: Names)
         assert (await tail.one()).body == b"3"
 
 
-async def test_an_exclusive_queue_is_bound_and_goes_with_its_connection(open_world: OpenWorld, n: Names):
+async def test_exclusive_queue_is_bound_and_deleted_with_its_connection(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         owner, other, inbox = await world.client(), await world.client(), Inbox()
         await owner.declare(Topology(exchanges=(Exchange(n("x"), "fanout"),)))
@@ -291,13 +289,13 @@ async def test_an_exclusive_queue_is_bound_and_goes_with_its_connection(open_wor
             except Unroutable:
                 return True
             except QueueFull:
-                return False  # in the moment in which it goes
+                return False  # The queue is being deleted.
             return False
 
         await eventually(gone)
 
 
-async def test_declaring_is_idempotent_and_check_names_what_is_missing(open_world: OpenWorld, n: Names):
+async def test_declare_is_idempotent_and_check_lists_missing_objects(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus = await world.client()
         lines = await bus.check(work(n))

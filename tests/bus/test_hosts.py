@@ -1,4 +1,4 @@
-"""Where the broker is."""
+"""Broker URL parsing and host ordering."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from fogactors.errors import ConfigError
 from tests.support.errors import raises
 
 
-def test_one_host_and_what_is_left_out():
+def test_omitted_url_parts_use_defaults():
     assert parse_hosts("amqp://fog1") == Hosts("amqp", "guest", "guest", (("fog1", 5672),), "/")
     assert parse_hosts("amqps://u:p@fog1/") == Hosts("amqps", "u", "p", (("fog1", 5671),), "/")
 
 
-def test_several_hosts_ports_addresses_and_quoted_parts():
+def test_parses_multiple_hosts_ports_addresses_and_quoted_parts():
     hosts = parse_hosts("amqp://u%40x:p%2F%3F@fog1:5673,fog2,[::1]:5674,[::2]/%2Ffog")
     assert hosts == Hosts("amqp", "u@x", "p/?", (("fog1", 5673), ("fog2", 5672), ("::1", 5674), ("::2", 5672)), "/fog")
 
 
-def test_tls_options_are_kept_and_others_are_refused():
+def test_tls_options_are_kept_and_others_are_rejected():
     hosts = parse_hosts("amqps://u:p@fog1/v?cafile=/run/ca.pem&no_verify_ssl=1")
     assert (hosts.vhost, hosts.options) == ("v", (("cafile", "/run/ca.pem"), ("no_verify_ssl", "1")))
     with raises(ConfigError, "cafile"):
@@ -43,17 +43,17 @@ def test_tls_options_are_kept_and_others_are_refused():
         "amqp://u:x?secret",
     ],
 )
-def test_a_wrong_url_is_refused_without_its_password(url: str):
+def test_invalid_url_is_rejected_without_revealing_password(url: str):
     with pytest.raises(ConfigError) as caught:
         parse_hosts(url)
     assert "secret" not in str(caught.value)
 
 
-def test_its_text_leaves_the_password_out():
+def test_string_form_omits_password():
     assert str(parse_hosts("amqp://u:secret@fog1,fog2/%2Ffog")) == "amqp://u@fog1:5672,fog2:5672/%2Ffog"
 
 
-def test_the_last_good_host_is_first_and_the_others_are_spread():
+def test_last_working_host_is_first_and_others_are_shuffled():
     hosts = parse_hosts("amqp://fog1,fog2,fog3,fog4")
     orders = [tuple(hosts.order(2, random.Random(seed))) for seed in range(100)]
     assert {order[0] for order in orders} == {2}

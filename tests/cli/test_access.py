@@ -1,4 +1,4 @@
-"""`fogactors access`, as its user sees it: no server, and no password on the screen."""
+"""Test that `fogactors access` needs no server and does not display passwords."""
 
 import hashlib
 import json
@@ -15,7 +15,7 @@ PASSWORD = "open sesame"  # noqa: S105
 
 @pytest.fixture
 def fog(tmp_path, monkeypatch, capsys):
-    """`code, out, err = fog("access", "show", ADMIN="secret")`: with the passwords of these users."""
+    """Provide a runner that takes user passwords: `code, out, err = fog("access", "show", ADMIN="secret")`."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(state, "config", None)
 
@@ -34,7 +34,7 @@ def fog(tmp_path, monkeypatch, capsys):
     return run
 
 
-def test_show_says_what_each_user_may_do(fog):
+def test_show_lists_permissions_of_each_user(fog):
     code, out, err = fog("access", "show", WORKER1=PASSWORD)
     assert (code, err) == (0, "")
     lines = out.splitlines()
@@ -58,7 +58,7 @@ def test_show_as_json(fog):
     assert hashed not in out
 
 
-def test_redis_acl_is_a_file_for_redis_with_those_who_have_a_password(fog):
+def test_redis_acl_includes_only_users_with_passwords(fog):
     code, out, err = fog("access", "redis-acl", WORKER1=PASSWORD, REDIS="x")
     assert (code, err) == (0, "")
     assert [line.split()[:3] for line in out.splitlines()] == [
@@ -70,13 +70,13 @@ def test_redis_acl_is_a_file_for_redis_with_those_who_have_a_password(fog):
     assert PASSWORD not in out
 
 
-def test_a_file_that_would_lock_everybody_out_is_not_made(fog):
+def test_acl_file_that_locks_out_all_users_is_rejected(fog):
     code, out, err = fog("access", "redis-acl")
     assert (code, out) == (2, "")
     assert err == Mentions("[users]", "FOGACTORS_USERS__")
 
 
-def test_check_shows_where_a_password_comes_from_and_not_what_it_is(fog):
+def test_check_shows_password_source_but_not_value(fog):
     code, out, _ = fog("check", "--json", WORKER1=PASSWORD)
     rows = {row["key"]: row for row in json.loads(out)["values"]}
     assert code == 0

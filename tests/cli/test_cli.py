@@ -1,4 +1,4 @@
-"""The command as its user sees it: one line and an exit code. In this process where nothing needs a signal."""
+"""Test CLI output and exit codes. Commands run in this process unless the test sends signals."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def slow(mark: Path, seconds: float) -> str:
 
 @pytest.fixture
 def here(tmp_path, monkeypatch):
-    """A working directory with a module of tasks, named anew for each test."""
+    """Provide a working directory with a task module that has a unique name for each test."""
     name = f"tasks_{tmp_path.name.replace('-', '_')}"
     (tmp_path / f"{name}.py").write_text(TASKS)
     monkeypatch.chdir(tmp_path)
@@ -85,13 +85,13 @@ def test_submit_as_json(fog, here):
     assert (code, result["state"], result["value"], result["attempts"]) == (0, "succeeded", 41, 1)
 
 
-def test_a_task_that_fails_exits_1_with_its_type_and_text(fog, here):
+def test_failed_task_exits_1_with_error_type_and_message(fog, here):
     code, _, err = fog("submit", f"{here}.fails", "-i", here)
     assert code == 1
     assert err.splitlines()[-1] == f"fogactors: {here}.fails failed after 1 attempt: ValueError: no luck"
 
 
-def test_a_task_that_kills_its_worker_is_given_up(fog, here):
+def test_task_that_kills_its_worker_fails_permanently(fog, here):
     code, _, err = fog("submit", f"{here}.dies", "-i", here)
     assert code == 1
     assert f"{here}.dies worker_lost after 4 attempts" in err
@@ -128,21 +128,21 @@ def test_a_task_that_kills_its_worker_is_given_up(fog, here):
         (["nonsense"], "No such command 'nonsense'"),
     ],
 )
-def test_bad_input_is_one_line_and_exit_2(fog, here, words, says):
+def test_invalid_input_prints_one_line_and_exits_2(fog, here, words, says):
     code, out, err = fog(*(word.format(m=here) for word in words))
     assert (code, out, len(err.splitlines())) == (2, "", 1), err
     assert err.startswith("fogactors: ")
     assert err.replace(here, "{m}") == Mentions(says)
 
 
-def test_an_unknown_key_names_file_table_key_and_the_nearest(fog):
+def test_unknown_key_error_gives_location_and_closest_match(fog):
     Path("actors.toml").write_text("[executor]\nlook_ahed = 2\n")
     code, _, err = fog("check")
     assert (code, err) == (2, Mentions("actors.toml", "[executor] look_ahed", "look_ahead"))
 
 
 @pytest.mark.parametrize("words", [["check"], ["run", "dlq-reaper"], ["up"], ["submit", "long.winded"]])
-def test_a_task_that_takes_too_long_is_refused_at_the_start(fog, words, monkeypatch):
+def test_excessive_time_limit_is_rejected_at_startup(fog, words, monkeypatch):
     definition = task(name="long.winded", time_limit=1741, registry=Registry())(lambda: None)
     monkeypatch.setitem(default_registry._tasks, definition.name, definition)
     code, out, err = fog(*words)
@@ -151,7 +151,7 @@ def test_a_task_that_takes_too_long_is_refused_at_the_start(fog, words, monkeypa
     assert said == Mentions("long.winded", "time_limit", 1741, 1740, "[bus] consumer_timeout_s")
 
 
-def test_check_reports_what_does_not_go_together(fog):
+def test_check_reports_conflicting_settings(fog):
     Path("actors.toml").write_text("[heartbeat]\nttl_s = 59\n")
     code, out, _ = fog("check", "--json")
     found = json.loads(out)
@@ -176,7 +176,7 @@ def test_debug_shows_the_traceback(fog):
     assert err.splitlines()[-1] == Mentions("fogactors:", "nobody")
 
 
-# -- with signals, so as processes of their own
+# -- signal handling, tested in subprocesses
 
 
 def start(*words: str) -> subprocess.Popen[str]:
@@ -198,7 +198,7 @@ def wait_line(process: subprocess.Popen[str], text: str) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_up_stops_on_a_signal_with_exit_0(here, number):
+def test_up_exits_0_on_signal(here, number):
     process = start("up", "--no-live", "--memory")
     try:
         wait_line(process, "fogactors status --watch")
@@ -210,7 +210,7 @@ def test_up_stops_on_a_signal_with_exit_0(here, number):
         process.communicate()
 
 
-def test_a_second_signal_ends_it_at_once(here, tmp_path):
+def test_second_signal_exits_immediately(here, tmp_path):
     mark = tmp_path / "mark"
     process = start("submit", f"{here}.slow", f"mark={mark}", "seconds=30", "-i", here)
     try:
@@ -218,7 +218,7 @@ def test_a_second_signal_ends_it_at_once(here, tmp_path):
         process.send_signal(signal.SIGTERM)
         wait_line(process, "draining")
         deadline = time.monotonic() + 5
-        while process.poll() is None:  # one that comes within 0.2 s of the first is taken for its echo
+        while process.poll() is None:  # a signal within 0.2 s of the first is ignored as a duplicate
             assert time.monotonic() < deadline, "still there"
             process.send_signal(signal.SIGTERM)
             time.sleep(0.05)
@@ -228,7 +228,7 @@ def test_a_second_signal_ends_it_at_once(here, tmp_path):
         process.communicate()
 
 
-def test_a_thread_that_hangs_does_not_hold_the_exit(here, tmp_path, monkeypatch):
+def test_hung_thread_does_not_block_exit(here, tmp_path, monkeypatch):
     monkeypatch.setenv("FOGACTORS_SHUTDOWN__TIMEOUT_S", "1.5")
     monkeypatch.setenv("FOGACTORS_EXECUTOR__DRAIN_S", "0.2")
     mark = tmp_path / "mark"

@@ -1,4 +1,4 @@
-"""What is refused before anything is asked, and how an answer about a task reads."""
+"""Test validation that happens before connecting, and the formatting of replies about tasks."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ AT = datetime(2030, 1, 2, 3, 4, 5, 678, UTC)
 
 
 @pytest.mark.asyncio
-async def test_a_program_with_a_task_that_takes_too_long_does_not_start():
+async def test_excessive_time_limit_prevents_startup():
     registry = Registry()
     task(name="slow", time_limit=7200, registry=registry)(lambda: None)
     with raises(ConfigError, "slow", "time_limit", 7200, 1740, "[bus]"):
@@ -43,7 +43,7 @@ async def test_a_program_with_a_task_that_takes_too_long_does_not_start():
         ),
     ],
 )
-def test_a_cancellation_is_one_line(answer, line):
+def test_cancellation_is_formatted_as_one_line(answer, line):
     assert _cancelled(answer) == line
 
 
@@ -61,5 +61,5 @@ def test_a_cancellation_is_one_line(answer, line):
         ),
     ],
 )
-def test_whereabouts_are_one_line(answer, line):
+def test_task_status_is_formatted_as_one_line(answer, line):
     assert printable(_found(answer)) == line

@@ -1,4 +1,4 @@
-"""How dead letters are shown, and what is refused before anything is asked: no service needed."""
+"""Test dead letter formatting and argument validation, neither of which needs a server."""
 
 import json
 import re
@@ -37,16 +37,16 @@ def shown(capsys, letter, history=None, **changes):
     return capsys.readouterr().out
 
 
-# -- choosing
+# -- selection
 
 
 @pytest.mark.parametrize(("text", "seconds"), [("30s", 30), ("5m", 300), ("2h", 7200), ("3d", 259_200), ("1.5m", 90)])
-def test_ages(text, seconds):
+def test_ages_are_parsed(text, seconds):
     assert select("list", None, False, older_than=text).older_than_s == seconds
 
 
 @pytest.mark.parametrize("text", ["5", "m", "-5m", "5 m", "5y", "1e3s"])
-def test_what_is_no_age_is_refused(text):
+def test_invalid_age_is_rejected(text):
     with pytest.raises(ConfigError, match=re.escape(repr(text))):
         select("list", None, False, older_than=text)
 
@@ -55,12 +55,12 @@ def test_what_is_no_age_is_refused(text):
     ("ids", "everything", "reason"),
     [(None, False, None), (None, False, []), (["a"], True, None), (["a"], False, ["failed"]), (None, True, ["failed"])],
 )
-def test_exactly_one_way_to_choose(ids, everything, reason):
+def test_exactly_one_selection_method_is_required(ids, everything, reason):
     with pytest.raises(ConfigError, match="--all"):
         select("replay", ids, everything, reason)
 
 
-def test_several_reasons_are_any_of_them():
+def test_multiple_reasons_match_any():
     chosen = select("list", None, False, ["failed", "expired"])
     assert chosen.reasons == {"failed", "expired"}
     with raises(ConfigError, "--reason", "failed", "bored"):
@@ -70,7 +70,7 @@ def test_several_reasons_are_any_of_them():
 # -- the list
 
 
-def test_a_table_in_a_pipe_is_not_cut_and_has_one_line_for_each(capsys):
+def test_piped_table_has_one_untruncated_line_per_dead_letter(capsys):
     anyio.run(
         print_table,
         batches([entry(), entry("b", error=ErrorInfo(type="OSError", message="x" * 200), name=None, origin=None)]),
@@ -84,7 +84,7 @@ def test_a_table_in_a_pipe_is_not_cut_and_has_one_line_for_each(capsys):
     ]
 
 
-def test_on_a_terminal_the_error_is_cut_to_the_line(capsys, monkeypatch):
+def test_error_is_truncated_to_terminal_width(capsys, monkeypatch):
     monkeypatch.setattr(letters.sys.stdout, "isatty", lambda: True, raising=False)
     monkeypatch.setenv("COLUMNS", "90")
     anyio.run(print_table, batches([entry(error=ErrorInfo(type="OSError", message="x" * 200))]), NOW)
@@ -93,7 +93,7 @@ def test_on_a_terminal_the_error_is_cut_to_the_line(capsys, monkeypatch):
     assert line.endswith("x…")
 
 
-def test_json_is_one_array_with_a_letter_on_each_line(capsys):
+def test_json_array_has_one_dead_letter_per_line(capsys):
     assert anyio.run(print_json_array, batches([entry("a"), entry("b")], [entry("c")])) == 3
     out = capsys.readouterr().out
     assert [(row["id"], row["state"], row["generation"]) for row in json.loads(out)] == [
@@ -104,7 +104,7 @@ def test_json_is_one_array_with_a_letter_on_each_line(capsys):
     assert len(out.splitlines()) == 5
 
 
-def test_json_of_nothing_is_an_empty_array(capsys):
+def test_empty_list_prints_empty_json_array(capsys):
     anyio.run(print_json_array, batches())
     assert json.loads(capsys.readouterr().out) == []
 
@@ -113,14 +113,14 @@ def test_json_of_nothing_is_an_empty_array(capsys):
     ("seconds", "text"),
     [(0, "0s"), (119, "119s"), (120, "2m"), (7199, "119m"), (7200, "2h"), (200_000, "2d"), (-5, "0s")],
 )
-def test_an_age_is_short(seconds, text):
+def test_age_is_formatted_compactly(seconds, text):
     assert letters.age(NOW - timedelta(seconds=seconds), NOW) == text
 
 
-# -- one letter
+# -- showing one dead letter
 
 
-def test_a_task_is_shown_with_all_that_is_known_and_readable_arguments(capsys):
+def test_show_prints_all_task_details_and_readable_arguments(capsys):
     out = shown(capsys, letter_of("a-1", worker="edge1/light"), generation=2, revision=1)
     for text in (
         "edge1/light",
@@ -133,12 +133,12 @@ def test_a_task_is_shown_with_all_that_is_known_and_readable_arguments(capsys):
         assert text in out
 
 
-def test_a_state_says_since_when_and_by_whom(capsys):
+def test_state_includes_time_and_author(capsys):
     out = shown(capsys, letter_of("a-1"), state="replayed", since=NOW, by="dlq-reaper")
     assert "replayed 2030-01-01 12:00:00 UTC by dlq-reaper" in out
 
 
-def test_history_has_a_line_for_each(capsys):
+def test_history_has_one_line_per_record(capsys):
     out = shown(capsys, letter_of("a-1"), history=[HistoryEntry(NOW, "replayed", 0, "by fogactors dlq")])
     assert out == Mentions("2030-01-01 12:00:00 UTC", 0, "replayed", "fogactors dlq")
 
@@ -154,7 +154,7 @@ def test_history_has_a_line_for_each(capsys):
         (b"y" * 70_000, "... and 4464 more"),
     ],
 )
-def test_a_body_that_is_no_task_is_text_or_bytes_and_bounded(capsys, body, text):
+def test_non_task_body_is_shown_as_truncated_text_or_bytes(capsys, body, text):
     out = shown(capsys, letter_of("a-1", body=body, task_id=None))
     assert text in out
     assert "\x1b" not in out
@@ -171,7 +171,7 @@ def test_messagepack_is_readable(capsys):
 
 @pytest.fixture
 def editor(tmp_path, monkeypatch):
-    """Lets a shell script be the editor."""
+    """Provide a function that installs a shell script as the editor."""
 
     def use(script):
         path = tmp_path / "editor.sh"
@@ -181,27 +181,27 @@ def editor(tmp_path, monkeypatch):
     return use
 
 
-def test_the_editor_gets_pretty_json_and_gives_what_it_made_of_it(editor, tmp_path):
+def test_editor_receives_pretty_json_and_returns_edits(editor, tmp_path):
     editor(f'cp "$1" {tmp_path}/seen; echo \'{{"a": 9}}\' > "$1"')
     assert commands.in_editor(task_of(letter_of("a"))) == b'{"a": 9}\n'
     assert (tmp_path / "seen").read_text() == '{\n  "a": 1,\n  "b": 2\n}'
 
 
 @pytest.mark.parametrize("script", ["true", 'echo "{}" > "$1"; exit 1'])
-def test_an_editor_that_changes_nothing_or_fails_changes_nothing(editor, script, capsys):
+def test_unchanged_or_failed_edit_has_no_effect(editor, script, capsys):
     editor(script)
     with pytest.raises(typer.Abort):
         commands.in_editor(task_of(letter_of("a")))
     assert capsys.readouterr().err == Mentions("fogactors:")
 
 
-def test_an_editor_that_is_not_there_is_named(monkeypatch):
+def test_missing_editor_is_reported_by_name(monkeypatch):
     monkeypatch.setenv("VISUAL", "no-such-editor -w")
     with raises(ConfigError, "no-such-editor"):
         commands.in_editor(task_of(letter_of("a")))
 
 
-def test_named_arguments_change_and_the_others_stay():
+def test_only_named_arguments_change():
     assert json.loads(commands.merged(task_of(letter_of("a")), task_arguments(["b=7", "c=text"], None))) == {
         "a": 1,
         "b": 7,
@@ -209,6 +209,6 @@ def test_named_arguments_change_and_the_others_stay():
     }
 
 
-def test_arguments_that_are_no_object_are_all_to_be_given():
+def test_non_object_arguments_require_args_option():
     with pytest.raises(ConfigError, match="--args"):
         commands.merged(task_of(letter_of("a", args=b"[1]")), {"b": 1})

@@ -1,4 +1,4 @@
-"""Only the commands that need aio-pika pay for importing it."""
+"""Test that only the commands that need aio-pika import it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How `fogactors nodes` reads; that executors beat is in tests/integration/test_access.py."""
+"""Test the output of `fogactors nodes`. Executor heartbeats are tested in tests/integration/test_access.py."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.errors import Mentions
 NOW = datetime(2030, 1, 2, 3, 4, 5, tzinfo=UTC)
 
 
-def test_a_row_says_what_a_tier_may_use_and_what_of_it_is_taken(capsys):
+def test_row_shows_tier_capacity_and_usage(capsys):
     busy = {"tier": "light", "cpu": 0.5, "memory_mb": 512, "cpu_used": 0.25, "memory_used_mb": 256, "running": 1}
     print_heartbeats(
         [
@@ -31,15 +31,15 @@ def test_a_row_says_what_a_tier_may_use_and_what_of_it_is_taken(capsys):
     ]
 
 
-def test_a_name_that_somebody_else_chose_is_one_cell_of_one_row(capsys):
-    """Markup, line breaks and codes of a terminal are text; in a pipe nothing is cut or wrapped."""
+def test_untrusted_name_stays_in_one_cell(capsys):
+    """Markup, line breaks and terminal codes are printed literally. Piped output is not truncated or wrapped."""
     print_heartbeats([Heartbeat(node="[/red]\nforged\x1b[2J", role="r" * 200, at=NOW, clock_skew_s=60)], NOW)
     _, row, skew = capsys.readouterr().out.splitlines()
     assert row.split()[:2] == [r"[/red]\nforged\x1b[2J", "r" * 200]
     assert skew.startswith(r"[/red]\nforged\x1b[2J: ")
 
 
-def test_the_embedded_store_has_nobody_to_tell_of(monkeypatch, tmp_path):
+def test_nodes_command_rejects_embedded_store(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     left = CliRunner().invoke(app, ["nodes"])
     assert left.exit_code == 2

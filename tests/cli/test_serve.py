@@ -1,4 +1,4 @@
-"""What `fogactors run` does with an actor that cannot be ended."""
+"""Test how `fogactors run` handles an actor that cannot be stopped."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ pytestmark = pytest.mark.asyncio
 
 
 @pytest.mark.parametrize(("roles", "ends"), [(("heartbeat", "dlq-reaper"), True), (("node-sentinel",), False)])
-async def test_it_ends_a_process_but_no_broker(monkeypatch, caplog, roles, ends):
+async def test_stuck_actor_stops_process_unless_it_runs_broker(monkeypatch, caplog, roles, ends):
     @asynccontextmanager
     async def start(settings, roles, *, events, stop, request_stop, **_):
         events.emit(ChildStuck(path="fogactors/it", at=1.0, waited_s=2.0))
         assert stop.is_set() is ends
-        request_stop()  # what was asked for first holds
+        request_stop()  # the first stop request takes precedence
         yield SimpleNamespace(settings=settings, services=SimpleNamespace(is_embedded=True))
 
     monkeypatch.setattr(serve.Program, "start", start)
     monkeypatch.setattr(
         serve.Stopping, "_start_deadline", lambda self: None
-    )  # it would end this process when the budget is over
+    )  # the deadline would terminate the test process
     code = await serve._serve(Settings(), roles, None, roles[-1])
 
     assert code == (EXIT_STUCK if ends else 0)

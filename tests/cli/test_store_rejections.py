@@ -1,5 +1,7 @@
-"""A Redis that answers and refuses: the login that it does not know yet, or no more. A broker's own sentinel starts its
-broker all the same; every other role waits as it waits for its user at the broker."""
+"""Test startup when Redis rejects a login that does not exist yet or has been removed.
+
+A sentinel starts its broker anyway. Every other role waits, just as it waits for its broker user.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +60,7 @@ async def opened(asked: Settings, up: anyio.Event, stop: anyio.Event | None = No
     up.set()
 
 
-async def test_a_sentinel_starts_its_broker_tells_of_it_and_tries_on(tmp_path: Path):
+async def test_sentinel_starts_broker_reports_rejection_and_retries(tmp_path: Path):
     (tmp_path / "data" / NODE).mkdir(parents=True)
     (tmp_path / "data" / NODE / "kept").touch()
     tool = tmp_path / "tool"
@@ -82,13 +84,13 @@ async def test_a_sentinel_starts_its_broker_tells_of_it_and_tries_on(tmp_path: P
         assert recorder.of(ShutdownStep)[-1].outcome == "in order"
 
 
-async def test_another_role_waits_for_its_login():
+async def test_other_roles_wait_for_store_login():
     up = anyio.Event()
     async with Answering.open(refuses) as redis:
         with anyio.fail_after(10):
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(opened, settings(redis, 60.0), up)
-                while redis.asked <= 2:  # noqa: ASYNC110 - it counts by itself
+                while redis.asked <= 2:  # noqa: ASYNC110 - there is no event to wait for
                     await anyio.sleep(0.01)
                 assert not up.is_set()
                 redis.answer = takes
@@ -96,7 +98,7 @@ async def test_another_role_waits_for_its_login():
 
 
 @pytest.mark.parametrize("wait_s", [0.0, 0.5])
-async def test_another_role_ends_with_the_same_words_when_the_time_is_over(wait_s):
+async def test_other_roles_exit_with_original_error_after_timeout(wait_s):
     async with Answering.open(refuses) as redis:
         with anyio.fail_after(10), pytest.raises(StoreRejected) as refused:
             await opened(settings(redis, wait_s), anyio.Event())
@@ -104,14 +106,14 @@ async def test_another_role_ends_with_the_same_words_when_the_time_is_over(wait_
     assert (redis.asked > 2) == (wait_s > 0)
 
 
-async def test_a_stop_while_it_waits_for_its_login_is_heard():
+async def test_stop_interrupts_wait_for_login():
     stop = anyio.Event()
     async with Answering.open(refuses) as redis:
         with anyio.fail_after(10):
             async with anyio.create_task_group() as tasks:
 
                 async def stop_soon() -> None:
-                    while not redis.asked:  # noqa: ASYNC110 - it counts by itself
+                    while not redis.asked:  # noqa: ASYNC110 - there is no event to wait for
                         await anyio.sleep(0.01)
                     stop.set()
 

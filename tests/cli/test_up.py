@@ -1,4 +1,4 @@
-"""`fogactors up` as the other commands of its user see it."""
+"""Test `fogactors up` together with other commands run by the same user."""
 
 from __future__ import annotations
 
@@ -101,14 +101,14 @@ if __name__ == "__main__":
 @pytest.fixture
 def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (tmp_path / "jobs.py").write_text(TASKS)
-    (tmp_path / "actors.toml").write_text('[bus]\nurl = "memory://"\n')  # the default, as in the file that lists all
+    (tmp_path / "actors.toml").write_text('[bus]\nurl = "memory://"\n')  # the default, as in the reference config file
     monkeypatch.chdir(tmp_path)
     return tmp_path
 
 
 @contextmanager
 def running(*words: str, until: str) -> Iterator[subprocess.Popen[str]]:
-    """Run a command until the end of the test, and wait for a line of it."""
+    """Start a command, wait for a line that contains `until`, and keep it running for the test."""
     process = start(*words)
     try:
         wait_line(process, until)
@@ -126,14 +126,14 @@ def up(here: Path) -> Iterator[subprocess.Popen[str]]:
 
 @pytest.fixture
 def shop(here: Path) -> Iterator[subprocess.Popen[str]]:
-    """A `fogactors up` that runs the worker of a service, too."""
+    """Provide a `fogactors up` that also runs a service's worker."""
     (here / "shop.py").write_text(SHOP)
     with running("up", "shop:shop", "--no-live", "--memory", until="worker-shop is up") as process:
         yield process
 
 
 def fog(*words: str) -> str:
-    """Run a command as a process of its own; what it prints."""
+    """Run a command in a subprocess and return its output."""
     return run("-m", "fogactors", *words)
 
 
@@ -144,7 +144,7 @@ def run(*words: str) -> str:
 
 
 @pytest.mark.usefixtures("up")
-def test_commands_of_the_same_user_find_it():
+def test_commands_of_same_user_discover_up():
     assert "tier-executor-light" in fog("ping")
     assert fog("submit", "jobs.add", "a=1", "b=2", "-i", "jobs") == "3\n"
     assert "jobs.fails failed after 1 attempt: ValueError: no luck" in fog("submit", "jobs.fails", "-i", "jobs")
@@ -154,7 +154,7 @@ def test_commands_of_the_same_user_find_it():
 
 
 @pytest.mark.usefixtures("here")
-def test_without_tasks_of_its_own_it_leaves_all_to_the_executors_of_others():
+def test_up_without_tasks_leaves_work_to_external_executors():
     with (
         running("up", "--no-live", "--memory", until="up is up"),
         running("run", "tier-executor", "--tier", "light", "-i", "jobs", until="tier-executor is up"),
@@ -163,7 +163,7 @@ def test_without_tasks_of_its_own_it_leaves_all_to_the_executors_of_others():
 
 
 @pytest.mark.usefixtures("up")
-def test_a_task_outlives_the_command_that_submitted_it():
+def test_task_outlives_submitting_command():
     task_id = fog("submit", "jobs.sleeps", "-i", "jobs", "--no-wait").strip()
     assert "jobs.sleeps" in fog("where", task_id)
     assert "cancelled" in fog("cancel", task_id)
@@ -176,7 +176,7 @@ def test_program_submits_to_separate_worker(here: Path):
         assert run("shop.py") == "ran in another process\n"
 
 
-def test_its_workers_come_back_after_a_restart(up: subprocess.Popen[str], here: Path):
+def test_workers_reconnect_after_up_restarts(up: subprocess.Popen[str], here: Path):
     (here / "shop.py").write_text(SHOP)
     with running("worker", "shop:shop", until="worker-shop is up") as worker:
         up.terminate()
@@ -189,20 +189,20 @@ def test_second_memory_instance_in_one_directory_is_rejected(up: subprocess.Pope
     assert fog("up", "--memory") == Mentions(up.pid)
 
 
-# -- with the workers of services
+# -- service workers
 
 
 @pytest.mark.parametrize("task", ["process", "submits", "submits_and_blocks"])
-def test_it_runs_the_tasks_of_a_service(shop: subprocess.Popen[str], task: str):
+def test_up_runs_service_tasks(shop: subprocess.Popen[str], task: str):
     assert fog("submit", "--service", "shop:shop", task) == f"{shop.pid}\n"
 
 
-def test_it_answers_the_calls_of_a_service(shop: subprocess.Popen[str]):
+def test_up_serves_service_calls(shop: subprocess.Popen[str]):
     call = "from shop import called, shop; shop.blocking.connect(); print(shop.blocking.call(called))"
     assert run("-c", call) == f"{shop.pid}\n"
 
 
-def test_tasks_drain_before_the_resources_of_their_service_close(shop: subprocess.Popen[str], here: Path):
+def test_tasks_drain_before_service_resources_close(shop: subprocess.Popen[str], here: Path):
     fog("submit", "--service", "shop:shop", "drains", "--no-wait")
     eventually_sync((here / "began").exists, "the task started")
     shop.terminate()
@@ -211,7 +211,7 @@ def test_tasks_drain_before_the_resources_of_their_service_close(shop: subproces
     assert not (here / "mark").exists()
 
 
-def test_the_broker_does_not_wait_for_the_resources_of_a_service(here: Path):
+def test_broker_does_not_wait_for_service_resources(here: Path):
     (here / "shop.py").write_text(SHOP)
     for name in ("mark", "shut"):
         (here / name).touch()
@@ -222,21 +222,21 @@ def test_the_broker_does_not_wait_for_the_resources_of_a_service(here: Path):
         wait_line(process, "worker-shop is up")
 
 
-def test_two_services_of_one_name_are_refused(here: Path):
+def test_duplicate_service_names_are_rejected(here: Path):
     for module in ("one", "two"):
         (here / f"{module}.py").write_text(SHOP)
     assert fog("up", "one:shop", "two:shop") == (Mentions("fogactors:", "shop"))
 
 
-def test_a_service_with_a_broker_of_its_own_is_refused(here: Path):
+def test_service_with_separate_broker_is_rejected(here: Path):
     (here / "shop.py").write_text(SHOP.replace('Service("shop")', 'Service("shop", url="amqp://rabbitmq1")'))
     assert fog("up", "shop:shop") == (Mentions("shop", "url=", "fogactors worker"))
 
 
-# -- with systemd
+# -- systemd
 
 
-def test_it_tells_systemd_when_it_is_up(here: Path, monkeypatch: pytest.MonkeyPatch):
+def test_up_notifies_systemd_when_ready(here: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("NOTIFY_SOCKET", "notify")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notices:
         notices.bind("notify")
@@ -245,7 +245,7 @@ def test_it_tells_systemd_when_it_is_up(here: Path, monkeypatch: pytest.MonkeyPa
             assert notices.recv(100) == b"READY=1"
 
 
-def test_the_unit_file_runs_the_command_with_its_options(here: Path):
+def test_unit_file_runs_command_with_its_options(here: Path):
     lines = fog("up", "-i", "jobs", "--data", 'my "100%" $data', "--service-file").splitlines()
     python = f'"{sys.executable}"' if " " in sys.executable else sys.executable
     start = rf'ExecStart={python} -m fogactors up -i jobs --data "my \"100%%\" $$data"'
@@ -253,14 +253,14 @@ def test_the_unit_file_runs_the_command_with_its_options(here: Path):
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="this machine has no systemd")
-def test_systemd_understands_the_unit_file(here: Path):
+def test_systemd_accepts_unit_file(here: Path):
     (here / "fogactors.service").write_text(fog("up", "--service-file"))
     verify = ["systemd-analyze", "verify", "--man=no", "./fogactors.service"]
     done = subprocess.run(verify, capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stderr) == (0, "")
 
 
-# -- its data
+# -- data directory
 
 
 @pytest.fixture
@@ -277,7 +277,7 @@ def test_results_survive_a_restart(data: Path):
         assert "succeeded" in fog("where", result["task_id"])
 
 
-def test_a_second_one_with_the_same_data_names_the_first(data: Path):
+def test_second_instance_on_same_data_identifies_first_instance(data: Path):
     with running("up", "--no-live", until="up is up") as first:
         second = start("up", "--no-live")
         _, err = second.communicate(timeout=20)
@@ -285,19 +285,19 @@ def test_a_second_one_with_the_same_data_names_the_first(data: Path):
     assert err == (Mentions(data, first.pid, "--data", "--memory"))
 
 
-def test_data_that_cannot_be_written_is_one_line_with_the_way_out(data: Path):
-    data.parent.parent.touch()  # a file where a folder should be: root may write everywhere else
+def test_unwritable_data_directory_prints_one_line_with_fix(data: Path):
+    data.parent.parent.touch()  # a file in place of a directory blocks even root
     assert fog("up") == (Mentions(data, "Not a directory", "--data", "--memory"))
 
 
-def test_a_user_without_a_home_folder_is_told_the_way_out(monkeypatch: pytest.MonkeyPatch):
+def test_missing_home_directory_is_reported_with_fix(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.delenv("XDG_DATA_HOME")
     monkeypatch.setattr(Path, "home", Mock(side_effect=RuntimeError))
     with raises(ConfigError, "home"):
         data_directory()
 
 
-def test_it_has_a_broker_of_its_own_whatever_clients_use(here: Path, monkeypatch: pytest.MonkeyPatch):
+def test_up_starts_its_own_broker_regardless_of_client_url(here: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("FOGACTORS_URL", "amqp://up:old@127.0.0.1:1")
     with running("up", "--no-live", "--memory", until="listening on"):
         pass

@@ -1,7 +1,7 @@
 """A pytest plugin that runs the tests of another AMQP client against a port.
 
-The client's own pytest loads it, in the folder of its sources. Its tests would start a RabbitMQ in Docker; they get the
-port instead.
+The client's pytest loads this plugin from the client's source directory. Its tests normally start RabbitMQ in Docker,
+so this plugin gives them the port instead.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ import os
 import pytest
 from yarl import URL
 
-from tests import docker_client  # the client's own
+from tests import docker_client  # the client's `tests` package
 
-ADDRESS = URL(os.environ["AMQP_URL"]).with_user("guest")  # as they expect
+ADDRESS = URL(os.environ["AMQP_URL"]).with_user("guest")  # the client's tests expect this user
 EXCEPTIONS = json.loads(os.environ["EXCEPTIONS"])
-"""Pairs: a part of the ids of tests, and whether they fail (otherwise they are not run)."""
+"""Pairs of a test ID substring and whether matching tests are expected to fail. If not, they are deselected."""
 
 
 class Docker:
@@ -52,7 +52,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Func
         (chosen if runs else others).append(item)
         if fails:
             item.add_marker(pytest.mark.xfail(strict=True))
-        if "memory_tracer" in item.fixturenames:  # it looks for leaks in the client, and takes most of the time
+        if "memory_tracer" in item.fixturenames:  # this slow fixture only checks the client for leaks
             item.fixturenames.remove("memory_tracer")
     config.hook.pytest_deselected(items=others)
     items[:] = chosen

@@ -15,14 +15,14 @@ from tests.support.cache import ROOT
 PAGE = (ROOT / "docs/foreign-clients.md").read_text()
 EXCEPTIONS = re.findall(r"^\| `(\S+)` \| (fails|not run) \| .+ \|$", PAGE, re.MULTILINE)
 LONG = ["heartbeat", "_stuck", "stairway", "test_no_free_channels"]
-"""Parts of the ids of tests that take seconds and are about the client alone."""
+"""ID substrings of slow tests that exercise only the client."""
 REPEATED = ["-named", "amqp_channel1", "amqp_channel2", "test_amqp_robust", "connect_robust", "Confirms::"]
-"""Parts of the ids of tests that differ from others only in the client's options."""
+"""ID substrings of tests that differ from others only in client options."""
 
 
 @pytest.mark.parametrize("suite", ["aiormq", "aio_pika"])
 @pytest.mark.parametrize("left_out", [[*LONG, *REPEATED], pytest.param([], marks=pytest.mark.slow)], ids=["", "all"])
-def test_the_tests_of_another_client_pass(suite: str, left_out: list[str], url: str, clients: Path, sources: Path):
+def test_third_party_client_suite_passes(suite: str, left_out: list[str], url: str, clients: Path, sources: Path):
     (folder,) = sources.glob(f"{suite}-*")
     exceptions = [(part, result == "fails") for part, result in EXCEPTIONS]
     exceptions += [(part, False) for part in left_out]
@@ -51,6 +51,6 @@ def test_the_tests_of_another_client_pass(suite: str, left_out: list[str], url: 
 
     done = run()
     assert re.search(r"\d\d\d passed", done.stdout)
-    if done.returncode:  # many of them wait for tenths of a second, which is too short on a busy machine
+    if done.returncode:  # many tests use subsecond timeouts, which are too short on a busy machine
         done = run("--last-failed")
     assert done.returncode == 0

@@ -13,7 +13,7 @@ HERE = Path(__file__).parent
 
 @contextmanager
 def worker(url: str, *command: str | Path) -> Iterator[None]:
-    """Run a worker meanwhile."""
+    """Run a worker for the duration of the `with` block."""
     process = subprocess.Popen(command, cwd=HERE, env=_environment(url), stdout=subprocess.DEVNULL)
     try:
         yield
@@ -34,13 +34,13 @@ def _environment(url: str) -> dict[str, str]:
     return {**os.environ, "AMQP_URL": url, "PYTHONPATH": str(HERE), "PYTHONWARNINGS": "ignore"}
 
 
-def test_a_celery_worker_runs_tasks_retries_and_delays(url: str, clients: Path):
+def test_celery_worker_runs_tasks_retries_and_delays(url: str, clients: Path):
     command = ["-m", "celery", "-A", "celery_app", "worker", "--concurrency", "2"]
     with worker(url, clients / "bin/python", *command):
         assert run(url, clients / "bin/python", "celery_app.py").split() == ["3", "1275", "pong", "2", "5"]
 
 
-def test_a_dramatiq_worker_runs_tasks_retries_and_delays(url: str, clients: Path, tmp_path: Path):
+def test_dramatiq_worker_runs_tasks_retries_and_delays(url: str, clients: Path, tmp_path: Path):
     command = ["-m", "dramatiq", "dramatiq_app", "--processes", "1", "--threads", "4"]
     with worker(url, clients / "bin/python", *command):
         printed = run(url, clients / "bin/python", "dramatiq_app.py", tmp_path / "done")

@@ -1,4 +1,4 @@
-"""RabbitMQ's tools run as processes that always end, and their output is parsed."""
+"""RabbitMQ's command-line tools run with a timeout, and their output is parsed."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ BOOTS = "Error: this command requires the 'rabbit' app to be running on the targ
 
 
 def ctl(folder: Path, script: str) -> Ctl:
-    """Return a `Ctl` whose every tool is this script."""
+    """Return a `Ctl` that runs this script in place of every tool."""
     tool = folder / "tool"
     tool.write_text(f"#!/bin/sh\n{script}\n")
     tool.chmod(0o755)
     return Ctl("rabbit@a", (str(tool),), {"PATH": "/usr/bin:/bin"})
 
 
-async def test_a_cluster_status_is_parsed(tmp_path):
+async def test_cluster_status_is_parsed(tmp_path):
     (tmp_path / "answer").write_text(STATUS_4_3)
 
     status = await ctl(tmp_path, f"cat {tmp_path}/answer").status()
@@ -49,7 +49,7 @@ async def test_a_cluster_status_is_parsed(tmp_path):
     ("output", "kind"),
     [(REFUSED, "refused"), (DOWN, "unavailable"), (BOOTS, "unavailable"), ("Error: no such queue", "failed")],
 )
-async def test_a_failure_has_its_kind(tmp_path, output, kind):
+async def test_failures_are_classified_by_output(tmp_path, output, kind):
     (tmp_path / "answer").write_text(output)
 
     with raises(CtlFailed, 69, "Error") as caught:
@@ -66,7 +66,7 @@ async def test_a_failure_has_its_kind(tmp_path, output, kind):
         ("a\nb\nc\nd", "a b c"),
     ],
 )
-async def test_a_failure_message_contains_the_reason(tmp_path, output, reason):
+async def test_failure_message_contains_reason(tmp_path, output, reason):
     (tmp_path / "answer").write_text(output)
     with pytest.raises(CtlFailed) as caught:
         await ctl(tmp_path, f"cat {tmp_path}/answer; exit 69").drain(5)
@@ -81,7 +81,7 @@ async def test_users_are_listed_with_their_tags(tmp_path):
     assert users == {"guest": frozenset({"administrator"}), "w": frozenset(), "x": frozenset()}
 
 
-async def test_critical_queues_are_named(tmp_path):
+async def test_quorum_critical_queues_are_listed(tmp_path):
     lines = "".join(f"queue 'q{n}' in vhost '/fog' will become unavailable if node a stops\n" for n in range(7))
     (tmp_path / "answer").write_text(lines)
 
@@ -91,8 +91,8 @@ async def test_critical_queues_are_named(tmp_path):
         await ctl(tmp_path, f'echo "{DOWN}"; exit 69').critical()
 
 
-async def test_grow_repeats_until_each_queue_and_stream_has_a_replica(tmp_path):
-    """RabbitMQ's `grow` reports success although a queue was refused, and leaves out streams."""
+async def test_grow_repeats_until_all_queues_and_streams_have_replicas(tmp_path):
+    """RabbitMQ's `grow` skips streams, and reports success even if it fails for a queue."""
     old = [
         {"name": "tasks.normal", "type": "quorum", "members": ["rabbit@b"]},
         {"name": "dlq.parked", "type": "stream", "members": ["rabbit@b", "rabbit@c"]},
@@ -114,19 +114,19 @@ async def test_grow_repeats_until_each_queue_and_stream_has_a_replica(tmp_path):
     ]
 
 
-async def test_a_queue_that_does_not_grow_is_an_error(tmp_path):
+async def test_grow_fails_if_replica_is_not_added(tmp_path):
     (tmp_path / "answer").write_text('[{"name": "tasks.normal", "type": "quorum", "members": ["rabbit@b"]}]')
 
     with raises(CtlFailed, "tasks.normal", "rabbit@a"):
         await ctl(tmp_path, f'case "$*" in *list_queues*) cat {tmp_path}/answer;; esac').grow("/fog")
 
 
-async def test_unexpected_output_is_shown_in_the_error(tmp_path):
+async def test_error_includes_unexpected_output(tmp_path):
     with raises(CtlFailed, "JSON", "hello"):
         await ctl(tmp_path, "echo hello").status()
 
 
-async def test_a_hanging_tool_is_killed_with_its_children(tmp_path):
+async def test_hung_tool_is_killed_with_its_children(tmp_path):
     pid = tmp_path / "pid"
     hung = ctl(tmp_path, f"sleep 1000 & echo $! > {pid}.new; mv {pid}.new {pid}; wait")
 
@@ -138,7 +138,7 @@ async def test_a_hanging_tool_is_killed_with_its_children(tmp_path):
 
 
 async def test_only_one_tool_runs_at_a_time(tmp_path):
-    """Each tool starts an Erlang machine, on a host whose broker needs the processor."""
+    """Each tool starts an Erlang VM, which competes with the broker for CPU time."""
     mark = tmp_path / "running"
     one = ctl(tmp_path, f"[ -e {mark} ] && exit 1; touch {mark}; sleep 0.1; rm {mark}")
     began = time.monotonic()
@@ -155,7 +155,7 @@ def _lives(pid: int) -> bool:
     return stat.exists() and stat.read_text().rpartition(")")[2].split()[0] not in "ZX"
 
 
-async def test_a_status_call_does_not_wait_for_a_long_command(tmp_path):
+async def test_status_does_not_wait_for_long_command(tmp_path):
     (tmp_path / "answer").write_text(STATUS_4_3)
     wait = f"touch {tmp_path}/begun; while [ ! -e {tmp_path}/seen ]; do sleep 0.02; done"
     tool = ctl(tmp_path, f'case "$*" in *rebalance*) {wait} ;; *) cat {tmp_path}/answer ;; esac')

@@ -1,4 +1,4 @@
-"""The data directory of a node, its marks, and the files that Erlang reads from it."""
+"""Tests of a node's data directory, its marker files, and the files that Erlang reads from it."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ def filled(base, *names):
         (base / name / "something").write_text("of value")
 
 
-def test_a_missing_folder_is_blank(tmp_path):
+def test_missing_directory_is_blank(tmp_path):
     assert DataDir(tmp_path / "new", NODE).state() == "blank"
 
 
-def test_the_folders_of_other_nodes_are_ignored(tmp_path):
+def test_directories_of_other_nodes_are_ignored(tmp_path):
     filled(tmp_path, "rabbit@ab", "rabbit@b")
 
     assert DataDir(tmp_path, NODE).state() == "blank"
 
 
-def test_data_that_an_interrupted_join_has_left_is_not_kept_data(tmp_path):
+def test_joining_mark_overrides_kept_state(tmp_path):
     filled(tmp_path, NODE)
     data = DataDir(tmp_path, NODE)
     assert data.state() == "kept"
@@ -43,14 +43,14 @@ def test_data_that_an_interrupted_join_has_left_is_not_kept_data(tmp_path):
     assert data.state() == "kept"
 
 
-def test_marks_survive_a_restart(tmp_path):
+def test_marks_survive_restart(tmp_path):
     DataDir(tmp_path, NODE).mark("growing")
 
     assert DataDir(tmp_path, NODE).marked("growing")
     assert not DataDir(tmp_path, NODE).marked("joining")
 
 
-def test_data_that_is_put_aside_can_be_restored(tmp_path):
+def test_archive_preserves_data(tmp_path):
     filled(tmp_path, NODE, f"{NODE}-plugins-expand", "rabbit@ab")
     data = DataDir(tmp_path, NODE)
 
@@ -61,7 +61,7 @@ def test_data_that_is_put_aside_can_be_restored(tmp_path):
     assert (tmp_path / "rabbit@ab" / "something").exists()
 
 
-def test_the_incarnation_moves_with_the_data(tmp_path):
+def test_incarnation_moves_with_data(tmp_path):
     filled(tmp_path, NODE)
     data = DataDir(tmp_path, NODE)
     assert data.incarnation() == 0
@@ -83,14 +83,14 @@ def test_the_incarnation_moves_with_the_data(tmp_path):
 
 
 @pytest.mark.parametrize("text", ["", "seven", "-1", "\x00\x00"])
-def test_an_unreadable_incarnation_counts_as_none(tmp_path, text):
+def test_unreadable_incarnation_is_zero(tmp_path, text):
     data = DataDir(tmp_path, NODE)
     data.set_incarnation(7)
     (tmp_path / f"{NODE}.incarnation").write_text(text)
     assert data.incarnation() == 0
 
 
-def test_without_the_joining_mark_no_data_is_removed(tmp_path):
+def test_clear_joining_removes_data_only_if_marked(tmp_path):
     filled(tmp_path, NODE, "rabbit@ab")
     data = DataDir(tmp_path, NODE)
 
@@ -103,14 +103,14 @@ def test_without_the_joining_mark_no_data_is_removed(tmp_path):
     assert (tmp_path / "rabbit@ab" / "something").exists()
 
 
-def test_only_the_owner_can_read_the_cookie(tmp_path):
+def test_cookie_is_readable_only_by_owner(tmp_path):
     (tmp_path / "secret").write_text("monster\n")
     config = ClusterConfig(
         node=NODE, nodes=(NODE,), data_dir=str(tmp_path / "data"), cookie_file=str(tmp_path / "secret")
     )
 
     install_cookie(config)
-    install_cookie(config)  # a second start finds one that it may not write to
+    install_cookie(config)  # A second start must cope with the existing read-only file.
 
     cookie = tmp_path / "data" / ".erlang.cookie"
     assert cookie.read_text() == "monster"
@@ -118,7 +118,7 @@ def test_only_the_owner_can_read_the_cookie(tmp_path):
     assert environment(config, {})["HOME"] == str(tmp_path / "data")
 
 
-def test_erlang_listens_only_on_the_network_of_the_nodes(tmp_path):
+def test_erlang_listens_only_on_cluster_network(tmp_path):
     config = ClusterConfig(node=NODE, nodes=(NODE,), data_dir=str(tmp_path), network="127.0.0.0/8")
 
     write_inetrc(config)
@@ -130,13 +130,13 @@ def test_erlang_listens_only_on_the_network_of_the_nodes(tmp_path):
     assert Path(found["ERL_INETRC"]).read_text().splitlines()[0] == own
 
 
-def test_a_host_without_an_address_on_the_nodes_network_is_refused(tmp_path):
+def test_host_without_cluster_network_address_is_rejected(tmp_path):
     config = ClusterConfig(node=NODE, nodes=(NODE,), data_dir=str(tmp_path), network="240.0.0.0/24")
     with raises(ConfigError, "240.0.0.0/24"):
         environment(config, {})
 
 
-def test_passwords_of_the_sentinel_do_not_reach_the_server(tmp_path):
+def test_sentinel_passwords_are_not_passed_to_server(tmp_path):
     config = ClusterConfig(node=NODE, nodes=(NODE,), data_dir=str(tmp_path))
 
     found = environment(config, {"FOGACTORS_USERS__ADMIN__PASSWORD": "x", "PATH": "/bin"})
@@ -145,5 +145,5 @@ def test_passwords_of_the_sentinel_do_not_reach_the_server(tmp_path):
     assert not [name for name in found if name.startswith("FOGACTORS_")]
 
 
-def test_a_short_node_name_is_completed():
+def test_short_node_name_gets_rabbit_prefix():
     assert [node_name(name) for name in ("rabbitmq1", "fog1@localhost")] == ["rabbit@rabbitmq1", "fog1@localhost"]

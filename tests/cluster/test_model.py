@@ -1,4 +1,4 @@
-"""The plan keeps its promises in every order of looks, actions and faults; see `tests/cluster/model`."""
+"""The planner maintains its invariants in every ordering of events. See `tests/cluster/model`."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ PAUSES = pytest.mark.parametrize(
     "pauses", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["khepri", "mnesia"]
 )
 SURVIVED = tuple(fault for fault in FAULTS if fault not in ("wipe", "move", "move with Redis"))
-"""Faults that leave every node its volume."""
+"""Faults in which no node loses its volume."""
 
 
 @PAUSES
-def test_a_healthy_cluster_heals_after_any_one_fault(pauses):
+def test_healthy_cluster_recovers_from_any_single_fault(pauses):
     found = explore(healthy(), FAULTS, 1, pauses=pauses)
 
     assert found.states > 1000
@@ -25,7 +25,7 @@ def test_a_healthy_cluster_heals_after_any_one_fault(pauses):
 
 
 @PAUSES
-def test_three_blank_nodes_form_one_cluster_despite_any_one_fault_that_spares_the_volumes(pauses):
+def test_cluster_forms_despite_single_fault_without_volume_loss(pauses):
     found = explore(State(declared=True), SURVIVED, 1, pauses=pauses)
 
     assert found.states > 5000
@@ -33,14 +33,14 @@ def test_three_blank_nodes_form_one_cluster_despite_any_one_fault_that_spares_th
 
 
 @PAUSES
-def test_messages_that_are_confirmed_while_a_cluster_forms_survive_one_crash(pauses):
+def test_messages_confirmed_during_formation_survive_one_crash(pauses):
     found = explore(State(), ("crash", "power"), 1, pauses=pauses)
 
     assert (found.violations, found.stuck, found.people) == ({}, [], {})
 
 
 @PAUSES
-def test_a_volume_lost_while_a_cluster_forms_heals_or_needs_a_person(pauses):
+def test_volume_loss_during_formation_recovers_or_alerts_operator(pauses):
     found = explore(State(declared=True), ("wipe", "move"), 1, pauses=pauses)
 
     assert (found.violations, found.stuck) == ({}, [])
@@ -51,7 +51,7 @@ def test_a_volume_lost_while_a_cluster_forms_heals_or_needs_a_person(pauses):
 @pytest.mark.parametrize(
     ("kinds", "count"), [(("crash", "wipe", "power"), 2), (("crash", "move", "redis"), 2), (("wipe", "crash"), 3)]
 )
-def test_several_faults_lose_nothing_and_need_a_person_only_if_waiting_cannot_help(kinds, count, pauses):
+def test_multiple_faults_cause_no_violation_or_silent_deadlock(kinds, count, pauses):
     found = explore(healthy(), kinds, count, pauses=pauses)
 
     assert (found.violations, found.stuck) == ({}, [])

@@ -1,4 +1,4 @@
-"""Looks at other nodes, with a port mapper that speaks the real protocol on a real socket."""
+"""Tests of peer probes against a fake port mapper that implements the real protocol over TCP."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.asyncio
 
 
 async def mapper(listener: anyio.abc.SocketListener, answer: bytes | None) -> None:
-    """Answer each request; with None stay silent."""
+    """Respond to each request with `answer`, or never respond if it is `None`."""
 
     async def serve(stream: anyio.abc.SocketStream) -> None:
         async with stream:
@@ -34,7 +34,7 @@ async def mapper(listener: anyio.abc.SocketListener, answer: bytes | None) -> No
         (None, "silent"),
     ],
 )
-async def test_the_port_mapper_tells_whether_a_node_runs(answer, found):
+async def test_port_mapper_response_determines_peer_state(answer, found):
     listener = await anyio.create_tcp_listener(local_host="127.0.0.1")
     port = listener.extra(anyio.abc.SocketAttribute.local_port)
     async with anyio.create_task_group() as tasks:
@@ -44,7 +44,7 @@ async def test_the_port_mapper_tells_whether_a_node_runs(answer, found):
     await listener.aclose()
 
 
-async def test_a_host_without_a_port_mapper_is_down():
+async def test_host_without_port_mapper_is_down():
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
@@ -52,11 +52,11 @@ async def test_a_host_without_a_port_mapper_is_down():
     assert await probe_peer("rabbit@127.0.0.1", port) == "down"
 
 
-async def test_an_unknown_host_is_unresolved():
+async def test_unknown_host_is_unresolved():
     assert await probe_peer("rabbit@no-such-host.invalid", 4369) == "unresolved"
 
 
-async def test_all_nodes_are_reached():
+async def test_all_peers_are_probed():
     found = await probe_peers(("a@127.0.0.1", "b@no-such-host.invalid"), 1)
 
     assert found == {"a@127.0.0.1": "down", "b@no-such-host.invalid": "unresolved"}

@@ -1,4 +1,4 @@
-"""The plan for single situations, and the actions that it never takes in any of all possible ones."""
+"""Tests of the planner's action in specific situations, and of its invariants in all situations."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def held_by(node: str | None) -> StoreView:
 
 
 TABLE: dict[str, tuple[View, type, str]] = {
-    # first boot of all
+    # first boot of all nodes
     "first boot, the lease is ours": (
         view(A, "blank", blank(B), blank(C), store=held_by(A)),
         Bootstrap,
@@ -102,7 +102,7 @@ TABLE: dict[str, tuple[View, type, str]] = {
         Start,
         (),
     ),
-    # a place that moved to another host and came back to the volume that it had left
+    # a node moved to another host and then returned to its old volume
     "stale, the others run with a later one": (
         view(C, "kept", up(A, "abc", "ab"), up(B, "abc", "ab"), incarnation=1, store=StoreView(incarnation=2)),
         Block,
@@ -147,7 +147,7 @@ TABLE: dict[str, tuple[View, type, str]] = {
         ForgetThenJoin,
         (),
     ),
-    # power cut of all three, started in any order
+    # power failure on all three nodes, which restart in any order
     "power cut, the first to come": (view(C, "kept", down(A), down(B)), Start, ()),
     "power cut, one boots, the others are blank to the eye": (
         view(A, "kept", down(B, "unresolved"), down(C, "silent")),
@@ -194,7 +194,7 @@ TABLE: dict[str, tuple[View, type, str]] = {
         Bootstrap,
         (),
     ),
-    # one that found nobody to join is up as a cluster of its own for a moment
+    # a node that found no peer to join briefly runs as a standalone cluster
     "one is up alone, and another may have the cluster's data": (
         view(C, "blank", up(B, "b"), down(A)),
         Wait,
@@ -210,7 +210,7 @@ TABLE: dict[str, tuple[View, type, str]] = {
         Wait,
         A,
     ),
-    # a majority's data is lost: only a person can decide
+    # a majority of the nodes lost their data, so an operator must decide
     "volumes of two lost, the survivor": (
         view(A, "kept", blank(B), blank(C), server="up", members=ALL, running=names("a")),
         Block,
@@ -246,7 +246,7 @@ TABLE: dict[str, tuple[View, type, str]] = {
         Wait,
         A,
     ),
-    # forgotten while it kept data
+    # a node was removed from the cluster but kept its data
     "forgotten, and its start failed": (view(C, "kept", up(A, "ab"), up(B, "ab"), failed=True), WipeThenJoin, ()),
     "forgotten, and it boots for too long": (
         view(C, "kept", up(A, "ab"), up(B, "ab"), failed=True, server="starting"),
@@ -279,7 +279,7 @@ TABLE: dict[str, tuple[View, type, str]] = {
         Start,
         (),
     ),
-    # volume of one lost while another is down
+    # one node lost its volume while another is down
     "volume lost while another is down": (
         view(C, "blank", up(A, "abc", "a"), down(B)),
         Wait,
@@ -291,7 +291,7 @@ TABLE: dict[str, tuple[View, type, str]] = {
         B,
     ),
     "volumes of two lost": (view(C, "blank", down(A), blank(B), store=held_by(C)), Wait, A),
-    # power cut with Redis gone
+    # power failure while Redis is unavailable
     "power cut, Redis gone": (view(A, "kept", down(B), down(C), store=None), Start, ()),
     "blank, Redis gone": (view(A, "blank", blank(B), blank(C), store=None), Wait, "Redis"),
     "blank beside a cluster, Redis gone": (view(C, "blank", up(A, "ab"), up(B, "ab"), store=None), Wait, "Redis"),
@@ -307,7 +307,7 @@ TABLE: dict[str, tuple[View, type, str]] = {
         ("quorum", B, C),
     ),
     "blank, majority lost": (view(C, "blank", down(A, "silent"), down(B, "silent")), Wait, "host"),
-    # Redis and the nodes differ: the nodes are right
+    # Redis disagrees with the nodes, which take precedence
     "Redis empty, the cluster lives, data kept": (view(C, "kept", up(A, "abc"), up(B, "abc")), Start, ()),
     "Redis empty, the cluster lives, blank": (
         view(C, "blank", up(A, "abc", "ab"), up(B, "abc", "ab")),
@@ -335,7 +335,7 @@ TABLE: dict[str, tuple[View, type, str]] = {
         Block,
         "clusters",
     ),
-    # wrong cookie; a name that resolves to nobody
+    # wrong cookie or unresolvable hostname
     "wrong cookie, blank": (
         view(B, "blank", down(A, "refused"), blank(C), store=held_by(B)),
         Block,
@@ -358,7 +358,7 @@ TABLE: dict[str, tuple[View, type, str]] = {
 
 
 @pytest.mark.parametrize("case", TABLE)
-def test_the_plan_for_each_situation(case):
+def test_plan_returns_expected_action(case):
     seen, kind, why = TABLE[case]
 
     action = plan(seen)
@@ -368,7 +368,7 @@ def test_the_plan_for_each_situation(case):
     assert isinstance(action, Ready) or action.reason
 
 
-def test_the_plan_names_a_peer_that_is_up():
+def test_plan_chooses_running_peer():
     assert plan(TABLE["first boot, one is up"][0]) == Join(A, Mentions(A))
     forget = plan(TABLE["volume of the first node lost"][0])
     assert isinstance(forget, ForgetThenJoin)
@@ -378,13 +378,13 @@ def test_the_plan_names_a_peer_that_is_up():
     assert wipe.peer in (A, B)
 
 
-def test_ready_names_the_missing_nodes():
+def test_ready_lists_missing_nodes():
     seen = view(A, "kept", up(B, "ab"), down(C), server="up", members=names("ab"), running=names("ab"))
 
     assert plan(seen) == Ready((C,))
 
 
-# -- over everything that one node of three can see
+# -- invariants over every view that one of three nodes can have
 
 
 def peers_of(name: str) -> Iterator[Peer]:
@@ -419,7 +419,7 @@ def all_views() -> Iterator[View]:
         )
 
 
-def test_no_view_leads_to_a_forbidden_action():
+def test_no_view_leads_to_forbidden_action():
     kinds: set[type] = set()
     for seen in all_views():
         action = plan(seen)
@@ -445,7 +445,7 @@ def test_no_view_leads_to_a_forbidden_action():
             case WipeThenJoin():
                 assert seen.data == "kept"
                 assert seen.failed or seen.server == "up"
-                assert b.members == c.members == names("bc")  # the majority of three, without us, and one cluster
+                assert b.members == c.members == names("bc")  # The other two nodes form one cluster, and a majority.
                 assert names("bc") <= b.running
             case Join(peer):
                 via = b if b.name == peer else c
@@ -461,7 +461,7 @@ def test_no_view_leads_to_a_forbidden_action():
     assert kinds == {Bootstrap, ForgetThenJoin, WipeThenJoin, Join, Start, Wait, Block, Ready}
 
 
-def test_no_destructive_action_without_a_visible_majority():
+def test_no_destructive_action_without_visible_majority():
     for seen in all_views():
         alone = msgspec.structs.replace(
             seen, peers=tuple(Peer(name=peer.name, reachability="silent") for peer in seen.peers), store=held_by(A)

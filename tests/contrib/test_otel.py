@@ -1,4 +1,4 @@
-"""Traces through tasks, events and calls on the embedded bus: passed on, and recorded by OpenTelemetry's SDK."""
+"""Trace propagation through tasks, events and calls on the embedded bus, and recording with the OpenTelemetry SDK."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ PARENT = f"00-{TRACE}-{SPAN}-01"
 
 
 class Spans(SpanProcessor):
-    """The spans that have ended."""
+    """A processor that collects finished spans."""
 
     def __init__(self) -> None:
         self.ended: list[ReadableSpan] = []
@@ -38,7 +38,7 @@ class Spans(SpanProcessor):
         return [span for span in self.ended if span.name == name]
 
     def path(self, span: ReadableSpan) -> str:
-        """Return the names of a span's ancestors and its own."""
+        """Return the names of a span's ancestors, followed by the span's name."""
         parents = [each for each in self.ended if span.parent and each.context.span_id == span.parent.span_id]
         return " > ".join([*map(self.path, parents), span.name])
 
@@ -139,12 +139,12 @@ def crash() -> None:
         ("", None),
     ],
 )
-def test_a_traceparent_is_parsed_by_the_rules_of_the_standard(text, parsed):
+def test_traceparent_parsing_follows_standard(text, parsed):
     assert parse(text) == parsed
 
 
 @pytest.mark.asyncio
-async def test_a_traceparent_reaches_children_events_and_calls():
+async def test_traceparent_reaches_children_events_and_calls():
     async with shop.testing():
         with traced(PARENT):
             handle = await order.submit()
@@ -152,14 +152,14 @@ async def test_a_traceparent_reaches_children_events_and_calls():
 
 
 @pytest.mark.asyncio
-async def test_a_retry_stays_in_its_trace():
+async def test_retry_stays_in_its_trace():
     async with shop.testing():
         with traced(PARENT):
             assert await (await flaky.submit()).result(timeout=30) == PARENT
 
 
 @pytest.mark.asyncio
-async def test_work_inherits_no_trace_from_the_start_of_its_worker_or_from_earlier_work():
+async def test_work_inherits_no_trace_from_worker_startup_or_earlier_work():
     with traced(PARENT):
         async with shop.testing():
             await (await order.submit()).result(timeout=30)
@@ -168,7 +168,7 @@ async def test_work_inherits_no_trace_from_the_start_of_its_worker_or_from_earli
 
 
 @pytest.mark.asyncio
-async def test_a_task_with_an_invalid_traceparent_runs_outside_of_any_trace():
+async def test_task_with_invalid_traceparent_runs_without_trace():
     async with shop.testing() as fog:
         handle = await fog.submitter.submit_raw("in_loop", Raw(b"{}"), traceparent="\x1b[2J")
         assert await handle.result(timeout=30) is None
@@ -220,7 +220,7 @@ async def test_spans_follow_the_messaging_conventions(spans: Spans):
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("name", ["flaky", "order.lost"])
-async def test_each_attempt_is_a_span_with_its_error(spans: Spans, name):
+async def test_each_attempt_records_span_with_its_error(spans: Spans, name):
     async with shop.testing():
         await (flaky.submit() if name == "flaky" else shop.publish(name))
         await eventually(lambda: len(spans.named(f"process {name}")) == 2, "both attempts have ended")
@@ -235,7 +235,7 @@ async def test_each_attempt_is_a_span_with_its_error(spans: Spans, name):
 @pytest.mark.parametrize(
     ("task", "error"), [(hang.options(time_limit=0.05), "TimeLimitExceeded"), (crash, "ChildCrashed")]
 )
-async def test_an_attempt_that_never_returns_is_a_failed_span(spans: Spans, task, error):
+async def test_attempt_that_never_returns_records_failed_span(spans: Spans, task, error):
     async with shop.testing():
         await task.submit()
         await eventually(lambda: bool(spans.named(f"process {task.name}")), "an attempt has ended", timeout=30)
@@ -243,7 +243,7 @@ async def test_an_attempt_that_never_returns_is_a_failed_span(spans: Spans, task
 
 
 @pytest.mark.asyncio
-async def test_a_cancelled_task_is_no_error(spans: Spans):
+async def test_cancelled_task_is_not_an_error(spans: Spans):
     async with shop.testing() as fog:
         handle = await hang.submit()
         await fog.recorder.wait_for(TaskStarted, name="hang")
@@ -252,7 +252,7 @@ async def test_a_cancelled_task_is_no_error(spans: Spans):
 
 
 @pytest.mark.asyncio
-async def test_a_failed_call_is_an_error_at_both_ends(spans: Spans):
+async def test_failed_call_is_error_on_client_and_server(spans: Spans):
     async with shop.testing():
         with pytest.raises(RemoteError):
             await price.call(fail=True)
@@ -261,7 +261,7 @@ async def test_a_failed_call_is_an_error_at_both_ends(spans: Spans):
 
 
 @pytest.mark.asyncio
-async def test_a_refused_publish_is_a_failed_span(spans: Spans):
+async def test_rejected_publish_records_failed_span(spans: Spans):
     async with shop.testing():
         with pytest.raises(MessageTooLarge):
             await in_loop.submit("x" * 2**21)
@@ -269,7 +269,7 @@ async def test_a_refused_publish_is_a_failed_span(spans: Spans):
 
 
 @pytest.mark.asyncio
-async def test_a_trace_that_is_not_sampled_is_passed_on_without_spans(spans: Spans):
+async def test_unsampled_trace_propagates_without_spans(spans: Spans):
     async with shop.testing():
         with traced(f"00-{TRACE}-{SPAN}-00"):
             _, trace, _, flags = (await (await in_loop.submit()).result(timeout=30)).split("-")
@@ -277,7 +277,7 @@ async def test_a_trace_that_is_not_sampled_is_passed_on_without_spans(spans: Spa
 
 
 @pytest.mark.asyncio
-async def test_an_attempt_with_an_invalid_traceparent_begins_a_trace_that_its_result_names(spans: Spans):
+async def test_invalid_traceparent_starts_new_trace_recorded_in_result(spans: Spans):
     with tracer.start_as_current_span("start of the worker"):
         async with shop.testing(skip_delays=False) as fog:
             uninstrument()
@@ -291,7 +291,7 @@ async def test_an_attempt_with_an_invalid_traceparent_begins_a_trace_that_its_re
 
 
 @pytest.mark.asyncio
-async def test_all_steps_of_a_flow_are_in_one_trace_that_its_result_names(spans: Spans):
+async def test_flow_steps_share_one_trace_recorded_in_result(spans: Spans):
     async with shop.testing():
         result = await (await chain(in_loop.call(), in_loop.call()).submit()).outcome(30)
     (trace,) = {span.context.trace_id for span in spans.ended}

@@ -1,7 +1,7 @@
-"""Run async tests in virtual time on trio; those marked `every_loop` also on asyncio and uvloop, in real time.
+"""Run async tests on trio in virtual time.
 
-A test that waits for ever fails after `LIMIT_S`. One that is shielded from that ends the run with the stacks of all
-threads.
+Tests marked `every_loop` also run on asyncio and uvloop, in real time. A test that hangs fails after `LIMIT_S`. If it
+is shielded from cancellation, the test run is aborted and the stacks of all threads are printed.
 """
 
 import faulthandler
@@ -60,7 +60,7 @@ def pytest_pyfunc_call(pyfuncitem):
 
 @pytest.fixture
 def script():
-    """A script; the test fails if two incarnations overlapped, or if one still runs at its end."""
+    """Provide a script. The test fails if two incarnations overlap or if one is still running at teardown."""
     script = Script()
     yield script
     assert script.overlaps == []
@@ -115,7 +115,7 @@ class Gate:
         return tree["gate"]
 
     async def open(self, count):
-        """Let the actor read, and return its messages once there are `count`."""
+        """Let the actor read its mailbox, and return the messages once it has received `count` of them."""
         self.opened.set()
         while len(self.read) < count:  # noqa: ASYNC110 - the actor under test must not know of the test
             await anyio.sleep(0.001)

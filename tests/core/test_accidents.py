@@ -1,4 +1,4 @@
-"""End actors by cancellation, panics and `sys.exit`, and find those that do not end."""
+"""Tests for actors that exit through cancellation, a panic or `sys.exit`, and for detecting stuck actors."""
 
 import asyncio
 
@@ -12,7 +12,7 @@ from tests.panics import PanicException
 from tests.support.errors import raises
 
 
-async def test_a_child_that_shields_itself_is_reported_and_nothing_takes_its_place(tree, script):
+async def test_shielded_child_is_reported_and_not_replaced(tree, script):
     with raises(ChildStuckError, "root/b"):
         async with tree:
             await tree.grow(script.child("a"), script.child("b", shutdown_s=1), strategy="one_for_all")
@@ -24,7 +24,7 @@ async def test_a_child_that_shields_itself_is_reported_and_nothing_takes_its_pla
     assert script.ids("started") == ["a", "b"]
 
 
-async def test_a_start_that_shields_itself_is_stuck(tree):
+async def test_shielded_start_is_reported_as_stuck(tree):
     starts = []
 
     class Shielded(Actor):
@@ -40,7 +40,7 @@ async def test_a_start_that_shields_itself_is_stuck(tree):
     assert {event.path for event in tree.recorder.of(ChildStuck)} == {"root/a", "root"}
 
 
-async def test_a_stuck_child_that_ends_after_all_can_be_started_again(tree, script):
+async def test_stuck_child_can_be_restarted_once_it_exits(tree, script):
     async with tree:
         await tree.grow(script.child("a", shutdown_s=1))
         await tree["a"].tell(Shield())
@@ -53,7 +53,7 @@ async def test_a_stuck_child_that_ends_after_all_can_be_started_again(tree, scri
         assert await tree.states() == {"a": "stopped"}
 
 
-# -- cancellations that nobody asked for, and panics
+# -- unexpected cancellations and panics
 
 
 def stray_by_future():
@@ -86,7 +86,7 @@ async def panic():
     ],
 )
 @pytest.mark.parametrize("where", ["on_start", "handle", "on_stop"])
-async def test_a_base_exception_is_a_failure_of_one_actor_only(tree, script, stray, told, where):
+async def test_base_exception_fails_only_one_actor(tree, script, stray, told, where):
     class Victim(Actor):
         async def on_start(self):
             if where == "on_start" and self.ctx.incarnation == 2:
@@ -109,6 +109,6 @@ async def test_a_base_exception_is_a_failure_of_one_actor_only(tree, script, str
         if where == "handle":
             (exited,) = tree.recorder.of(ActorExited)
             assert str(exited.exit).startswith(f"failed: {told}")
-        await anyio.sleep(0.01)  # the silent end of a task group takes a turn or two
+        await anyio.sleep(0.01)  # A task group needs a few loop iterations to exit silently.
         assert script.ids("stopped") == []
         assert await tree.states() == {"a": "running", "victim": "running"}

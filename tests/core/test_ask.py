@@ -1,4 +1,4 @@
-"""Answer every ask with a value, an error or a timeout."""
+"""Every ask completes with a value, an error or a timeout."""
 
 import anyio
 import pytest
@@ -10,7 +10,7 @@ from tests.support.errors import Mentions, raises
 
 
 async def turns():
-    """Let all other tasks run until they wait. trio runs ready tasks in no fixed order."""
+    """Run all other tasks until they block. trio does not run ready tasks in a fixed order."""
     for _ in range(4):
         await anyio.lowlevel.checkpoint()
 
@@ -24,7 +24,7 @@ async def asked(ref, message="question", **options):
 
 
 @pytest.mark.every_loop
-async def test_ask_returns_the_answer_or_raises_a_remote_error(tree, script):
+async def test_ask_returns_reply_or_raises_remote_error(tree, script):
     async with tree:
         await tree.grow(script.child("a"))
         assert await tree["a"].ask({"n": 1}) == {"n": 1}
@@ -41,7 +41,7 @@ async def test_ask_returns_the_answer_or_raises_a_remote_error(tree, script):
         pytest.param(lambda ref: ref.tell(Return()), id="return"),
     ],
 )
-async def test_each_unread_ask_is_answered_when_the_actor_ends(tree, script, end):
+async def test_queued_asks_get_replies_when_actor_exits(tree, script, end):
     async with tree:
         await tree.grow(script.child("a", restart="temporary"))
         ref, answers = tree["a"], []
@@ -59,8 +59,8 @@ async def test_each_unread_ask_is_answered_when_the_actor_ends(tree, script, end
 
 @pytest.mark.parametrize("end", ["stop", "kill"])
 @pytest.mark.every_loop
-async def test_the_ask_in_progress_is_answered_when_the_actor_ends(tree, script, end):
-    """The current ask and the unread ones are answered before the cleanup."""
+async def test_current_ask_gets_reply_when_actor_exits(tree, script, end):
+    """The current ask and the queued asks receive replies before cleanup starts."""
     async with tree:
         await tree.grow(script.child("a", restart="temporary", shutdown_s=0.05, stop_takes_s=0.04))
         ref, answers = tree["a"], {}
@@ -80,7 +80,7 @@ async def test_the_ask_in_progress_is_answered_when_the_actor_ends(tree, script,
         assert {name: type(answer) for name, answer in answers.items()} == {"under way": ActorDead, "queued": ActorDead}
 
 
-async def test_asks_do_not_wait_for_the_cleanup_of_an_actor(tree):
+async def test_asks_do_not_wait_for_actor_cleanup(tree):
     class Fails(Actor):
         async def run(self):
             await fail.wait()
@@ -108,7 +108,7 @@ async def test_asks_do_not_wait_for_the_cleanup_of_an_actor(tree):
         assert took == {"queued": 0, "blocked": 0, "too late": 0}
 
 
-async def test_a_stopping_supervisor_answers_requests_at_once(tree, script):
+async def test_stopping_supervisor_replies_immediately(tree, script):
     async with tree:
         await tree.grow(script.child("a", stop_takes_s=4))
         tree.root.stop()
@@ -119,7 +119,7 @@ async def test_a_stopping_supervisor_answers_requests_at_once(tree, script):
 
 
 @pytest.mark.every_loop
-async def test_an_ask_times_out(tree, script):
+async def test_ask_times_out(tree, script):
     async with tree:
         await tree.grow(script.child("a", shutdown_s=0))
         error, took = await asked(tree["a"], Hang(), timeout=0.05)
@@ -128,7 +128,7 @@ async def test_an_ask_times_out(tree, script):
         assert 0.05 <= took < 5
 
 
-async def test_the_timeout_of_an_ask_includes_the_wait_for_mailbox_space(tree, gate):
+async def test_ask_timeout_includes_wait_for_mailbox_space(tree, gate):
     async with tree:
         ref = await gate.grow(tree, mailbox=1)
         await ref.tell("in the way")
@@ -154,7 +154,7 @@ async def test_abandoned_asks_are_not_handled(tree, gate):
 
 
 @pytest.mark.every_loop
-async def test_messages_to_an_actor_that_is_down_raise(tree, script):
+async def test_sending_to_down_actor_raises(tree, script):
     async with tree:
         await tree.grow(script.child("a", restart="temporary"))
         with raises(ActorDead, "root/nobody"):
@@ -169,7 +169,7 @@ async def test_messages_to_an_actor_that_is_down_raise(tree, script):
             ref.tell_nowait("hello")
 
 
-async def test_a_hundred_asks_time_out_together(tree, script):
+async def test_hundred_asks_time_out_together(tree, script):
     async with tree:
         await tree.grow(script.child("a", shutdown_s=0))
         took = []

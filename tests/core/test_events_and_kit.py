@@ -1,4 +1,4 @@
-"""Hand events to subscribers that may fail, and test the kit for actors."""
+"""Tests for event delivery to subscribers that may fail, and for the actor test kit."""
 
 import sys
 
@@ -21,7 +21,7 @@ class Occurred:
 
 @pytest.mark.asyncio_loops
 @pytest.mark.parametrize("error", [ValueError, PanicException])
-async def test_a_subscriber_that_raises_is_removed_and_the_others_go_on(error):
+async def test_failing_subscriber_is_removed_and_others_continue(error):
     events, calls = Events(), []
 
     def bad(event):
@@ -39,7 +39,7 @@ async def test_a_subscriber_that_raises_is_removed_and_the_others_go_on(error):
     assert (one, two) == ("one", "two")
 
 
-def test_a_subscriber_may_leave_or_emit_while_it_fails():
+def test_failing_subscriber_can_unsubscribe_or_emit():
     events = Events()
 
     def leaves_and_raises(event):
@@ -58,7 +58,7 @@ def test_a_subscriber_may_leave_or_emit_while_it_fails():
     assert [event for event in recorder.events if isinstance(event, str)] == ["two", "one"]
 
 
-def test_a_subscriber_gets_only_the_types_that_it_wants():
+def test_subscriber_receives_only_requested_types():
     events, got = Events(), []
     stop = events.subscribe(got.append, lambda kind: issubclass(kind, str))
     events.emit(1)
@@ -69,7 +69,7 @@ def test_a_subscriber_gets_only_the_types_that_it_wants():
 
 
 @pytest.mark.every_loop
-async def test_a_failing_subscriber_does_not_hurt_the_tree(tree, script):
+async def test_failing_subscriber_does_not_affect_tree(tree, script):
     async with tree:
         tree.events.subscribe(lambda event: 1 / 0)
         await tree.grow(script.child("a"))
@@ -102,7 +102,7 @@ async def test_wait_for_sees_earlier_and_later_events():
     assert recorder.of(str) == []
 
 
-async def test_a_failed_wait_lists_the_events_seen():
+async def test_failed_wait_lists_recorded_events():
     events = Events()
     recorder = EventRecorder(events)
     events.emit(Occurred("a", n=1))
@@ -112,7 +112,7 @@ async def test_a_failed_wait_lists_the_events_seen():
     assert anyio.current_time() == pytest.approx(3)
 
 
-async def test_an_unknown_event_field_is_an_error():
+async def test_unknown_event_field_raises():
     events = Events()
     recorder = EventRecorder(events)
     events.emit(Occurred())
@@ -124,7 +124,7 @@ async def test_an_unknown_event_field_is_an_error():
 
 
 @pytest.mark.every_loop
-async def test_the_script_records_each_start_and_stop(tree, script):
+async def test_script_records_each_start_and_stop(tree, script):
     async with tree:
         await tree.grow(script.child("a", fail_starts=0), script.child("b", shutdown_s=0.01))
         script["a"].fail_starts = 1
@@ -145,7 +145,7 @@ async def test_the_script_records_each_start_and_stop(tree, script):
     assert tree.recorder.of(ActorExited, "root/b")[0].exit.kind == "killed"
 
 
-def test_the_script_reports_overlapping_incarnations():
+def test_script_reports_overlapping_incarnations():
     script = Script()
     script.record_start("a")
     script.record_start("a")
@@ -155,7 +155,7 @@ def test_the_script_reports_overlapping_incarnations():
 # -- time
 
 
-def test_run_virtual_returns_the_result_and_does_not_wait():
+def test_run_virtual_returns_result_without_waiting():
     async def day(hours):
         await anyio.sleep(hours * 3600)
         return anyio.current_time()
@@ -163,12 +163,12 @@ def test_run_virtual_returns_the_result_and_does_not_wait():
     assert run_virtual(day, 24) == pytest.approx(86_400)
 
 
-def test_run_virtual_fails_a_deadlock_at_once():
+def test_run_virtual_fails_immediately_on_deadlock():
     with pytest.raises(TimeoutError):
         run_virtual(anyio.sleep_forever, within_s=60)
 
 
-def test_without_trio_the_error_says_what_to_do(monkeypatch):
+def test_missing_trio_error_suggests_fix(monkeypatch):
     monkeypatch.setitem(sys.modules, "trio.testing", None)
     with raises(RuntimeError, "pip install trio"):
         run_virtual(anyio.sleep_forever)

@@ -16,7 +16,7 @@ from tests.support.errors import raises
     [
         (Intensity(0, 5), [0], [True]),
         (Intensity(1, 5), [0, 1], [False, True]),
-        (Intensity(1, 5), [0, 5], [False, True]),  # exactly period_s old still counts
+        (Intensity(1, 5), [0, 5], [False, True]),  # A restart exactly period_s ago still counts.
         (Intensity(1, 5), [0, 5.001], [False, False]),
         (Intensity(3, 10), [0, 1, 2, 3], [False, False, False, True]),
         (Intensity(3, 10), [0, 4, 8, 12, 16], [False] * 5),
@@ -36,13 +36,13 @@ def test_intensity(limit, times, too_many):
     st.floats(0.1, 20),
     st.lists(st.floats(0, 10, allow_nan=False, allow_infinity=False), max_size=60),
 )
-def test_no_window_holds_more_restarts_than_allowed(most, period_s, gaps):
+def test_restarts_in_any_window_stay_within_limit(most, period_s, gaps):
     limit, window, now, allowed = Intensity(most, period_s), (), 0.0, []
     for gap in gaps:
         now += gap
         window, too_many = limit.record(window, now)
         if too_many:
-            window = window[:-1]  # not done
+            window = window[:-1]  # The restart was not performed.
         else:
             allowed.append(now)
     assert all(sum(0 <= at - start <= period_s for at in allowed) <= most for start in allowed)
@@ -63,7 +63,7 @@ def test_backoff(backoff, delays):
 
 
 @given(st.integers(0, 10**9), st.floats(0, 1), st.integers())
-def test_delays_stay_within_the_jitter_also_after_long_outages(tries, jitter, seed):
+def test_delays_stay_within_jitter_even_after_long_outages(tries, jitter, seed):
     plain = Backoff(0.2, 30, 2, 0).delay(tries, random.Random(0))
     delay = Backoff(0.2, 30, 2, jitter).delay(tries, random.Random(seed))
     assert plain * (1 - jitter) <= delay <= plain <= 30
@@ -81,6 +81,6 @@ def test_delays_stay_within_the_jitter_also_after_long_outages(tries, jitter, se
         (lambda: Backoff(jitter=1.5), ("jitter", 1.5)),
     ],
 )
-def test_wrong_numbers_are_refused(make, problem):
+def test_invalid_numbers_are_rejected(make, problem):
     with raises(SpecError, problem):
         make()

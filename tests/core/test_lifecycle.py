@@ -1,4 +1,4 @@
-"""Start children from left to right, and stop them in exact reverse."""
+"""Children start from left to right and stop in reverse order."""
 
 import asyncio
 
@@ -36,7 +36,7 @@ UP, DOWN = list("abcdefg"), list("gfedcba")
 
 
 @pytest.mark.every_loop
-async def test_starts_left_to_right_each_up_before_the_next(tree, script):
+async def test_children_start_sequentially_from_left_to_right(tree, script):
     async with tree:
         await tree.grow(*three_levels(script, start_takes_s=0.001))
         assert script.ids("started") == UP
@@ -46,7 +46,7 @@ async def test_starts_left_to_right_each_up_before_the_next(tree, script):
 
 @pytest.mark.every_loop
 @pytest.mark.parametrize("stop_takes_s", [0, 0.002])
-async def test_leaving_stops_in_exact_reverse(tree, script, stop_takes_s):
+async def test_exiting_system_stops_actors_in_reverse_order(tree, script, stop_takes_s):
     async with tree:
         await tree.grow(*three_levels(script, stop_takes_s=stop_takes_s))
     assert script.ids("stopped") == DOWN
@@ -54,7 +54,7 @@ async def test_leaving_stops_in_exact_reverse(tree, script, stop_takes_s):
 
 
 @pytest.mark.every_loop
-async def test_cancelling_the_whole_tree_stops_in_exact_reverse(tree, script):
+async def test_cancelling_tree_stops_actors_in_reverse_order(tree, script):
     with anyio.CancelScope() as scope:
         async with tree:
             await tree.grow(*three_levels(script, stop_takes_s=0.002))
@@ -66,7 +66,7 @@ async def test_cancelling_the_whole_tree_stops_in_exact_reverse(tree, script):
 
 
 @pytest.mark.every_loop
-async def test_failure_of_the_root_stops_in_exact_reverse_and_is_raised(tree, script):
+async def test_root_failure_stops_actors_in_reverse_and_propagates(tree, script):
     with pytest.raises(RestartIntensityExceeded):  # noqa: PT012
         async with tree:
             await tree.grow(*three_levels(script, stop_takes_s=0.002), intensity=Intensity(0, 5))
@@ -76,7 +76,7 @@ async def test_failure_of_the_root_stops_in_exact_reverse_and_is_raised(tree, sc
 
 
 @pytest.mark.every_loop
-async def test_an_error_in_the_body_leaves_as_it_is(tree, script):
+async def test_error_in_body_propagates_unchanged(tree, script):
     with pytest.raises(KeyError):  # noqa: PT012
         async with tree:
             await tree.grow(*three_levels(script))
@@ -84,8 +84,8 @@ async def test_an_error_in_the_body_leaves_as_it_is(tree, script):
     assert script.ids("stopped") == DOWN
 
 
-async def test_a_root_that_is_killed_ends_the_system(tree, script):
-    """Nothing restarts a root, so the body must learn of its end."""
+async def test_killing_root_stops_system(tree, script):
+    """A root is never restarted, so its exit must propagate to the body of the `async with` block."""
     with raises(ActorDead, "root", "killed"):
         async with tree:
             root = await tree.grow(script.child("a"))
@@ -93,7 +93,7 @@ async def test_a_root_that_is_killed_ends_the_system(tree, script):
             await anyio.sleep_forever()
 
 
-async def test_a_root_that_is_stopped_ends_alone(tree, script):
+async def test_stopping_root_does_not_affect_other_roots(tree, script):
     async with tree:
         root = await tree.grow(script.child("a"))
         other = await tree.start(script.child("other"))
@@ -106,7 +106,7 @@ async def test_a_root_that_is_stopped_ends_alone(tree, script):
         assert await tree["a"].ask("hello") == "hello"
 
 
-async def test_roots_stop_in_reverse_when_one_ends_meanwhile(tree, script):
+async def test_roots_stop_in_reverse_when_one_exits_during_shutdown(tree, script):
     async with tree:
         first = await tree.start(script.child("first"))
         await tree.start(script.child("second"))
@@ -116,8 +116,8 @@ async def test_roots_stop_in_reverse_when_one_ends_meanwhile(tree, script):
 
 
 @pytest.mark.asyncio_loops
-async def test_cancellation_from_outside_anyio_stops_in_reverse_and_goes_on():
-    """`asyncio.run` cancels like this on Ctrl-C."""
+async def test_native_cancellation_stops_actors_in_reverse_and_propagates():
+    """This is how `asyncio.run` cancels the main task on Ctrl-C."""
     order = []
 
     class Noting(Actor):
@@ -142,11 +142,11 @@ async def test_cancellation_from_outside_anyio_stops_in_reverse_and_goes_on():
     assert order == ["root/c", "root/b", "root/a"]
 
 
-# -- starts
+# -- startup
 
 
 @pytest.mark.every_loop
-async def test_a_failed_start_stops_the_earlier_siblings_in_reverse(tree, script):
+async def test_failed_start_stops_earlier_siblings_in_reverse(tree, script):
     async with tree:
         children = three_levels(script)
         script["e"].fail_starts = 1
@@ -161,7 +161,7 @@ async def test_a_failed_start_stops_the_earlier_siblings_in_reverse(tree, script
         assert tree.tree() == ()
 
 
-async def test_a_start_that_takes_too_long_fails(tree, script):
+async def test_slow_start_times_out(tree, script):
     async with tree:
         with raises(StartFailed, "root/b", 2):
             await tree.grow(script.child("a"), script.child("b", start_takes_s=60, start_s=2))
@@ -169,7 +169,7 @@ async def test_a_start_that_takes_too_long_fails(tree, script):
         assert script.ids("stopped") == ["a"]
 
 
-async def test_a_restart_that_takes_too_long_is_a_failed_restart(tree, script):
+async def test_restart_timeout_counts_as_failed_restart(tree, script):
     async with tree:
         await tree.grow(script.child("a", start_s=2), exceeded="pause")
         script["a"].start_takes_s = 60
@@ -184,8 +184,8 @@ async def test_a_restart_that_takes_too_long_is_a_failed_restart(tree, script):
 
 
 @pytest.mark.parametrize("where", ["root", "root/middle", "root/middle/low"])
-async def test_stop_during_a_slow_restart_ends_it_promptly(tree, script, where):
-    """The stop may come at any level. Only if it comes at the root, d finishes its start and is stopped, too."""
+async def test_stop_interrupts_slow_restart_promptly(tree, script, where):
+    """The stop can target any level. Child d finishes starting, and is then stopped, only if the root is the target."""
     async with tree:
         await tree.grow(*three_levels(script, stop_takes_s=3), exceeded="pause")
         script["d"].start_takes_s = 8
@@ -204,8 +204,8 @@ async def test_stop_during_a_slow_restart_ends_it_promptly(tree, script, where):
 
 
 @pytest.mark.parametrize("how", ["scope", "system"])
-async def test_cancelling_a_start_stops_the_started_actors_in_reverse(tree, script, how):
-    """The started actors need more time to stop than a killed worker gets."""
+async def test_cancelling_start_stops_started_actors_in_reverse(tree, script, how):
+    """The started actors take longer to stop than the time allowed for a killed worker."""
     children = three_levels(script, stop_takes_s=3)
     script["e"].start_takes_s = 8
     if how == "scope":
@@ -224,7 +224,7 @@ async def test_cancelling_a_start_stops_the_started_actors_in_reverse(tree, scri
     assert not tree.recorder.of(ChildStuck)
 
 
-async def test_a_root_is_not_started_twice_at_once(tree, script):
+async def test_root_cannot_be_started_twice_concurrently(tree, script):
     async with tree, anyio.create_task_group() as group:
         spec = script.child("a", start_takes_s=1, stop_takes_s=1)
         group.start_soon(tree.start, spec)
@@ -238,7 +238,7 @@ async def test_a_root_is_not_started_twice_at_once(tree, script):
             await tree.start(spec)
 
 
-# -- stops
+# -- shutdown
 
 
 @pytest.mark.parametrize(
@@ -256,7 +256,7 @@ async def test_stop_waits_for_shutdown_s_then_cancels(tree, script, command, tak
         assert tree.recorder.of(ActorExited)[0].exit.kind == ("killed" if command else "stopped")
 
 
-async def test_cleanup_that_takes_too_long_is_cut_short(tree, script):
+async def test_slow_cleanup_is_cancelled(tree, script):
     async with tree:
         await tree.grow(script.child("a", shutdown_s=2, stop_takes_s=60))
         began = anyio.current_time()
@@ -264,14 +264,14 @@ async def test_cleanup_that_takes_too_long_is_cut_short(tree, script):
         assert anyio.current_time() - began == pytest.approx(2, abs=0.01)
 
 
-async def test_shutdown_s_of_zero_cancels_at_once(tree, script):
+async def test_zero_shutdown_s_cancels_immediately(tree, script):
     async with tree:
         await tree.grow(script.child("a", shutdown_s=0))
     assert tree.recorder.of(ActorExited, "root/a")[0].exit.kind == "killed"
 
 
-async def test_asks_time_out_during_a_shutdown(tree, script):
-    """The timers run until the last actor has stopped: a drainer asks a hanging sibling."""
+async def test_asks_time_out_during_shutdown(tree, script):
+    """Timers run until the last actor stops. Here, a draining actor asks a sibling that hangs."""
     errors = []
 
     class Drainer(Actor):
@@ -306,7 +306,7 @@ async def test_asks_time_out_during_a_shutdown(tree, script):
         ({"overflow": "grow"}, ("overflow", "block", "reject", "drop_oldest", "grow")),
     ],
 )
-async def test_a_wrong_spec_is_refused_before_anything_starts(tree, script, child, problem):
+async def test_invalid_spec_is_rejected_before_anything_starts(tree, script, child, problem):
     async with tree:
         with raises(SpecError, problem):
             await tree.grow(script.child("first"), ChildSpec(**{"id": "a", "factory": Actor, **child}))
@@ -321,25 +321,25 @@ async def test_a_wrong_spec_is_refused_before_anything_starts(tree, script, chil
         ({"restart": "never"}, ("root", "restart", "never")),
     ],
 )
-async def test_a_wrong_policy_is_refused(tree, policy, problem):
+async def test_invalid_policy_is_rejected(tree, policy, problem):
     async with tree:
         with raises(SpecError, problem):
             await tree.grow(**policy)
 
 
-async def test_an_actor_without_a_spec_is_refused():
+async def test_actor_without_spec_is_rejected():
     async with ActorSystem() as system:
         with raises(SpecError, "ChildSpec", "SupervisorSpec", "Actor"):
             await system.start(Actor)
 
 
-async def test_duplicate_child_ids_are_refused(tree, script):
+async def test_duplicate_child_ids_are_rejected(tree, script):
     async with tree:
         with raises(SpecError, "root", "'a'"):
             await tree.grow(script.child("a"), script.child("a"))
 
 
-async def test_siblings_of_a_root_are_the_other_roots(script):
+async def test_roots_are_siblings_of_each_other(script):
     class Asking(Actor):
         async def handle(self, message):
             return await self.ctx.sibling("a").ask(message)

@@ -1,4 +1,4 @@
-"""Fill, close and flood mailboxes."""
+"""Tests for full, closed and flooded mailboxes."""
 
 import tracemalloc
 from contextlib import suppress
@@ -12,13 +12,13 @@ from tests.support.errors import raises
 
 
 async def turns():
-    """Let all other tasks run until they wait. trio runs ready tasks in no fixed order."""
+    """Run all other tasks until they block. trio does not run ready tasks in a fixed order."""
     for _ in range(4):
         await anyio.lowlevel.checkpoint()
 
 
 @pytest.mark.every_loop
-async def test_block_waits_and_is_first_come_first_served(tree, gate):
+async def test_block_policy_serves_senders_in_fifo_order(tree, gate):
     async with tree, anyio.create_task_group() as group:
         ref = await gate.grow(tree, mailbox=2)
         for number in range(10):
@@ -31,7 +31,7 @@ async def test_block_waits_and_is_first_come_first_served(tree, gate):
 
 
 @pytest.mark.every_loop
-async def test_a_waiting_sender_keeps_its_place_when_others_do_not_wait(tree, gate):
+async def test_blocked_sender_keeps_position_despite_nonblocking_sends(tree, gate):
     """`tell_nowait` and `ask` may take free space first, but the waiting sender stays first in line."""
 
     async def barge():
@@ -51,8 +51,8 @@ async def test_a_waiting_sender_keeps_its_place_when_others_do_not_wait(tree, ga
         assert [message for message in read if message != "barged"] == list(range(10))
 
 
-async def test_an_ask_waits_its_turn_behind_blocked_senders(tree):
-    """An ask waits even if there is space, when a sender was woken for it."""
+async def test_ask_queues_after_blocked_senders(tree):
+    """An ask waits even if there is space, when a blocked sender has already been woken to use that space."""
     read = []
 
     class Provoking(Actor):
@@ -65,7 +65,7 @@ async def test_an_ask_waits_its_turn_behind_blocked_senders(tree):
 
     async with tree, anyio.create_task_group() as group:
         await tree.grow(ChildSpec(id="a", factory=Provoking, mailbox=1))
-        for _ in range(20):  # trio runs what is ready in random order
+        for _ in range(20):  # trio runs ready tasks in random order.
             go = anyio.Event()
             for message in ("wait", "first", "second", "third"):
                 group.start_soon(tree["a"].tell, message)
@@ -76,7 +76,7 @@ async def test_an_ask_waits_its_turn_behind_blocked_senders(tree):
 
 
 @pytest.mark.every_loop
-async def test_reject_refuses_both_ways_and_counts(tree, gate):
+async def test_reject_policy_rejects_and_counts_overflowing_messages(tree, gate):
     async with tree:
         ref = await gate.grow(tree, mailbox=2, overflow="reject")
         await ref.tell(0)
@@ -95,7 +95,7 @@ async def test_reject_refuses_both_ways_and_counts(tree, gate):
 
 
 @pytest.mark.every_loop
-async def test_drop_oldest_loses_the_oldest_and_answers_a_question_that_it_drops(tree, gate):
+async def test_drop_oldest_drops_oldest_message_and_fails_dropped_ask(tree, gate):
     async with tree, anyio.create_task_group() as group:
         ref = await gate.grow(tree, mailbox=2, overflow="drop_oldest")
         dropped = []
@@ -117,7 +117,7 @@ async def test_drop_oldest_loses_the_oldest_and_answers_a_question_that_it_drops
 
 
 @pytest.mark.every_loop
-async def test_a_cancelled_sender_loses_nothing_and_does_not_block_the_others(tree, gate):
+async def test_cancelled_sender_loses_nothing_and_blocks_no_others(tree, gate):
     async with tree, anyio.create_task_group() as group:
         ref = await gate.grow(tree, mailbox=1)
         scopes = [anyio.CancelScope() for _ in range(6)]
@@ -131,12 +131,12 @@ async def test_a_cancelled_sender_loses_nothing_and_does_not_block_the_others(tr
             await turns()
         scopes[2].cancel()
         gate.opened.set()
-        scopes[1].cancel()  # it is the next to be woken
+        scopes[1].cancel()  # This sender is the next to be woken.
         assert await gate.open(4) == [0, 3, 4, 5]
 
 
 @pytest.mark.every_loop
-async def test_a_cancelled_reader_loses_nothing(tree):
+async def test_cancelled_reader_loses_nothing(tree):
     read = []
 
     class Impatient(Actor):
@@ -160,7 +160,7 @@ async def test_a_cancelled_reader_loses_nothing(tree):
 
 @pytest.mark.every_loop
 @pytest.mark.parametrize("end", ["stop", "kill"])
-async def test_the_end_of_an_actor_wakes_blocked_senders(tree, gate, end):
+async def test_actor_exit_wakes_blocked_senders(tree, gate, end):
     errors = []
 
     async def send(number):
@@ -183,7 +183,7 @@ async def test_the_end_of_an_actor_wakes_blocked_senders(tree, gate, end):
         assert (discarded.tells, discarded.asks) == (1, 0)
 
 
-async def test_supervision_messages_pass_a_full_mailbox(tree, gate):
+async def test_supervision_messages_bypass_full_mailbox(tree, gate):
     """A flooded actor reads the stop request next."""
     async with tree:
         ref = await gate.grow(tree, mailbox=3, restart="transient")
@@ -199,8 +199,8 @@ async def test_supervision_messages_pass_a_full_mailbox(tree, gate):
 
 @pytest.mark.asyncio_loops
 @pytest.mark.parametrize("overflow", ["block", "reject", "drop_oldest"])
-async def test_a_producer_that_is_ten_times_faster_does_not_exceed_the_mailbox(tree, overflow):
-    """With a capacity of 1,000 memory stays flat, and each overflow is counted."""
+async def test_fast_producer_does_not_exceed_mailbox_capacity(tree, overflow):
+    """With a capacity of 1,000 messages, memory usage stays constant and every overflow is counted."""
     read, most, refused = [], 0, 0
 
     class Slow(Actor):

@@ -1,4 +1,4 @@
-"""Supervise random trees under random failures, and check the rules by the journal and the events."""
+"""Supervise random trees under random failures, and check the invariants against the journal and the events."""
 
 import random
 from dataclasses import dataclass, field
@@ -47,7 +47,7 @@ COMMANDS = st.sampled_from(
 
 @dataclass
 class Shape:
-    """A node of a random tree, from which `build` makes a spec. Leaves have no policy."""
+    """A node of a random tree, which `build` converts to a spec. Leaves have no policy."""
 
     children: list = field(default_factory=list)
     policy: dict | None = None
@@ -131,7 +131,7 @@ class World:
                         scope.cancel()
                         await anyio.sleep(1)
             except RestartIntensityExceeded:
-                self.alive_at_end = None  # the root gave up
+                self.alive_at_end = None  # The root failed permanently.
 
     async def do(self, command, where):
         refs = [self.system.ref(path) for path in [*self.workers, *self.added]]
@@ -174,7 +174,7 @@ class World:
                 case _:
                     ref.tell_nowait(orders[command])
         except ActorError:
-            pass  # expected: the actor is down, or the request does not fit its state
+            pass  # Expected: the actor is down, or the request is invalid in its current state.
 
     def in_tree_order(self):
         """Return the paths of the running workers in the order of the live tree."""
@@ -185,10 +185,10 @@ class World:
 
         return [path for path in paths(self.system.tree()) if self.system.ref(path).is_alive]
 
-    # -- the rules
+    # -- invariants
 
     def check_running(self):
-        """The live children are in the order of the specification, followed by those added at run time."""
+        """Check that live children are in specification order, followed by the children added at runtime."""
         for node in self.walk(self.system.tree()):
             spec = dict(supervisors(self.spec)).get(node.path)
             if spec is not None:
@@ -209,10 +209,10 @@ class World:
         self.check_stop_order()
 
     def check_intensity(self):
-        """No window of a supervisor that escalates holds more restarts than allowed.
+        """Check that an escalating supervisor never exceeds its restart limit in any window.
 
-        Checked for `one_for_one` only, because elsewhere one decision restarts several children; and without slow
-        starts, because the event of a start is as late as the start is slow.
+        Only `one_for_one` is checked, because the other strategies restart several children per failure. Runs with
+        slow starts are skipped, because a slow start delays the start event.
         """
         if self.slow:
             return
@@ -234,7 +234,7 @@ class World:
         return event.incarnation > 1 and (event.path, event.incarnation) not in self.by_hand
 
     def check_stop_order(self):
-        """The workers that were up at the end stopped in reverse order, except for those restarted meanwhile."""
+        """Check that the workers running at shutdown stopped in reverse order, unless they restarted during it."""
         if self.alive_at_end is None or not self.quiet:
             return  # a restart or an escalation in progress stops some children before their turn
         since = self.script.journal[self.before_end :]

@@ -29,7 +29,7 @@ async def in_another_task(function, *args):
     return await asyncio.ensure_future(function(*args))
 
 
-async def test_another_task_closes_a_system(tree, script):
+async def test_system_can_be_closed_from_another_task(tree, script):
     stack = AsyncExitStack()
     await in_another_task(stack.enter_async_context, tree)
     await tree.grow(script.child("a"), script.child("b"))
@@ -37,7 +37,7 @@ async def test_another_task_closes_a_system(tree, script):
     assert script.ids("stopped") == ["b", "a"]
 
 
-async def test_a_failure_reaches_the_task_that_closes(tree):
+async def test_failure_propagates_to_closing_task(tree):
     stack = AsyncExitStack()
     await in_another_task(stack.enter_async_context, tree)
     await tree.start(FRAGILE)
@@ -50,7 +50,7 @@ async def test_a_failure_reaches_the_task_that_closes(tree):
         await in_another_task(stack.aclose)
 
 
-async def test_a_failure_cancels_only_the_body_of_the_system(tree):
+async def test_failure_cancels_only_system_body(tree):
     async def use():
         async with tree:
             await tree.start(ChildSpec(id="neighbour", factory=Actor))
@@ -63,7 +63,7 @@ async def test_a_failure_cancels_only_the_body_of_the_system(tree):
     assert asyncio.current_task().cancelling() == 0
 
 
-def test_a_loop_that_ends_with_an_open_system_warns_and_does_not_hang():
+def test_loop_shutdown_with_open_system_warns_without_hanging():
     async def forget():
         system = await ActorSystem().__aenter__()
         await system.start(SupervisorSpec(id="root", children=(ChildSpec(id="a", factory=Actor),)))

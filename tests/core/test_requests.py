@@ -1,4 +1,4 @@
-"""Send requests to running supervisors, and look at the live tree."""
+"""Tests for sending requests to running supervisors and inspecting the live tree."""
 
 import anyio
 import pytest
@@ -23,14 +23,14 @@ from tests.support.errors import Mentions, raises
 
 
 @pytest.mark.every_loop
-async def test_the_life_of_a_dynamic_child(tree, script):
+async def test_dynamic_child_lifecycle(tree, script):
     async with tree:
         await tree.grow(script.child("a"))
         ref = await tree.root.ask(StartChild(script.child("b")))
         assert await ref.ask("hello") == "hello"
         assert await tree.states() == {"a": "running", "b": "running"}
         await tree.root.ask(StopChild("b"))
-        await tree.root.ask(StopChild("b"))  # to stop what is stopped is no error, as in OTP
+        await tree.root.ask(StopChild("b"))  # As in OTP, stopping a stopped child is not an error.
         assert await tree.states() == {"a": "running", "b": "stopped"}
         assert await tree.root.ask(RestartChild("b")) is ref
         assert await ref.ask("hello") == "hello"
@@ -60,7 +60,7 @@ async def test_the_life_of_a_dynamic_child(tree, script):
         (lambda script: "what?", ActorError, ("root", "str")),
     ],
 )
-async def test_a_wrong_request_raises_in_the_caller_only(tree, script, request_, error, text):
+async def test_invalid_request_raises_only_in_caller(tree, script, request_, error, text):
     async with tree:
         await tree.grow(script.child("a"))
         with raises(error, text):
@@ -70,14 +70,14 @@ async def test_a_wrong_request_raises_in_the_caller_only(tree, script, request_,
         assert tree["a"].is_alive
 
 
-async def test_a_temporary_child_is_forgotten_when_it_is_stopped(tree, script):
+async def test_temporary_child_is_removed_when_stopped(tree, script):
     async with tree:
         await tree.grow(script.child("a", restart="temporary"))
         await tree.root.ask(StopChild("a"))
         assert await tree.states() == {}
 
 
-async def test_a_start_that_is_too_slow_is_not_added(tree, script):
+async def test_child_is_not_added_if_start_times_out(tree, script):
     async with tree:
         await tree.grow(script.child("a"))
         with raises(StartFailed, "root/b", 2):
@@ -85,8 +85,8 @@ async def test_a_start_that_is_too_slow_is_not_added(tree, script):
         assert await tree.states() == {"a": "running"}
 
 
-async def test_a_supervisor_as_a_dynamic_child(tree, script):
-    """A restart restores its specified children. As in OTP, those added at run time are gone."""
+async def test_supervisor_can_be_dynamic_child(tree, script):
+    """A restart restores the children in the spec. As in OTP, children added at runtime are lost."""
     async with tree:
         await tree.grow(script.child("a"))
         ref = await tree.root.ask(StartChild(SupervisorSpec(id="s", children=(script.child("b"), script.child("c")))))
@@ -101,7 +101,7 @@ async def test_a_supervisor_as_a_dynamic_child(tree, script):
         assert tree.incarnations == {"root": 1, "root/a": 1, "root/s/d": 1}
 
 
-async def test_dynamic_children_stop_first_and_follow_the_strategy(tree, script):
+async def test_dynamic_children_stop_first_and_follow_strategy(tree, script):
     async with tree:
         await tree.grow(script.child("a"), script.child("b"), strategy="rest_for_one")
         await tree.root.ask(StartChild(script.child("c")))
@@ -110,7 +110,7 @@ async def test_dynamic_children_stop_first_and_follow_the_strategy(tree, script)
     assert script.ids("stopped") == ["b", "c", "c", "b", "a"]
 
 
-async def test_a_request_during_a_stop_is_answered(tree, script):
+async def test_request_during_shutdown_gets_reply(tree, script):
     async with tree:
         await tree.grow(script.child("a"))
         errors = []
@@ -128,7 +128,7 @@ async def test_a_request_during_a_stop_is_answered(tree, script):
         assert anyio.current_time() == pytest.approx(1, abs=0.01)
 
 
-async def test_the_start_of_a_supervisor_can_be_cancelled_until_it_is_up(tree, script):
+async def test_supervisor_start_can_be_cancelled_until_it_completes(tree, script):
     async with tree:
         await tree.grow(script.child("a"))
         spec = SupervisorSpec(id="s", children=(script.child("quick"), script.child("slow", start_takes_s=9)))
@@ -154,7 +154,7 @@ class TestRemove:
     """`RemoveChild` stops and deletes a child in one step."""
 
     @pytest.mark.every_loop
-    async def test_a_removed_child_is_stopped_and_deleted(self, tree, script):
+    async def test_removed_child_is_stopped_and_deleted(self, tree, script):
         async with tree:
             spec = script.child("b")
             await tree.grow(script.child("a"))
@@ -165,7 +165,7 @@ class TestRemove:
             await tree.root.ask(StartChild(script.child("b")))
             assert script.journal[-1] == ("started", "root/b", 1)
 
-    async def test_a_stopped_or_paused_child_can_be_removed(self, tree, script):
+    async def test_stopped_or_paused_child_can_be_removed(self, tree, script):
         async with tree:
             pausing = {"exceeded": "pause", "intensity": Intensity(0, 5), "backoff": Backoff(30, 30)}
             await tree.grow(script.child("a"), script.child("b"), **pausing)
@@ -179,11 +179,11 @@ class TestRemove:
             assert await tree.states() == {}
             assert script.ids("started") == ["a", "b"]
 
-    async def test_children_are_removed_in_parallel_while_the_supervisor_works(self, tree, script):
+    async def test_children_are_removed_in_parallel_without_blocking_supervisor(self, tree, script):
         async with tree:
             await tree.grow(script.child("x"), *(script.child(each, stop_takes_s=2) for each in "abc"))
             async with anyio.create_task_group() as removing:
-                for each in "abca":  # one of them twice: both are told
+                for each in "abca":  # One child is removed twice, and both callers get a reply.
                     removing.start_soon(tree.root.ask, RemoveChild(each))
                 await anyio.sleep(1)
                 assert await tree.states() == {"x": "running", "a": "stopping", "b": "stopping", "c": "stopping"}
@@ -193,7 +193,7 @@ class TestRemove:
             assert await tree.states() == {"x": "running"}
 
     @pytest.mark.parametrize("strategy", ["one_for_all", "rest_for_one"])
-    async def test_a_siblings_failure_does_not_restart_a_child_being_removed(self, tree, script, strategy):
+    async def test_sibling_failure_does_not_restart_child_being_removed(self, tree, script, strategy):
         async with tree:
             children = (script.child("link"), script.child("a", stop_takes_s=2), script.child("b"))
             await tree.grow(*children, strategy=strategy)
@@ -206,7 +206,7 @@ class TestRemove:
             assert script.ids("started") == ["link", "a", "b", "link", "b"]
             assert script.ids("stopped") == ["link", "b", "a"]
 
-    async def test_its_own_failure_does_not_restart_a_child_being_removed(self, tree, script):
+    async def test_child_that_fails_during_removal_is_not_restarted(self, tree, script):
         async with tree:
             await tree.grow(script.child("a", stop_takes_s=2), script.child("b"))
             async with anyio.create_task_group() as removing:
@@ -218,7 +218,7 @@ class TestRemove:
             assert await tree.states() == {"b": "running"}
             assert script.ids("started") == ["a", "b"]
 
-    async def test_a_removed_child_that_is_stuck_is_deleted_when_it_ends(self, tree, script):
+    async def test_stuck_removed_child_is_deleted_when_it_exits(self, tree, script):
         async with tree:
             await tree.grow(script.child("a", shutdown_s=1), script.child("b"))
             await tree["a"].tell(Shield())
@@ -232,7 +232,7 @@ class TestRemove:
             assert await tree.states() == {"b": "running"}
             assert script.ids("started") == ["a", "b"]
 
-    async def test_a_removal_is_answered_when_the_whole_tree_stops(self, tree, script):
+    async def test_removal_request_gets_reply_when_tree_stops(self, tree, script):
         async with anyio.create_task_group() as removing, tree:
             await tree.grow(script.child("a", stop_takes_s=2), script.child("b"))
             removing.start_soon(tree.root.ask, RemoveChild("a"), 100)
@@ -275,7 +275,7 @@ async def test_tree_shows_state_restarts_and_queue(tree, script):
         )
 
 
-async def test_which_children_are_in_start_order(tree, script):
+async def test_which_children_lists_children_in_start_order(tree, script):
     async with tree:
         await tree.grow(*map(script.child, "cab"))
         assert [(info.id, info.kind, info.restarts) for info in await tree.root.ask(WhichChildren())] == [
@@ -285,7 +285,7 @@ async def test_which_children_are_in_start_order(tree, script):
         ]
 
 
-async def test_a_failing_factory_is_a_failed_start(tree):
+async def test_factory_error_counts_as_failed_start(tree):
     def factory():
         raise OSError("no such file")
 
@@ -294,7 +294,7 @@ async def test_a_failing_factory_is_a_failed_start(tree):
             await tree.grow(ChildSpec(id="a", factory=factory))
 
 
-def test_scripted_children_are_new_in_each_incarnation(script):
+def test_scripted_children_are_recreated_for_each_incarnation(script):
     spec = script.child("a")
     assert isinstance(spec.factory(), ScriptedChild)
     assert spec.factory() is not spec.factory()

@@ -1,4 +1,4 @@
-"""Restart children by strategy, intensity and backoff."""
+"""Tests for restart strategies, intensity and backoff."""
 
 import itertools
 import random
@@ -82,7 +82,7 @@ async def test_restart_matrix(tree, script, end, restart):
         ("one_for_all", ["b", "d", "c", "a"], ["a", "b", "c", "d"]),
     ],
 )
-async def test_strategy_decides_who_is_restarted_and_in_which_order(tree, script, strategy, stopped, started):
+async def test_strategy_determines_which_children_restart_and_their_order(tree, script, strategy, stopped, started):
     async with tree:
         await tree.grow(*map(script.child, "abcd"), strategy=strategy)
         before = len(script.journal)
@@ -93,7 +93,7 @@ async def test_strategy_decides_who_is_restarted_and_in_which_order(tree, script
 
 
 @pytest.mark.parametrize("strategy", ["one_for_one", "rest_for_one", "one_for_all"])
-async def test_past_the_intensity_the_supervisor_stops_its_children_and_fails(tree, script, strategy):
+async def test_exceeding_intensity_stops_children_and_fails_supervisor(tree, script, strategy):
     with raises(RestartIntensityExceeded, "root", "b", 2, 5):
         async with tree:
             limit = Intensity(max_restarts=2, period_s=5)
@@ -115,8 +115,8 @@ async def test_past_the_intensity_the_supervisor_stops_its_children_and_fails(tr
         ("one_for_all", "c", ["a", "b", "a", "b", "c", "d"]),
     ],
 )
-async def test_a_sibling_that_fails_to_restart_is_retried(tree, script, strategy, failing, started):
-    """The children started before it are restarted again, if the strategy says so."""
+async def test_sibling_that_fails_to_restart_is_retried(tree, script, strategy, failing, started):
+    """Depending on the strategy, the children that started before the failing sibling are restarted again."""
     async with tree:
         await tree.grow(*map(script.child, "abcd"), strategy=strategy, intensity=Intensity(5, 5))
         script[failing].fail_starts = 1
@@ -131,7 +131,7 @@ async def test_a_sibling_that_fails_to_restart_is_retried(tree, script, strategy
         assert set((await tree.states()).values()) == {"running"}
 
 
-async def test_failed_restarts_count_against_the_intensity(tree, script):
+async def test_failed_restarts_count_toward_intensity(tree, script):
     with pytest.raises(RestartIntensityExceeded):  # noqa: PT012
         async with tree:
             await tree.grow(script.child("a"), intensity=Intensity(3, 5))
@@ -141,8 +141,8 @@ async def test_failed_restarts_count_against_the_intensity(tree, script):
     assert script.ids("start failed") == ["a"] * 3
 
 
-async def test_supervisor_answers_between_two_tries_of_a_restart(tree, script):
-    """Each try takes a second; a request is answered after the current one."""
+async def test_supervisor_replies_between_restart_attempts(tree, script):
+    """Each attempt takes one second. The supervisor replies to a request after the current attempt."""
     async with tree:
         await tree.grow(script.child("a"), intensity=OFTEN)
         script["a"].start_takes_s, script["a"].fail_starts = 1.0, 20
@@ -155,7 +155,7 @@ async def test_supervisor_answers_between_two_tries_of_a_restart(tree, script):
 
 
 @pytest.mark.parametrize("strategy", ["one_for_all", "rest_for_one"])
-async def test_a_temporary_sibling_is_stopped_with_the_others_and_not_restarted(tree, script, strategy):
+async def test_temporary_sibling_is_stopped_but_not_restarted(tree, script, strategy):
     async with tree:
         await tree.grow(script.child("a"), script.child("b", restart="temporary"), script.child("c"), strategy=strategy)
         await tree["a"].tell(Crash())
@@ -173,7 +173,7 @@ async def test_failures_far_apart_do_not_escalate(tree, script):
         assert tree["a"].is_alive
 
 
-async def test_escalation_restarts_the_whole_branch(tree, script):
+async def test_escalation_restarts_whole_branch(tree, script):
     async with tree:
         branch = SupervisorSpec(
             id="branch", children=tuple(map(script.child, "ab")), intensity=Intensity(1, 5), strategy="one_for_one"
@@ -190,7 +190,7 @@ async def test_escalation_restarts_the_whole_branch(tree, script):
 
 
 class TestPause:
-    """`exceeded="pause"`: restart later instead of escalating."""
+    """With `exceeded="pause"`, the supervisor restarts the child later instead of escalating."""
 
     backoff = Backoff(first_s=1, max_s=8, factor=2, jitter=0)
 
@@ -199,7 +199,7 @@ class TestPause:
             *children, **{"exceeded": "pause", "intensity": Intensity(1, 5), "backoff": self.backoff, **policy}
         )
 
-    async def test_delays_grow_to_the_maximum(self, tree, script):
+    async def test_delays_grow_to_maximum(self, tree, script):
         async with tree:
             await self.grow(tree, script.child("a"))
             script["a"].fail_starts = 100
@@ -210,7 +210,7 @@ class TestPause:
             starts = [event.at for event in tree.recorder.of(RestartFailed)]
             assert [round(b - a, 6) for a, b in itertools.pairwise(starts)][1:5] == [2, 4, 8, 8]
 
-    async def test_a_child_may_have_its_own_backoff(self, tree, script):
+    async def test_child_can_override_backoff(self, tree, script):
         async with tree:
             own = replace(script.child("a"), backoff=Backoff(first_s=0.1, max_s=0.2, jitter=0))
             await self.grow(tree, own, script.child("b"))
@@ -225,7 +225,7 @@ class TestPause:
             assert delays["a"][:4] == [0.1, 0.2, 0.2, 0.2]
             assert delays["b"][:3] == [1, 2, 4]
 
-    async def test_errors_in_slow_after_use_the_supervisors_backoff(self, tree, script):
+    async def test_errors_in_slow_after_use_supervisor_backoff(self, tree, script):
         async with tree:
             own = replace(script.child("a"), backoff=Backoff(first_s=0.1, max_s=0.1, jitter=0), slow_after=(Refusal,))
             await self.grow(tree, own)
@@ -252,7 +252,7 @@ class TestPause:
             assert len(delays) > 10
             assert all(0.5 <= delay <= 1 for delay in delays)
 
-    async def test_running_siblings_go_on(self, tree, script):
+    async def test_running_siblings_continue(self, tree, script):
         async with tree:
             await self.grow(tree, script.child("a"), script.child("b"))
             script["a"].fail_starts = 100
@@ -261,20 +261,20 @@ class TestPause:
             assert await tree["b"].ask("still there") == "still there"
             assert await tree.states() == {"a": "restarting", "b": "running"}
 
-    async def test_a_pause_does_not_delay_the_restart_of_a_sibling(self, tree, script):
+    async def test_pause_does_not_delay_sibling_restart(self, tree, script):
         async with tree:
             await self.grow(tree, script.child("a"), script.child("b"), intensity=Intensity(1, 5))
             script["a"].fail_starts = 100
             await tree["a"].tell(Crash())
-            await anyio.sleep(21)  # tried after 1, 3, 7, 15 and next 23 s, so the window is empty
+            await anyio.sleep(21)  # Retries occur at 1, 3, 7, 15 and 23 s, so the window is empty now.
             await tree["b"].tell(Crash())
             await anyio.sleep(0.1)
             assert tree["b"].is_alive
             await anyio.sleep(60)
             delays = [event.delay_s for event in tree.recorder.of(SupervisorPaused) if event.child == "a"]
-            assert delays == sorted(delays)  # and b's good health does not start a's backoff over
+            assert delays == sorted(delays)  # The successful restart of b does not reset the backoff of a.
 
-    async def test_delays_start_over_after_a_healthy_period(self, tree, script):
+    async def test_delays_reset_after_healthy_period(self, tree, script):
         async with tree:
             await self.grow(tree, script.child("a"))
             script["a"].fail_starts = 3
@@ -287,7 +287,7 @@ class TestPause:
             await anyio.sleep(20)
             assert [event.delay_s for event in tree.recorder.of(SupervisorPaused)] == [1, 2]
 
-    async def test_a_crash_right_after_the_start_does_not_reset_the_delay(self, tree, script):
+    async def test_crash_just_after_start_does_not_reset_delay(self, tree, script):
         async with tree:
             await self.grow(tree, script.child("a"))
             for incarnation in range(2, 7):
@@ -295,7 +295,7 @@ class TestPause:
                 await tree.recorder.wait_for(ActorStarted, path="root/a", incarnation=incarnation, timeout=10)
             assert [event.delay_s for event in tree.recorder.of(SupervisorPaused)] == [1, 2, 4, 8]
 
-    async def test_telling_a_paused_child_says_why_it_is_down(self, tree, script):
+    async def test_tell_to_paused_child_reports_why_it_is_down(self, tree, script):
         async with tree:
             await self.grow(tree, *map(script.child, "abc"), strategy="rest_for_one", intensity=Intensity(0, 5))
             await tree["b"].tell(Crash())
@@ -307,7 +307,7 @@ class TestPause:
             await anyio.sleep(1)
             assert await tree["c"].ask("hello") == "hello"
 
-    async def test_a_paused_child_that_is_stopped_stays_stopped(self, tree, script):
+    async def test_stopping_paused_child_keeps_it_stopped(self, tree, script):
         async with tree:
             await self.grow(tree, script.child("a"), intensity=Intensity(0, 5))
             await tree["a"].tell(Crash())
@@ -318,7 +318,7 @@ class TestPause:
             await anyio.sleep(60)
             assert await tree.states() == {"a": "stopped"}
 
-    async def test_a_manual_restart_does_not_shorten_the_next_pause(self, tree, script):
+    async def test_manual_restart_does_not_shorten_next_pause(self, tree, script):
         async with tree:
             await self.grow(tree, script.child("a"), intensity=Intensity(0, 5))
             await tree["a"].tell(Crash())
@@ -331,7 +331,7 @@ class TestPause:
             await anyio.sleep(0.2)
             assert tree["a"].is_alive
 
-    async def test_one_for_all_restarts_the_whole_group_after_a_pause(self, tree, script):
+    async def test_one_for_all_restarts_whole_group_after_pause(self, tree, script):
         async with tree:
             await self.grow(tree, *map(script.child, "abc"), strategy="one_for_all", intensity=Intensity(0, 5))
             before = len(script.journal)
@@ -343,14 +343,14 @@ class TestPause:
 
 
 class TestBackgroundRestart:
-    """`background_restart=True`: a restarted supervisor is up at once, whether or not its children can start."""
+    """With `background_restart=True`, a restarted supervisor is ready immediately, even if its children fail."""
 
     @staticmethod
     def branch(script, *ids, **policy):
         policy = {"background_restart": True, "exceeded": "pause", "backoff": Backoff(1, 1, jitter=0), **policy}
         return SupervisorSpec(id=f"with-{ids[0]}", children=tuple(map(script.child, ids)), **policy)
 
-    async def test_a_failing_child_does_not_keep_later_siblings_down(self, tree, script):
+    async def test_failing_child_does_not_block_later_siblings(self, tree, script):
         async with tree:
             branches = (self.branch(script, "a"), self.branch(script, "b"))
             await tree.grow(script.child("link"), *branches, strategy="rest_for_one")
@@ -364,7 +364,7 @@ class TestBackgroundRestart:
             assert len(tree.recorder.of(RestartFailed, "root/with-a/a")) == 7
             assert tree.recorder.of(RestartFailed, "root/with-a") == []
 
-    async def test_a_slow_child_delays_neither_later_siblings_nor_a_stop(self, tree, script):
+    async def test_slow_child_delays_neither_later_siblings_nor_shutdown(self, tree, script):
         async with tree:
             branches = (self.branch(script, "a"), self.branch(script, "b"))
             await tree.grow(script.child("link"), *branches, strategy="rest_for_one")
@@ -373,7 +373,7 @@ class TestBackgroundRestart:
             await tree.recorder.wait_for(ActorStarted, path="root/with-b/b", incarnation=2, timeout=0.5)
         assert anyio.current_time() < 1
 
-    async def test_the_first_start_waits_for_all_children(self, tree, script):
+    async def test_first_start_waits_for_all_children(self, tree, script):
         async with tree:
             spec = self.branch(script, "a", "b")
             script["b"].fail_starts = 1
@@ -387,7 +387,7 @@ class TestBackgroundRestart:
             await tree.root.ask(StartChild(spec))
             await tree.root.ask(StopChild("with-a"))
             script["b"].fail_starts = 1
-            with pytest.raises(StartFailed):  # a restart by request reports to its caller
+            with pytest.raises(StartFailed):  # A manual restart reports the failure to its caller.
                 await tree.root.ask(RestartChild("with-a"))
 
     @pytest.mark.parametrize(
@@ -398,7 +398,7 @@ class TestBackgroundRestart:
             ("one_for_all", ["a", "a", "b", "c"]),
         ],
     )
-    async def test_the_strategy_decides_which_children_are_retried_together(self, tree, script, strategy, started):
+    async def test_strategy_determines_which_children_are_retried_together(self, tree, script, strategy, started):
         async with tree:
             await tree.grow(self.branch(script, "a", "b", "c", strategy=strategy))
             before = len(script.journal)
@@ -418,7 +418,7 @@ class TestBackgroundRestart:
 
 
 @pytest.mark.every_loop
-async def test_too_many_failures_escalate_and_asks_fail_at_once(tree, script):
+async def test_too_many_failures_escalate_and_asks_fail_immediately(tree, script):
     async with tree:
         branch = SupervisorSpec(
             id="branch", children=tuple(map(script.child, "ab")), intensity=Intensity(3, 10), restart="transient"
@@ -442,7 +442,7 @@ async def test_too_many_failures_escalate_and_asks_fail_at_once(tree, script):
 
 
 @pytest.mark.every_loop
-async def test_refs_survive_restarts_of_the_child_and_of_its_supervisor(tree, script):
+async def test_refs_survive_child_and_supervisor_restarts(tree, script):
     async with tree:
         branch = SupervisorSpec(id="branch", children=(script.child("a"),), intensity=Intensity(0, 5))
         await tree.grow(branch)
@@ -456,7 +456,7 @@ async def test_refs_survive_restarts_of_the_child_and_of_its_supervisor(tree, sc
         assert await held.ask("hello") == "hello"
 
 
-async def test_a_hanging_child_is_killed_when_one_for_all_restarts_it(tree, script):
+async def test_one_for_all_restart_kills_hanging_child(tree, script):
     async with tree:
         await tree.grow(script.child("a"), script.child("b", shutdown_s=2), strategy="one_for_all")
         await tree["b"].tell(Hang())

@@ -1,4 +1,4 @@
-"""Stop blocking calls by signals. `tests/messaging/test_signals.py` tests whole programs."""
+"""Tests for interrupting blocking calls with signals. `tests/messaging/test_signals.py` tests whole programs."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""Fire timers and the timeouts of asks."""
+"""Tests for timers and ask timeouts."""
 
 import anyio
 import pytest
@@ -12,7 +12,7 @@ from tests.support.errors import raises
 
 
 class Timed(Actor):
-    """An actor that runs functions with its context, and records messages with their times."""
+    """An actor that runs functions with its context and records when each message arrives."""
 
     def __init__(self, notes, slow_s=0.0):
         self.notes = notes
@@ -64,7 +64,7 @@ async def test_unread_ticks_do_not_pile_up(tree):
         assert ref.queued <= 1
 
 
-async def test_an_equal_message_does_not_count_as_the_tick(tree):
+async def test_equal_message_is_not_mistaken_for_tick(tree):
     class NeverEqual(str):
         def __eq__(self, other):
             raise RuntimeError("not comparable")
@@ -81,7 +81,7 @@ async def test_an_equal_message_does_not_count_as_the_tick(tree):
 
 
 @pytest.mark.parametrize("period_s", [0, -1, float("nan")])
-async def test_send_every_refuses_a_period_of_zero_or_less(tree, period_s):
+async def test_send_every_rejects_nonpositive_period(tree, period_s):
     errors = []
 
     def try_it(ctx):
@@ -96,7 +96,7 @@ async def test_send_every_refuses_a_period_of_zero_or_less(tree, period_s):
 
 
 @pytest.mark.every_loop
-async def test_timers_end_with_their_incarnation(tree):
+async def test_timers_stop_when_incarnation_exits(tree):
     async with tree:
         ref, notes = await grow(tree)
         await ref.ask(lambda ctx: ctx.send_after(0.05, "after") and None)
@@ -109,7 +109,7 @@ async def test_timers_end_with_their_incarnation(tree):
 
 @settings(max_examples=100)
 @given(st.lists(st.floats(0, 30, allow_nan=False), min_size=1, max_size=30))
-def test_deadlines_are_never_early_and_at_most_a_bucket_late(timeouts):
+def test_deadlines_fire_never_early_and_within_one_bucket(timeouts):
     async def main():
         timers = Timers(anyio.current_time)
         late = []
@@ -133,7 +133,7 @@ def test_deadlines_are_never_early_and_at_most_a_bucket_late(timeouts):
     run_virtual(main)
 
 
-async def test_the_timeout_of_an_answered_ask_is_removed():
+async def test_reply_removes_ask_timeout():
     timers = Timers(anyio.current_time)
     waiter = PortableWaiter()
     bucket = timers.expire_at(anyio.current_time() + 1, waiter)

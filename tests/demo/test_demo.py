@@ -1,4 +1,4 @@
-"""The main job on small folders: every file and kind has exactly one result, whatever happens on the way."""
+"""Tests of the demo job on small directories. Each file must get exactly one result per task kind, despite faults."""
 
 import json
 import os
@@ -33,7 +33,7 @@ from tests.support.errors import Mentions, raises
 
 @pytest.fixture
 def fogactors(monkeypatch, tmp_path_factory, capsys):
-    """Run the command in a folder without an actors.toml; returns exit code, standard output and standard error."""
+    """Provide a function that runs the command without an actors.toml and returns the exit code, stdout and stderr."""
     monkeypatch.chdir(tmp_path_factory.mktemp("here"))
 
     def run(*args: object) -> tuple[int, str, str]:
@@ -71,7 +71,7 @@ def rows_of(out: Path) -> list[dict]:
 # -- the whole command
 
 
-def test_every_file_and_kind_once(fogactors, folder, tmp_path):
+def test_each_file_and_task_kind_has_one_result(fogactors, folder, tmp_path):
     out = tmp_path / "out.jsonl"
     code, stdout, _ = fogactors("demo", folder, "--out", out)
     assert code == 0
@@ -98,7 +98,7 @@ def test_every_file_and_kind_once(fogactors, folder, tmp_path):
     assert "9 succeeded, 0 failed, 0 lost" in stdout
 
 
-def test_summary_as_json(fogactors, folder):
+def test_summary_is_printed_as_json(fogactors, folder):
     code, stdout, stderr = fogactors("demo", folder, "--json")
     summary = json.loads(stdout)
     assert code == 0
@@ -119,12 +119,12 @@ def test_summary_reports_the_median_run_time(fogactors, folder, tmp_path):
     assert json.loads(stdout)["groups"][0]["run_p50_s"] == pytest.approx(median, abs=2e-6)
 
 
-def test_a_file_that_cannot_be_read_is_a_failure_and_no_loss(fogactors, folder, tmp_path, monkeypatch):
+def test_unreadable_file_counts_as_failed_not_lost(fogactors, folder, tmp_path, monkeypatch):
     out = tmp_path / "out.jsonl"
 
     def scan_then_lose(*args, **kwargs):
         found = scan(*args, **kwargs)
-        (folder / "a.py").unlink()  # tests may run as root, whom permissions do not stop
+        (folder / "a.py").unlink()  # Removing read permission would have no effect when running as root.
         return found
 
     monkeypatch.setattr(sys.modules["fogactors.cli.demo"], "scan", scan_then_lose)
@@ -138,7 +138,7 @@ def test_a_file_that_cannot_be_read_is_a_failure_and_no_loss(fogactors, folder, 
     assert "Traceback" not in stderr
 
 
-def test_unparsable_source_is_a_result(fogactors, folder):
+def test_unparsable_source_is_reported_without_failing(fogactors, folder):
     (folder / "bad.py").write_bytes(b"# coding: no-such-codec\n")
     code, stdout, stderr = fogactors("demo", folder)
     assert code == 0
@@ -155,7 +155,7 @@ def test_tokenizer_errors_are_returned_as_unparsable(tmp_path, source):
     assert isinstance(tokens(tmp_path / "bad.py"), Unparsable)
 
 
-def test_a_name_that_is_not_utf8(fogactors, folder):
+def test_non_utf8_filename_fails_only_its_tasks(fogactors, folder):
     Path(os.fsdecode(os.fsencode(folder) + b"/\xff")).touch()
     code, stdout, _ = fogactors("demo", folder)
     assert code == 0
@@ -165,9 +165,9 @@ def test_a_name_that_is_not_utf8(fogactors, folder):
 
 @pytest.mark.parametrize(
     ("path", "says"),
-    [("missing", "No such file"), ("file", "is not a folder"), ("empty", "regular file")],
+    [("missing", "No such file"), ("file", "is not a directory"), ("empty", "regular file")],
 )
-def test_a_path_that_will_not_do(fogactors, tmp_path, path, says):
+def test_invalid_path_is_rejected(fogactors, tmp_path, path, says):
     (tmp_path / "file").touch()
     (tmp_path / "empty").mkdir()
     code, stdout, stderr = fogactors("demo", tmp_path / path)
@@ -176,27 +176,27 @@ def test_a_path_that_will_not_do(fogactors, tmp_path, path, says):
     assert stderr.count("\n") == 1
 
 
-def test_executors_that_run_already_are_at_a_broker(fogactors, folder):
+def test_no_workers_option_requires_amqp(fogactors, folder):
     code, stdout, stderr = fogactors("demo", folder, "--no-workers")
     assert (code, stdout) == (2, "")
     assert stderr == Mentions("--no-workers", "--amqp")
 
 
 @pytest.mark.parametrize("out", ["missing/out.jsonl", "."])
-def test_out_that_cannot_be_written(fogactors, folder, out):
+def test_unwritable_output_file_is_rejected(fogactors, folder, out):
     code, _, stderr = fogactors("demo", folder, "--out", folder / out)
     assert code == 2
     assert stderr == Mentions("--out")
     assert stderr.count("\n") == 1
 
 
-def test_a_full_disk(fogactors, folder):
+def test_full_disk_is_reported(fogactors, folder):
     code, _, stderr = fogactors("demo", folder, "--out", "/dev/full")
     assert code == 2
     assert stderr == Mentions("--out", "/dev/full", "No space left on device")
 
 
-def test_out_is_no_part_of_the_job_and_survives_a_wrong_path(fogactors, folder):
+def test_output_file_is_not_scanned_and_survives_invalid_path(fogactors, folder):
     out = folder / "out.jsonl"
     for _ in range(2):
         code, stdout, _ = fogactors("demo", folder, "--out", out)
@@ -206,14 +206,14 @@ def test_out_is_no_part_of_the_job_and_survives_a_wrong_path(fogactors, folder):
     assert len(rows_of(out)) == 9
 
 
-def test_limit(fogactors, folder):
+def test_limit_restricts_number_of_files(fogactors, folder):
     code, stdout, _ = fogactors("demo", folder, "--limit", 2)
     assert code == 0
     assert "2 files" in stdout
     assert "5 succeeded" in stdout
 
 
-def test_its_messages_are_on_disk_until_the_end(fogactors, folder, tmp_path, monkeypatch):
+def test_temporary_journal_is_used_and_removed(fogactors, folder, tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     add, folders = Journal.add, set[Path]()
 
@@ -227,7 +227,7 @@ def test_its_messages_are_on_disk_until_the_end(fogactors, folder, tmp_path, mon
     assert not list(tmp_path.glob("fogactors-demo-*"))
 
 
-def test_one_tier_does_it_all(fogactors, folder):
+def test_single_tier_runs_all_tasks(fogactors, folder):
     Path("actors.toml").write_text("[tiers.only]\ncpu = 1.0\nmemory_mb = 512\nslots = 2\n")
     code, stdout, _ = fogactors("demo", folder, "--json")
     assert code == 0
@@ -235,7 +235,7 @@ def test_one_tier_does_it_all(fogactors, folder):
     assert json.loads(stdout)["succeeded"] == 9
 
 
-def test_a_signal_stops_the_job(tmp_path):
+def test_signal_stops_job(tmp_path):
     many, out = tmp_path / "many", tmp_path / "out.jsonl"
     many.mkdir()
     for number in range(1500):
@@ -258,7 +258,7 @@ def test_a_signal_stops_the_job(tmp_path):
 
 
 @pytest.mark.asyncio
-async def test_kill_9_of_a_worker_process_loses_nothing(tmp_path):
+async def test_killed_worker_process_loses_no_tasks(tmp_path):
     big = tmp_path / "big.py"
     big.write_text("x = 1\n" * 40_000)
     (tmp_path / "other.py").write_text("y = 2\n")
@@ -287,14 +287,14 @@ async def test_kill_9_of_a_worker_process_loses_nothing(tmp_path):
     assert [(row.path, row.attempts) for row in rows if row.attempts > 1] == [("big.py", 2)]
 
 
-def test_worker_processes_answer_no_probes_on_the_port_of_the_one_that_started_them(monkeypatch):
+def test_worker_processes_do_not_inherit_probe_port(monkeypatch):
     monkeypatch.setenv("FOGACTORS_PROBE__PORT_FILE", "/nowhere")
     for child in worker_tree(replace(Settings(), probe=ProbeSettings(port=9101)), (), None).children:
         env = child.factory()._env
         assert (env["FOGACTORS_PROBE__PORT"], env.get("FOGACTORS_PROBE__PORT_FILE")) == ("0", None)
 
 
-def test_the_ledger_counts_from_the_files():
+def test_ledger_derives_expected_count_from_files():
     ledger = Ledger(Found(Path("/r"), (File("/r/a.py", 1), File("/r/b", 1)), 0, ()), ("light",))
     assert (ledger.expected, ledger.missing) == (5, 5)
     row = Row(path="a.py", kind="digest", tier="light", priority="high", state="succeeded", attempts=1)
@@ -303,9 +303,9 @@ def test_the_ledger_counts_from_the_files():
 
 
 @pytest.mark.asyncio
-async def test_a_lost_task_is_a_failure_of_the_command(folder, monkeypatch, capsys):
+async def test_lost_task_fails_command(folder, monkeypatch, capsys):
     async def unrecorded(_: object, ended: list[tuple[object, object]]) -> list[object]:
-        """Neither record nor ack."""
+        """Skip recording and acknowledging the results."""
         return [held for held, _ in ended]
 
     monkeypatch.setattr("fogactors.tasks.executor.settle.Settler.succeeded_all", unrecorded)
@@ -315,10 +315,10 @@ async def test_a_lost_task_is_a_failure_of_the_command(folder, monkeypatch, caps
     assert stderr == Mentions(9, "lost")
 
 
-# -- the parts
+# -- individual components
 
 
-def test_scan_is_sorted_and_tells_what_it_could_not_list(folder, monkeypatch):
+def test_scan_sorts_files_and_reports_unreadable_directories(folder, monkeypatch):
     scandir = os.scandir
 
     def closed(path):
@@ -336,13 +336,13 @@ def test_scan_is_sorted_and_tells_what_it_could_not_list(folder, monkeypatch):
         scan(folder)
 
 
-def test_the_default_is_the_standard_library():
+def test_scan_defaults_to_standard_library():
     found = scan(None)
     assert len(found.files) > 500
     assert not any("__pycache__" in file.path or "site-packages" in file.path for file in found.files)
 
 
-def test_the_tasks_are_still_functions(folder):
+def test_tasks_can_be_called_as_functions(folder):
     assert digest(folder / "b.bin").size == 6000
     packed = compression(folder / "b.bin")
     assert packed.zlib_ratio == round(6000 / packed.zlib, 3) > 1

@@ -1,4 +1,4 @@
-"""What the images' configuration files say."""
+"""Parsers for the images' configuration files."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from pathlib import Path
 
 IMAGES = Path(__file__).parents[2] / "images"
 PLACE = {"prometheus.tcp.port", "log.console", "log.file"}
-"""Keys of rabbitmq.conf that say where, not how: the tests' servers have places of their own."""
+"""The keys in rabbitmq.conf that set ports and log destinations. Test servers use different values."""
 REDIS_PLACE = {"bind", "port", "dir"}
-"""The same of redis.conf."""
+"""The keys in redis.conf that set the address and directory."""
 
 
 def rabbitmq_conf() -> dict[str, str]:
@@ -22,5 +22,5 @@ def redis_conf() -> dict[str, str]:
 
 
 def redis_manner() -> dict[str, str]:
-    """How the image's Redis works, for one in another place."""
+    """Return the image's Redis settings, excluding the address and directory."""
     return {key: value for key, value in redis_conf().items() if key not in REDIS_PLACE}

@@ -1,4 +1,4 @@
-"""Real servers for the images' own configuration."""
+"""A helper that runs real servers to test the images' configuration."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The configuration files of the images, taken by real servers: each refuses a key that it does not know."""
+"""Tests of the images' configuration files with real servers, which reject unknown keys."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ async def fill(client) -> None:
         await client.set(f"fill-{n}", "x" * 100_000)
 
 
-def test_the_references_faults_are_not_taken_over():
+def test_unsafe_reference_settings_are_not_used():
     broker, store = rabbitmq_conf(), redis_conf()
     assert broker["cluster_partition_handling"] != "autoheal"
     assert "load_definitions" not in broker
@@ -33,7 +33,7 @@ def test_the_references_faults_are_not_taken_over():
 @pytest.mark.asyncio
 @pytest.mark.parametrize("version", EACH_VERSION)
 @pytest.mark.system
-async def test_rabbitmq_takes_every_line_and_uses_it(version):
+async def test_rabbitmq_accepts_and_applies_configuration(version):
     settings = {key: value for key, value in rabbitmq_conf().items() if key not in PLACE}
     advanced = (IMAGES / "rabbitmq/advanced.config").read_text()
     async with running(RabbitMQ(version, settings=settings, advanced=advanced)) as server:
@@ -59,7 +59,7 @@ async def test_rabbitmq_takes_every_line_and_uses_it(version):
 
 @pytest.mark.services
 @pytest.mark.asyncio
-async def test_redis_takes_every_line_and_evicts_nothing():
+async def test_redis_accepts_configuration_and_evicts_nothing():
     async with (
         running(RedisServer(config=redis_manner() | {"maxmemory": "4mb"})) as server,
         redis.asyncio.from_url(server.url) as client,

@@ -1,4 +1,4 @@
-"""images/redis/healthy beside a redis-cli that is a script, and prints what Redis' own prints into a pipe."""
+"""Tests of images/redis/healthy with a fake redis-cli that imitates the real one's piped output."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def healthy(folder, answer: str, error: str = "", code: int = 0) -> int:
 
 
 @pytest.mark.parametrize("answer", ["PONG\n", "LOADING Redis is loading the dataset in memory\n\n"])
-def test_one_that_answers_lives_also_while_it_reads_its_file_back(tmp_path, answer):
+def test_responding_redis_is_healthy_even_while_loading(tmp_path, answer):
     assert healthy(tmp_path, answer) == 0
     assert (tmp_path / "asked").read_text() == "secret --user redis --tls --cacert /ca ping\n"
 
@@ -45,11 +45,11 @@ def test_one_that_answers_lives_also_while_it_reads_its_file_back(tmp_path, answ
         ("NOAUTH Authentication required.\n\n", "AUTH failed: WRONGPASS invalid username-password pair\n", 0),
     ],
 )
-def test_one_that_says_nothing_or_refuses_does_not(tmp_path, answer, error, code):
+def test_silent_or_rejecting_redis_is_unhealthy(tmp_path, answer, error, code):
     assert healthy(tmp_path, answer, error, code) == 1
 
 
-def test_without_its_password_nobody_is_asked(tmp_path):
+def test_missing_password_file_fails_health_check(tmp_path):
     env = {"PATH": f"{tmp_path}:/usr/bin:/bin", "FOGACTORS_USERS__REDIS__PASSWORD_FILE": str(tmp_path / "none")}
     script = IMAGES / "redis/healthy"
     assert subprocess.run(["/bin/sh", script], env=env, capture_output=True, timeout=10, check=False).returncode == 1

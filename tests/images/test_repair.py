@@ -1,4 +1,4 @@
-"""images/redis/repair before a real Redis whose files are as a power cut leaves them."""
+"""Tests of images/redis/repair with a real Redis whose files were damaged as by a power failure."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
 KEPT = 20
 UNFINISHED = b"*1\r\n$5\r\nMULTI\r\n*3\r\n$3\r\nSET\r\n$4\r\nlate\r\n$1\r\n1\r\n"
-"""What a script has written when the power goes: its transaction has no end, so nobody had an answer."""
+"""A script's partial write at a power failure. The transaction is incomplete, so no client received a reply."""
 
 
 async def cut_power(server: RedisServer, end: bytes) -> None:
-    """Kill a Redis that has answered `KEPT` writes, and leave `end` behind them in its file."""
+    """Kill Redis after it has acknowledged `KEPT` writes, and append `end` to its append-only file."""
     async with redis.asyncio.from_url(server.url) as client:
         for number in range(KEPT):
             await client.set(f"kept-{number}", "x")
@@ -33,7 +33,7 @@ async def cut_power(server: RedisServer, end: bytes) -> None:
     [bytes(512), UNFINISHED[:-5], UNFINISHED, UNFINISHED + bytes(4096) + UNFINISHED],
     ids=["zeros", "half-a-command", "half-a-transaction", "a-page-is-missing"],
 )
-async def test_redis_comes_back_after_a_power_cut_with_all_that_it_had_answered(end):
+async def test_redis_keeps_acknowledged_writes_after_power_failure(end):
     async with running(RedisServer(config=redis_manner())) as server:
         await cut_power(server, end)
         await server.start()
@@ -42,7 +42,7 @@ async def test_redis_comes_back_after_a_power_cut_with_all_that_it_had_answered(
         assert (server.home.parent / "console.log").read_text() == Mentions(len(end), "bytes")
 
 
-async def test_damage_with_much_behind_it_is_left_to_people():
+async def test_extensive_corruption_requires_manual_repair():
     async with running(RedisServer(config=redis_manner())) as server:
         await cut_power(server, bytes(17 * 2**20))
         with pytest.raises(ServiceFailed, match="a broken disk"):

@@ -1,4 +1,4 @@
-"""swarm/stack.yml as data: what Swarm would take without a word and then do otherwise than meant."""
+"""Static checks of swarm/stack.yml for mistakes that Swarm would silently accept."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ def passwords_by_env(service) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("name", SERVICES)
-def test_each_service_is_as_swarm_needs_it(name):
+def test_each_service_has_required_swarm_options(name):
     service = SERVICES[name]
     assert not IGNORED & service.keys()
     deploy = service["deploy"]
-    assert deploy["endpoint_mode"] == "dnsrr"  # a virtual IP forgets connections that were idle for 15 minutes
+    assert deploy["endpoint_mode"] == "dnsrr"  # A virtual IP drops connections that are idle for 15 minutes.
     assert "max_attempts" not in deploy["restart_policy"]
     assert deploy["restart_policy"]["condition"] == "any"
-    # What has a volume, a port or a turn cannot be there twice; an executor can, and then tasks need not wait.
+    # Services with a volume, a port or a lease cannot run twice. Executors can, so tasks keep running during an update.
     order = "start-first" if name.startswith("fog-node-") else "stop-first"
     assert deploy["update_config"]["order"] == deploy["rollback_config"]["order"] == order
     assert deploy["update_config"]["failure_action"] == "rollback"
@@ -59,7 +59,7 @@ def test_each_service_is_as_swarm_needs_it(name):
 
 
 @pytest.mark.parametrize("name", BROKERS)
-def test_a_broker_keeps_its_name_its_host_and_its_data(name):
+def test_broker_has_fixed_name_host_and_volume(name):
     service = SERVICES[name]
     assert service["hostname"] == name
     assert service["deploy"]["placement"]["constraints"] == [f"node.labels.{BROKERS[name]} == true"]
@@ -70,31 +70,32 @@ def test_a_broker_keeps_its_name_its_host_and_its_data(name):
     assert published == [15671 + int(name[-1])]
 
 
-def test_brokers_talk_to_each_other_on_a_network_of_their_own():
+def test_brokers_use_dedicated_network():
     subnet = {SERVICES[name]["environment"]["FOGACTORS_CLUSTER__NETWORK"] for name in BROKERS}
     own = STACK["networks"]["fog-brokers"]
     assert {each["subnet"] for each in own["ipam"]["config"]} == subnet
-    # Docker would look up the brokers' names on the other network, where they do not listen for each other.
+    # Otherwise, Docker would resolve the brokers' names on the other network, where they do not accept peer
+    # connections.
     assert min(STACK["networks"]) == own["name"]
     assert "internal" not in own
     assert not own.get("attachable")
 
 
-def test_a_broker_has_the_time_that_its_sentinel_takes_to_stop():
+def test_broker_grace_period_covers_sentinel_shutdown():
     assert {SERVICES[name]["stop_grace_period"] for name in BROKERS} == {"300s"}
 
 
-def test_a_broker_knows_how_much_memory_its_container_has():
+def test_broker_memory_setting_matches_container_limit():
     limits = {SERVICES[name]["deploy"]["resources"]["limits"]["memory"] for name in BROKERS}
     assert limits == {rabbitmq_conf()["total_memory_available_override_value"].removesuffix("iB")}
 
 
-def test_redis_is_not_reached_from_outside():
+def test_redis_publishes_no_ports():
     assert "ports" not in SERVICES["redis"]
 
 
 @pytest.mark.parametrize("name", ROLE_OF)
-def test_a_role_exists_and_knows_its_own_password_only(name):
+def test_each_role_receives_only_its_own_password(name):
     service = SERVICES[name]
     user = service["environment"]["FOGACTORS_NODE__USER"]
     [settings] = [each for each in DEFAULT_USERS if each.name == user]
@@ -105,7 +106,7 @@ def test_a_role_exists_and_knows_its_own_password_only(name):
     assert passwords_by_env(service) == {user: f"/run/secrets/{user}_password"}
 
 
-def test_brokers_know_the_passwords_of_their_users_and_redis_only_its_own():
+def test_brokers_receive_user_passwords_and_redis_receives_hashes():
     users = {each.name for each in DEFAULT_USERS} - {"redis"}
     for name in BROKERS:
         assert passwords_by_env(SERVICES[name]) == {user: f"/run/secrets/{user}_password" for user in users}
@@ -115,7 +116,7 @@ def test_brokers_know_the_passwords_of_their_users_and_redis_only_its_own():
     assert all(each["mode"] == 0o400 for name in (*BROKERS, "redis") for each in SERVICES[name]["secrets"])
 
 
-def test_redis_accepts_the_password_whose_hash_it_has(tmp_path):
+def test_redis_acl_uses_password_hashes(tmp_path):
     contents: dict[str, str] = {}
     for key in secret_names(SERVICES["redis"]):
         password = f"content-of-{key.removesuffix('_sha256')}"
@@ -129,7 +130,7 @@ def test_redis_accepts_the_password_whose_hash_it_has(tmp_path):
         assert rules.startswith(f"#{hashlib.sha256(password.encode()).hexdigest()} ")
 
 
-def test_every_secret_is_given_and_no_value_is_in_the_file():
+def test_all_secrets_are_used_and_external():
     assert {name for service in SERVICES.values() for name in secret_names(service)} == STACK["secrets"].keys()
     for name, secret in STACK["secrets"].items():
         assert secret == {"external": True, "name": f"${{FOG_SECRET_{name.upper()}:-fog_{name}}}"}
@@ -138,7 +139,7 @@ def test_every_secret_is_given_and_no_value_is_in_the_file():
             assert key.endswith("_FILE") or "PASS" not in key, (key, value)
 
 
-def test_configs_are_the_images_own_files_under_versioned_names():
+def test_configs_reference_existing_files_with_versioned_names():
     for name, config in STACK["configs"].items():
         assert (SWARM / config["file"]).is_file()
         assert config["name"] == f"fog_{name}_${{FOG_CONFIG_{name.upper()}:-0}}"
@@ -146,7 +147,7 @@ def test_configs_are_the_images_own_files_under_versioned_names():
     assert used == STACK["configs"].keys()
 
 
-def test_tls_is_for_all_and_only_servers_have_the_key():
+def test_all_services_use_tls_and_only_servers_have_key():
     assert TLS["services"].keys() == SERVICES.keys()
     for name, service in TLS["services"].items():
         environment = service["environment"]
@@ -155,7 +156,7 @@ def test_tls_is_for_all_and_only_servers_have_the_key():
         assert ("tls_key" in secret_names(service)) == (name in (*BROKERS, "redis", "console"))
         uids = {each["uid"] for each in SERVICES[name]["secrets"]}
         assert {each["uid"] for each in service["secrets"]} == uids
-        assert "ports" not in service  # Swarm would add them to those that there are
+        assert "ports" not in service  # Swarm would add them to the existing ports.
     assert set(TLS["secrets"]) == {"tls_ca", "tls_cert", "tls_key"}
     assert TLS["configs"].keys() <= STACK["configs"].keys()
     for name, config in TLS["configs"].items():
@@ -163,13 +164,13 @@ def test_tls_is_for_all_and_only_servers_have_the_key():
         assert config["name"] == f"fog_{name}_tls_${{FOG_CONFIG_{name.upper()}:-0}}"
 
 
-def test_encryption_changes_nothing_else_of_the_networks():
+def test_encryption_preserves_other_network_options():
     for name, network in ENCRYPTED["networks"].items():
         assert network == STACK["networks"][name] | {"driver_opts": {"encrypted": "true"}}
     assert ENCRYPTED["networks"].keys() == STACK["networks"].keys()
 
 
-def test_with_tls_nothing_listens_without_it():
+def test_tls_disables_plaintext_listeners():
     text = (IMAGES / "rabbitmq/listeners-tls.conf").read_text()
     assert "listeners.tcp = none" in text
     assert "management.tcp" not in text
@@ -179,7 +180,7 @@ def test_with_tls_nothing_listens_without_it():
     assert command[command.index("--tls-port") + 1] == "6379"
 
 
-def test_a_container_has_memory_for_the_tasks_of_its_tier_and_for_the_executor():
+def test_container_memory_covers_tasks_and_executor():
     tiers = {tier.name: tier for tier in load(SWARM.parent / "actors.toml", {}, default_ok=False).tiers}
     for name in ("fog-node-1", "fog-node-2", "fog-node-3"):
         service = SERVICES[name]
@@ -189,7 +190,7 @@ def test_a_container_has_memory_for_the_tasks_of_its_tier_and_for_the_executor()
         assert limits["memory"] == f"{tier.memory_mb + OWN_MB}M"
 
 
-def test_fog_nodes_are_where_their_labels_are():
+def test_fog_nodes_are_placed_by_label():
     places = {name: SERVICES[name]["deploy"]["placement"]["constraints"] for name in SERVICES if name.startswith("fog")}
     assert places == {
         "fog-node-1": ["node.labels.fog == 1"],
@@ -199,7 +200,7 @@ def test_fog_nodes_are_where_their_labels_are():
 
 
 @pytest.mark.parametrize("image", ["fogactors", "redis", "rabbitmq"])
-def test_an_image_has_no_root_and_takes_any_base(image):
+def test_image_runs_as_non_root_with_configurable_base(image):
     lines = (IMAGES / image / "Dockerfile").read_text().splitlines()
     words = [line.split(maxsplit=1) for line in lines if line and not line.startswith(("#", " "))]
     instructions = {word[0]: word[1] for word in words if len(word) == 2}
@@ -211,12 +212,12 @@ def test_an_image_has_no_root_and_takes_any_base(image):
 
 
 @pytest.mark.parametrize("image", ["fogactors", "rabbitmq"])
-def test_who_looks_up_names_does_not_wait_for_the_sites_name_server(image):
+def test_images_use_short_dns_timeout(image):
     assert 'RES_OPTIONS="timeout:1 attempts:2"' in (IMAGES / image / "Dockerfile").read_text()
 
 
 def expanded(value: str, tmp_path: Path) -> str:
-    """As docker does it when nobody sets a variable; secrets lie elsewhere."""
+    """Expand variables to their defaults, as Docker does when they are unset, and redirect secrets to `tmp_path`."""
     return re.sub(r"\$\{\w+:-([^}]*)\}", r"\1", value).replace("/run/secrets", str(tmp_path))
 
 
@@ -231,7 +232,7 @@ def environment_of(name: str, tmp_path: Path, *, tls: bool) -> dict[str, str]:
 
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
 @pytest.mark.parametrize("name", SERVICES)
-def test_the_settings_of_each_service_are_taken(name, tls, tmp_path, monkeypatch):
+def test_settings_of_each_service_are_valid(name, tls, tmp_path, monkeypatch):
     services = [SERVICES[name], *([TLS["services"][name]] if tls else [])]
     for secret in {each for service in services for each in secret_names(service)}:
         content = "0" * 64 if secret.endswith("_sha256") else f"content-of-{secret}"
@@ -244,7 +245,7 @@ def test_the_settings_of_each_service_are_taken(name, tls, tmp_path, monkeypatch
         login = f"{user}:content-of-{user}_password@"
         assert settings.bus.url.startswith(f"{'amqps' if tls else 'amqp'}://{login}")
         assert settings.store.url.startswith(f"{'rediss' if tls else 'redis'}://{login}redis:6379/0")
-        assert settings.probe.port == 9101  # that the image's health check asks
+        assert settings.probe.port == 9101  # The image's health check uses this port.
     if name in ROLE_OF:
         assert settings.shutdown.timeout_s < float(SERVICES[name]["stop_grace_period"].removesuffix("s"))
     if name in BROKERS:

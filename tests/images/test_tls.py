@@ -1,4 +1,4 @@
-"""What swarm/tls.yml puts in place of stack.yml's, on real servers: they speak TLS and nothing else."""
+"""Real servers accept only TLS connections when they use the configuration from swarm/tls.yml."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.services.routes import HOME
 from tests.versions import EACH_VERSION
 
 SECRETS = {"tls_ca": "ca.pem", "tls_cert": "cert.pem", "tls_key": "key.pem"}
-"""The files of /run/secrets, and what the tests' servers have in their home."""
+"""The name in a test server's home directory for each file in /run/secrets."""
 
 
 def placed(text: str) -> str:
@@ -38,7 +38,7 @@ def authority(tmp_path_factory):
 
 
 class StackRabbitMQ(TlsRabbitMQ):
-    """With rabbitmq.conf as its file and listeners-tls.conf in conf.d, as the stack puts them; on loopback."""
+    """A broker on loopback that uses the stack's rabbitmq.conf, with listeners-tls.conf in conf.d."""
 
     def __init__(self, authority, version) -> None:
         super().__init__(authority, version)
@@ -68,8 +68,8 @@ class StackRabbitMQ(TlsRabbitMQ):
 @pytest.mark.asyncio
 @pytest.mark.parametrize("version", EACH_VERSION)
 @pytest.mark.system
-async def test_rabbitmq_speaks_tls_only(version, authority):
-    async with running(StackRabbitMQ(authority, version)) as server:  # ready: clients got in, at both ports
+async def test_rabbitmq_accepts_only_tls(version, authority):
+    async with running(StackRabbitMQ(authority, version)) as server:  # Startup verifies TLS on both ports.
         with pytest.raises((aiormq.AMQPError, OSError)):
             await aiormq.connect(server.amqp_url.replace("amqps:", "amqp:").partition("?")[0])
         plain = f"http://127.0.0.1:{server.management_port}/"
@@ -85,14 +85,14 @@ async def test_rabbitmq_speaks_tls_only(version, authority):
 
 @pytest.mark.services
 @pytest.mark.asyncio
-async def test_redis_speaks_tls_only(authority):
+async def test_redis_accepts_only_tls(authority):
     command = TLS["services"]["redis"]["command"]
     words = placed(" ".join(command)).split()
     options = dict(zip((word.removeprefix("--") for word in words[::2]), words[1::2], strict=True))
-    assert options.pop("tls-port") == "6379"  # the tests' servers have ports of their own
+    assert options.pop("tls-port") == "6379"  # Test servers use different ports.
     server = TlsRedis(authority)
     server._config = options
-    async with running(server):  # ready: a client got in
+    async with running(server):  # Startup verifies that a TLS client can connect.
         async with redis.asyncio.from_url(server.url.replace("rediss:", "redis:").partition("?")[0]) as plain:
             with pytest.raises((redis.exceptions.RedisError, OSError)):
                 await plain.ping()

@@ -1,4 +1,4 @@
-"""One RabbitMQ node below a sentinel of its own."""
+"""A single RabbitMQ node, managed by its sentinel."""
 
 from __future__ import annotations
 
@@ -32,14 +32,17 @@ if TYPE_CHECKING:
 IMAGE = Path(__file__).parents[2] / "images/rabbitmq"
 PASSWORD = secrets.token_hex(8)
 USERS = ("ADMIN", "SENTINEL", "WORKER1", "SUBMITTER", "REAPER")
-# Two schedulers and no busy waiting: the nodes share a small machine with what is tested.
+# Use two schedulers and no busy waiting, because the nodes share a small machine with the code under test.
 _ERLANG = "+S 2:2 +sbwt none +sbwtdcpu none +sbwtdio none"
 
 
 @dataclass(frozen=True)
 class Place:
-    """Where a node is. `host`: as the others call it; `among`: its address there; `address`: where clients reach it;
-    `enter`: words before a program that is to run there."""
+    """The network location of a node.
+
+    `host` is its hostname, `among` is its address on the broker network, and `address` is its address for clients.
+    `enter` is the command prefix that runs a program on that host.
+    """
 
     host: str = "localhost"
     among: str = "127.0.0.1"
@@ -48,7 +51,7 @@ class Place:
 
 
 class Node:
-    """One node with its sentinel. What it writes goes to `log`."""
+    """A node and its sentinel. Their output is written to `log`."""
 
     def __init__(self, cluster: Brokers, name: str, port: int, place: Place) -> None:
         self._cluster = cluster
@@ -80,13 +83,13 @@ class Node:
             )
 
     def events(self, *names: str) -> list[dict[str, Any]]:
-        """What the sentinel logged of these kinds, over all its lives."""
+        """Return the events with these names that the sentinel has logged, across all restarts."""
         lines = [line for line in self.log.read_text(errors="replace").splitlines() if line.startswith('{"ts"')]
         return [row for line in lines if (row := _row(line)) is not None and row["event"] in names]
 
     def kill9(self) -> None:
-        """The sentinel, the server and all else of this node die at once, as when its container's host fails."""
-        self.process.send_signal(signal.SIGSTOP)  # or it would start again what is killed first
+        """Kill the sentinel, the server and all other processes of the node, as if the container's host failed."""
+        self.process.send_signal(signal.SIGSTOP)  # otherwise the sentinel would restart the killed children
         with suppress(psutil.NoSuchProcess):
             for child in psutil.Process(self.process.pid).children(recursive=True):
                 with suppress(psutil.NoSuchProcess):
@@ -95,12 +98,12 @@ class Node:
         self.process.wait()
 
     def wipe(self) -> None:
-        """Its volume is lost."""
+        """Delete the node's data to simulate a lost volume."""
         shutil.rmtree(self.data)
         self._make_data()
 
     async def stop(self, timeout: float) -> int:
-        """SIGTERM, as Swarm does; its exit code."""
+        """Send SIGTERM, as Swarm does, and return the exit code."""
         self.process.terminate()
         await eventually(lambda: self.process.poll() is not None, f"the end of {self.name}", timeout)
         return self.process.returncode
@@ -124,7 +127,7 @@ class Node:
 
     @property
     def ctl(self) -> Ctl:
-        """rabbitmqctl, as somebody would call it by hand beside the sentinel."""
+        """A `rabbitmqctl` wrapper for running manual commands alongside the sentinel."""
         names = tuple(each.name for each in self._cluster.nodes)
         cookie = self._cluster.folder / "cookie"
         config = ClusterConfig(
@@ -142,7 +145,7 @@ class Node:
         return f"amqp://admin:{PASSWORD}@{self.place.address}:{self.port}/%2Ffog"
 
     def api(self, path: str) -> Any:
-        """The management API of this node; None while it does not answer."""
+        """Query the node's management API. Return `None` if it does not respond."""
         ca = self._cluster.ca
         scheme, verify = ("http", True) if ca is None else ("https", ssl.create_default_context(cafile=str(ca)))
         try:
@@ -153,7 +156,7 @@ class Node:
         return answer.json() if answer.status_code == 200 else None
 
     async def running(self) -> set[str]:
-        """The nodes that run, in this node's own words; empty while it says nothing."""
+        """Return the nodes that this node reports as running, or an empty set if it does not respond."""
         nodes = await anyio.to_thread.run_sync(self.api, "/nodes") or []
         return {each["name"] for each in nodes if each.get("running")}
 
@@ -163,13 +166,13 @@ class Node:
         async def said() -> bool:
             node = await anyio.to_thread.run_sync(self.api, f"/nodes/{self.name}")
             found[:] = [node["uptime"] / 1000] if node and "uptime" in node else []
-            return bool(found)  # a node that has just begun has no figures yet
+            return bool(found)  # a node that has just started has no statistics yet
 
         await eventually(said, f"the uptime of {self.name}")
         return found[0]
 
     async def replicas(self) -> dict[str, set[str]]:
-        """Each quorum queue and each stream with the nodes on which a replica of it runs."""
+        """Map each quorum queue and stream to the nodes that have an online replica of it."""
         queues = await anyio.to_thread.run_sync(self.api, "/queues/%2Ffog?enable_queue_totals=false") or []
         return {each["name"]: set(each.get("online") or ()) for each in queues if each.get("type") != "classic"}
 
@@ -247,5 +250,5 @@ class Node:
 def _row(line: str) -> dict[str, Any] | None:
     try:
         return json.loads(line)
-    except ValueError:  # half of a line, of a process that was killed
+    except ValueError:  # a killed process can leave a partial line
         return None

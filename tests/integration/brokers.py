@@ -1,9 +1,9 @@
-"""RabbitMQ nodes on one machine, each below a sentinel of its own: `fogactors run node-sentinel` as a process.
+"""RabbitMQ nodes on one machine, each managed by a separate `fogactors run node-sentinel` process.
 
-The sentinels are ordinary processes of this machine; what they start of RabbitMQ's they start through a script that
-enters a Debian root of `tests.services`, in mounts of its own. All nodes share the loopback: each has ports of its own,
-and one port mapper, which is ours, so that it outlives every node. On a `Lan` each is on a host of its own, where its
-mapper is.
+The sentinels are ordinary local processes. They start RabbitMQ programs through a script that enters a Debian root from
+`tests.services` in a separate mount namespace. All nodes share the loopback interface and use different ports. They
+also share one port mapper, which the tests start so that it outlives every node. On a `Lan`, each node has a separate
+host and port mapper.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ from tests.support.polling import eventually
 
 NAMES = ("fog1", "fog2", "fog3")
 FORMED_S = 150.0
-"""Never reached when the code is right, also on a busy machine of two cores."""
+"""Timeout for cluster formation. Correct code never reaches it, even on a busy two-core machine."""
 
 
 class Brokers:
-    """Three nodes, none of them started; their Redis runs."""
+    """Three nodes, initially stopped, and a running Redis server."""
 
     def __init__(self, folder: Path, account: tuple[int, int], lan: Lan | None, ca: Path | None) -> None:
         self.folder = folder
@@ -60,14 +60,17 @@ class Brokers:
 
     @property
     def redis_url(self) -> str:
-        """As nodes reach it."""
+        """The Redis URL that the nodes use."""
         return self.redis.url.replace("127.0.0.1", OUTSIDE) if self.lan else self.redis.url
 
     @classmethod
     @contextmanager
     def open(cls, version: str, *, lan: bool = False, tls: bool = False) -> Iterator[Brokers]:
-        """None of the nodes is started; their Redis and their port mappers are. `lan`: each is on a host of its own,
-        and this thread on their clients' network. `tls`: clients of the brokers and of Redis speak TLS."""
+        """Start Redis and the port mappers, but not the nodes.
+
+        With `lan`, each node gets a separate host and this thread joins the client network. With `tls`, clients connect
+        to the brokers and Redis over TLS.
+        """
         release = rabbitmq_release(version)
         try:
             root = anyio.run(ensure_root, release.suite)
@@ -86,7 +89,7 @@ class Brokers:
                 stack.enter_context(made.entered())
             brokers = cls(folder, account, made, make_authority(folder, "authority") if tls else None)
             stack.callback(brokers._end)
-            if made is not None:  # an engine's containers would be in its network, and not in ours
+            if made is not None:  # a container would use the container engine's network instead of ours
                 brokers.redis.route = Chroot(anyio.run(ensure_root, REDIS.suite), REDIS.user)
             anyio.run(brokers.redis.start)
             brokers._start_mappers()
@@ -109,7 +112,7 @@ class Brokers:
             node.start(**env)
 
     async def wait_whole(self, timeout: float = FORMED_S) -> None:
-        """Every node says that all three run, and every queue of ours is bound and has a replica on each."""
+        """Wait until every node sees all three nodes, and every queue is bound and replicated on all of them."""
         names = {node.name for node in self.nodes}
         lacks: list[str] = []
 
@@ -124,13 +127,13 @@ class Brokers:
             return not lacks
 
         with anyio.move_on_after(timeout):
-            while not await whole():  # noqa: ASYNC110 - nobody tells of it
+            while not await whole():  # noqa: ASYNC110 - there is no event to wait for
                 await anyio.sleep(0.5)
             return
         raise AssertionError(f"not whole within {timeout:g} s: {'; '.join(lacks)}")
 
     async def wait_settled(self) -> None:
-        """Every sentinel has seen that all three run, too."""
+        """Wait until every sentinel has also seen all three nodes running."""
 
         def settled() -> bool:
             rows = [node.events("BrokerStarted", "ClusterSettled")[-1] for node in self.nodes]
@@ -139,7 +142,7 @@ class Brokers:
         await eventually(settled, "every sentinel has settled", 60)
 
     def plans(self, since: dict[str, int]) -> set[str]:
-        """The actions that were planned, beyond the first `since` of each node (`marks`); waits left out."""
+        """Return the actions planned after `since` (a result of `marks`), excluding waits."""
         rows = [row for node in self.nodes for row in node.events("ClusterPlanned")[since[node.name] :]]
         return {row["action"] for row in rows} - {"Wait"}
 
@@ -147,7 +150,7 @@ class Brokers:
         return {node.name: len(node.events("ClusterPlanned")) for node in self.nodes}
 
     def said(self) -> str:
-        """What the sentinels did, for a test that fails."""
+        """Summarize the sentinels' logs for a failure message."""
         rows = [
             f"{row['ts']} {node.host} {row['event']} {row.get('action', '')} {row.get('reason', row.get('error', ''))}"
             for node in self.nodes
@@ -187,7 +190,7 @@ class Brokers:
 
     @asynccontextmanager
     async def notices(self) -> AsyncIterator[list[ClusterChange]]:
-        """What the sentinels tell through Redis meanwhile; the list grows."""
+        """Yield a list that collects the notifications that the sentinels publish through Redis."""
         told: list[ClusterChange] = []
         async with (
             self.store() as store,
@@ -204,7 +207,7 @@ class Brokers:
             tasks.cancel_scope.cancel()
 
     async def publish(self, count: int, tag: str) -> set[str]:
-        """Confirmed messages in `tasks.normal`; their ids."""
+        """Publish confirmed messages to `tasks.normal` and return their IDs."""
         ids = {f"{tag}-{number}" for number in range(count)}
         async with self.bus() as bus:
             for id_ in ids:
@@ -212,9 +215,9 @@ class Brokers:
         return ids
 
     async def take_all(self, sent: set[str], queue: str = "tasks.normal") -> set[str]:
-        """The ids of what is in the queue, which is empty afterwards.
+        """Empty the queue and return the IDs of its messages.
 
-        Waits until all of `sent` are among them: a queue counts none or a part until it has read its log.
+        Wait until all IDs in `sent` have arrived, because a queue reports a partial count until it has read its log.
         """
         found: dict[str, Delivery] = {}
 
@@ -231,7 +234,7 @@ class Brokers:
 
     @asynccontextmanager
     async def bus(self, *nodes: Node) -> AsyncIterator[AmqpBus]:
-        """A connection to whichever of the nodes takes it, by default of all."""
+        """Connect to any available node in `nodes`, which defaults to all nodes."""
         hosts = ",".join(f"{node.place.address}:{node.port}" for node in nodes or self.nodes)
         login = f"admin:{PASSWORD}@{hosts}/%2Ffog"
         bus = AmqpBus(f"amqps://{login}?cafile={self.ca}" if self.ca else f"amqp://{login}", name="test")

@@ -1,4 +1,4 @@
-"""What runs on a machine whose clock is wrong, for test_clocks: workers of two task queues, and a server."""
+"""Two task queue workers and a server, which test_clocks.py runs with a skewed clock."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def serve(amqp_url: str, redis_url: str, name: str) -> None:
             return seconds
 
         await server.start()
-        print("up", flush=True)  # noqa: T201 - the protocol
+        print("up", flush=True)  # noqa: T201 - the parent process reads this
         await anyio.sleep_forever()
 
 

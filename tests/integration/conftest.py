@@ -1,4 +1,4 @@
-"""Real services, shared by all tests of a session; each module has a virtual host of its own in them."""
+"""Real services shared by all tests in a session. Each module gets a separate virtual host."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ VARIABLES = ("FOGACTORS_TEST_AMQP_URL", "FOGACTORS_TEST_MANAGEMENT_URL", "FOGACT
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Run what is marked `also_up` on `fogactors up`, too, and not once more for each version of RabbitMQ."""
+    """Also run tests marked `also_up` against `fogactors up`, but not again for every RabbitMQ version."""
     if metafunc.definition.get_closest_marker("also_up") and os.environ.get("FOGACTORS_TEST_RABBITMQ") != "4.0":
         metafunc.parametrize("shared_services", ["rabbitmq", "up"], indirect=True, scope="module")
 
 
 @pytest.fixture(scope="session")
 def shared_services(request: pytest.FixtureRequest) -> Services:
-    """Those that the environment names, as `python -m tests.services run -- pytest` does."""
+    """Return the services specified in the environment, for example by `python -m tests.services run -- pytest`."""
     if getattr(request, "param", "") == "up":
         return Services("", "")
     return Services(*map(service_url, VARIABLES))
@@ -36,7 +36,7 @@ def shared_services(request: pytest.FixtureRequest) -> Services:
 
 @pytest.fixture(scope="module")
 def services(shared_services: Services) -> Iterator[Services]:
-    """With the topology in place."""
+    """Provide a virtual host with the topology applied."""
     with own_vhost(shared_services) as own:
         anyio.run(apply_topology, own)
         yield own
@@ -44,14 +44,14 @@ def services(shared_services: Services) -> Iterator[Services]:
 
 @pytest.fixture
 def bare(shared_services: Services) -> Iterator[Services]:
-    """A virtual host of this test's own with nothing in it."""
+    """Provide an empty virtual host for one test."""
     with own_vhost(shared_services) as own:
         yield own
 
 
 @pytest.fixture
 def fog(services: Services, tmp_path: Path) -> Iterator[Fog]:
-    """Commands against `services`; none of them outlives the test."""
+    """Provide a runner for commands against `services`, and kill its processes after the test."""
     fog = Fog(services, tmp_path)
     yield fog
     fog.clean_up()
@@ -59,8 +59,10 @@ def fog(services: Services, tmp_path: Path) -> Iterator[Fog]:
 
 @pytest.fixture
 def command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Callable[..., Done]:
-    """`command("topology", "diff", services=services)` runs it to its end in this process, at a tenth of the cost of
-    one of its own. For tests that are not async, and for what needs no signal."""
+    """Provide a function that runs a command in this process: `command("topology", "diff", services=services)`.
+
+    This is ten times faster than a subprocess. Use it in synchronous tests that do not send signals.
+    """
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(state, "config", None)
     monkeypatch.setattr(state, "debug", False)
@@ -84,7 +86,7 @@ def command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capt
 
 @pytest.fixture(scope="module")
 def faketime() -> str:
-    """The library that gives a process another time of day."""
+    """Return the path of the library that fakes a process's wall clock."""
     try:
         anyio.run(lambda: ensure_tools(faketime="faketime"))
     except ServiceUnavailable as missing:
@@ -95,14 +97,14 @@ def faketime() -> str:
 
 @pytest.fixture
 def skewed(faketime: str, monkeypatch: pytest.MonkeyPatch):
-    """`with skewed("+1h"):` processes that are started in it have this clock."""
+    """Provide a context manager that skews the clock of processes started inside it: `with skewed("+1h"):`."""
 
     @contextmanager
     def skewed(skew: str) -> Iterator[None]:
         with monkeypatch.context() as patch:
             patch.setenv("LD_PRELOAD", faketime)
             patch.setenv("FAKETIME", skew)
-            patch.setenv("DONT_FAKE_MONOTONIC", "1")  # the machine's clock is wrong; its seconds are as long as ours
+            patch.setenv("DONT_FAKE_MONOTONIC", "1")  # skew only the wall clock, not the monotonic clock
             yield
 
     return skewed

@@ -1,4 +1,4 @@
-"""Plays crash schedules on a real RabbitMQ and a real Redis; what is to be done is in `tests/tasks/crash_scenes.py`."""
+"""Run crash schedules against real RabbitMQ and Redis. The scenes are defined in `tests/tasks/crash_scenes.py`."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ from tests.tasks.crash_points import ROLE_NAMES
 from tests.tasks.crash_scenes import GIVEN_UP, SCENES
 
 STEP = 20
-"""How many times as fast as it is the ladder of retries is."""
+"""Factor by which the retry delays are shortened."""
 FEEDS = ("results.success", "results.failed", "metrics.node")
-"""Queues that nobody here reads."""
+"""Queues that have no consumer in these tests."""
 LATEST = 40
-"""Call of a random crash."""
+"""Highest call number at which a random crash can occur."""
 
 
 def fast_topology() -> Topology:
@@ -52,7 +52,7 @@ def fast_topology() -> Topology:
 
 @dataclass(frozen=True)
 class Schedule:
-    """`scenes` to be played at once; `crashes`: the deaths of each role's processes, one after the other."""
+    """The `scenes` to run concurrently, and the sequence of `crashes` for each role."""
 
     seed: int
     scenes: tuple[str, ...]
@@ -71,7 +71,7 @@ class Schedule:
 
 @dataclass
 class Stage:
-    """Where schedules are played. `letters`: how often the stream has one, by its task or its bytes."""
+    """The environment that runs schedules. `letters` counts the stream's dead letters by task or by body."""
 
     services: Services
     bus: Bus
@@ -96,7 +96,7 @@ class Stage:
             self.letters[letter.task_id or letter.body.decode()] += 1
 
     async def play(self, schedule: Schedule) -> list[str]:
-        """What is not as it must be, a line each."""
+        """Run a schedule and return one line for each violated expectation."""
         prefix = f"crash{os.getpid()}x{schedule.seed}"
         scenes = [(SCENES[name], f"{prefix}-{n}") for n, name in enumerate(schedule.scenes)]
         book, written = Book(self.folder / prefix), Counter[str]()
@@ -139,7 +139,7 @@ class Stage:
 
     def _faults(self, scene: Any, id_: str, record: TaskResult, written: int, most: int) -> list[str]:
         lines: list[str] = []
-        # Every crash charges what was in hand, and a channel that is closed what was still on its way to us.
+        # A crash counts against every unacked task, and a closed channel counts against deliveries in transit.
         charged = most + scene.setbacks >= CRASHES_ALLOWED
         if record.state not in scene.ends and not (record.state == "worker_lost" and charged):
             lines.append(f"{id_} ended as {record.state}")
@@ -165,14 +165,14 @@ class Stage:
         return not any([(await self.bus.inspect(queue)).ready for queue in queues])
 
     async def _host(self, order: Order, points: list[dict[str, Any]]) -> None:
-        """One process after the other in a role: those that die where `points` say, and then one that lives."""
+        """Run a role in one process that crashes for each of `points`, and then in one that does not crash."""
         for point in [*points, {}]:
             await self.sources[order.role].run(msgspec.structs.replace(order, **point))
             self.crashes += 1
 
 
 class Source:
-    """What the processes of one role are forked from, one after the other."""
+    """A fork server that starts the processes of one role, one at a time."""
 
     def __init__(self, process: Process) -> None:
         assert process.stdin is not None
@@ -189,13 +189,13 @@ class Source:
             process.kill()
 
     async def run(self, order: Order) -> None:
-        """Until it has killed itself; when this is cancelled it is killed."""
+        """Run a process until it kills itself. Kill it if this call is cancelled."""
         await self._orders.send(msgspec.json.encode(order) + b"\n")
         pid = int(await self._answers.receive_until(b"\n", 20))
         try:
             code = int(await self._answers.receive_until(b"\n", 20))
         except BaseException:
-            os.kill(pid, signal.SIGKILL)  # its parent has not told of its end, or that is yet unread
+            os.kill(pid, signal.SIGKILL)  # the fork server's exit report has not been read yet
             with anyio.CancelScope(shield=True):
                 await self._answers.receive_until(b"\n", 20)
             raise

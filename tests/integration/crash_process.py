@@ -1,8 +1,8 @@
-"""A process that runs one role and kills itself, as SIGKILL does, at a call of its broker or store.
+"""A process that runs one role and kills itself, as if by SIGKILL, at a given broker or store call.
 
-`python -m tests.integration.crash_process` is what such processes are forked from: it has imported everything and has
-no thread and no event loop, so a new one is there in milliseconds. It reads orders from its standard input, a line of
-JSON each; for each it writes the process id of the one that carries it out and, when that has ended, how.
+`python -m tests.integration.crash_process` is the fork server for these processes. It has imported everything and has
+no threads or event loop, so it can fork in milliseconds. It reads one JSON order per line from standard input. For each
+order, it prints the child's process ID and, after the child exits, its exit code.
 """
 
 from __future__ import annotations
@@ -30,12 +30,15 @@ from tests.tasks import crash_tasks
 from tests.tasks.crash_points import EPOCH, context_of
 
 DELAYS_S = (0.0, 0.0, 0.002, 0.02)
-"""Before a call, so that what happens in between changes with the seed."""
+"""Delays inserted before a call, so that the interleaving varies with the seed."""
 
 
 class Order(msgspec.Struct, kw_only=True):
-    """Run a `role` and die at its call of this `number`, counting all or those of this name; 0: live. `zero`: when it
-    is `EPOCH`, for the tasks' times. `book`: the file in which tasks note their runs, a line each."""
+    """An instruction to run `role` and crash at call `number`, or never if `number` is 0.
+
+    If `name` is set, only calls with that name are counted. `zero` is the real time that corresponds to `EPOCH` in task
+    timestamps. `book` is the file in which tasks record their runs, one per line.
+    """
 
     role: str
     amqp_url: str
@@ -49,7 +52,7 @@ class Order(msgspec.Struct, kw_only=True):
 
 
 class Book:
-    """What survives a SIGKILL: lines in a file. One line is written in one piece."""
+    """A log file that survives SIGKILL. Each line is written atomically."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -65,7 +68,7 @@ class Book:
         return self.lines().count(["run", name])
 
     def attempt(self, name: str) -> int:
-        """The highest."""
+        """Return the highest attempt number recorded for `name`."""
         return max((int(line[2]) for line in self.lines() if line[:2] == ["attempt", name]), default=0)
 
 
@@ -103,7 +106,7 @@ async def live(order: Order) -> None:
 
 
 def die_with_parent() -> None:
-    """So that a test run that is killed leaves nobody behind."""
+    """Exit when the parent does, so that a killed test run leaves no orphan processes."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(1, ctypes.c_ulong(signal.SIGKILL), 0, 0, 0)
 
@@ -118,13 +121,13 @@ def serve() -> None:
                 die_with_parent()
                 anyio.run(live, order)
             finally:
-                os._exit(1)  # not back into the loop: that is the parent's
-        print(pid, flush=True)  # noqa: T201 - the protocol
+                os._exit(1)  # the child must not return to the parent's loop
+        print(pid, flush=True)  # noqa: T201 - the parent process reads this
         print(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]), flush=True)  # noqa: T201
 
 
 ZERO_BEFORE = timedelta(seconds=4)
-"""How much of the tasks' time has passed when a schedule begins: what is due at 6 s is due in 2."""
+"""Task time already elapsed when a schedule starts. A task that is due at 6 s therefore runs after 2 s."""
 
 if __name__ == "__main__":
     serve()

@@ -1,8 +1,11 @@
-"""Tasks of a site on Django, and what they do there. tests/integration/test_django.py makes it the `tasks` of an app
-and runs it with Django's own test runner, once without a broker and once beside a worker."""
+"""Tasks and tests for a Django site.
+
+tests/integration/test_django.py installs this file as the `tasks` module of an app and runs it with Django's test
+runner, once without a broker and once with a worker.
+"""
 
 # pyright: basic, reportMissingImports=false
-# ruff: noqa: PT027 - pytest is not there
+# ruff: noqa: PT027 - pytest is not installed in the site's environment
 import asyncio
 import time
 from datetime import timedelta
@@ -27,7 +30,7 @@ signals = []
 
 @task
 def query():
-    """Use the database, and leave the connection to whoever called."""
+    """Query the database and leave the connection open for the caller to close."""
     used.append(connections["default"])
     with used[-1].cursor() as cursor:
         return cursor.execute("SELECT 7").fetchone()[0]
@@ -85,19 +88,19 @@ def end_of(result):
 
 
 class Tasks(SimpleTestCase):
-    def test_a_result_has_what_the_task_returned(self):
+    def test_result_contains_return_value(self):
         result = end_of(charge.enqueue("order-7", cents=1250))
         assert result.return_value == "order-7: 12.50 paid"
         assert (result.args, result.kwargs, result.attempts) == (["order-7"], {"cents": 1250}, 1)
         assert result.enqueued_at <= result.started_at <= result.finished_at
 
-    def test_a_view_enqueues_a_task_and_another_shows_its_result(self):
+    def test_view_enqueues_task_and_another_view_shows_result(self):
         payment = self.client.get("/pay/order-7").json()["payment"]
         end_of(charge.get_result(payment))
         receipt = self.client.get(f"/receipt/{payment}").json()
         assert receipt == {"status": "SUCCESSFUL", "text": "order-7: 12.50 paid"}
 
-    def test_a_task_that_fails_once_succeeds_at_its_next_attempt_and_keeps_the_error(self):
+    def test_task_succeeds_on_retry_and_keeps_first_error(self):
         result = end_of(succeed_at_last.enqueue(text="paid"))
         assert (result.return_value, result.attempts) == ("paid at attempt 2", 2)
         (error,) = result.errors
@@ -105,32 +108,32 @@ class Tasks(SimpleTestCase):
         assert 'raise ConnectionError("not yet")' in error.traceback
         assert result.task.priority == 50
 
-    def test_a_failed_task_has_its_error(self):
+    def test_failed_task_reports_its_error(self):
         result = end_of(fail.enqueue())
         assert result.status == TaskResultStatus.FAILED
         assert [error.exception_class for error in result.errors] == [ValueError]
         assert end_of(get_signals.enqueue(result.id)).return_value == ["started", "FAILED"]
 
-    def test_a_permanent_error_is_the_only_one(self):
+    def test_permanent_error_is_not_retried(self):
         result = end_of(refuse.enqueue())
         assert (result.status, result.attempts) == (TaskResultStatus.FAILED, 1)
         assert [error.exception_class for error in result.errors] == [PermanentError]
 
-    def test_an_async_task_enqueues_others_and_waits_for_them(self):
+    def test_async_task_enqueues_and_awaits_other_tasks(self):
         result = end_of(charge_twice.enqueue("a"))
         assert result.return_value == ["a: 1.00 paid", "a: 2.00 paid"]
 
-    def test_a_task_that_runs_later_is_ready(self):
+    def test_deferred_task_has_ready_status(self):
         later = charge.using(run_after=timezone.now() + timedelta(hours=1))
         result = charge.get_result(later.enqueue("order-8", cents=1).id)
         assert result.status == TaskResultStatus.READY
         assert result.task.run_after == later.run_after
 
-    def test_an_unknown_id_has_no_result(self):
+    def test_unknown_id_has_no_result(self):
         with self.assertRaises(TaskResultDoesNotExist):
             charge.get_result("nothing-1")
 
-    def test_an_argument_without_a_json_form_is_refused(self):
+    def test_non_json_argument_is_rejected(self):
         with self.assertRaisesMessage(TypeError, "Unsupported type"):
             charge.enqueue(object(), cents=1)
 
@@ -144,17 +147,17 @@ class Tasks(SimpleTestCase):
         with self.assertRaisesMessage(TaskArgumentError, "unexpected keyword argument 'currency'"):
             charge.enqueue("order-7", cents=1, currency="EUR")
 
-    async def test_enqueue_in_an_event_loop_says_what_to_do(self):
+    async def test_enqueue_in_event_loop_raises_error_with_fix(self):
         with self.assertRaisesMessage(SynchronousOnlyOperation, "use `await task.aenqueue(...)`"):
             charge.enqueue("order-7", cents=1)
 
 
 class Database(TransactionTestCase):
-    def test_a_worker_closes_the_connections_of_its_tasks(self):
+    def test_worker_closes_database_connections_after_tasks(self):
         assert end_of(query.enqueue()).return_value == 7
         assert end_of(count_open_connections.enqueue()).return_value == 0
 
-    def test_a_task_is_enqueued_after_the_commit(self):
+    def test_task_is_enqueued_after_commit(self):
         seen = []
         task_enqueued.connect(lambda task_result, **_: seen.append(task_result), weak=False, dispatch_uid="seen")
         order("order-9")

@@ -1,4 +1,4 @@
-"""The folder of RabbitMQ nodes that are started one by one, and the script in it that enters a Debian root."""
+"""The shared directory of individually started RabbitMQ nodes, and its script for entering a Debian root."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ exec unshare --mount "$0" --inside "$@"
 
 
 def folder_of_nodes(root: Path, user: str) -> Path:
-    """Of all nodes. Below /tmp, because it must have the same path inside the root, where that is a mount of ours."""
+    """Create the nodes' shared directory in /tmp, so that it can be mounted at the same path inside the root."""
     folder = Path(tempfile.mkdtemp(prefix="fogactors-", dir="/tmp"))
     folder.chmod(0o755)
     enter = folder / "enter"

@@ -1,7 +1,7 @@
-"""`fogactors` as processes of their own, against services that are real: what the integration tests share.
+"""Helpers that run `fogactors` subprocesses against real services in integration tests.
 
-Everything a process writes goes to files, so that nobody has to keep its pipes empty and a test that failed can still
-show what was said. What a test leaves running is killed by its process id, with all that it started.
+Process output goes to files, so there are no pipes to drain and a failed test can still show the output. Processes that
+a test leaves running are killed by process ID, along with their descendants.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from fogactors.wire.topology import DLQ_STREAM
 from tests.support.polling import eventually
 
 DEADLINE_S = 30.0
-"""How long to wait for what must come. Never reached when the code is right, also on a busy machine."""
+"""Default timeout for expected events. Correct code never reaches it, even on a busy machine."""
 
 TASKS = '''
 """Tasks of the tests. `mark` is a file that says that it runs."""
@@ -117,7 +117,7 @@ async def append(path: Path, line: str, seconds: float = 0.0) -> str:
 
 @dataclass(frozen=True)
 class Services:
-    """Where the services are. The credentials in the URLs may do everything."""
+    """The service URLs, whose credentials have full permissions."""
 
     amqp_url: str
     management_url: str
@@ -125,7 +125,7 @@ class Services:
 
     @property
     def is_up(self) -> bool:
-        """Whether they are a `fogactors up`."""
+        """Whether `fogactors up` provides these services."""
         return not self.management_url
 
     @property
@@ -141,7 +141,7 @@ class Services:
         return replace(self, amqp_url=f"{self.amqp_url.rpartition('/')[0]}/{quote(name, safe='')}")
 
     def as_user(self, name: str, password: str) -> Services:
-        """The same places, reached over AMQP as another user."""
+        """Return the same services with a different AMQP user."""
         scheme, _, rest = self.amqp_url.partition("://")
         return replace(self, amqp_url=f"{scheme}://{name}:{password}@{rest.rpartition('@')[2]}")
 
@@ -150,7 +150,7 @@ class Services:
         return {f"FOGACTORS_{key}": value for key, value in urls.items() if value}
 
     def api(self, method: str, path: str, body: object = None) -> Any:
-        """Call the management API; what it answered."""
+        """Call the management API and return its response."""
         parts = urlsplit(self.management_url)
         login = httpx2.BasicAuth(parts.username or "", parts.password or "")
         with httpx2.Client(auth=login, trust_env=False, timeout=30) as client:
@@ -161,8 +161,7 @@ class Services:
 
 @contextmanager
 def own_vhost(services: Services) -> Iterator[Services]:
-    """A virtual host of the caller's own, empty, so that tests share a broker without meeting. For a `fogactors up` it
-    is a process."""
+    """Provide an empty virtual host to isolate tests that share a broker. For `fogactors up`, start a new process."""
     if services.is_up:
         with own_up() as own:
             yield own
@@ -195,9 +194,9 @@ def own_up() -> Iterator[Services]:
 
 
 async def apply_topology(services: Services, topology: Topology | None = None) -> None:
-    """What `fogactors topology apply` does, without a process for it."""
+    """Run the equivalent of `fogactors topology apply` in this process."""
     wanted = topology or fog_topology()
-    if services.is_up:  # which has it
+    if services.is_up:  # `fogactors up` applies the topology itself
         return
     async with Management.open(services.management_url, services.vhost) as management:
         await management.apply_policies(wanted)
@@ -228,7 +227,7 @@ async def open_store(services: Services) -> AsyncIterator[Store]:
 
 @asynccontextmanager
 async def submitting(services: Services) -> AsyncIterator[Submitter]:
-    """A submitter in this process; open it inside the test. Its connection is not brought back when it is lost."""
+    """Provide an in-process submitter, which does not reconnect. Open it inside the test."""
     async with (
         open_store(services) as store,
         connected(services) as bus,
@@ -239,7 +238,7 @@ async def submitting(services: Services) -> AsyncIterator[Submitter]:
 
 @asynccontextmanager
 async def parked(services: Services) -> AsyncIterator[Callable[[str], Awaitable[DeadLetter]]]:
-    """A reader of the stream of dead letters: `await letter(id)` is the one with this id, once it is there."""
+    """Provide a dead letter reader. `await letter(id)` waits for the dead letter with that ID and returns it."""
     letters: dict[str, DeadLetter] = {}
 
     async with connected(services) as bus:
@@ -262,7 +261,7 @@ async def parked(services: Services) -> AsyncIterator[Callable[[str], Awaitable[
 
 @dataclass(frozen=True)
 class Done:
-    """A command that has ended."""
+    """The result of a finished command."""
 
     code: int
     out: str
@@ -270,7 +269,7 @@ class Done:
 
     @property
     def said(self) -> list[str]:
-        """The lines for its user, without log lines."""
+        """The user-facing lines on standard error, excluding log lines."""
         return [line for line in self.err.splitlines() if not line.startswith("{")]
 
 
@@ -293,7 +292,7 @@ class Command:
 
     @property
     def log(self) -> list[dict[str, Any]]:
-        """Its log lines so far."""
+        """The log lines written so far."""
         whole = self.err.rpartition("\n")[0]
         return [json.loads(line) for line in whole.splitlines() if line.startswith("{")]
 
@@ -301,7 +300,7 @@ class Command:
         return [line for line in self.log if line["event"] == event]
 
     async def line(self, text: str, timeout: float = DEADLINE_S) -> str:
-        """The first line on standard error that holds `text`; waits for it."""
+        """Wait for a line on standard error that contains `text`, and return the first match."""
         found: list[str] = []
 
         def look() -> bool:
@@ -315,33 +314,33 @@ class Command:
         return found[0]
 
     async def wait(self, timeout: float = DEADLINE_S) -> Done:
-        """Wait for its end."""
+        """Wait for the process to exit."""
         await eventually(lambda: self.process.poll() is not None, f"the end of {self}", timeout)
         return Done(self.process.returncode, self.out, self.err)
 
     async def stop(self, timeout: float = DEADLINE_S) -> Done:
-        """SIGTERM, and wait for its end."""
+        """Send SIGTERM and wait for the process to exit."""
         self.process.terminate()
         return await self.wait(timeout)
 
     def kill9(self) -> None:
-        """Only this process, and nothing that it started: whether that follows is for the test to see."""
+        """Kill only this process, so that the test can check whether its children exit."""
         self._left = self.children()
         self.process.kill()
         self.process.wait()
 
     def children(self) -> list[psutil.Process]:
-        """All that it started and that lives."""
+        """Return all live descendants of the process."""
         try:
             return psutil.Process(self.process.pid).children(recursive=True)
         except psutil.NoSuchProcess:
             return []
 
     def clean_up(self) -> None:
-        """End it and all that it started, whatever state they are in."""
+        """Kill the process and all its descendants, regardless of their state."""
         for each in (*self.children(), *self._left):
             with suppress(psutil.NoSuchProcess):
-                each.kill()  # psutil sees to it that the id is still that process's
+                each.kill()  # psutil guards against process ID reuse
         self.process.kill()
         self.process.wait()
 
@@ -351,7 +350,7 @@ class Command:
 
 
 class Fog:
-    """Starts commands in a folder with a module of tasks, `self.module`, and cleans up after them."""
+    """A runner that starts commands in a directory with a task module (`self.module`) and cleans up after them."""
 
     def __init__(self, services: Services, folder: Path) -> None:
         self.services = services
@@ -361,8 +360,10 @@ class Fog:
         (folder / f"{self.module}.py").write_text(TASKS)
 
     def start(self, *words: str, services: Services | None = None, via: tuple[str, ...] = (), **env: str) -> Command:
-        """`env`: keys of the settings, such as `EXECUTOR__DRAIN_S="1"`. A log in JSON, on standard error. A task whose
-        name is not known fails at once. `via`: a program that starts it, with its options."""
+        """Start a command that logs JSON to standard error and fails unknown tasks immediately.
+
+        `env` overrides settings, such as `EXECUTOR__DRAIN_S="1"`. `via` is a wrapper program and its options.
+        """
         env = {"TASKS__UNKNOWN_FOR_S": "0", **env}
         inherited = {key: value for key, value in os.environ.items() if not key.startswith("FOGACTORS_")}
         number = len(self._commands)
@@ -375,7 +376,7 @@ class Fog:
                 stdin=DEVNULL,
                 stdout=to_out,
                 stderr=to_err,
-                start_new_session=True,  # Ctrl-C is for the tests, which then clean up
+                start_new_session=True,  # Ctrl-C must reach only the tests, which then clean up
             )
         command = Command(process, out, err)
         self._commands.append(command)
@@ -386,11 +387,11 @@ class Fog:
         return {f"FOGACTORS_{key}": value for key, value in env.items()}
 
     async def run(self, *words: str, timeout: float = DEADLINE_S, **more: Any) -> Done:
-        """Run a command to its end."""
+        """Run a command to completion."""
         return await self.start(*words, **more).wait(timeout)
 
     async def role(self, *words: str, **more: Any) -> Command:
-        """`fogactors run <words>`, once it is up."""
+        """Start `fogactors run <words>` and wait until it is ready."""
         command = self.start("run", *words, **more)
         await command.line(" is up ")
         return command
@@ -399,7 +400,7 @@ class Fog:
         return await self.role("tier-executor", "--tier", tier, "-i", self.module, **more)
 
     def start_submit(self, task: str, *words: str, **more: Any) -> Command:
-        """`fogactors submit` of a task of `self.module`; to the light tier, unless `words` say otherwise."""
+        """Start `fogactors submit` for a task in `self.module`. Use the light tier unless `words` override it."""
         where = () if {"--tier", "-i"} & set(words) else ("--tier", "light")
         return self.start("submit", f"{self.module}.{task}", *words, *where, **more)
 
@@ -409,6 +410,6 @@ class Fog:
     def clean_up(self) -> None:
         for command in self._commands:
             if command.process.poll() is None:
-                command.process.send_signal(signal.SIGSTOP)  # or a supervisor replaces what we kill
+                command.process.send_signal(signal.SIGSTOP)  # otherwise a supervisor would replace killed children
         for command in self._commands:
             command.clean_up()

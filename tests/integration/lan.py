@@ -1,7 +1,7 @@
-"""Three hosts in network namespaces of their own on this machine, on two networks: one on which the brokers talk to
-each other, which can be cut, and one for Redis and clients, which cannot. Needs root on Linux.
+"""Three simulated hosts in separate network namespaces. Requires root on Linux.
 
-Nothing of it is in this machine's own network. A program enters it for as long as it tests (`Lan.entered`).
+The hosts share two networks: a broker network, which can be partitioned, and a network for Redis and clients, which
+cannot. Both are isolated from the machine's network. A test joins the client network with `Lan.entered`.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from tests.swarm.hosts import Tree
 from tests.swarm.shell import run
 
 AMONG = "10.213.1"
-"""The network of the brokers among themselves; names resolve to addresses there."""
+"""The network between the brokers. Hostnames resolve to addresses on it."""
 CLIENTS = "10.213.2"
 OUTSIDE = f"{CLIENTS}.254"
-"""Where Redis and the clients are."""
+"""The address of Redis and the clients."""
 _NOBODY = "02:00:00:00:00:01"
-"""A card that no host has: what is sent to it is lost without a word."""
+"""A MAC address that no host has. Packets sent to it are silently dropped."""
 _TOOLS = {"ip": "iproute2", "unshare": "util-linux", "nsenter": "util-linux", "setpriv": "util-linux"}
 _CLONE_NEWNET = 0x40000000
 
 
 class Host:
-    """`among`: its address on the brokers' network; `address`: where clients reach it."""
+    """A simulated host. `among` is its address on the broker network, and `address` is its address for clients."""
 
     def __init__(self, name: str, number: int, tree: Tree, hosts: Path) -> None:
         self.name = name
@@ -43,11 +43,11 @@ class Host:
         self.tree = tree
         inside = 'mount --bind "$0" /etc/hosts && exec "$@"'
         self.enter = (*_enter(tree), "unshare", "--mount", "sh", "-c", inside, str(hosts))
-        """Words before a program that is to run there. The process that they start becomes the program."""
+        """The command prefix that runs a program on this host. The program replaces the started process."""
 
 
 class Lan:
-    """Made by `open`, which also ends it."""
+    """A simulated network. Use `open` to create it and tear it down."""
 
     def __init__(self, lan: Tree, hosts: dict[str, Host]) -> None:
         self._lan = lan
@@ -56,7 +56,10 @@ class Lan:
     @classmethod
     @contextmanager
     def open(cls, folder: Path, names: tuple[str, ...]) -> Iterator[Lan]:
-        """From the main thread only: all of it ends with the thread that began it. Raises `ServiceUnavailable`."""
+        """Create the network, or raise `ServiceUnavailable`.
+
+        Call this only from the main thread, because the network is destroyed when the calling thread exits.
+        """
         if os.uname().sysname != "Linux":
             raise ServiceUnavailable("hosts in network namespaces need Linux")
         require_privilege()
@@ -69,7 +72,7 @@ class Lan:
                 return made
 
             def hosts_file(own: str, number: int) -> Path:
-                # As in a container on two networks: its own name has two addresses, and the first may be the wrong one.
+                # As in a container on two networks, the hostname has two addresses, and the first may be the wrong one.
                 rows = [("127.0.0.1", "localhost"), (f"{CLIENTS}.{number}", own)]
                 rows += [(f"{AMONG}.{each}", name) for each, name in enumerate(names, 1)]
                 file = folder / f"hosts-{own}"
@@ -85,7 +88,7 @@ class Lan:
 
     @contextmanager
     def entered(self) -> Iterator[None]:
-        """This thread, and what it starts, is on the clients' network at `OUTSIDE`, and no more in this machine's."""
+        """Move this thread, and anything it starts, from the machine's network to the client network at `OUTSIDE`."""
         with Path("/proc/thread-self/ns/net").open() as home, Path(f"/proc/{self._lan.pid}/ns/net").open() as there:
             _go(there.fileno())
             try:
@@ -95,7 +98,7 @@ class Lan:
 
     @contextmanager
     def cut(self, name: str) -> Iterator[None]:
-        """What this broker and the others say to each other is lost, without a word to either."""
+        """Silently drop all traffic between this broker and the others."""
         card = self.hosts[name].card
         self._on_lan("ip", "link", "set", card, "nomaster")
         try:
@@ -105,7 +108,7 @@ class Lan:
 
     @contextmanager
     def cut_between(self, one: str, other: str) -> Iterator[None]:
-        """As `cut`, but each of the two still reaches all others."""
+        """Silently drop traffic between two brokers. Both can still reach all other hosts."""
         pair = [(self.hosts[a], self.hosts[b]) for a, b in ((one, other), (other, one))]
         for host, away in pair:
             lost = ("lladdr", _NOBODY, "dev", "among", "nud", "permanent")

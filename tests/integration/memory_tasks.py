@@ -1,4 +1,4 @@
-"""Tasks that take memory, or die of it, for executors in processes of their own. Amounts in MiB."""
+"""Tasks that allocate memory or simulate an out-of-memory kill in executor subprocesses. Amounts are in MiB."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ GREED_S = 12.8
 
 @task(process=True)
 def die(note: Path) -> None:
-    """What the kernel does to a process when memory has run out."""
+    """Kill this process, as the kernel does when memory runs out."""
     with note.open("a") as file:
         file.write(f"{os.getpid()}\n")
     os.kill(os.getpid(), signal.SIGKILL)
@@ -24,7 +24,7 @@ def die(note: Path) -> None:
 
 @task(tier="heavy", memory_mb=200, process=True)
 def greed(note: Path) -> int:
-    """Takes `GREED_MB` within `GREED_S`, and leaves a second line if it is allowed to."""
+    """Allocate `GREED_MB` within `GREED_S`, and write a second line to `note` if not killed first."""
     with note.open("a") as file:
         file.write(f"{os.getpid()}\n")
     kept: list[bytearray] = []

@@ -1,4 +1,4 @@
-"""A broker and a store of a module's own, for tests that kill them; and a program in this process that stands on them.
+"""A dedicated broker and store for test modules that kill them, and an in-process program that uses them.
 
 @pytest.fixture(scope="module", params=["4.3"])
 def own(request):
@@ -31,7 +31,7 @@ from tests.services import Boot, RabbitMQ, RedisServer, ServiceUnavailable, skip
 
 @dataclass(frozen=True)
 class Own:
-    """`services`: their URLs, with the topology in place."""
+    """A dedicated broker and store with the topology applied. `services` holds their URLs."""
 
     broker: RabbitMQ
     redis: RedisServer
@@ -39,7 +39,7 @@ class Own:
     @classmethod
     @contextmanager
     def open(cls, version: str = "4.3", **broker: Any) -> Iterator[Own]:
-        """`broker`: what `RabbitMQ` takes besides."""
+        """Start the servers. `broker` holds extra keyword arguments for `RabbitMQ`."""
         own = cls(RabbitMQ(version, **broker), RedisServer())
         try:
             try:
@@ -72,7 +72,7 @@ class Own:
 
 @dataclass(frozen=True)
 class Running:
-    """A program in this process. `recorder` has every event since its start."""
+    """An in-process program. `recorder` holds every event since it started."""
 
     program: Program
     submitter: Submitter
@@ -83,7 +83,7 @@ class Running:
 async def running(
     services: Services, registry: Registry, *roles: str, tiers: tuple[str, ...] = ("light",), **tables: Any
 ) -> AsyncIterator[Running]:
-    """`roles` in this process, and a submitter. `tables`: of the settings, in place of the defaults."""
+    """Run `roles` and a submitter in this process. `tables` override the default settings tables."""
     events = Events()
     recorder = EventRecorder(events)
     places = {"bus": BusSettings(url=services.amqp_url), "store": StoreSettings(url=services.redis_url)}
@@ -96,7 +96,7 @@ async def running(
 
 
 async def consumers(services: Services, *queues: str) -> dict[str, int]:
-    """How many the broker counts on each; none while it cannot be asked."""
+    """Return the consumer count of each queue, or no counts if the broker is unavailable."""
     try:
         async with connected(services) as bus:
             return {queue: (await bus.inspect(queue)).consumers for queue in queues}
@@ -105,10 +105,10 @@ async def consumers(services: Services, *queues: str) -> dict[str, int]:
 
 
 def through(services: Services, port: int) -> Services:
-    """With the broker behind a proxy on this port of the loopback."""
+    """Return `services` with the broker accessed through a proxy on this loopback port."""
     return replace(services, amqp_url=services.amqp_url.replace(f"@{services.address}", f"@127.0.0.1:{port}"))
 
 
 def monotonic(at: datetime) -> float:
-    """What `time.monotonic` said at a moment of the wall clock."""
+    """Convert a wall-clock time to the corresponding `time.monotonic` value."""
     return at.timestamp() - time.time() + time.monotonic()

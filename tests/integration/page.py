@@ -1,4 +1,4 @@
-"""A sink's `/metrics`, read as Prometheus reads it."""
+"""Helpers that scrape a sink's `/metrics` page as Prometheus does."""
 
 from __future__ import annotations
 
@@ -19,8 +19,10 @@ def free_port() -> int:
 
 
 class Scraped(dict[tuple[str, ...], float]):
-    """What a sink says: `page[name, tier, ...]`, the labels' values in the order of their names, is the sum over all
-    processes."""
+    """The samples on a sink's page.
+
+    `page[name, tier, ...]` is the sum over all processes. Label values are ordered by label name.
+    """
 
     @classmethod
     async def of(cls, port: int) -> Scraped:
@@ -43,7 +45,7 @@ class Scraped(dict[tuple[str, ...], float]):
 
 
 async def shows(port: int, wanted: dict[tuple[str, ...], float]) -> Scraped:
-    """Wait until it says so; the page that does."""
+    """Wait until the page shows the wanted values, and return it."""
     page = Scraped()
 
     async def look() -> bool:

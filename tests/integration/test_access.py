@@ -1,4 +1,4 @@
-"""Users of a real broker and a real Redis with the permissions of ours: each does its job, and no more."""
+"""Test on a real broker and Redis that each role has exactly the permissions that it needs."""
 
 from __future__ import annotations
 
@@ -82,13 +82,16 @@ TABLES = {
     "executors": "worker1",
     "calls": "worker1",
 }
-"""The default table of `[users]` that has a job's role, where it has another name."""
+"""The default `[users]` table for each job whose name differs from the table's name."""
 
 
 @dataclass(frozen=True)
 class Walled:
-    """`services`: as the broker's administrator. `users`: by the names of `JOBS` and `SEVERAL`. The same user at both
-    servers; its name is this module's own, because a broker's users are those of all virtual hosts."""
+    """Services with restricted users.
+
+    `services` connects as the broker's administrator. `users` is keyed by the names in `JOBS` and `SEVERAL`. Each user
+    exists on both servers and has a name unique to this module, because all virtual hosts share the broker's users.
+    """
 
     services: Services
     redis: AclRedis
@@ -98,7 +101,7 @@ class Walled:
         return self.services.as_user(self.users[job].name, self.users[job].password).amqp_url
 
     def as_(self, job: str) -> dict[str, Any]:
-        """What makes a command this user: URLs that name nobody, `[node] user` and a password."""
+        """Return options that run a command as this user: URLs without credentials, `[node] user` and a password."""
         table = TABLES.get(job, job)
         return {
             "services": Services(
@@ -143,10 +146,10 @@ async def client(walled: Walled, job: str) -> AsyncIterator[AmqpBus]:
             await bus.close()
 
 
-# -- each does its job
+# -- required operations are allowed
 
 
-async def test_the_main_job_goes_its_way_each_role_under_a_user_of_its_own(fog: Fog, walled: Walled, tmp_path):
+async def test_tasks_run_with_separate_user_per_role(fog: Fog, walled: Walled, tmp_path):
     executor = await fog.executor("light", **walled.as_("light"))
     helper = await fog.executor("medium", **walled.as_("medium"))
     reaper = await fog.role("dlq-reaper", **walled.as_("reaper"))
@@ -183,7 +186,7 @@ async def test_the_main_job_goes_its_way_each_role_under_a_user_of_its_own(fog: 
         assert [line for line in errors if "refuse" in json.dumps(line).lower()] == []
 
 
-async def test_figures_go_their_way_each_role_under_a_user_of_its_own(fog: Fog, walled: Walled):
+async def test_metrics_are_collected_with_separate_user_per_role(fog: Fog, walled: Walled):
     port, often = free_port(), {"METRICS__INTERVAL_S": "0.5"}
     executor = await fog.executor("light", **often, **walled.as_("light"))
     reaper = await fog.role("dlq-reaper", **often, **walled.as_("reaper"))
@@ -198,9 +201,7 @@ async def test_figures_go_their_way_each_role_under_a_user_of_its_own(fog: Fog, 
         assert not [line for line in command.log if line["event"] == "MetricsLost"]
 
 
-async def test_what_was_submitted_can_be_cancelled_and_an_executor_paused_and_drained(
-    fog: Fog, walled: Walled, tmp_path
-):
+async def test_restricted_users_can_cancel_pause_and_drain(fog: Fog, walled: Walled, tmp_path):
     executor = await fog.executor("light", **walled.as_("light"))
     submitter, operator = walled.as_("submitter"), walled.as_("operator")
     args = json.dumps({"mark": str(tmp_path / "mark"), "until": str(tmp_path / "until")})
@@ -219,8 +220,8 @@ async def test_what_was_submitted_can_be_cancelled_and_an_executor_paused_and_dr
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux hides the memory of a process from its own account")
-async def test_a_task_in_a_process_does_not_find_the_password_of_its_executor(fog: Fog, walled: Walled):
-    # As in a container: root may read every process, and these tests may be root.
+async def test_process_task_cannot_read_executor_password(fog: Fog, walled: Walled):
+    # Drop capabilities as a container does, because the tests may run as root, which can read every process.
     plain = ("setpriv", "--bounding-set=-all") if os.geteuid() == 0 else ()
     executor = await fog.executor("light", via=plain, **walled.as_("light"))
     password = walled.users["light"].password
@@ -228,17 +229,17 @@ async def test_a_task_in_a_process_does_not_find_the_password_of_its_executor(fo
     assert (done.code, done.out.strip()) == (0, "[]"), f"{done} {executor}"
 
 
-async def test_the_admin_applies_and_compares_the_topology(fog: Fog, walled: Walled):
+async def test_admin_can_apply_and_diff_topology(fog: Fog, walled: Walled):
     boss = walled.as_("boss")
     assert (await fog.run("topology", "apply", **boss)).code == 0
     assert (await fog.run("topology", "diff", **boss)).code == 0
 
 
-async def test_a_role_whose_part_of_the_topology_is_missing_says_so(fog: Fog, walled: Walled):
+async def test_role_reports_missing_topology_that_it_needs(fog: Fog, walled: Walled):
     path = f"/queues/{quote(walled.services.vhost, safe='')}/results.pending"
     walled.services.api("DELETE", path)
     try:
-        light = await fog.executor("light", **walled.as_("light"))  # not its concern
+        light = await fog.executor("light", **walled.as_("light"))  # the executor does not use this queue
         reaper = await fog.run("run", "dlq-reaper", **walled.as_("reaper"))
         assert reaper.code == 2, reaper
         assert " ".join(reaper.said) == Mentions("results.pending", "fogactors topology apply")
@@ -248,7 +249,7 @@ async def test_a_role_whose_part_of_the_topology_is_missing_says_so(fog: Fog, wa
 
 
 @pytest.mark.versions
-async def test_a_service_is_called_each_side_under_a_user_of_its_own(walled: Walled):
+async def test_service_call_works_with_separate_users(walled: Walled):
     async def twice(number: int) -> int:
         return 2 * number
 
@@ -272,7 +273,7 @@ async def test_a_service_is_called_each_side_under_a_user_of_its_own(walled: Wal
 
 
 @pytest.mark.versions
-async def test_events_go_from_one_user_to_another_and_each_may_do_its_side_only(walled: Walled):
+async def test_event_publisher_and_subscriber_have_separate_permissions(walled: Walled):
     seen: list[str] = []
 
     async def fail_once(event: Event[dict[str, int]]) -> None:
@@ -296,7 +297,7 @@ async def test_events_go_from_one_user_to_another_and_each_may_do_its_side_only(
 
 
 @pytest.mark.versions
-async def test_a_task_queue_is_worked_on_by_one_user_for_another_and_each_may_do_its_side_only(walled: Walled):
+async def test_task_queue_producer_and_consumer_have_separate_permissions(walled: Walled):
     name = f"t{uuid4().hex[:8]}.tasks"
 
     async def fail_once(task: QueueTask[int]) -> int:
@@ -357,7 +358,7 @@ async def all_of_it(number: int) -> int:
 @pytest.mark.parametrize(
     ("job", "words"), [("workers", ("worker", "{}")), ("executors", ("run", "tier-executor", "--tier", "light"))]
 )
-async def test_the_users_of_a_service_may_do_all_that_it_does(fog: Fog, walled: Walled, job: str, words: tuple[str]):
+async def test_service_users_have_all_required_permissions(fog: Fog, walled: Walled, job: str, words: tuple[str]):
     name = f"app_{uuid4().hex[:8]}"
     (fog.folder / f"{name}.py").write_text(SERVICE.format(name=name))
     place = f"{name}:service"
@@ -386,7 +387,7 @@ async def endless() -> None:
 """
 
 
-async def test_a_worker_submits_and_replaces_runs_and_an_operator_controls_them(fog: Fog, walled: Walled):
+async def test_worker_can_submit_and_replace_runs_that_operator_controls(fog: Fog, walled: Walled):
     name = f"app_{uuid4().hex[:8]}"
     (fog.folder / f"{name}.py").write_text(SCHEDULED.format(name=name))
     login = walled.services.as_user(walled.users["worker"].name, walled.users["worker"].password)
@@ -408,7 +409,7 @@ async def double(number: int) -> int:
 """
 
 
-async def test_submitter_worker_and_reaper_may_each_advance_a_flow(fog: Fog, walled: Walled):
+async def test_submitter_worker_and_reaper_can_each_advance_flow(fog: Fog, walled: Walled):
     name = f"app_{uuid4().hex[:8]}"
     (fog.folder / f"{name}.py").write_text(FLOW.format(name=name))
     await fog.start("worker", f"{name}:service", **walled.as_("worker")).line(" is up ")
@@ -438,7 +439,7 @@ def one() -> int:
 """
 
 
-async def test_a_service_that_has_calls_only_needs_no_other_rights(fog: Fog, walled: Walled):
+async def test_call_only_service_needs_no_other_permissions(fog: Fog, walled: Walled):
     name = f"app_{uuid4().hex[:8]}"
     (fog.folder / f"{name}.py").write_text(CALLS.format(name=name))
     worker = fog.start("worker", f"{name}:service", **walled.as_("calls"))
@@ -448,11 +449,11 @@ async def test_a_service_that_has_calls_only_needs_no_other_rights(fog: Fog, wal
     assert (await worker.stop()).code == 0
 
 
-# -- and no more
+# -- all other operations are denied
 
 PAGE = (Path(__file__).parents[2] / "docs" / "security.md").read_text()
 ROWS = re.findall(r"^\| `([a-z-]+)`(?: `(.*?)`)? \|(.*)\|(.*)\|(.*)\|(.*)\|$", PAGE, re.MULTILINE)
-"""Of the table of rights: a role, its setting, and what it reads, binds, publishes to and makes."""
+"""Rows of the permissions table: a role, its setting, and what it may read, bind, publish to and create."""
 KEYS = {
     "tasks.direct": ["normal"],
     "results.topic": ["#", "results.success.x", "reply.ME.x"],
@@ -463,20 +464,23 @@ KEYS = {
     "events.topic": ["#", "shop.order.paid"],
     "dlx": ["#"],
 }
-"""Of the bindings that are tried. A fanout exchange has none. `ME`: the user's name."""
+"""Routing keys of the bindings to try. A fanout exchange has none. `ME` stands for the user's name."""
 MADE = [
     *("ctl.ME.x", "ctl.other.x", "ctl.ME", "xctl.ME.x", "amq.gen-x", "mine", "tasks.mine"),
     *("rpc.shop", "rpc.shop.orders", "rpc.shops", "rpc.bank", "rpcx", "work.shop", "workx", "due.work.shop", "due.x"),
     *("events.shop.x", "live.events.x"),
 ]
-"""Queues that could be made while the system runs."""
+"""Queues that could be created at runtime."""
 
 Use = Callable[[Any], Awaitable[object]]
 
 
 async def is_allowed(connection: Any, use: Use) -> bool:
-    """Return whether the broker lets a user do this. Permissions are what it looks at first, so each use has a mistake
-    for which it is refused afterwards, and nothing happens."""
+    """Return whether the broker permits an operation.
+
+    The broker checks permissions first. Each operation contains a deliberate mistake, so a permitted one is rejected
+    afterward and has no effect.
+    """
     try:
         await use(await connection.channel())
     except aiormq.exceptions.ChannelAccessRefused:
@@ -487,7 +491,7 @@ async def is_allowed(connection: Any, use: Use) -> bool:
 
 
 def uses(me: str, own: str) -> Iterator[tuple[int, str, Use]]:
-    """All that is tried as one user: the column of the page, the name in it, and how. `own`: a queue of the user."""
+    """Yield the table column, resource name and operation for each check. `own` is a queue that the user owns."""
     topology = fog_topology()
     somebody = Basic.Properties(user_id="somebody-else")
     for name in (*(queue.name for queue in topology.queues), *(name.replace("ME", me) for name in MADE)):
@@ -502,7 +506,7 @@ def uses(me: str, own: str) -> Iterator[tuple[int, str, Use]]:
 
 @pytest.mark.versions
 @pytest.mark.parametrize(("role", "setting", "cells"), [(row[0], row[1], row[2:]) for row in ROWS])
-async def test_the_broker_lets_a_role_do_what_the_page_says_and_nothing_else(
+async def test_role_permissions_match_documentation(
     services: Services, role: AccessRole, setting: str, cells: tuple[str, ...]
 ):
     assert {row[0] for row in ROWS} == set(ACCESS_ROLES) - {"admin", "redis-admin"}
@@ -511,7 +515,7 @@ async def test_the_broker_lets_a_role_do_what_the_page_says_and_nothing_else(
     )
     services.api("POST", "/definitions", user_definitions([user], TIERS, services.vhost))
     said = [[text.replace("<user>", user.name) for text in re.findall(r"`(.+?)`", cell)] for cell in cells]
-    said[0] += said[3]  # what it may make it may read
+    said[0] += said[3]  # a role may read any queue that it may create
     tried: list[tuple[int, str]] = []
     allowed: set[tuple[int, str]] = set()
     connection = await aiormq.connect(services.as_user(user.name, user.password).amqp_url)
@@ -532,7 +536,7 @@ async def test_the_broker_lets_a_role_do_what_the_page_says_and_nothing_else(
 
 
 @pytest.mark.versions
-async def test_a_role_gets_nowhere_in_the_management_api(walled: Walled):
+async def test_role_cannot_use_management_api(walled: Walled):
     url = f"http://{walled.services.management_url.rpartition('@')[2]}/api"
     async with httpx2.AsyncClient(trust_env=False) as http:
         for job, user in walled.users.items():

@@ -1,4 +1,4 @@
-"""Passwords in URLs, as people write them: not percent-encoded."""
+"""Test URLs whose passwords are not percent-encoded."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.services
 
 USER = "any-password"
 PASSWORD = "".join(map(chr, range(ord("!"), ord("~") + 1)))
-"""Every character that is not a space, `@`, `/`, `?`, `#` and `%` among them."""
+"""Every printable ASCII character except space, including `@`, `/`, `?`, `#` and `%`."""
 
 
 def with_password(services: Services, password: str) -> Services:
@@ -32,7 +32,7 @@ def with_password(services: Services, password: str) -> Services:
 
 @pytest.fixture
 def users(bare: Services) -> Iterator[Services]:
-    """The user at the broker and in Redis."""
+    """Create the user on the broker and in Redis."""
     bare.api("PUT", f"/users/{USER}", {"password": PASSWORD, "tags": "administrator"})
     everything = {"configure": ".*", "write": ".*", "read": ".*"}
     bare.api("PUT", f"/permissions/{quote(bare.vhost, safe='')}/{USER}", everything)
@@ -46,15 +46,15 @@ def users(bare: Services) -> Iterator[Services]:
 
 
 @pytest.mark.parametrize("words", [("topology", "apply"), ("nodes", "--json"), ("check", "--values")], ids="-".join)
-def test_a_password_with_every_character_works_and_is_not_printed(command, users, words):
+def test_password_with_special_characters_works_and_is_not_printed(command, users, words):
     done = command(*words, services=with_password(users, PASSWORD))
-    assert done.out, done.err  # `nodes` prints an empty list and exits 1 where no role runs
+    assert done.out, done.err  # `nodes` prints an empty list and exits 1 if no role is running
     assert PASSWORD[:8] not in done.out + done.err
     assert PASSWORD[-8:] not in done.out + done.err
 
 
 @pytest.mark.parametrize("words", [("topology", "apply"), ("nodes", "--json")], ids="-".join)
-def test_a_refused_password_is_not_printed(command, users, words):
+def test_rejected_password_is_not_printed(command, users, words):
     done = command(*words, services=with_password(users, PASSWORD[::-1]))
     assert done.out == ""
     assert done.err.count("\n") == 1

@@ -1,4 +1,4 @@
-"""Behaviours 1, 4, 9, 14 and 16 of what users ask for, against a real broker and a real store."""
+"""Test delivery, outages and heartbeats end to end, against a real broker and store."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def fog(fog, monkeypatch):
 
 
 async def notices(services: Services, feed: str = "results.success") -> list[str]:
-    """The ids in the feed of results, which are taken out of it: one for each record that was written."""
+    """Consume the results feed and return its IDs. There is one for each record that was written."""
     ids: list[str] = []
     async with connected(services) as bus:
         ready = (await bus.inspect(feed)).ready
@@ -59,12 +59,12 @@ async def notices(services: Services, feed: str = "results.success") -> list[str
     return ids
 
 
-# -- 1: a worker dies, or is taken for dead
+# -- 1: a worker dies or is presumed dead
 
 
 @pytest.mark.also_up
 @pytest.mark.versions
-async def test_what_a_killed_executor_had_in_hand_runs_again_soon_and_is_recorded_once(fog, tmp_path):
+async def test_tasks_of_killed_executor_rerun_and_are_recorded_once(fog, tmp_path):
     first = await fog.executor()
     async with submitting(fog.services) as submitter:
         handle = await submitter.submit(tasks.wait_once, tmp_path)
@@ -81,7 +81,7 @@ async def test_what_a_killed_executor_had_in_hand_runs_again_soon_and_is_recorde
 
 
 @pytest.mark.versions
-async def test_the_late_end_of_one_that_was_taken_for_dead_is_a_duplicate(fog, tmp_path):
+async def test_late_result_from_disconnected_executor_is_duplicate(fog, tmp_path):
     at = urlsplit(fog.services.amqp_url)
     async with TcpProxy.to(at.hostname, at.port) as proxy, submitting(fog.services) as submitter:
         away = through(fog.services, proxy.port)
@@ -89,7 +89,7 @@ async def test_the_late_end_of_one_that_was_taken_for_dead_is_a_duplicate(fog, t
         handle = await submitter.submit(tasks.wait_once, tmp_path)
         await eventually((tmp_path / "run 1").exists, "the first run")
         other = await fog.executor(NODE__NAME="other")
-        proxy.stall()  # `late` hears nothing of its end
+        proxy.stall()  # `late` does not notice that its connection is closed
         await close_connections(fog.services, "late/")
         result = await handle.outcome(AGAIN_S)
         assert (result.worker, bytes(result.value)) == ("other/light", b"2")
@@ -103,7 +103,7 @@ async def test_the_late_end_of_one_that_was_taken_for_dead_is_a_duplicate(fog, t
 
 
 async def close_connections(services: Services, name: str) -> None:
-    """As a broker does that has heard nothing of a client for too long."""
+    """Close a client's connections, as the broker does after a heartbeat timeout."""
     path = f"/vhosts/{quote(services.vhost, safe='')}/connections"
 
     def named() -> list[str]:
@@ -122,7 +122,7 @@ async def close_connections(services: Services, name: str) -> None:
 
 
 @pytest.mark.parametrize("how", ["gone", "silent"])
-async def test_a_submit_without_a_broker_ends_in_time_every_time_and_leaves_nothing_behind(services, how):
+async def test_submit_without_broker_times_out_without_leaks(services, how):
     at = urlsplit(services.amqp_url)
     async with TcpProxy.to(at.hostname, at.port) as proxy:
         away = through(services, proxy.port)
@@ -142,7 +142,7 @@ async def test_a_submit_without_a_broker_ends_in_time_every_time_and_leaves_noth
                 with pytest.raises(BusUnavailable) as caught:
                     await system.submitter.submit(tasks.nap, 0)
                 took.append(time.monotonic() - began)
-                # What is on its way when the kernel gives up a silent broker is told so at once, not at its deadline.
+                # When the kernel drops an unresponsive connection, in-flight submits fail before their deadline.
                 if took[-1] < 1.99 and str(caught.value) != Mentions("connection", "lost"):
                     early.append(str(caught.value))
                 unsent.append(caught.value.unsent)
@@ -160,14 +160,14 @@ async def test_a_submit_without_a_broker_ends_in_time_every_time_and_leaves_noth
                 await resubmitted(system.submitter, unsent[0])
     assert early == []
     assert max(took) >= 1.99
-    assert max(took) < 10  # one after the other it would be minutes
+    assert max(took) < 10  # sequential timeouts would take minutes
     assert memory[-1] - memory[0] < 10, memory
     async with connected(services) as bus:
         await bus.purge("tasks.normal")
 
 
 async def resubmitted(submitter: Submitter, unsent: Message) -> None:
-    """As a caller does it: a link that hung may be given up only now, and its error carries the message once more."""
+    """Resubmit as a caller would. A hung connection may fail only now, and its error carries the message again."""
     while True:
         try:
             await submitter.resubmit(unsent)
@@ -177,12 +177,12 @@ async def resubmitted(submitter: Submitter, unsent: Message) -> None:
             return
 
 
-# -- 9: a retry that is not, or not known to be, published
+# -- 9: publishing a retry fails or is not confirmed
 
 
 @pytest.mark.also_up
 @pytest.mark.versions
-async def test_killed_between_a_retry_and_the_ack_it_runs_once_more_within_its_cap_and_is_recorded_once(fog, tmp_path):
+async def test_kill_between_retry_and_ack_respects_cap_and_records_once(fog, tmp_path):
     cap, at = tasks.fail.settings.retry.attempts, urlsplit(fog.services.amqp_url)
     retries: list[TaskMessage] = []
     async with (
@@ -193,10 +193,10 @@ async def test_killed_between_a_retry_and_the_ack_it_runs_once_more_within_its_c
         spy = await bus.open_exclusive("", (("retry.1", ""),))
         await bus.consume(spy, lambda delivery: retries.append(decode(delivery.body, TaskMessage)), prefetch=1000)
         first = await fog.executor(services=through(fog.services, proxy.port))
-        await (await submitter.submit(tasks.nap, 0)).result(AGAIN_S)  # so that its channels are open
+        await (await submitter.submit(tasks.nap, 0)).result(AGAIN_S)  # opens the executor's channels
         handle = await submitter.submit(tasks.fail, tmp_path)
         await eventually((tmp_path / "run 1").exists, "the first run")
-        proxy.half_open()  # the confirm of the retry is lost
+        proxy.half_open()  # drops the publisher confirm for the retry
         (tmp_path / "go").touch()
         await eventually(lambda: bool(retries), f"the retry of {first}")
         first.kill9()
@@ -211,7 +211,7 @@ async def test_killed_between_a_retry_and_the_ack_it_runs_once_more_within_its_c
 
 @pytest.fixture
 def restricted(bare):
-    """A user that may publish anything but a retry; its name is its password."""
+    """Provide a user that may publish anything except retries. The password equals the username."""
     anyio.run(apply_topology, bare)
     user = f"fog-test-{uuid4().hex[:6]}"
     bare.api("PUT", f"/users/{user}", {"password": user, "tags": ""})
@@ -222,7 +222,7 @@ def restricted(bare):
 
 
 @pytest.mark.versions
-async def test_a_retry_that_is_not_taken_leaves_the_task_with_the_broker_which_delivers_it_again(fog, bare, tmp_path):
+async def test_task_is_redelivered_if_its_retry_is_rejected(fog, bare, tmp_path):
     await apply_topology(bare)
     executor = await fog.executor(services=bare)
     async with submitting(bare) as submitter:
@@ -235,7 +235,7 @@ async def test_a_retry_that_is_not_taken_leaves_the_task_with_the_broker_which_d
 
 
 @pytest.mark.versions
-async def test_a_task_whose_retries_are_never_taken_is_given_up_as_it_was(fog, bare, restricted, tmp_path):
+async def test_task_is_dead_lettered_unchanged_if_all_retries_are_rejected(fog, bare, restricted, tmp_path):
     (tmp_path / "go").touch()
     executor = await fog.executor(services=bare.as_user(restricted, restricted), BUS__PUBLISH_TIMEOUT_S="0.5")
     async with submitting(bare) as submitter, connected(bare) as bus:
@@ -268,8 +268,8 @@ async def test_blocking_task_is_logged_while_heartbeats_continue(fog):
     assert alarm["level"] == "error"
 
 
-async def test_a_connection_survives_half_a_minute_of_blocked_loop(fog):
-    """With the defaults: alarm and AMQP heartbeat both at 30 s."""
+async def test_connection_survives_loop_blocked_for_30_seconds(fog):
+    """Use the default settings, in which the alarm threshold and the AMQP heartbeat are both 30 s."""
     times = {"HEARTBEAT__INTERVAL_S": "1", "HEARTBEAT__TTL_S": "3"}
     up = fog.start("up", "--tier", "light", "-i", fog.module, NODE__NAME="long", **times)
     await up.line(" is up ")
@@ -284,7 +284,7 @@ async def test_a_connection_survives_half_a_minute_of_blocked_loop(fog):
 
 
 async def watch_beats(services: Services, node: str, handle) -> tuple[list, float]:
-    """What is in Redis until the task has ended: it must be there at any time. And how long the task ran."""
+    """Return the heartbeats seen in Redis and the task's run time. A heartbeat must be present throughout."""
     store, beats = create_store(services.redis_url, "test"), {}
     try:
         async with anyio.create_task_group() as group:
@@ -309,7 +309,7 @@ async def watch_beats(services: Services, node: str, handle) -> tuple[list, floa
 
 
 @pytest.mark.also_up
-async def test_one_high_task_starts_soon_although_a_thousand_low_ones_wait(services):
+async def test_high_priority_task_overtakes_low_priority_backlog(services):
     async with running(services, default_registry, "tier-executor") as system:
         low, high = tasks.nap.options(priority="low"), tasks.nap.options(priority="high")
         async with anyio.create_task_group() as group:
@@ -323,7 +323,7 @@ async def test_one_high_task_starts_soon_although_a_thousand_low_ones_wait(servi
         await handle.result(AGAIN_S)
         order = [event.priority for event in system.recorder.of(TaskStarted)][before:]
         await purge(services, "low")
-    await purge(services, "low")  # what it had in hand went back
+    await purge(services, "low")  # the executor's unacked tasks were requeued
     assert order.index("high") <= PREFETCH + 1
 
 
@@ -332,13 +332,13 @@ async def purge(services: Services, *priorities: str) -> None:
         for queue in (
             "retry.1",
             *(f"tasks.{each}_priority" for each in priorities),
-        ):  # what was handed back comes later
+        ):  # requeued tasks arrive later
             await bus.purge(queue)
 
 
 @pytest.mark.also_up
-async def test_low_work_moves_under_constant_high_load(services):
-    # Of different lengths: what ends in the same instant asks for more at once than one looks ahead.
+async def test_low_priority_tasks_progress_under_high_priority_load(services):
+    # Vary the durations, because tasks that finish simultaneously would request more work than is prefetched.
     rng = random.Random(1)
     async with connected(services) as bus, submitting(services) as submitter:
         for count, priority in ((100, "low"), (300, "high")):
@@ -350,7 +350,7 @@ async def test_low_work_moves_under_constant_high_load(services):
         order = [event.priority for event in system.recorder.of(TaskStarted)]
         await purge(services, "low", "high")
     await purge(services, "low", "high")
-    # Its consumer may come up a moment after the other's; what is not in hand does not wait there.
+    # The low-priority consumer may start slightly later, and its tasks cannot be scheduled until they are prefetched.
     loaded = order[order.index("low") : 250]
     assert len(loaded) > 200
     for at in range(len(loaded) - 10):

@@ -1,5 +1,7 @@
-"""Cancelling and finding tasks through real services. Behaviour 19 of what users ask for: pending, delayed, running in
-the loop, in a thread, in a process; `cancelled` within 5 s, and what cannot be cancelled says so.
+"""Test cancelling and locating tasks on real services.
+
+Tasks that are pending, delayed, or running in the loop, a thread or a process must be `cancelled` within 5 s. A task
+that cannot be cancelled must be reported.
 """
 
 from __future__ import annotations
@@ -83,7 +85,7 @@ async def once(folder: Path) -> int:
 
 
 class Ticking:
-    """Submits them, by their names."""
+    """A helper that submits the test tasks by name."""
 
     def __init__(self, fog: Fog, submitter: Submitter) -> None:
         self.fog, self.submitter = fog, submitter
@@ -110,7 +112,7 @@ async def ticking(fog: Fog) -> AsyncIterator[Ticking]:
 
 
 async def cancelled(handle: Handle[object], found: str, note: str = "") -> None:
-    """Cancel it, and have its end soon."""
+    """Cancel a task and check that it finishes promptly."""
     began = time.monotonic()
     answer = await handle.cancel()
     assert (answer.state, answer.found) == ("cancelled", found)
@@ -121,7 +123,7 @@ async def cancelled(handle: Handle[object], found: str, note: str = "") -> None:
 
 @pytest.mark.also_up
 @pytest.mark.parametrize("kind", ["in_loop", "in_thread", "in_process"])
-async def test_what_runs_is_cancelled_within_five_seconds(fog, kind):
+async def test_running_task_is_cancelled_within_five_seconds(fog, kind):
     async with ticking(fog) as it:
         await it.executor()
         handle = await it.submit(kind)
@@ -145,7 +147,7 @@ async def test_what_runs_is_cancelled_within_five_seconds(fog, kind):
 
 
 @pytest.mark.also_up
-async def test_what_is_pending_or_delayed_is_cancelled_and_not_run_by_an_executor_that_starts_later(fog):
+async def test_cancelled_pending_and_delayed_tasks_never_run(fog):
     async with ticking(fog) as it, connected(fog.services) as bus:
         pending = await it.submit("once")
         delayed = await it.submit("once", not_before=datetime.now(UTC) + timedelta(seconds=3))
@@ -159,11 +161,11 @@ async def test_what_is_pending_or_delayed_is_cancelled_and_not_run_by_an_executo
 
         await eventually(all_gone, "both came to the executor")
         assert await (await it.submit("once")).result(10) == 1
-        assert it.ticks == 1  # the last one's
+        assert it.ticks == 1  # only the last task ran
 
 
 @pytest.mark.also_up
-async def test_what_waits_for_its_next_attempt_is_cancelled(fog):
+async def test_task_awaiting_retry_can_be_cancelled(fog):
     async with ticking(fog) as it, connected(fog.services) as bus:
         await it.executor()
         handle = await it.submit("fails", max_attempts=3)
@@ -185,7 +187,7 @@ async def test_what_waits_for_its_next_attempt_is_cancelled(fog):
         assert (await handle.outcome(1)).state == "cancelled"
 
 
-async def test_the_commands(fog):
+async def test_where_and_cancel_commands_report_task_status(fog):
     async with ticking(fog) as it:
         executor = await it.executor()
         words = ("submit", f"{MODULE}.in_loop", f"folder={it.folder}", "--tier", "light", "--no-wait")
@@ -202,7 +204,7 @@ async def test_the_commands(fog):
         assert (found["state"], found["name"], found["attempts"]) == ("succeeded", f"{MODULE}.once", 1)
 
         both = await fog.run("cancel", running.id, done.id)
-        assert both.code == 1  # because one had ended otherwise
+        assert both.code == 1  # one task had already finished
         first, second = both.out.splitlines()
         assert first == Mentions(running.id, "cancelled", "running")
         assert second == Mentions(done.id, "succeeded")
@@ -211,7 +213,7 @@ async def test_the_commands(fog):
         assert not executor.logged("actor_exited")
 
 
-async def test_a_redis_that_is_away_is_said_and_the_executor_ends_the_task_all_the_same(fog):
+async def test_cancel_reports_unavailable_redis_and_still_stops_task(fog):
     async with ticking(fog) as it:
         await it.executor()
         handle = await it.submit("in_loop")
@@ -221,10 +223,10 @@ async def test_a_redis_that_is_away_is_said_and_the_executor_ends_the_task_all_t
         assert (done.code, done.out, len(done.said)) == (1, "", 1)
         assert done.err == Mentions("fogactors:", handle.id)
         assert done.err == Mentions(handle.id, "running")
-        assert (await handle.outcome(WITHIN_S)).state == "cancelled"  # the executor has a Redis, and records it
+        assert (await handle.outcome(WITHIN_S)).state == "cancelled"  # the executor can reach Redis and records it
 
 
-async def test_a_broker_that_is_away_is_said_and_what_redis_knows_is_done_all_the_same(fog):
+async def test_commands_report_unavailable_broker_and_fall_back_to_redis(fog):
     async with ticking(fog) as it:
         await it.executor()
         done = await it.submit("once")
@@ -232,7 +234,7 @@ async def test_a_broker_that_is_away_is_said_and_what_redis_knows_is_done_all_th
         waiting = await it.submit("once", not_before=datetime.now(UTC) + timedelta(hours=1))
         elsewhere = replace(fog.services, amqp_url="amqp://a:b@127.0.0.1:1/x")
         quick = {"services": elsewhere, "BUS__BOOT_WAIT_S": "1"}
-        found = await fog.run("where", done.id, **quick)  # its record is enough
+        found = await fog.run("where", done.id, **quick)  # the stored result is sufficient
         assert (found.code, found.err) == (0, "")
         unknown = await fog.run("where", waiting.id, **quick)
         assert (unknown.code, unknown.out, len(unknown.said)) == (3, "", 1)
@@ -243,7 +245,7 @@ async def test_a_broker_that_is_away_is_said_and_what_redis_knows_is_done_all_th
         assert (await waiting.outcome(WITHIN_S)).state == "cancelled"
 
 
-async def test_a_thousand_orders_share_one_queue(fog):
+async def test_concurrent_cancellations_share_one_reply_queue(fog):
     async with ticking(fog) as it:
         before = time.monotonic()
         async with anyio.create_task_group() as tasks:
@@ -253,10 +255,10 @@ async def test_a_thousand_orders_share_one_queue(fog):
         path = f"/queues/{quote(fog.services.vhost, safe='')}?columns=name"
         names = [each["name"] for each in fog.services.api("GET", path)]
         assert len([name for name in names if ".order." in name and name.startswith("ctl.")]) == 1
-        assert duration_s < 30  # together, and not one after the other, each of which waits for answers for a second
+        assert duration_s < 30  # each cancellation waits 1 s for replies, so they must run concurrently
 
 
-async def test_a_key_submitted_by_two_processes_makes_one_task(fog):
+async def test_same_key_from_two_processes_creates_one_task(fog):
     async with ticking(fog) as it:
         words = ("submit", f"{MODULE}.once", f"folder={it.folder}", "--tier", "light", "--key", "order-7", "--json")
         first, second = fog.start(*words), fog.start(*words)

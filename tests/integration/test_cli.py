@@ -1,4 +1,4 @@
-"""The commands against a real RabbitMQ and a real Redis: processes that find each other, one line and an exit code."""
+"""Test the output and exit codes of commands that run against real RabbitMQ and Redis."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ pytestmark = pytest.mark.services
 
 
 @pytest.mark.asyncio
-async def test_the_right_tier_runs_it_and_each_process_drains_on_sigterm(fog):
-    # One after the other: a heavy executor that is idle would help with the light ones.
+async def test_tasks_run_in_their_tier_and_executors_drain_on_sigterm(fog):
+    # Start the light executor first, because an idle heavy executor would also run light tasks.
     light = await fog.executor("light")
     heavy = await fog.executor("heavy", EXECUTOR__HELP_AFTER_S="3600")
     for words, worker, value in (
@@ -41,14 +41,14 @@ async def test_the_right_tier_runs_it_and_each_process_drains_on_sigterm(fog):
 
 
 @pytest.mark.asyncio
-async def test_what_runs_finishes_in_the_drain_and_what_waits_goes_back(fog, tmp_path):
+async def test_drain_finishes_running_tasks_and_requeues_prefetched_tasks(fog, tmp_path):
     mark, go_on = tmp_path / "mark", tmp_path / "go_on"
     executor = await fog.executor(TIERS__LIGHT__SLOTS="1")
     first = fog.start_submit("hold", f"mark={mark}", f"until={go_on}")
     await eventually(mark.exists, "the first task runs")
     others = [fog.start_submit("add", f"a={n}") for n in range(3)]
     async with connected(fog.services) as bus:
-        # One more of them is held by the executor, which looks ahead.
+        # The executor has prefetched one more task.
         await eventually(lambda: depth(bus, "tasks.normal", 2), "two that wait")
         executor.process.terminate()
         await eventually(lambda: depth(bus, "tasks.normal", 3), "the third, handed back")
@@ -66,7 +66,7 @@ async def depth(bus, queue: str, ready: int) -> bool:
 
 
 @pytest.mark.asyncio
-async def test_a_task_that_fails_exits_1_with_its_type_and_text(fog):
+async def test_failed_task_exits_1_with_error_type_and_message(fog):
     await fog.executor()
     done = await fog.submit("fails", 'text="broken pump"')
     assert (done.code, done.out) == (1, "")
@@ -74,7 +74,7 @@ async def test_a_task_that_fails_exits_1_with_its_type_and_text(fog):
 
 
 @pytest.mark.asyncio
-async def test_an_unknown_task_fails_at_once_and_names_it(fog):
+async def test_unknown_task_fails_immediately_with_its_name(fog):
     await fog.executor()
     done = await fog.submit("nope")
     assert done.code == 1
@@ -83,32 +83,32 @@ async def test_an_unknown_task_fails_at_once_and_names_it(fog):
 
 
 @pytest.mark.parametrize("words", [["nodes"], ["run", "dlq-reaper"]])
-def test_one_url_of_a_rabbitmq_is_not_enough_because_it_has_no_store(command, services, words):
+def test_rabbitmq_url_without_store_url_is_rejected(command, services, words):
     done = command(*words, services=Services("", services.management_url), URL=services.amqp_url)
     assert done.code == 2
     assert done.err == Mentions("FOGACTORS_STORE__URL")
     assert len(done.err.splitlines()) == 1
 
 
-def test_a_task_that_is_not_imported_needs_its_tier(command, services):
+def test_unimported_task_requires_tier(command, services):
     done = command("submit", "somebody.elses", services=services)
     assert (done.code, len(done.err.splitlines())) == (2, 1)
     assert done.err == Mentions("somebody.elses", "--import", "--tier")
 
 
 @pytest.mark.asyncio
-async def test_nobody_who_runs_it_is_a_timeout(fog):
+async def test_submit_times_out_without_executor(fog):
     done = await fog.submit("heavy", "value=1", "--tier", "heavy", "--timeout", "1")
     assert done.code == 1
     assert len(done.said) == 1
     assert done.err == Mentions("result", "1 s")
-    await fog.executor("heavy")  # it waited in its queue all the while
+    await fog.executor("heavy")  # the task has stayed in its queue
     async with connected(fog.services) as bus:
         await eventually(lambda: depth(bus, "tasks.normal.heavy", 0), "somebody who takes it")
 
 
 @pytest.mark.asyncio
-async def test_the_demo_runs_its_executors_in_processes_and_loses_nothing(fog, tmp_path):
+async def test_demo_runs_executor_processes_without_losing_tasks(fog, tmp_path):
     out = tmp_path / "rows.jsonl"
     urls = ("--amqp", fog.services.amqp_url, "--redis", fog.services.redis_url)
     done = await fog.run("demo", "--no-live", "--limit", "60", "--json", "--out", str(out), *urls, timeout=60)
@@ -121,7 +121,7 @@ async def test_the_demo_runs_its_executors_in_processes_and_loses_nothing(fog, t
 
 
 @pytest.mark.asyncio
-async def test_the_processes_of_a_demo_that_is_killed_end_as_well(fog, bare):
+async def test_child_processes_exit_when_demo_is_killed(fog, bare):
     await apply_topology(bare)
     demo = fog.start("demo", "--no-live", "--limit", "2000", services=bare)
     await eventually(lambda: len(demo.children()) >= 4, f"its executors and the reaper: {demo}")
@@ -137,39 +137,39 @@ async def taken(bus) -> bool:
 
 
 def alive(process: psutil.Process) -> bool:
-    return process.is_running() and process.status() != psutil.STATUS_ZOMBIE  # nobody may be there to reap it
+    return process.is_running() and process.status() != psutil.STATUS_ZOMBIE  # an orphan may never be reaped
 
 
 # -- exit codes
 
 
 def refused(command, services: Services, *, code: int = 2, **env: str) -> str:
-    """The one line that `run` says."""
+    """Return the one-line error that `run` prints."""
     done = command("run", "dlq-reaper", services=services, **env)
     assert (done.code, done.out, len(done.err.splitlines())) == (code, "", 1), done.err
     assert done.err.startswith("fogactors: ")
     return done.err
 
 
-def test_a_wrong_password(command, services):
+def test_wrong_password_is_reported(command, services):
     line = refused(command, services.as_user("fogadmin", "wrong-secret"))
     assert line == Mentions(services.address, "fogadmin", "password")
     assert "wrong-secret" not in line
 
 
-def test_a_wrong_virtual_host(command, services):
+def test_wrong_virtual_host_is_reported(command, services):
     line = refused(command, services.in_vhost("/nope"))
     assert line == Mentions(services.address, "/nope")
 
 
-def test_tls_to_a_plain_port(command, services):
+def test_tls_connection_to_plaintext_port_is_reported(command, services):
     line = refused(command, replace(services, amqp_url=services.amqp_url.replace("amqp://", "amqps://")))
     assert line == Mentions("TLS")
 
 
 @contextmanager
 def speaker(greeting: bytes) -> Iterator[int]:
-    """A port where somebody answers whatever comes with these bytes."""
+    """Provide the port of a server that replies to any input with these bytes."""
     with socket.create_server(("127.0.0.1", 0)) as server:
 
         def serve() -> None:
@@ -194,19 +194,19 @@ def speaker(greeting: bytes) -> Iterator[int]:
 GREETINGS = {
     "http": b"HTTP/1.1 400 Bad Request\r\n\r\n",
     "redis": b"-ERR unknown command 'AMQP'\r\n",
-    "tls": bytes.fromhex("15 03 01 00 02 02 46"),  # an alert: protocol version
+    "tls": bytes.fromhex("15 03 01 00 02 02 46"),  # a TLS protocol_version alert
     "amqp 1.0": b"AMQP\0\1\0\0",
 }
 
 
 @pytest.mark.parametrize("greeting", GREETINGS.values(), ids=GREETINGS)
-def test_a_port_where_nobody_speaks_amqp(command, services, greeting):
+def test_non_amqp_server_is_reported(command, services, greeting):
     with speaker(greeting) as port:
         line = refused(command, replace(services, amqp_url=f"amqp://a:b@127.0.0.1:{port}/x"))
     assert line == Mentions(f"127.0.0.1:{port}", "AMQP 0-9-1")
 
 
-def test_nobody_there_is_waited_for_and_exit_3(command, services):
+def test_unreachable_broker_exits_3_after_boot_wait(command, services):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
     nowhere = replace(services, amqp_url=f"amqp://a:b@127.0.0.1:{port}/x")
@@ -215,13 +215,13 @@ def test_nobody_there_is_waited_for_and_exit_3(command, services):
     assert "(waited 1 s: [bus] boot_wait_s)" in line
 
 
-def test_a_missing_topology_names_what_and_the_command(command, bare):
+def test_missing_topology_is_reported_with_fix(command, bare):
     line = refused(command, bare)
     assert line == Mentions("tasks.direct")
     assert "run `fogactors topology apply`" in line
 
 
-def test_a_wrong_password_for_redis(command, services):
+def test_wrong_redis_password_is_reported(command, services):
     line = refused(command, replace(services, redis_url=services.redis_url.replace("@", "-wrong@")))
     assert line == Mentions("Redis", "password")
     assert "-wrong" not in line

@@ -1,5 +1,4 @@
-"""Machines whose clocks are wrong, by an hour and by half a century: delays, deadlines, retries and calls keep their
-times."""
+"""Test that delays, deadlines, retries and calls tolerate clocks that are off by an hour or by 50 years."""
 
 from __future__ import annotations
 
@@ -27,7 +26,7 @@ pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 ROOT = Path(__file__).parents[2]
 SKEWS = ("+1h", "-56y")
 RIGHT_S = 2.0
-"""What delays, deadlines and calls may be wrong by."""
+"""Timing tolerance for delays, deadlines and calls."""
 
 
 def start_machine(services: Services, name: str) -> subprocess.Popen[bytes]:
@@ -41,7 +40,7 @@ def end(process: subprocess.Popen[bytes]) -> None:
 
 
 class Times:
-    """How long things took, beside how long they were to take."""
+    """Requested and measured durations."""
 
     def __init__(self) -> None:
         self.all: list[tuple[float, float]] = []
@@ -52,14 +51,14 @@ class Times:
         self.all.append((requested_s, time.monotonic() - began))
 
     def check(self) -> None:
-        # Those that were not to wait say how busy this machine is; a retry or a delay goes to the broker thrice.
+        # Undelayed operations measure the machine's load. A retry or delay makes three trips to the broker.
         busy_s = max(duration_s for requested_s, duration_s in self.all if requested_s == 0)
         for requested_s, duration_s in self.all:
             assert requested_s - RIGHT_S <= duration_s <= requested_s + 3 * busy_s + RIGHT_S, self.all
 
 
 @pytest.mark.also_up
-async def test_tasks_keep_their_times_on_nodes_whose_clocks_are_wrong(fog: Fog, skewed):
+async def test_task_timing_is_unaffected_by_clock_skew(fog: Fog, skewed):
     executors = []
     for skew in SKEWS:
         with skewed(skew):
@@ -78,7 +77,7 @@ async def test_tasks_keep_their_times_on_nodes_whose_clocks_are_wrong(fog: Fog, 
             with raises(TaskExpired, "clock"):
                 await result("add", {"a": 1}, delay_s=2, deadline_s=0.5)
 
-        for number in range(4):  # so that both have some
+        for number in range(4):  # so that both nodes receive tasks
             group.start_soon(times.take, 0, result("add", {"a": 1}, deadline_s=DEADLINE_S))
             group.start_soon(times.take, 3, result("add", {"a": 1}, delay_s=3))
             group.start_soon(times.take, 1, result("twice", {"mark": str(fog.folder / f"{number}")}, max_attempts=2))
@@ -92,7 +91,7 @@ async def test_tasks_keep_their_times_on_nodes_whose_clocks_are_wrong(fog: Fog, 
         assert len(executor.logged("ClockSkewed")) == 1
 
 
-async def test_task_queues_and_calls_keep_their_times_also_without_a_store(services: Services, skewed, tmp_path: Path):
+async def test_task_queues_and_calls_tolerate_clock_skew_without_store(services: Services, skewed, tmp_path: Path):
     name, times = f"t{uuid4().hex[:8]}", Times()
     with ExitStack() as machines:
         for skew in SKEWS:

@@ -1,6 +1,6 @@
-"""Three real RabbitMQ nodes, each below its sentinel: they form, heal and stop, and nothing that was confirmed is lost.
+"""Test that three RabbitMQ nodes with sentinels form a cluster, recover and stop without losing confirmed messages.
 
-The cluster is shared by the tests of a module, each of which finds it whole and leaves it whole.
+The tests in this module share the cluster, so each test must leave it healthy.
 """
 
 from __future__ import annotations
@@ -62,14 +62,14 @@ async def test_three_blank_nodes_form_one_cluster(brokers):
 
 
 @pytest.mark.slow
-async def test_a_node_that_is_killed_comes_back_with_its_data(brokers):
+async def test_killed_node_rejoins_with_its_data(brokers):
     sent = await brokers.publish(100, "killed")
     master = await brokers.node_of_master()
     node = next(each for each in brokers.nodes if each is not master)
     marks = brokers.marks()
 
     node.kill9()
-    sent |= await brokers.publish(50, "meanwhile")  # the two that are left go on
+    sent |= await brokers.publish(50, "meanwhile")  # the two remaining nodes keep serving
     node.start()
     await brokers.wait_whole()
 
@@ -78,7 +78,7 @@ async def test_a_node_that_is_killed_comes_back_with_its_data(brokers):
 
 
 @pytest.mark.slow
-async def test_behaviour_3_a_node_is_killed_at_500_messages_a_second(brokers, record_property):
+async def test_confirmed_messages_survive_node_kill_under_load(brokers, record_property):
     node = brokers.nodes[1]
     confirmed: set[str] = set()
     refused: set[str] = set()
@@ -92,7 +92,7 @@ async def test_behaviour_3_a_node_is_killed_at_500_messages_a_second(brokers, re
             refused.add(id_)
 
     async def load(number: int) -> None:
-        """A third of it, at a node of its own while that lives."""
+        """Publish a third of the load, using one specific node while it is alive."""
         nodes, sent, began = (brokers.nodes[number],), 0, anyio.current_time()
         while not enough.is_set():
             async with brokers.bus(*nodes) as bus, anyio.create_task_group() as publishes:
@@ -115,13 +115,13 @@ async def test_behaviour_3_a_node_is_killed_at_500_messages_a_second(brokers, re
     await brokers.wait_whole()
 
     record_property("confirmed, refused", (len(confirmed), len(refused)))
-    # All publishes have ended, so what was not confirmed has raised.
+    # All publishes have finished, so each one was either confirmed or raised an error.
     there = await brokers.take_all(confirmed)
     assert confirmed <= there <= confirmed | refused
 
 
 @pytest.mark.slow
-async def test_the_master_lease_moves_when_its_holder_is_killed(brokers):
+async def test_master_lease_moves_when_holder_is_killed(brokers):
     master = await brokers.node_of_master()
     master.kill9()
 
@@ -136,7 +136,7 @@ async def test_the_master_lease_moves_when_its_holder_is_killed(brokers):
 
 
 @pytest.mark.parametrize("which", ["the master", pytest.param("another", marks=pytest.mark.slow)])
-async def test_a_node_that_lost_its_volume_is_forgotten_and_joins(brokers, which):
+async def test_node_that_lost_its_volume_is_removed_and_rejoins(brokers, which):
     sent = await brokers.publish(100, "wiped")
     master = await brokers.node_of_master()
     node = master if which == "the master" else next(each for each in brokers.nodes if each is not master)
@@ -152,7 +152,7 @@ async def test_a_node_that_lost_its_volume_is_forgotten_and_joins(brokers, which
 
 
 @pytest.mark.slow
-async def test_a_sentinel_lives_before_its_server_is_ready_with_it_and_reports_what_it_sees(brokers):
+async def test_sentinel_reports_liveness_readiness_and_stopped_nodes(brokers):
     node, port = brokers.nodes[2], free_port()
     node.kill9()
     others = dict.fromkeys((each.host for each in brokers.nodes[:2]), 1)
@@ -160,7 +160,7 @@ async def test_a_sentinel_lives_before_its_server_is_ready_with_it_and_reports_w
 
     node.start(PROBE__PORT=str(port), METRICS__INTERVAL_S="2")
     await eventually(lambda: ask("livez", "127.0.0.1", port)["ok"], "it lives")
-    answer = ask("readyz", "127.0.0.1", port)  # at once: a node that has its data takes some seconds and no more
+    answer = ask("readyz", "127.0.0.1", port)  # ask now: a node with data starts within seconds
     assert not answer["ok"], answer
     await brokers.wait_whole()
     await eventually(lambda: ask("readyz", "127.0.0.1", port)["ok"], f"ready: {ask('readyz', '127.0.0.1', port)}")
@@ -169,7 +169,7 @@ async def test_a_sentinel_lives_before_its_server_is_ready_with_it_and_reports_w
 
 
 @pytest.mark.slow
-async def test_a_volume_lost_while_another_is_down_waits_for_it(brokers):
+async def test_wiped_node_waits_while_another_node_is_down(brokers):
     sent = await brokers.publish(100, "two-troubles")
     wiped, down, _ = brokers.nodes
     wiped.kill9()
@@ -180,7 +180,7 @@ async def test_a_volume_lost_while_another_is_down_waits_for_it(brokers):
 
     def waits() -> bool:
         return any(
-            "only when all others run" in row["reason"] for row in wiped.events("ClusterPlanned")[marks[wiped.name] :]
+            "all others are running" in row["reason"] for row in wiped.events("ClusterPlanned")[marks[wiped.name] :]
         )
 
     await eventually(waits, "it waits, and says for whom", timeout=60)
@@ -193,7 +193,7 @@ async def test_a_volume_lost_while_another_is_down_waits_for_it(brokers):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
-async def test_all_killed_at_once_and_started_in_any_order(brokers, seed):
+async def test_cluster_recovers_from_full_outage_in_any_start_order(brokers, seed):
     sent = await brokers.publish(200, "power")
     order = random.Random(seed).sample(brokers.nodes, k=3)
     marks = brokers.marks()
@@ -210,7 +210,7 @@ async def test_all_killed_at_once_and_started_in_any_order(brokers, seed):
 
 
 @pytest.mark.slow
-async def test_a_power_cut_in_which_redis_stays_dead(brokers):
+async def test_cluster_recovers_from_power_failure_without_redis(brokers):
     sent = await brokers.publish(50, "no-redis")
     for node in brokers.nodes:
         node.kill9()
@@ -226,7 +226,7 @@ async def test_a_power_cut_in_which_redis_stays_dead(brokers):
 
 
 @pytest.mark.slow
-async def test_cluster_recover_goes_on_with_the_last_node_that_has_data(brokers):
+async def test_cluster_recover_uses_last_node_with_data(brokers):
     survivor, *lost = brokers.nodes
     sent = await brokers.publish(100, "two-volumes")
     marks = {node.name: len(node.events("ClusterBlocked")) for node in brokers.nodes}
@@ -250,7 +250,7 @@ async def test_cluster_recover_goes_on_with_the_last_node_that_has_data(brokers)
 
 
 @pytest.mark.slow
-async def test_majority_down_destroys_nothing_and_says_so(brokers):
+async def test_majority_loss_is_reported_and_destroys_no_data(brokers):
     sent = await brokers.publish(50, "minority")
     alone, *others = brokers.nodes
     marks = brokers.marks()
@@ -275,7 +275,7 @@ async def test_majority_down_destroys_nothing_and_says_so(brokers):
 
 
 @pytest.mark.slow
-async def test_forgotten_while_it_kept_its_data(brokers):
+async def test_removed_node_sets_its_data_aside_and_rejoins(brokers):
     sent = await brokers.publish(50, "forgotten")
     node, peer, _ = brokers.nodes
     marks = brokers.marks()
@@ -290,7 +290,7 @@ async def test_forgotten_while_it_kept_its_data(brokers):
     assert await brokers.take_all(sent) == sent
 
 
-async def test_a_stop_drains_and_ends_with_0(brokers):
+async def test_stop_drains_node_and_exits_0(brokers):
     node = brokers.nodes[2]
     assert await node.stop(timeout=120) == 0
 
@@ -303,8 +303,8 @@ async def test_a_stop_drains_and_ends_with_0(brokers):
 
 
 @pytest.mark.slow
-async def test_two_that_are_told_to_stop_at_once_go_one_after_the_other(brokers):
-    """As when a whole stack is deployed anew."""
+async def test_simultaneous_stops_run_sequentially(brokers):
+    """This happens when a whole stack is redeployed."""
     third, *both = brokers.nodes
     lowest = 3
     for node in both:
@@ -328,7 +328,7 @@ async def test_two_that_are_told_to_stop_at_once_go_one_after_the_other(brokers)
 
 
 async def _reports(brokers: Brokers, wanted: dict[str, int]) -> bool:
-    """Whether the last reports within some seconds say that so many nodes are down, by the host that says it."""
+    """Return whether each host's latest report, within a few seconds, has the wanted number of stopped nodes."""
     found: dict[str, int] = {}
 
     def take(delivery: Delivery) -> None:
@@ -336,11 +336,11 @@ async def _reports(brokers: Brokers, wanted: dict[str, int]) -> bool:
         assert report.role == "node-sentinel"
         found[report.node] = report.process.cluster.get("node_down", 0) if report.process else 0
 
-    with suppress(BusError):  # a node goes or comes
+    with suppress(BusError):  # a node is stopping or starting
         async with brokers.bus() as bus:
             await bus.consume("metrics.node", take, prefetch=1000)
             with anyio.move_on_after(12):
-                while not wanted.items() <= found.items():  # noqa: ASYNC110 - they come when they come
+                while not wanted.items() <= found.items():  # noqa: ASYNC110 - there is no event to wait for
                     await anyio.sleep(0.1)
     return wanted.items() <= found.items()
 

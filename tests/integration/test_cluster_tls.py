@@ -1,4 +1,4 @@
-"""A cluster whose clients speak TLS: its sentinels are clients too."""
+"""Test a cluster whose clients, including its sentinels, connect over TLS."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.services, pytest.mark.slow]
 
 
 @pytest.mark.parametrize("version", ["4.3", "4.0"])
-def test_sentinels_form_a_cluster_whose_clients_speak_tls_and_one_that_lost_its_volume_joins_it(version):
+def test_tls_cluster_forms_and_wiped_node_rejoins(version):
     with Brokers.open(version, tls=True) as brokers:
         brokers.start()
         anyio.run(_forms_and_joins, brokers)

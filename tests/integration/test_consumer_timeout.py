@@ -1,7 +1,8 @@
-"""Behaviour 7: a broker that takes the consumer away because a task holds its delivery for too long.
+"""Test consumers that the broker cancels because a task holds its delivery for too long.
 
-What is set here to a few seconds is half an hour by default, and a task of which that is to be feared is refused where
-it is registered. 4.3 takes the consumer away when the time is over, 4.0 closes the channel when it next looks.
+These tests lower the consumer timeout from the default 30 minutes to a few seconds. A task that could exceed it is
+normally rejected at registration. RabbitMQ 4.3 cancels the consumer when the timeout expires, whereas 4.0 closes the
+channel at its next periodic check.
 """
 
 from __future__ import annotations
@@ -44,15 +45,15 @@ def own(request):
         yield own
 
 
-async def test_the_broker_waits_as_long_as_our_settings_say(own):
-    """Its own consumer_timeout is shorter than the task; the policy of the queue has ours."""
+async def test_configured_consumer_timeout_overrides_broker_default(own):
+    """The broker's `consumer_timeout` is shorter than the task, but the queue's policy overrides it."""
     await apply_topology(own.services)
     async with running(own.services, registry, "tier-executor") as system:
         assert await (await system.submitter.submit(sleep, LONG_S)).result(AGAIN_S) == LONG_S
         assert len(system.recorder.of(TaskStarted)) == 1
 
 
-async def test_the_broker_waits_as_long_for_the_tasks_of_a_service(own):
+async def test_configured_consumer_timeout_applies_to_service_tasks(own):
     await apply_topology(own.services)
     got: list[Delivery] = []
     lost: list[str] = []
@@ -64,20 +65,20 @@ async def test_the_broker_waits_as_long_for_the_tasks_of_a_service(own):
         assert (len(got), lost) == (1, [])
 
 
-async def test_a_consumer_that_the_broker_took_away_is_back_and_the_long_task_is_recorded_once(own, record_property):
+async def test_timed_out_consumer_recovers_and_task_is_recorded_once(own, record_property):
     await apply_topology(own.services, fog_topology(consumer_timeout_s=TIMEOUT_S))
     async with running(own.services, registry, "tier-executor") as system:
         began = time.monotonic()
         held = await system.submitter.submit(sleep, LONG_S)
-        # Nobody else takes tasks, so that it starts again while it runs says both: it was taken away, and the executor
-        # consumes again.
+        # There is no other consumer, so a second start during the first run proves that the broker cancelled the
+        # consumer and that the executor has resubscribed.
         await system.recorder.wait_for(TaskStarted, count=2, timeout=TIMEOUT_S + AGAIN_S)
         record_property("seconds_until_it_consumed_again", round(time.monotonic() - began - TIMEOUT_S, 2))
         assert not system.recorder.of(TaskFinished)
         others = [await system.submitter.submit(sleep.options(priority=each), 0) for each in PRIORITIES]
         assert [await other.result(AGAIN_S) for other in others] == [0, 0, 0]
         assert await held.result(AGAIN_S) == LONG_S
-        # Its second run is taken away as well: what comes then is known to be recorded, and so is the run's own end.
+        # The second run also times out. Both the redelivery and that run's result are detected as duplicates.
         await system.recorder.wait_for(DuplicateResult, count=2, where=lambda event: event.task_id == held.id)
         assert [event.task_id for event in system.recorder.of(TaskFinished)].count(held.id) == 1
         assert not system.recorder.of(ActorExited)

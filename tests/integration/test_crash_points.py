@@ -1,6 +1,6 @@
-"""Executors and reapers that kill themselves with SIGKILL between "delivered" and "settled", on a real RabbitMQ.
+"""Test executors and reapers that kill themselves with SIGKILL between delivery and settlement, on real RabbitMQ.
 
-A failing schedule is printed with its seed. To play it again: FOGACTORS_TEST_CRASH_SEED=<seed> pytest <this file>.
+A failing schedule is printed with its seed. To reproduce it: FOGACTORS_TEST_CRASH_SEED=<seed> pytest <this file>.
 """
 
 import os
@@ -20,7 +20,7 @@ SCENES = (
     *("works", "retried", "gives_up", "expired", "unknown", "garbage", "purged"),
     *("child_died", "children_die", "put_off"),
 )
-"""Those in which nobody has to do anything meanwhile."""
+"""The scenes that need no intervention while they run."""
 SEEDS = int(os.environ.get("FOGACTORS_TEST_CRASH_SEED", "0"))
 BATCH = 13
 FIRST = (14, *(pytest.param(first, marks=pytest.mark.slow) for first in (1, 27, 40)))
@@ -28,7 +28,7 @@ FIRST = (14, *(pytest.param(first, marks=pytest.mark.slow) for first in (1, 27, 
 
 @pytest.fixture
 def services(bare: Services) -> Services:
-    """A virtual host and a Redis database of its own: the index of dead letters is of one stream."""
+    """Use a separate virtual host and Redis database, because the dead letter index covers only one stream."""
     anyio.run(apply_topology, bare, fast_topology())
     return replace(bare, redis_url=urlsplit(bare.redis_url)._replace(path="/9").geturl())
 
@@ -42,16 +42,14 @@ async def play(services, folder, *schedules):
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("first", FIRST)
-async def test_no_crash_loses_a_task_or_ends_one_twice(services, tmp_path, first):
+async def test_crashes_never_lose_tasks_or_record_them_twice(services, tmp_path, first):
     schedules = [Schedule.random(seed, SCENES) for seed in range(first, first + BATCH)]
     stage = await play(services, tmp_path, *schedules)
     assert stage.crashes > 0
 
 
 @pytest.mark.asyncio
-async def test_behaviour_9_a_chain_of_retries_stays_within_its_cap_when_each_is_published_and_not_acked(
-    services, tmp_path
-):
+async def test_retries_stay_within_cap_when_executor_crashes_before_ack(services, tmp_path):
     """The first ack of each process follows the publish of a retry."""
     deaths = [{"name": "delivery.ack", "number": 1, "when": "before"}] * (CAP - 1)
     schedule = Schedule(0, ("gives_up",), {"tier-executor": deaths})
@@ -61,11 +59,11 @@ async def test_behaviour_9_a_chain_of_retries_stays_within_its_cap_when_each_is_
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_hundreds_of_crashes(services, tmp_path):
+async def test_tasks_survive_hundreds_of_crashes(services, tmp_path):
     await play(services, tmp_path, *(Schedule.random(seed, SCENES) for seed in range(1_000, 1_300)))
 
 
 @pytest.mark.asyncio
 @pytest.mark.skipif(not SEEDS, reason="no FOGACTORS_TEST_CRASH_SEED to play again")
-async def test_the_seed_of_the_environment(services, tmp_path):
+async def test_crash_schedule_is_replayed_from_environment_seed(services, tmp_path):
     await play(services, tmp_path, Schedule.random(SEEDS, SCENES))

@@ -1,6 +1,6 @@
-"""What cannot be run, on a real broker: a dead letter at its first delivery, with its reason; and the consumer goes on.
+"""Test that an unrunnable message is dead-lettered with a reason on first delivery, and that the consumer continues.
 
-Behaviour 13 of what users ask for, second half.
+This is the second half of required behavior 13, on a real broker.
 """
 
 from __future__ import annotations
@@ -40,8 +40,11 @@ def event(fog: Fog, id_: str) -> bytes:
 
 @dataclass(frozen=True)
 class Poison:
-    """`says`: in the text of the error; `kept`: whether the letter holds the bytes; `is_task`: whether it has an id to
-    record a result under."""
+    """An unrunnable message and its expected dead letter.
+
+    `says` must appear in the error text. `kept` is whether the dead letter contains the body. `is_task` is whether the
+    message has an ID under which a result can be recorded.
+    """
 
     make: object
     reason: str
@@ -79,7 +82,7 @@ POISONS = {
 
 
 @pytest.mark.also_up
-async def test_each_is_parked_with_its_reason_and_the_consumer_goes_on(fog):
+async def test_invalid_messages_are_dead_lettered_and_consumer_continues(fog):
     await fog.role("dlq-reaper")
     executor = await fog.executor()
     async with (
@@ -102,10 +105,10 @@ async def test_each_is_parked_with_its_reason_and_the_consumer_goes_on(fog):
             assert found.error.message == Mentions(poison.says), name
             assert (found.body, found.content_type) == (body if poison.kept else b"", poison.content_type), name
             assert found.worker.endswith("/light")
-            slack = timedelta(seconds=1)  # the time is the store's, measured over a connection
+            slack = timedelta(seconds=1)  # timestamps use the store's clock, estimated over the network
             assert began - slack < found.last < datetime.now(UTC) + slack
             if poison.is_task:
-                result = await submitter.handle(id_).outcome(10)  # recorded after the letter is sent
+                result = await submitter.handle(id_).outcome(10)  # recorded after the dead letter is published
                 assert (result.state, result.error.type, result.attempts) == ("failed", poison.error, found.attempts)
                 assert (found.task_id, found.attempts) == (id_, 0), name
             else:
@@ -118,7 +121,7 @@ async def test_each_is_parked_with_its_reason_and_the_consumer_goes_on(fog):
     assert not executor.logged("ActorExited")
 
 
-async def test_garbage_among_the_dead_letters_is_parked_as_well(fog):
+async def test_malformed_dead_letter_is_also_stored(fog):
     reaper = await fog.role("dlq-reaper")
     async with connected(fog.services) as raw, parked(fog.services) as letter:
         for type_, content_type in (("dead_letter", "application/json"), ("", "application/msgpack")):
@@ -135,8 +138,8 @@ async def test_garbage_among_the_dead_letters_is_parked_as_well(fog):
 
 
 @pytest.mark.parametrize("content_type", ["application/json", "application/msgpack"])
-async def test_fields_of_a_newer_version_survive_a_retry(fog, content_type):
-    """A writer of version 2, an executor of version 1, and a reader of version 2 behind it."""
+async def test_fields_from_newer_version_survive_retry(fog, content_type):
+    """A version 2 message passes through a version 1 executor to a version 2 reader."""
     mark = fog.folder / f"mark-{uuid4().hex}"
     id_ = f"newer-{uuid4().hex}"
     fields = {
@@ -152,7 +155,7 @@ async def test_fields_of_a_newer_version_survive_a_retry(fog, content_type):
     seen: list[dict] = []
     await fog.executor()
     async with connected(fog.services) as bus, submitting(fog.services) as submitter:
-        # A queue beside tasks.normal cannot see a retry, which goes to its queue alone: so it is met on the ladder.
+        # A retry is routed only to its original queue, so intercept it at the retry exchange.
         spy = await bus.open_exclusive(f"spy-{id_}", (("retry.1", ""),))
         await bus.consume(spy, lambda each: seen.append(codec.decode(each.body)), prefetch=10)
         await bus.publish("tasks.direct", "normal", Message(codec.encode(fields), "task", "", content_type))

@@ -1,4 +1,4 @@
-"""Exchanges, queues and policies of `actors.toml` on real brokers: made, compared, changed, and what cannot be."""
+"""Test creating, comparing and updating the exchanges, queues and policies of `actors.toml` on real brokers."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ REPLACE = "PRECONDITION_FAILED"
 
 @pytest.fixture
 def shop(command, bare, tmp_path) -> Callable[..., Done]:
-    """`fogactors topology ...` with what the shop declares, changed by `old` and `new`."""
+    """Provide a runner for `fogactors topology ...` on the shop's configuration, with `old` replaced by `new`."""
 
     def run(*words: str, old: str = "", new: str = "", services: Services = bare) -> Done:
         assert old in SHOP
@@ -67,13 +67,13 @@ def shop(command, bare, tmp_path) -> Callable[..., Done]:
 
 
 def put(services: Services, queue: str, **arguments: Any) -> None:
-    """A queue as somebody else has declared it."""
+    """Declare a queue as another application would."""
     given = {key.replace("_", "-"): value for key, value in arguments.items()}
     body = {"durable": True, "arguments": {"x-queue-type": "quorum", **given}}
     services.api("PUT", f"/queues/{quote(services.vhost, safe='')}/{queue}", body)
 
 
-def test_they_are_made_compared_and_changed(shop, bare):
+def test_declared_topology_is_created_compared_and_updated(shop, bare):
     assert shop("apply").out.startswith(f"{COUNT}: ")
     assert json.loads(shop("apply", "--json").out) == UNCHANGED
     assert (done := shop("diff")).code == 0, done.out
@@ -90,7 +90,7 @@ def test_they_are_made_compared_and_changed(shop, bare):
     assert shop("diff", **changed).code == 0
 
 
-def test_a_binding_that_was_taken_out_is_told(shop):
+def test_removed_binding_is_reported(shop):
     assert shop("apply").code == 0
     moved = {"old": "order.#", "new": "order.paid"}
     applied = shop("apply", **moved)
@@ -100,7 +100,7 @@ def test_a_binding_that_was_taken_out_is_told(shop):
     )
 
 
-def test_what_the_broker_never_changes_is_told_before_anything_is(shop, bare):
+def test_immutable_differences_are_reported_before_any_change(shop, bare):
     put(bare, "shop.orders", x_max_length=5)
     put(bare, "shop.log")
     diff = shop("diff")
@@ -119,7 +119,7 @@ def test_what_the_broker_never_changes_is_told_before_anything_is(shop, bare):
     }
 
 
-def test_limits_retries_and_narrow_policies_hold(shop, bare):
+def test_limits_retries_and_narrow_policies_are_enforced(shop, bare):
     assert shop("apply").code == 0
     anyio.run(_hold, bare)
 
@@ -136,9 +136,9 @@ async def _hold(services: Services) -> None:
         await bus.declare(Topology(queues=(Queue("other"),), bindings=(Binding("shop.events", "#", "other"),)))
         await bus.publish("shop.events", "order.paid", Message(b"1"))
         await bus.publish("shop.events", "again", Message(b"1"))
-        await ready("shop.orders", 2)  # one of them by way of the queue in which it waits
+        await ready("shop.orders", 2)  # one of them arrives through the retry queue
         await ready("retry.shop", 0)
-        await ready("other", 2)  # as they were published
+        await ready("other", 2)  # only the two published messages
         narrow, wide = group_queue("shop", "a.#"), group_queue("other", "a.#")
         queues = (Queue(narrow), Queue(wide))
         await bus.declare(Topology(queues=queues, bindings=tuple(Binding(EVENTS, "a.#", each.name) for each in queues)))
@@ -148,7 +148,7 @@ async def _hold(services: Services) -> None:
         await ready(wide, 9)
 
 
-def test_a_virtual_host_of_its_own(shop, bare):
+def test_create_vhost_option_creates_missing_virtual_host(shop, bare):
     services = bare.in_vhost(f"{bare.vhost}-own")
     lacking = shop("apply", services=services)
     assert (lacking.code, lacking.err == Mentions("[bus] url")) == (2, True), lacking.err
@@ -159,7 +159,7 @@ def test_a_virtual_host_of_its_own(shop, bare):
         bare.api("DELETE", f"/vhosts/{quote(services.vhost, safe='')}")
 
 
-def test_users_may_use_what_lets_them_and_no_more(shop, bare):
+def test_users_can_access_only_permitted_resources(shop, bare):
     assert shop("apply").code == 0
     mark = uuid4().hex[:6]
     users = [

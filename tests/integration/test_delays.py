@@ -1,4 +1,4 @@
-"""Behaviour 8: delays by the ten thousand, and through restarts of the broker."""
+"""Test tens of thousands of delayed tasks, and delays across broker restarts."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
 DAY_S = 24 * 3600.0
 LONG_S = 1024
-"""Steps from here on give nothing back while a test runs."""
+"""Delay steps of at least this length release no messages during a test."""
 GROWTH_MB = 20
 LATE_S = 10.0
-"""By how much a short delay may end later than asked for."""
+"""Maximum lateness of a short delay."""
 
 
 @pytest.fixture(params=EACH_VERSION)
@@ -46,7 +46,7 @@ def fog(own, tmp_path, monkeypatch):
 
 
 async def submit_many(submitter: Submitter, delays_s: list[float]) -> Counter[int]:
-    """How many went to each step."""
+    """Submit delayed tasks and return how many went to each delay step."""
     rest = iter(delays_s)
 
     async def some() -> None:
@@ -67,7 +67,7 @@ async def all_on_time(handles: list[Handle[float]], delay_s: float) -> None:
     for handle in handles:
         outcome = await handle.outcome(delay_s + LATE_S)
         took = (outcome.started - outcome.created).total_seconds()
-        # A step is the largest that is not longer, and what is early by a second may start.
+        # A delay uses the largest step that does not exceed it, and a task may start up to a second early.
         assert delay_s - 1 <= took < delay_s + LATE_S, handle
 
 
@@ -78,7 +78,7 @@ async def long_steps(services: Services) -> Counter[int]:
 
 
 async def until_waiting(services: Services, steps: Counter[int]) -> None:
-    """Wait until they are there: after a restart a queue counts none or a part, until it has read its log."""
+    """Wait for the expected counts. After a restart, a queue reports a partial count until it has read its log."""
 
     async def all_there() -> bool:
         return await long_steps(services) == steps
@@ -91,12 +91,12 @@ def only_long(steps: Counter[int]) -> Counter[int]:
 
 
 @pytest.mark.parametrize("count", [10_000, pytest.param(100_000, marks=pytest.mark.slow)])
-async def test_many_delays_cost_an_executor_no_memory_and_hold_up_no_short_one(own, fog, count, record_property):
+async def test_many_delays_use_no_executor_memory_and_block_no_short_delay(own, fog, count, record_property):
     executor = await fog.executor()
     memory = psutil.Process(executor.process.pid).memory_info
     rng = random.Random(8)
     async with submitting(own.services) as submitter:
-        await all_on_time(await submit_short(submitter, 1.0), 1.0)  # so that all is imported and connected
+        await all_on_time(await submit_short(submitter, 1.0), 1.0)  # warms up imports and connections
         before = memory().rss
         began = time.monotonic()
         steps = await submit_many(submitter, [rng.uniform(1, DAY_S) for _ in range(count)])
@@ -109,7 +109,7 @@ async def test_many_delays_cost_an_executor_no_memory_and_hold_up_no_short_one(o
 
 
 @pytest.mark.parametrize("kills", [(True,), pytest.param((True, False), marks=pytest.mark.slow)])
-async def test_delays_survive_restarts_of_the_broker(own, fog, kills):
+async def test_delays_survive_broker_restarts(own, fog, kills):
     await fog.executor()
     rng = random.Random(9)
     steps: Counter[int] = Counter()

@@ -1,5 +1,7 @@
-"""The main job in separate processes, while an executor and the broker are killed -9: nothing is lost, each result is
-recorded once. `RABBITMQ=4.0` has it on the older broker."""
+"""Test that the demo loses no task and records each result once when an executor and the broker get SIGKILL.
+
+Set `RABBITMQ=4.0` to run against the older broker.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +45,7 @@ def fog(own, tmp_path):
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """Modules of all three priorities, enough of them to keep a small machine busy for some 20 s."""
+    """Create enough modules of all three priorities to keep a small machine busy for about 20 s."""
     folder, rng = tmp_path / "modules", random.Random(1)
     folder.mkdir()
     for number in range(FILES):
@@ -55,9 +57,7 @@ def folder(tmp_path: Path) -> Path:
     return folder
 
 
-async def test_a_killed_executor_and_a_killed_broker_lose_nothing_and_record_nothing_twice(
-    own, fog, folder, tmp_path, record_property
-):
+async def test_executor_and_broker_kills_cause_no_loss_or_duplicates(own, fog, folder, tmp_path, record_property):
     out = tmp_path / "rows"
     urls = ("--amqp", own.broker.amqp_url, "--redis", own.redis.url)
     demo = fog.start("demo", str(folder), *urls, "--out", str(out), "--no-live", "--json")
@@ -85,7 +85,7 @@ async def test_a_killed_executor_and_a_killed_broker_lose_nothing_and_record_not
     assert (report["tasks"], report["succeeded"], report["lost"]) == (TASKS, TASKS, 0)
     rows = [json.loads(line) for line in out.read_text().splitlines()]
     assert len({(row["path"], row["kind"]) for row in rows}) == len(rows) == TASKS
-    assert max(row["attempts"] for row in rows) > 1  # what was unacked at a kill came once more
+    assert max(row["attempts"] for row in rows) > 1  # tasks that were unacked at a kill were redelivered
     await each_recorded_once(own)
     record_property("killed_at", (round(executor_killed_at, 2), round(broker_killed_at, 2)))
     record_property("again", sum(row["attempts"] > 1 for row in rows))
@@ -93,12 +93,12 @@ async def test_a_killed_executor_and_a_killed_broker_lose_nothing_and_record_not
 
 
 def share_done(out: Path) -> Callable[[], float]:
-    """What part of the tasks has its row."""
+    """Return a function that gives the fraction of tasks that have an output row."""
     return lambda: out.read_bytes().count(b"\n") / TASKS if out.exists() else 0.0
 
 
 def executors(demo: Command, tier: str) -> list[psutil.Process]:
-    """The processes that serve a tier."""
+    """Return the processes that serve a tier."""
     found: list[psutil.Process] = []
     for child in demo.children():
         with suppress(psutil.NoSuchProcess):
@@ -108,13 +108,13 @@ def executors(demo: Command, tier: str) -> list[psutil.Process]:
 
 
 async def busy(own: Own, tier: str) -> bool:
-    """Whether tasks wait for the tier. Then it has taken as many as it may, and these have no ack yet."""
+    """Return whether the tier has queued tasks, which implies that it holds as many unacked tasks as it can."""
     async with connected(own.services) as bus:
         return any([(await bus.inspect(task_queue(priority, tier))).ready for priority in PRIORITIES])
 
 
 async def each_recorded_once(own: Own) -> None:
-    """One record for each task, and one notice of it in the feed: it is written where a record was."""
+    """Check that each task has one record and one feed notification, which is sent whenever a record is written."""
     async with redis.asyncio.from_url(own.redis.url) as client:
         keys = [key async for key in client.scan_iter("fog:result:*", count=1000)]
     assert len(keys) == TASKS

@@ -1,4 +1,4 @@
-"""Django's tasks framework over fogactors: the site of docs/django.md, on a Python that Django 6 runs on."""
+"""Test the Django tasks backend with the site from docs/django.md, on a Python version that Django 6 supports."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ CHECKS = ("manage.py", "test", "--pattern", "tasks.py")
 
 
 async def make_environment() -> Path:
-    """Return the Python of an environment with Django and all that fogactors needs, but without fogactors itself."""
+    """Return the Python of an environment that has Django and the dependencies of fogactors, but not fogactors."""
     python = await find_python("3.14", "3.13", "3.12")  # Django 6 does not support 3.11.
     packages = ["django>=6.0", *tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]]
     made = await cached("django", "\n".join((python, *packages)), lambda to: environment(to, packages, python))
@@ -45,7 +45,7 @@ async def make_environment() -> Path:
 
 
 class Site:
-    """A site on Django in a folder."""
+    """A Django site in a directory."""
 
     def __init__(self, python: Path, folder: Path) -> None:
         self.python = python
@@ -70,7 +70,7 @@ class Site:
         return {**inherited, "PYTHONPATH": str(ROOT), "DJANGO_SETTINGS_MODULE": "mysite.settings", **given, **more}
 
     def run(self, *words: str, services: Services | None = None, code: int = 0, **more: str) -> str:
-        """Run Python to its end, and return what it printed."""
+        """Run Python to completion and return its output."""
         environment = self._environment(services, **more)
         command = [str(self.python), *words]
         done = subprocess.run(
@@ -101,15 +101,15 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Site:
 
 @pytest.fixture
 def site(made: Site, tmp_path: Path) -> Site:
-    """A site of the test's own."""
+    """Return a separate copy of the site for one test."""
     return Site(made.python, shutil.copytree(made.folder, tmp_path, dirs_exist_ok=True))
 
 
-def test_a_site_without_a_broker_runs_its_tasks_itself(site: Site):
+def test_site_without_broker_runs_tasks_in_process(site: Site):
     assert "OK" in site.run(*CHECKS)
 
 
-def test_task_state_is_stored_in_a_discovered_up(site: Site, monkeypatch: pytest.MonkeyPatch):
+def test_task_state_is_stored_in_discovered_up_instance(site: Site, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(site.folder)
     monkeypatch.delenv("FOGACTORS_RUNTIME_DIR")
     for name in ("XDG_STATE_HOME", "XDG_RUNTIME_DIR"):
@@ -121,7 +121,7 @@ def test_task_state_is_stored_in_a_discovered_up(site: Site, monkeypatch: pytest
 
 @pytest.mark.services
 @pytest.mark.asyncio
-async def test_workers_run_the_tasks_of_a_site(site: Site, services: Services):
+async def test_workers_run_site_tasks(site: Site, services: Services):
     enqueue = "result = charge.enqueue('a', 100); result.refresh(); print(result.id, result.status)"
     task_id, status = site.shell(enqueue, services).split()
     assert status == "READY"
@@ -135,7 +135,7 @@ async def test_workers_run_the_tasks_of_a_site(site: Site, services: Services):
         worker.clean_up()
 
 
-def test_what_is_wrong_is_said_in_one_line(site: Site):
+def test_errors_are_reported_in_one_line(site: Site):
     worker = ("-m", "fogactors", "worker")
     missing = site.run(*worker, "fogactors.contrib.django:default", code=2, DJANGO_SETTINGS_MODULE="")
     assert "You must either define the environment variable DJANGO_SETTINGS_MODULE" in missing

@@ -1,4 +1,4 @@
-"""`fogactors dlq` as its user has it: a reaper that runs, a real broker, a real Redis, and the commands."""
+"""Test the `fogactors dlq` commands with a running reaper, a real broker and a real Redis."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ NOW = datetime.now(UTC)
 
 @pytest.fixture
 def services(shared_services: Services) -> Iterator[Services]:
-    """A virtual host and an index of the test's own: there is one index in a Redis database."""
+    """Provide a separate virtual host and index for each test. A Redis database holds only one index."""
     with own_vhost(shared_services) as own:
         if own.is_up:
             yield own
@@ -55,14 +55,14 @@ def letter_of(id_: str, name: str = "shop.add", **fields) -> DeadLetter:
 
 
 async def park(services: Services, *letters: DeadLetter) -> None:
-    """In the stream, where the reaper finds it."""
+    """Publish dead letters to the stream that the reaper reads."""
     async with connected(services) as bus:
         for letter in letters:
             await publish_dead_letter(bus, DLQ_STREAM, letter, timeout=10)
 
 
 async def indexed(services: Services, **states: str) -> None:
-    """Wait until the index has exactly these."""
+    """Wait until the index contains exactly these IDs and states."""
 
     async def as_wanted() -> bool:
         found = {letter.id: letter.state async for batch in store.dlq.scan() for letter in batch}
@@ -79,7 +79,7 @@ async def listed(fog: Fog, *words: str) -> list[dict]:
 
 
 async def queued(services: Services, queue: str = "tasks.normal") -> list[str]:
-    """The ids of the tasks that wait; takes them out."""
+    """Consume the queued tasks and return their IDs."""
     got = []
     async with connected(services) as bus:
         ready = (await bus.inspect(queue)).ready
@@ -93,7 +93,7 @@ async def queued(services: Services, queue: str = "tasks.normal") -> list[str]:
 
 @pytest.mark.also_up
 @pytest.mark.asyncio
-async def test_list_show_edit_and_replay_until_it_succeeds(fog):
+async def test_list_show_edit_and_replay_until_task_succeeds(fog):
     await fog.role("dlq-reaper")
     await fog.executor()
     async with submitting(fog.services) as submitter:
@@ -141,14 +141,14 @@ async def test_list_show_edit_and_replay_until_it_succeeds(fog):
     assert (row["id"], row["by"]) == (handle.id, "fogactors dlq")
     again = await fog.run("dlq", "replay", handle.id)
     assert (again.code, again.out) == (0, "replayed 0, skipped 1\n")
-    assert "replayed already" in again.err
+    assert "already replayed" in again.err
     past = json.loads((await fog.run("dlq", "show", handle.id, "--history", "--json")).out)["history"]
     assert [event["what"] for event in past] == ["parked", "edited", "replayed"]
 
 
 @pytest.mark.also_up
 @pytest.mark.asyncio
-async def test_what_fails_again_is_parked_again_and_keeps_its_id(fog):
+async def test_replayed_task_that_fails_again_keeps_its_id(fog):
     await fog.role("dlq-reaper")
     await fog.executor()
     assert (await fog.submit("fails")).code == 1
@@ -165,7 +165,7 @@ async def test_what_fails_again_is_parked_again_and_keeps_its_id(fog):
 
 
 @pytest.mark.asyncio
-async def test_a_replay_brings_events_and_tasks_of_queues_back_to_where_they_came_from(fog):
+async def test_replay_returns_events_and_tasks_to_original_queues(fog):
     await fog.role("dlq-reaper")
     url, broken, got = fog.services.amqp_url, True, list[tuple[str, object]]()
 
@@ -215,12 +215,12 @@ async def listed_count(fog: Fog, count: int) -> bool:
 
 
 @pytest.mark.asyncio
-async def test_a_replay_that_is_interrupted_goes_on_and_replays_nothing_twice(fog):
+async def test_interrupted_replay_resumes_without_duplicates(fog):
     reaper = await fog.role("dlq-reaper")
     ids = [f"a-{n:02}" for n in range(40)]
     await park(fog.services, *map(letter_of, ids))
     await indexed(fog.services, **dict.fromkeys(ids, "parked"))
-    # What the index was not told, the stream has: without a reaper it is the command that must remember.
+    # Without a reaper the index is not updated, so the command must find its progress in the stream.
     await reaper.stop()
     first = fog.start("dlq", "replay", "--all", "--rate", "5")
     async with connected(fog.services) as bus:
@@ -232,17 +232,17 @@ async def test_a_replay_that_is_interrupted_goes_on_and_replays_nothing_twice(fo
     first.process.send_signal(signal.SIGINT)
     done = await first.wait()
     assert done.code == 1
-    assert "left" in done.out
+    assert "remaining" in done.out
     before = await queued(fog.services)
     assert 3 <= len(before) < 40
     second = await fog.run("dlq", "replay", "--all", "--rate", "0")
     assert (second.code, second.out) == (0, f"replayed {40 - len(before)}\n")
-    assert "does dlq-reaper run?" in second.err
+    assert "check that dlq-reaper is running" in second.err
     assert sorted(before + await queued(fog.services)) == ids
 
 
 @pytest.mark.asyncio
-async def test_to_look_changes_no_delivery_count_and_takes_nothing(fog):
+async def test_inspection_does_not_consume_messages_or_change_delivery_counts(fog):
     reaper = await fog.role("dlq-reaper")
     await park(fog.services, letter_of("a-1"), letter_of("a-2"))
     await indexed(fog.services, a_1="parked", a_2="parked")
@@ -293,16 +293,16 @@ async def test_purge_export_and_raw(fog, tmp_path):
     assert json.loads(done.out) == {"purged": 1, "skipped": 0, "failed": {}, "left": 0, "stopped": False}
     assert [row["id"] for row in await listed(fog)] == ["a-1", "b-1"]
     assert [row["id"] for row in await listed(fog, "--task", "shop.*", "--limit", "1")] == ["a-1"]
-    # Nor does the index that is built again from the stream bring it back.
+    # Rebuilding the index from the stream does not restore the purged dead letter either.
     with redis.Redis.from_url(fog.services.redis_url) as client:
         client.flushdb()
     await indexed(fog.services, a_1="parked", b_1="parked")
 
 
-def test_one_line_for_what_cannot_be(command, services):
+def test_invalid_requests_print_one_line_error(command, services):
     for words, code, text in (
         (("replay",), 2, "nothing is selected"),
-        (("replay", "a-1", "--all"), 2, "exclude each other"),
+        (("replay", "a-1", "--all"), 2, "mutually exclusive"),
         (("list", "--reason", "bored"), 2, ("--reason", "failed")),
         (("list", "--older-than", "soon"), 2, "30s or 2h"),
         (("list", "--state", "gone"), 2, "gone"),
@@ -330,9 +330,11 @@ LETTERS, LIST_S = 50_000, 2.0
 
 
 @pytest.mark.slow
-def test_fifty_thousand_are_listed_into_a_pipe_within_two_seconds(services, tmp_path):
-    """Measured as wall time where the machine is ours. Where others use it too: the processor time of the command and
-    of Redis, one after the other, which is what it takes there when they are gone."""
+def test_listing_50000_dead_letters_takes_under_two_seconds(services, tmp_path):
+    """On a shared machine, measure the combined CPU time of the command and Redis instead of wall-clock time.
+
+    That sum is how long the command would take on an otherwise idle machine.
+    """
     anyio.run(fill_index, services)
     environment = {key: value for key, value in os.environ.items() if not key.startswith("FOGACTORS_")}
     command = [sys.executable, "-m", "fogactors", "dlq", "list", "--json"]
@@ -353,7 +355,7 @@ def test_fifty_thousand_are_listed_into_a_pipe_within_two_seconds(services, tmp_
 
 
 def cpu_s(client: redis.Redis) -> float:
-    """What Redis and the ended children of this process have used."""
+    """Return the CPU time used by Redis and by the exited children of this process."""
     store, children = client.info("cpu"), resource.getrusage(resource.RUSAGE_CHILDREN)
     return store["used_cpu_user"] + store["used_cpu_sys"] + children.ru_utime + children.ru_stime
 
@@ -381,7 +383,7 @@ async def fill_index(services: Services, count: int = LETTERS) -> None:
         assert at == count - 1
 
 
-def test_a_purge_of_many_leaves_none(command, services):
+def test_bulk_purge_removes_all_dead_letters(command, services):
     anyio.run(fill_index, services, 4_500)
     done = command("dlq", "purge", "--all", "--yes", services=services)
     assert (done.code, done.out) == (0, "purged 4500\n")

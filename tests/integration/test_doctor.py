@@ -1,4 +1,4 @@
-"""`fogactors doctor` on a real RabbitMQ and a real Redis with planted faults: it finds each, and names the cure."""
+"""Test that `fogactors doctor` finds faults injected into real RabbitMQ and Redis servers and suggests fixes."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
 
 class Fault(NamedTuple):
-    """How to plant a fault, the code and data of its finding, and what the fix must mention."""
+    """How to inject a fault, the code and data of its finding, and what the fix must mention."""
 
     plant: Callable[[Site], Awaitable[object]]
     finding: object
     cure: str
 
     def cure_in(self, findings: dict[str, str]) -> str:
-        """Return the whole cure that the findings name for this fault; empty if they do not have it."""
+        """Return the fix that the findings suggest for this fault, or an empty string if it was not found."""
         return next((todo for what, todo in findings.items() if what == Mentions(self.finding)), "")
 
 
-# The faults of one list are planted together. Faults that hide each other are in different lists.
+# The faults in one list are injected together. Faults that mask each other are in different lists.
 
 CURED_BY_A_COMMAND = (
     [
@@ -162,7 +162,7 @@ CURED_BY_A_PERSON = (
 )
 
 
-async def test_doctor_finds_each_planted_fault_and_names_its_cure(site: Site):
+async def test_doctor_reports_each_injected_fault_with_fix(site: Site):
     await site.start()
     for faults in CURED_BY_A_COMMAND:
         for cure in await site.plant(faults):
@@ -176,7 +176,7 @@ async def test_doctor_finds_each_planted_fault_and_names_its_cure(site: Site):
 
 
 @pytest.mark.versions
-async def test_doctor_finds_priority_levels_on_a_broker_that_has_none(fog: Fog):
+async def test_doctor_detects_unsupported_priority_levels(fog: Fog):
     (fog.folder / "actors.toml").write_text('[queues.jobs]\npriority = "levels"\n')
     is_old = fog.services.api("GET", "/overview")["rabbitmq_version"].startswith("4.0.")
     cures = (await doctor(fog)).values()
@@ -185,11 +185,11 @@ async def test_doctor_finds_priority_levels_on_a_broker_that_has_none(fog: Fog):
 
 @pytest.fixture
 def small_container() -> Iterator[tuple[str, ...]]:
-    """Provide the words that run a program in a control group with 600 MiB of memory."""
+    """Provide a command prefix that runs a program in a control group with 600 MiB of memory."""
     parent, limit = Path("/sys/fs/cgroup"), "memory.max"
     try:
         for line in Path("/proc/self/cgroup").read_text().splitlines():
-            if ":memory:/" in line:  # version 1; in a container the top is its own group
+            if ":memory:/" in line:  # cgroup v1; in a container, the root is the container's group
                 own = parent / "memory" / line.partition(":/")[2]
                 parent, limit = own if own.exists() else parent / "memory", "memory.limit_in_bytes"
         group = parent / f"fogactors-doctor-{os.getpid()}"
@@ -203,11 +203,11 @@ def small_container() -> Iterator[tuple[str, ...]]:
         group.rmdir()
 
 
-async def test_doctor_finds_a_container_smaller_than_its_largest_tier(small_container, fog: Fog):
+async def test_doctor_detects_container_smaller_than_largest_tier(small_container, fog: Fog):
     assert "docker update --memory 1216m CONTAINER" in (await doctor(fog, via=small_container)).values()
 
 
-async def test_doctor_names_what_it_cannot_check(fog: Fog):
+async def test_doctor_lists_checks_it_cannot_run(fog: Fog):
     done = await fog.run("doctor", BUS__MANAGEMENT_URL="http://nobody:x@127.0.0.1:1")
     assert done.out == Mentions("topology", "http://127.0.0.1:1")
 
@@ -216,7 +216,7 @@ async def test_doctor_names_what_it_cannot_check(fog: Fog):
 
 
 async def doctor(fog: Fog, via: tuple[str, ...] = ()) -> dict[str, str]:
-    """Run the command, and return its findings with their cures."""
+    """Run the command and return its findings with their fixes."""
     done = await fog.run("doctor", "--json", via=via)
     assert done.err == ""
     findings = {f"{problem['code']} {problem['what']}": problem["todo"] for problem in json.loads(done.out)["problems"]}
@@ -233,7 +233,7 @@ def site(tmp_path: Path, skewed) -> Iterator[Site]:
 
 
 class Site:
-    """An installation to break. `findings`: those of the last run of `doctor`."""
+    """An installation to inject faults into. `findings` holds the results of the last `doctor` run."""
 
     def __init__(self, own: Own, fog: Fog, skewed) -> None:
         self.own = own
@@ -247,7 +247,7 @@ class Site:
         await self.examine(until=lambda: not self.findings)
 
     async def examine(self, until: Callable[[], bool]) -> None:
-        """Run `doctor` until a condition holds: the management API's figures are some seconds old."""
+        """Run `doctor` until a condition holds, because management API statistics lag by a few seconds."""
         deadline = anyio.current_time() + DEADLINE_S
         while anyio.current_time() < deadline:
             self.findings = await doctor(self._fog)
@@ -256,7 +256,7 @@ class Site:
         pytest.fail(f"doctor finds {json.dumps(self.findings, indent=2)}")
 
     async def plant(self, faults: list[Fault]) -> set[str]:
-        """Plant faults, wait until `doctor` names the cure of each, and return these cures."""
+        """Inject faults, wait until `doctor` suggests a fix for each, and return the fixes."""
         for fault in faults:
             assert not fault.cure_in(self.findings), f"found before it was planted: {fault.finding}"
             await fault.plant(self)
@@ -264,7 +264,7 @@ class Site:
         return {fault.cure_in(self.findings) for fault in faults}
 
     async def type(self, line: str) -> None:
-        """Run a command as an operator would, without the remark behind it."""
+        """Run a suggested command as an operator would, omitting its trailing remark."""
         program, *words = shlex.split(line.partition("    (")[0])
         if program == "redis-cli":
             with redis.Redis.from_url(self.own.redis.url) as client:

@@ -1,6 +1,7 @@
-"""Behaviour 6: an executor that is told to end, with a broker that is real and processes that are.
+"""Test graceful executor shutdown, with a real broker and real processes.
 
-That nothing is counted is a matter of the broker's version: 4.0 counts each delivery that comes back, however politely.
+Whether a requeue is counted depends on the broker version. RabbitMQ 4.0 counts every requeued delivery, even after a
+graceful shutdown.
 """
 
 from __future__ import annotations
@@ -26,12 +27,12 @@ NOTHING_NEW_S = 1.0
 ELSEWHERE_S = 5.0
 DRAIN_S = 3.0
 ENDED_S = 10.0
-"""Of grace above the drain: for what was cancelled to end, and for the process."""
+"""Extra time after the drain for cancelled tasks to finish and the process to exit."""
 
 
 @pytest.fixture
 def services(shared_services):
-    """Each test's own: what one leaves behind is not the next one's load."""
+    """Provide a separate virtual host for each test, so that leftover tasks do not affect the next test."""
     with own_vhost(shared_services) as own:
         anyio.run(apply_topology, own)
         yield own
@@ -39,7 +40,7 @@ def services(shared_services):
 
 @pytest.fixture
 def executor(fog: Fog):
-    """Starts an executor on a node of this name."""
+    """Provide a function that starts an executor with a given node name."""
 
     async def start(node: str, drain_s: float = DRAIN_S) -> Command:
         return await fog.executor(NODE__NAME=node, EXECUTOR__DRAIN_S=f"{drain_s:g}", LOG__LEVEL="debug")
@@ -62,7 +63,7 @@ def runs(command: Command, handle: Handle[Any]) -> list[dict[str, Any]]:
 
 
 @pytest.mark.also_up
-async def test_under_load_what_fits_finishes_and_the_rest_starts_elsewhere_soon(fog, executor, tmp_path):
+async def test_drain_finishes_short_tasks_and_moves_others_to_another_executor(fog, executor, tmp_path):
     leaving = await executor("leaving")
     go, soon = tmp_path / "go", tmp_path / "soon"
     async with submitting(fog.services) as submitter:
@@ -77,7 +78,7 @@ async def test_under_load_what_fits_finishes_and_the_rest_starts_elsewhere_soon(
         leaving.process.terminate()
         await eventually(lambda: bool(leaving.logged("TaskRequeued")), f"it drains: {leaving}")
         soon.touch()
-        await anyio.sleep(NOTHING_NEW_S)  # the time that it has
+        await anyio.sleep(NOTHING_NEW_S)  # the time allowed for the executor to stop consuming
         late = [await submit(submitter, fog, "append", path=tmp_path / "late", line=f"{n}") for n in range(20)]
         assert (await leaving.wait(DRAIN_S + ENDED_S)).code == 0, leaving
         assert DRAIN_S < time.monotonic() - began < DRAIN_S + ENDED_S
@@ -101,9 +102,7 @@ async def test_under_load_what_fits_finishes_and_the_rest_starts_elsewhere_soon(
             assert (outcome.state, outcome.worker, outcome.attempts) == ("succeeded", "staying/light", 1)
 
 
-async def test_a_task_that_is_handed_back_more_often_than_the_limit_is_still_at_its_first_attempt(
-    fog, executor, tmp_path
-):
+async def test_repeated_requeues_do_not_count_as_attempts(fog, executor, tmp_path):
     mark, go = tmp_path / "mark", tmp_path / "go"
     async with submitting(fog.services) as submitter, connected(fog.services) as bus:
         now = await executor("n0", 0.1)
@@ -123,7 +122,7 @@ async def test_a_task_that_is_handed_back_more_often_than_the_limit_is_still_at_
         assert (await bus.inspect(DLQ)).ready == 0
 
 
-async def test_an_order_to_drain_does_what_a_signal_does(fog, executor, tmp_path):
+async def test_drain_command_behaves_like_signal(fog, executor, tmp_path):
     leaving = await executor("leaving", 0.1)
     mark, go = tmp_path / "mark", tmp_path / "go"
     async with submitting(fog.services) as submitter:

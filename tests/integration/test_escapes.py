@@ -1,4 +1,4 @@
-"""Commands print names from the broker and the store so that a terminal obeys nothing in them."""
+"""Test that commands escape terminal control sequences in names read from the broker and the store."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from tests.support.polling import eventually
 pytestmark = pytest.mark.services
 
 HOSTILE = "\x1b[2J\x1b]0;title\x07\x9b2J\u202e[/bold];reboot"
-"""Escapes in 7 and 8 bits, a reversal of the text, markup of rich, and a second command for a shell."""
+"""7-bit and 8-bit escape sequences, a right-to-left override, Rich markup and an injected shell command."""
 
 
 @pytest.fixture(scope="module")
 def hostile(services: Services, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Services]:
-    """Provide services with a hostile queue, worker and task. The Redis is their own, so no other test sees these."""
+    """Provide services with a hostile queue, worker and task. A dedicated Redis hides them from other tests."""
     redis = RedisServer()
     anyio.run(redis.start)
     fog = Fog(replace(services, redis_url=redis.url), tmp_path_factory.mktemp("hostile"))
@@ -38,7 +38,7 @@ def hostile(services: Services, tmp_path_factory: pytest.TempPathFactory) -> Ite
 
 
 async def plant(fog: Fog) -> None:
-    # By the management API, because our client of AMQP refuses such a name.
+    # Use the management API, because our AMQP client rejects such names.
     vhost, queue = quote(fog.services.vhost, safe=""), quote(f"work.QUEUE{HOSTILE}", safe="")
     fog.services.api("PUT", f"/queues/{vhost}/{queue}", {"durable": True})
     fog.services.api("POST", f"/bindings/{vhost}/e/{TASKS}/q/{queue}", {"routing_key": "hostile"})
@@ -56,7 +56,7 @@ async def plant(fog: Fog) -> None:
 
     async def is_counted() -> bool:
         out = (await fog.run("status", "--json")).out
-        return "nobody takes it" in out and "TASK" in out
+        return "1 message is queued with no consumer" in out and "TASK" in out
 
     await eventually(is_counted, "the message and the dead letter")
 
@@ -74,6 +74,6 @@ def test_hostile_names_are_printed_escaped(hostile, command, monkeypatch, name, 
     assert [word for word in shown.split() if f"{word}{escape}[2J" not in done.out] == []
 
 
-def test_a_hostile_name_is_quoted_in_the_command_to_type(hostile, command, monkeypatch):
+def test_hostile_name_is_quoted_in_suggested_command(hostile, command, monkeypatch):
     monkeypatch.setenv("COLUMNS", "400")
     assert "> fogactors worker 'MODULE:QUEUE" in command("doctor", services=hostile).out

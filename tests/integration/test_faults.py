@@ -1,4 +1,4 @@
-"""Behaviour 2: what a restart of the broker costs, and a consumer that the broker forgets."""
+"""Test recovery time after a broker restart, and consumers that the broker silently drops."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ registry = Registry()
 
 @task(registry=registry)
 async def hold(number: int) -> int:
-    """Ends with its round."""
+    """Block until round `number` is over."""
     await rounds[number].wait()
     return number
 
@@ -42,7 +42,7 @@ def own(request):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("own", ["4.3"], indirect=True)
-async def test_the_first_delivery_comes_soon_after_the_port_of_a_killed_broker_opens_again(own, record_property):
+async def test_deliveries_resume_soon_after_killed_broker_restarts(own, record_property):
     took: list[float] = []
     async with running(own.services, registry, "tier-executor") as system:
         for number in range(5):
@@ -51,7 +51,7 @@ async def test_the_first_delivery_comes_soon_after_the_port_of_a_killed_broker_o
             await system.recorder.wait_for(TaskStarted, count=4)
             boot = await own.restart_broker(kill=True)
             opened = boot.port_open_at - 0.1
-            # Those that ran lost their connection and were cancelled; now they start again.
+            # The running tasks were cancelled when the connection was lost, and now they restart.
             again = await system.recorder.wait_for(
                 TaskStarted, where=lambda event, opened=opened: monotonic(event.at) > opened, timeout=BACK_S
             )
@@ -60,7 +60,7 @@ async def test_the_first_delivery_comes_soon_after_the_port_of_a_killed_broker_o
             assert [await handle.result(BACK_S) for handle in handles] == [number] * 8
             system.recorder.clear()
     record_property("seconds_to_first_delivery", sorted(round(each, 3) for each in took))
-    # The best of a few, because other processes of the machine take their share of any single one.
+    # Use the best of several runs, because other processes on the machine can slow down any single run.
     assert min(took) < FIRST_DELIVERY_S, sorted(took)
 
 
@@ -69,7 +69,7 @@ async def test_the_first_delivery_comes_soon_after_the_port_of_a_killed_broker_o
     [("4.3", 1), *(pytest.param(*each, marks=pytest.mark.slow) for each in (("4.0", 3), ("4.3", 20)))],
     indirect=["own"],
 )
-async def test_each_time_the_broker_restarts_every_consumer_is_back(own, times, record_property):
+async def test_all_consumers_recover_after_each_broker_restart(own, times, record_property):
     took: list[float] = []
     async with running(own.services, registry, "dlq-reaper", "tier-executor") as system:
         for number in range(times):
@@ -93,11 +93,11 @@ FORGET = """
     rabbit_fifo:make_checkout({element(2, Consumer), element(1, Consumer)}, cancel, #{})
 ) || Consumer <- rabbit_amqqueue:consumers(Queue)], ok.
 """
-"""Takes the consumers out of the queue without a word to their channels, as a leader that forgot them would."""
+"""Removes the queue's consumers without notifying their channels, simulating a leader that has lost them."""
 
 
 @pytest.mark.parametrize("own", EACH_VERSION, indirect=True)
-async def test_a_consumer_that_the_broker_has_forgotten_is_replaced(own, record_property):
+async def test_consumer_silently_dropped_by_broker_is_replaced(own, record_property):
     async with running(own.services, registry, "tier-executor") as system:
         rounds.append(anyio.Event())
         held = await system.submitter.submit(hold, len(rounds) - 1)

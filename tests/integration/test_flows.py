@@ -1,4 +1,4 @@
-"""Flows on real services, with processes that are killed."""
+"""Test flows on real services while processes are killed."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
 WORKER = ("worker", "tests.tasks.flows.shop:shop")
 MEMBERS = 2500
-"""More than one window."""
+"""More members than fit in one window."""
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ async def wait_progress(handle: FlowHandle[int], share: float) -> None:
 
 
 @pytest.mark.also_up
-async def test_errors_are_handed_on_and_a_poisoned_step_ends_its_flow(fog: Fog):
+async def test_errors_propagate_and_poison_step_fails_its_flow(fog: Fog):
     await fog.start(*WORKER).line(" is up ")
     async with shop:
         members = [gather([times, times], into=total), fail.options(retry=0)]
@@ -53,7 +53,7 @@ async def test_errors_are_handed_on_and_a_poisoned_step_ends_its_flow(fog: Fog):
             await poisoned.result(60)
 
 
-async def test_a_gather_joins_once_although_its_workers_are_killed(fog: Fog):
+async def test_gather_joins_once_despite_worker_kills(fog: Fog):
     fog.start("run", "dlq-reaper")
     async with shop:
         handle = await submit_many(fog.folder / "joins")
@@ -66,8 +66,8 @@ async def test_a_gather_joins_once_although_its_workers_are_killed(fog: Fog):
     assert (fog.folder / "joins").read_text() == "joined\n"
 
 
-async def test_a_flow_goes_on_after_fogactors_up_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setenv("FOGACTORS_LOG__LEVEL", "error")  # nobody reads the pipe
+async def test_flow_continues_after_up_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("FOGACTORS_LOG__LEVEL", "error")  # the output pipe is never read
     words = ("up", "--no-live", "--data", str(tmp_path / "data"), "--sync", "normal")
     up = await begin("up is up", *words)
     worker = await begin("is up", *WORKER)

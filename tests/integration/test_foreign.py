@@ -1,5 +1,4 @@
-"""A client that is not ours, with a library that is not ours: the script of docs/foreign-clients.md, as it stands
-there."""
+"""Test the unmodified script from docs/foreign-clients.md, which uses a third-party client library."""
 
 from __future__ import annotations
 
@@ -40,7 +39,7 @@ async def executor(fog: Fog) -> None:
 
 
 async def run(fog: Fog, script: str = SCRIPT, amqp_url: str = "") -> dict:
-    """What the script prints."""
+    """Run the script and return its parsed output."""
     file = fog.folder / "client.py"
     file.write_text(script)
     env = {**os.environ, "AMQP_URL": amqp_url or fog.services.amqp_url}
@@ -55,7 +54,7 @@ def changed(old: str, new: str) -> str:
     return SCRIPT.replace(old, new)
 
 
-async def test_the_script_of_the_docs_submits_a_task_and_prints_its_result(fog):
+async def test_documented_script_submits_task_and_prints_result(fog):
     await executor(fog)
     result = await run(fog)
     assert (result["schema"], result["name"], result["state"]) == ("result/1", "reports.add", "succeeded")
@@ -63,9 +62,9 @@ async def test_the_script_of_the_docs_submits_a_task_and_prints_its_result(fog):
     assert result["created"] < result["started"] < result["finished"]
 
 
-async def test_the_permissions_of_the_docs_are_enough_and_let_it_read_its_own_answers_only(fog):
+async def test_documented_permissions_suffice_and_expose_only_own_replies(fog):
     name, vhost = f"fog-test-{uuid4().hex[:6]}", quote(fog.services.vhost, safe="")
-    rights = [each.replace("\\|", "|") for each in PERMISSIONS]  # a table's column ends at a plain one
+    rights = [each.replace("\\|", "|") for each in PERMISSIONS]  # pipes are escaped in Markdown tables
     fog.services.api("PUT", f"/users/{name}", {"password": "secret", "tags": ""})
     try:
         body = dict(zip(("configure", "write", "read"), rights, strict=True))
@@ -89,7 +88,7 @@ async def test_the_permissions_of_the_docs_are_enough_and_let_it_read_its_own_an
         ('{"a": 40, "b": 2}', "[40, 2]", "TaskArgumentError"),
     ],
 )
-async def test_what_cannot_be_run_is_answered_as_well(fog, old, new, error):
+async def test_unrunnable_task_also_gets_reply(fog, old, new, error):
     await executor(fog)
     await fog.role("dlq-reaper")
     result = await run(fog, changed(old, new))
@@ -98,12 +97,12 @@ async def test_what_cannot_be_run_is_answered_as_well(fog, old, new, error):
         assert (await letter(result["task_id"])).error.type == error
 
 
-async def test_fields_of_its_own_do_no_harm_and_the_schema_may_be_left_out(fog):
+async def test_extra_fields_are_allowed_and_schema_is_optional(fog):
     await executor(fog)
     result = await run(fog, changed('"schema": "task/1"', '"tenant": {"id": 7}, "correlation_id": "order-9"'))
     assert (result["value"], result["correlation_id"]) == (42, "order-9")
 
 
-async def test_a_task_that_no_queue_takes_is_an_error_at_once(fog):
+async def test_unroutable_task_fails_immediately(fog):
     with pytest.raises(AssertionError, match="UnroutableError"):
         await run(fog, changed('"tasks.direct", "normal"', '"tasks.direct", "nowhere"'))

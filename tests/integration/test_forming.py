@@ -1,5 +1,8 @@
-"""Three blank nodes form one cluster whatever crashes meanwhile: two traces that `tests/cluster/model` found, on real
-brokers. Each ended in two clusters, or in three nodes that waited for ever."""
+"""Test that three blank nodes form one cluster despite crashes.
+
+These tests replay two traces found by `tests/cluster/model` on real brokers. Each used to result in two clusters or in
+three nodes that waited forever.
+"""
 
 from __future__ import annotations
 
@@ -22,13 +25,13 @@ def blank(request: pytest.FixtureRequest) -> Iterator[Brokers]:
         yield brokers
 
 
-@pytest.mark.parametrize("blank", ["4.3"], indirect=True)  # seen there only
+@pytest.mark.parametrize("blank", ["4.3"], indirect=True)  # only observed on this version
 async def test_no_second_cluster_forms_when_the_first_node_crashes(blank):
     blank.start()
     joiner, first = await _who_joins(blank)
     first.kill9()
 
-    # Its broker looks for the first one for 98 s, then begins a cluster of its own, which its sentinel must end.
+    # The joining broker looks for the first node for 98 s and then forms a separate cluster. Its sentinel must stop it.
     def alone() -> bool:
         return any(row["error"] == Mentions("NotFormed", "join") for row in joiner.events("ActorExited"))
 
@@ -38,7 +41,7 @@ async def test_no_second_cluster_forms_when_the_first_node_crashes(blank):
     await _one_cluster(blank)
 
 
-async def test_the_power_fails_while_a_node_is_a_member_already_and_does_not_know_it(blank):
+async def test_cluster_forms_after_power_failure_during_join(blank):
     blank.start()
     joiner, first = await _who_joins(blank)
 
@@ -55,7 +58,7 @@ async def test_the_power_fails_while_a_node_is_a_member_already_and_does_not_kno
 
 
 async def _who_joins(blank: Brokers) -> tuple[Node, Node]:
-    """The first node that joins, and whom."""
+    """Return the first node that starts to join, and the node that it joins."""
     found: list[tuple[Node, Node]] = []
 
     def joins() -> bool:

@@ -1,4 +1,4 @@
-"""A queue that is full, and many delays that end in it: nobody else's delay takes longer for it, and none is lost."""
+"""Test that delayed tasks bound for a full queue are not lost and do not hold up delays for other queues."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ pytestmark = [pytest.mark.services, pytest.mark.versions, pytest.mark.asyncio]
 
 FULL = "tasks.low_priority"
 STUCK = 3_000
-"""More than the broker's dead letter worker of one queue has in flight (`dead_letter_worker_consumer_prefetch`)."""
+"""More than a queue's dead letter worker can have in flight (`dead_letter_worker_consumer_prefetch`)."""
 LATE_S = 10.0
 PROBES = 5
 
 
 def limited(topology: Topology) -> Topology:
-    """With a queue that is soon full."""
+    """Return the topology with a low length limit on one queue."""
     queues = (
         replace(each, policy=replace(each.policy, max_length=10)) if each.name == FULL else each
         for each in topology.queues
@@ -45,7 +45,7 @@ def services(shared_services):
 
 
 async def fill(submitter: Submitter) -> int:
-    """Until it refuses; how many it took."""
+    """Submit tasks until the queue is full, and return how many it accepted."""
     for taken in range(100):
         try:
             await submitter.submit(tasks.nap.options(priority="low"), 0)
@@ -54,7 +54,7 @@ async def fill(submitter: Submitter) -> int:
     raise AssertionError(f"{FULL} refuses nothing")
 
 
-async def test_delays_that_end_in_a_full_queue_hold_up_no_other_queues(services, record_property):
+async def test_delayed_tasks_for_full_queue_do_not_block_other_queues(services, record_property):
     probes: dict[str, float] = {}
     waited: set[str] = set()
 

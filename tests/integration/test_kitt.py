@@ -1,4 +1,4 @@
-"""examples/kitt: what it declares, and that its services do their work, on the broker inside and on RabbitMQ."""
+"""Test the topology and services of examples/kitt, on the embedded broker and on RabbitMQ."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def declared() -> Settings:
 
 
 def kitt(services: Services | None = None, **env: str) -> list[str]:
-    """The lines that it prints. `env`: without `FOGACTORS_`."""
+    """Run the example and return its output lines. Keys in `env` omit the `FOGACTORS_` prefix."""
     own = (services.environment() if services else {}) | {f"FOGACTORS_{key}": value for key, value in env.items()}
     rest = {key: value for key, value in os.environ.items() if not key.startswith("FOGACTORS_")}
     done = subprocess.run(
@@ -87,12 +87,12 @@ def kitt(services: Services | None = None, **env: str) -> list[str]:
 
 
 def see_audited(lines: list[str]) -> None:
-    """Not the last ones: the end is not held up for what they print."""
+    """Check the audit lines, except for the last events, which the example does not wait for before exiting."""
     for kind in AUDITED:
         assert any(line.startswith("audit: ") and f" {kind} by " in line for line in lines), kind
 
 
-def test_it_declares_the_guides_table():
+def test_declared_topology_matches_guide():
     whole, system = topology_of(declared()), fog_topology()
     own = {each.name: each.policy for each in whole.queues if each not in system.queues}
     for name, length in TASKS.items():
@@ -103,22 +103,22 @@ def test_it_declares_the_guides_table():
     assert {each.name: each.type for each in whole.exchanges if each.name in EXCHANGES} == EXCHANGES
 
 
-def test_all_of_it_in_one_process():
+def test_example_runs_in_one_process():
     lines = kitt()
     assert SAID | {LATER} <= set(lines)
     assert AGAIN not in lines
     see_audited(lines)
 
 
-def test_what_waits_comes_back():
+def test_delayed_messages_are_delivered():
     lines = kitt(**SOON)
     assert SAID | {AGAIN} <= set(lines)
     see_audited(lines)
 
 
 @pytest.mark.asyncio
-async def test_fabrication_answers_calls_only_when_it_hears_what_is_asked_for(monkeypatch: pytest.MonkeyPatch):
-    """The brain asks for prints once it has been answered, and on its first start the group has no queue before."""
+async def test_fabrication_subscribes_to_events_before_serving_calls(monkeypatch: pytest.MonkeyPatch):
+    """The brain requests prints right after the reply. On first start, the group has no queue until it subscribes."""
     settings, subscribe = declared(), EventBus.subscribe
     await apply_topology(settings, create_vhost=True)
     asked = list[str]()
@@ -140,7 +140,7 @@ async def test_fabrication_answers_calls_only_when_it_hears_what_is_asked_for(mo
 
 
 @pytest.mark.services
-def test_processes_on_a_rabbitmq(bare, command):
+def test_example_runs_as_separate_processes_on_rabbitmq(bare, command):
     services = bare.in_vhost(f"/kitt-{uuid4().hex[:6]}")
     try:
         lines = kitt(services, **SOON)
@@ -155,7 +155,7 @@ def test_processes_on_a_rabbitmq(bare, command):
 
 
 def limits(services: Services) -> None:
-    """As the broker says that they are in force."""
+    """Check the limits that the broker reports as in effect."""
 
     def queues() -> dict[str, Any]:
         return {each["name"]: each for each in services.api("GET", f"/queues/{quote(services.vhost, safe='')}")}
@@ -172,7 +172,7 @@ def limits(services: Services) -> None:
 
 
 async def all_is_done(services: Services) -> None:
-    """No task, retry or notification is left, and there is no dead letter. What audit had fetched may be back."""
+    """Check that no task, retry, notification or dead letter remains. Prefetched audit events may be requeued."""
     async with connected(services) as bus:
         for name in ("research.tasks", "research.tasks.high", "retry.fabrication", "notifications", "dlx.queue", "dlq"):
             assert (await bus.inspect(name)).ready == 0, name

@@ -1,4 +1,4 @@
-"""Limits across workers in processes of their own."""
+"""Test limits that are shared by workers in separate processes."""
 
 # ruff: noqa: T201 - seeds and measurements
 
@@ -46,7 +46,7 @@ async def limited(number: int, seconds: float = 0.0) -> None:
 
 
 class Limited:
-    """A service with one limited task, which notes its starts and ends."""
+    """A service with one limited task, which records when it starts and finishes."""
 
     def __init__(self, fog: Fog, limit: str) -> None:
         self._fog = fog
@@ -69,12 +69,12 @@ class Limited:
             await service.submit_many(self.code.limited.call(number, seconds) for number in range(count))
 
     def noted(self, what: str) -> list[tuple[float, int, int]]:
-        """Return the time, the process and the task's number of each start or end."""
+        """Return the time, process ID and task number of each start or finish."""
         rows = [line.split() for line in self._runs.read_text().split("\n")[:-1]]
         return sorted((float(at), int(pid), int(number)) for kind, at, pid, number in rows if kind == what)
 
     def running(self, killed: dict[int, float]) -> list[tuple[float, int]]:
-        """Return how many tasks ran from each change on. `killed`: when processes were killed."""
+        """Return the number of running tasks after each change. `killed` maps process IDs to kill times."""
         starts, ends = self.noted("start"), self.noted("end")
         changes = [(at, 1) for at, _, _ in starts] + [(at, -1) for at, _, _ in ends]
         for pid, at in killed.items():
@@ -84,7 +84,7 @@ class Limited:
 
 
 @pytest.mark.parametrize("seconds", [6, pytest.param(60, marks=pytest.mark.slow)])
-async def test_three_run_at_once_while_workers_are_killed(fog: Fog, seconds: int):
+async def test_concurrency_limit_holds_while_workers_are_killed(fog: Fog, seconds: int):
     print("seed", seed := random.randrange(2**32))
     rng, app, killed = random.Random(seed), Limited(fog, "at_once=3"), dict[int, float]()
     workers = await app.workers(4)
@@ -92,7 +92,7 @@ async def test_three_run_at_once_while_workers_are_killed(fog: Fog, seconds: int
     await eventually(lambda: len(app.noted("start")) >= 3, "the first starts")
     end = time.monotonic() + seconds
     while time.monotonic() < end:
-        # Every other victim is the last one that started a task, so that permits are lost for certain.
+        # Every second victim is the worker that most recently started a task, to ensure that permits are lost.
         holders = [each for each in workers if each.process.pid == app.noted("start")[-1][1]]
         victim = rng.choice(workers if len(killed) % 2 else holders or workers)
         victim.kill9()
@@ -107,11 +107,11 @@ async def test_three_run_at_once_while_workers_are_killed(fog: Fog, seconds: int
     assert await dead_letters(fog.services) == 0
     await eventually(lambda: app.running(killed)[-1][1] == 3, "all permits in use again")
     if seconds == 60:  # the short form must pass on a loaded machine
-        assert gap_s < LEASE_S + SKIP_AFTER_S  # the next task may have been handed back, to isolate a suspect
+        assert gap_s < LEASE_S + SKIP_AFTER_S  # the next task may have been requeued to isolate a suspect
 
 
 @pytest.mark.parametrize("seconds", [2, pytest.param(10, marks=pytest.mark.slow)])
-async def test_workers_share_a_rate(fog: Fog, seconds: int):
+async def test_workers_share_rate_limit(fog: Fog, seconds: int):
     app = Limited(fog, "rate='50/s'")
     await app.workers(4 if seconds == 10 else 2)
     await app.submit(100 * seconds)
@@ -123,7 +123,7 @@ async def test_workers_share_a_rate(fog: Fog, seconds: int):
 
 
 @pytest.mark.slow
-async def test_a_backlog_of_short_tasks_runs_one_by_one(fog: Fog):
+async def test_backlog_of_short_tasks_runs_sequentially(fog: Fog):
     app = Limited(fog, "at_once=1")
     await app.workers(2)
     await app.submit(10_000)
@@ -137,7 +137,7 @@ async def test_a_backlog_of_short_tasks_runs_one_by_one(fog: Fog):
     assert max(count for _, count in app.running({})) == 1
 
 
-async def test_unique_submits_make_one_task_until_their_window_ends(fog: Fog):
+async def test_unique_submits_create_one_task_until_window_expires(fog: Fog):
     code = Limited(fog, "unique='args'").code
     async with code.service as service:
         assert len(set(await service.submit_many(code.limited.call(number % 2) for number in range(20)))) == 2

@@ -1,4 +1,4 @@
-"""What tasks log, in the log of a worker that is a process of its own."""
+"""Test how the log records of tasks appear in the log of a worker subprocess."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class Shop:
         self.worker = worker
 
     async def run(self, task: str, *arguments: Any) -> str:
-        """Run a task to its end and return its id."""
+        """Run a task to completion and return its ID."""
         async with self.code.service:
             handle = await getattr(self.code, task).submit(*arguments)
             await handle.outcome(timeout=30)
@@ -83,13 +83,13 @@ class Shop:
 
 
 class Shops:
-    """Makes a shop for each test."""
+    """A factory that creates a shop for each test."""
 
     def __init__(self, fog: Fog) -> None:
         self._fog = fog
 
     async def open(self, configure: str = "", **env: str) -> Shop:
-        """Start a worker. `configure`: a line of its module; `env`: settings."""
+        """Start a worker. `configure` is a line to insert into its module, and `env` overrides settings."""
         name = f"logs-{uuid4().hex[:8]}"
         module = name.replace("-", "_")
         (self._fog.folder / f"{module}.py").write_text(CODE.format(name=name, configure=configure))
@@ -108,7 +108,7 @@ def shops(fog: Fog, monkeypatch: pytest.MonkeyPatch) -> Iterator[Shops]:
         del sys.modules[name]
 
 
-async def test_what_a_task_logs_is_in_the_workers_log_with_its_ids(shops: Shops):
+async def test_task_logs_appear_in_worker_log_with_ids(shops: Shops):
     shop = await shops.open()
     for task in ("in_loop", "in_thread", "in_process"):
         task_id = await shop.run(task, "order-7")
@@ -124,7 +124,7 @@ async def test_what_a_task_logs_is_in_the_workers_log_with_its_ids(shops: Shops)
     assert "hidden" not in shop.worker.err
 
 
-async def test_what_a_task_logs_looks_the_same_as_text(shops: Shops):
+async def test_task_logs_have_same_content_in_text_format(shops: Shops):
     shop = await shops.open(LOG__FORMAT="text")
     for task in ("in_loop", "in_process"):
         task_id = await shop.run(task, "order-7")
@@ -136,21 +136,21 @@ async def test_what_a_task_logs_looks_the_same_as_text(shops: Shops):
     assert shop.worker.err.count("\nConnectionError: no bank\n") == 2
 
 
-async def test_the_log_level_of_the_settings_decides(shops: Shops):
+async def test_log_level_setting_filters_task_logs(shops: Shops):
     shop = await shops.open(LOG__LEVEL="error")
     for task in ("in_loop", "in_process"):
         assert [line["message"] for line in shop.lines(await shop.run(task, "order-7"))] == ["later"]
 
 
-async def test_a_program_that_has_configured_logging_is_left_alone(shops: Shops):
+async def test_existing_logging_configuration_is_preserved(shops: Shops):
     shop = await shops.open('logging.basicConfig(level="INFO", format="mine: %(message)s")')
     for task in ("in_loop", "in_process"):
         assert not [line for line in shop.lines(await shop.run(task, task)) if line["event"] == "LogRecord"]
         assert f"mine: charging {task}" in shop.worker.err
 
 
-async def test_a_failure_has_its_traceback_once(shops: Shops):
-    """The first of several says that it is tried again, the last that it is given up; what is between repeats them."""
+async def test_failure_traceback_is_logged_once(shops: Shops):
+    """The first failure logs a retry and the last logs a permanent failure. Attempts in between are repeats."""
     shop = await shops.open()
 
     def told(task_id: str) -> list[tuple[str, int, int]]:

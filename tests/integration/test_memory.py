@@ -1,4 +1,4 @@
-"""Behaviours 5 and 15 of what users ask for, on a real broker and a real store: tasks that take too much memory."""
+"""Test tasks that use too much memory, on a real broker and store."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
 DELIVERIES = 4
 ON_TIME_S = 5.0
-"""For a short task while something else goes wrong; never reached when that does not stand in its way."""
+"""Timeout for a short task that runs alongside a failing one. It is reached only if the short task is blocked."""
 
 
 @pytest.fixture
@@ -29,10 +29,10 @@ def fog(fog, monkeypatch):
     return fog
 
 
-# -- 5: a task that takes its process down
+# -- 5: a task that kills its process
 
 
-async def test_a_task_that_is_killed_each_time_ends_as_worker_lost_while_others_flow(fog, tmp_path):
+async def test_repeatedly_killed_task_becomes_worker_lost_while_others_run(fog, tmp_path):
     note = tmp_path / "note"
     await fog.role("dlq-reaper")
     executor = await fog.executor()
@@ -63,10 +63,10 @@ async def test_a_task_that_is_killed_each_time_ends_as_worker_lost_while_others_
     assert not executor.logged("ActorExited")
 
 
-# -- 15: a task that takes more than it may
+# -- 15: a task that exceeds its memory limit
 
 
-async def test_a_task_over_its_memory_limit_is_killed_during_the_run(fog, tmp_path):
+async def test_task_exceeding_memory_limit_is_killed_while_running(fog, tmp_path):
     note = tmp_path / "note"
     await fog.role("dlq-reaper")
     executor = await fog.executor("heavy")
@@ -88,8 +88,8 @@ async def test_a_task_over_its_memory_limit_is_killed_during_the_run(fog, tmp_pa
     assert not executor.logged("ActorExited")
 
 
-async def test_what_waits_and_runs_in_the_heavy_tier_does_not_slow_the_light_one(fog):
-    """Both in one process, with one budget; a heavy executor that helps would make the difference look large."""
+async def test_heavy_tier_load_does_not_slow_light_tier(fog):
+    """Both tiers share one process and budget. A heavy executor that ran light tasks would inflate the difference."""
     heavies, hold_s = 10, 1.0
     await fog.role(
         *("tier-executor", "--tier", "light", "--tier", "heavy", "-i", fog.module),
@@ -99,7 +99,7 @@ async def test_what_waits_and_runs_in_the_heavy_tier_does_not_slow_the_light_one
     async with submitting(fog.services) as submitter:
         light = Light(submitter)
         async with anyio.create_task_group() as group:
-            for _ in range(6):  # more than its four slots
+            for _ in range(6):  # more than the light tier's four slots
                 group.start_soon(light.keep_busy)
             await eventually(lambda: len(light.waits) >= 200, "200 light tasks")
             alone = p99(light.waits[50:])
@@ -107,13 +107,13 @@ async def test_what_waits_and_runs_in_the_heavy_tier_does_not_slow_the_light_one
             light.waits.clear()
             for handle in heavy:
                 assert await handle.result(30) == 128 << 20
-            light.enough = True  # and those that still wait end, or what was held up would not be seen
+            light.enough = True  # let queued tasks finish, so that delayed ones are measured too
         beside = p99(light.waits)
     assert beside < alone + hold_s / 2, f"p99 of the wait: {alone:.3f} s alone, {beside:.3f} s beside"
 
 
 class Light:
-    """`waits`: seconds from submit to start, of each task that has ended."""
+    """A load of light tasks. `waits` holds the seconds from submit to start for each finished task."""
 
     def __init__(self, submitter) -> None:
         self._submitter = submitter

@@ -1,4 +1,4 @@
-"""From an executor's work to what Prometheus reads: processes, a real broker and a real Redis."""
+"""Test metrics end to end, from executor processes to the Prometheus page, on a real broker and Redis."""
 
 import pytest
 
@@ -11,7 +11,7 @@ from tests.support.polling import eventually
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
 
-async def test_what_happens_to_tasks_is_on_the_sinks_page(fog):
+async def test_sink_exposes_task_metrics(fog):
     port, often = free_port(), {"METRICS__INTERVAL_S": "0.5"}
     light, heavy = await fog.executor("light", **often), await fog.executor("heavy", **often)
     reaper = fog.start("run", "dlq-reaper", **often)
@@ -42,13 +42,13 @@ async def test_what_happens_to_tasks_is_on_the_sinks_page(fog):
     assert page["fogactors_node_memory_bytes",] > page["fogactors_node_memory_used_bytes",] > 0
     assert page["fogactors_process_resident_bytes", "dlq-reaper"] > 10 << 20
 
-    # Who is gone vanishes after three intervals, and the others stay.
+    # A dead process disappears after three intervals, and the others remain.
     light.kill9()
     page = await shows(port, {("fogactors_tier_running_tasks", "tier-executor", "heavy"): 0})
     await eventually(lambda: _gone(port, ("fogactors_tier_running_tasks", "tier-executor", "light")), "it vanishes")
     assert ("fogactors_tier_running_tasks", "tier-executor", "heavy") in await Scraped.of(port)
 
-    # A sink that is started anew keeps nothing and knows all again.
+    # A restarted sink has no saved state but recovers all metrics.
     assert (await sink.stop()).code == 0
     again = fog.start("run", "metrics-sink", METRICS__PORT=str(port), **often)
     await again.line("metrics-sink is up")
@@ -57,7 +57,7 @@ async def test_what_happens_to_tasks_is_on_the_sinks_page(fog):
         assert (await each.stop()).code == 0
 
 
-async def test_the_dead_letter_of_an_event_is_counted_from_zero(fog):
+async def test_event_dead_letter_counter_starts_at_zero(fog):
     async def refuse(event):
         raise PermanentError("no")
 
@@ -75,7 +75,7 @@ async def _gone(port, key):
     return key not in await Scraped.of(port)
 
 
-async def test_reports_that_nobody_takes_run_out_at_the_broker(fog):
+async def test_unconsumed_reports_expire_on_broker(fog):
     async with connected(fog.services) as bus:
         await bus.purge("metrics.node")
         executor = await fog.executor("light", METRICS__INTERVAL_S="0.2")
@@ -91,7 +91,7 @@ async def test_reports_that_nobody_takes_run_out_at_the_broker(fog):
         await eventually(none, "none is left")
 
 
-async def test_a_sink_without_a_port_says_so(fog):
+async def test_sink_reports_missing_port(fog):
     done = await fog.start("run", "metrics-sink").wait()
     assert (done.code, done.said) == (
         2,

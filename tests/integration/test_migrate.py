@@ -1,4 +1,4 @@
-"""Move what waits in a `fogactors up` to a real RabbitMQ and a real Redis."""
+"""Test migrating queued messages and state from `fogactors up` to real RabbitMQ and Redis."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ async def running(services: Services) -> AsyncIterator[Up]:
 
 
 async def read(services: Services, queue: str, count: int) -> list[str]:
-    """Take so many messages out of a queue of the new broker. Return their bodies."""
+    """Consume `count` messages from a queue on the new broker and return their bodies."""
     bodies: list[str] = []
     async with connected(services) as bus:
         await bus.consume(queue, lambda each: bodies.append(each.body.decode()), prefetch=2 * count)
@@ -95,7 +95,7 @@ async def test_messages_move_once_and_in_order(services):
     assert await read(services, QUEUE, 1200) == [str(number) for number in range(1200)]
 
 
-async def test_nothing_moves_while_a_flow_runs(services):
+async def test_nothing_moves_while_flow_is_running(services):
     async with running(services) as up:
         head = FlowHead(id="a-1.flow", name="chain(a)", created=datetime.now(UTC), correlation_id="c")
         await up.store_client.flows.add(head, [FlowNode(number=1, slot=END)], 60)
@@ -103,7 +103,7 @@ async def test_nothing_moves_while_a_flow_runs(services):
             await up.move("queues")
 
 
-async def test_a_long_queue_that_is_on_disk_moves_in_order(services, tmp_path):
+async def test_long_queue_on_disk_moves_in_order(services, tmp_path):
     await clear(services, QUEUE)
     async with Journal.open(tmp_path, sync="normal") as journal, running(services) as up:
         up.broker.keep(journal)
@@ -117,7 +117,7 @@ async def test_a_long_queue_that_is_on_disk_moves_in_order(services, tmp_path):
     assert await read(services, QUEUE, 5_000) == [str(number) for number in range(5_000)]
 
 
-async def test_an_interrupted_move_goes_on_without_loss_or_doubles(services, monkeypatch):
+async def test_interrupted_migration_resumes_without_loss_or_duplicates(services, monkeypatch):
     await clear(services, QUEUE)
     publish, published = aio_pika.Exchange.publish, 0
 
@@ -140,14 +140,14 @@ async def test_an_interrupted_move_goes_on_without_loss_or_doubles(services, mon
     assert sorted(await read(services, QUEUE, 1000), key=int) == [str(number) for number in range(1000)]
 
 
-async def test_a_queue_that_is_full_at_the_new_broker_holds_up_no_other(services):
+async def test_full_target_queue_does_not_block_other_queues(services):
     full = f"full-{uuid4().hex[:6]}"
     await clear(services, QUEUE)
     async with running(services) as up, await aio_pika.connect(services.amqp_url) as connection:
         limits = {"x-queue-type": "quorum", "x-max-length": 5, "x-overflow": "reject-publish"}
         await (await connection.channel()).declare_queue(full, durable=True, arguments=limits)
         up.broker.declare(Topology(queues=(Queue(full),), bindings=(Binding(TASKS, full, full),)))
-        # The broker notices that a queue is full only behind what is on its way.
+        # The broker detects a full queue only after it has accepted the messages already in flight.
         for number in range(2_000):
             await up.bus.publish(TASKS, full, Message(b"%d" % number))
         await up.bus.publish(TASKS, "normal", Message(b"other"))
@@ -157,7 +157,7 @@ async def test_a_queue_that_is_full_at_the_new_broker_holds_up_no_other(services
         assert moved.counts[full] + moved.left == 2_000
 
 
-async def test_a_delayed_message_keeps_what_is_left_of_its_delay(services):
+async def test_delayed_message_keeps_remaining_delay(services):
     await clear(services, QUEUE)
     async with running(services) as up, connected(services) as bus:
         began = time.monotonic()
@@ -167,10 +167,10 @@ async def test_a_delayed_message_keeps_what_is_left_of_its_delay(services):
         arrived: list[float] = []
         await bus.consume(QUEUE, lambda _: arrived.append(time.monotonic() - began), prefetch=1)
         await eventually(lambda: bool(arrived), "the delayed message")
-    assert 3.9 < arrived[0] < 5.4  # a whole new delay would take 5.5 s
+    assert 3.9 < arrived[0] < 5.4  # restarting the delay would take 5.5 s
 
 
-async def test_a_message_of_another_client_keeps_its_headers(services):
+async def test_third_party_message_keeps_its_headers(services):
     properties = commands.Basic.Properties(headers={"colour": "blue"}, delivery_mode=2, message_type="paint")
     header = struct.pack(">HHQ", commands.Basic.frame_id, 0, 3) + properties.marshal()
     name = f"paints-{uuid4().hex[:6]}"
@@ -185,7 +185,7 @@ async def test_a_message_of_another_client_keeps_its_headers(services):
     assert message.routing_key == "paint.wall"
 
 
-async def test_bindings_by_headers_and_between_exchanges_go_along(services):
+async def test_header_and_exchange_bindings_are_migrated(services):
     by_headers, onward, blue = (f"{name}-{uuid4().hex[:6]}" for name in ("by-headers", "onward", "blue"))
     async with running(services) as up:
         up.broker.declare(
@@ -206,7 +206,7 @@ async def test_bindings_by_headers_and_between_exchanges_go_along(services):
         assert await queue.get(fail=False) is None
 
 
-async def test_queues_of_services_are_made_at_the_new_broker(services):
+async def test_service_queues_are_created_on_new_broker(services):
     async with running(services) as up, connected(services) as bus:
         up.broker.declare(work_topology("bakery"))
         await up.bus.publish("taskqueues.topic", "work.bakery", Message(b"bread"))
@@ -216,7 +216,7 @@ async def test_queues_of_services_are_made_at_the_new_broker(services):
         assert (await bus.inspect("work.bakery")).ready == 1
 
 
-async def test_dead_letters_are_copied_in_steps(services):
+async def test_dead_letters_are_copied_incrementally(services):
     async with running(services) as up, connected(services) as bus:
         for number in range(BATCH_SIZE + 1):
             await up.bus.publish(DLQ_STREAM, "task.failed", Message(str(number).encode(), type="dead_letter"))
@@ -251,7 +251,7 @@ async def test_results_cancellations_and_idempotency_keys_are_copied(services):
         assert await new.steps.get(one, "charge") == "7"
 
 
-async def test_schedules_are_copied_and_a_repeated_step_does_not_turn_them_back(services):
+async def test_schedules_are_copied_and_not_rewound_by_repeated_step(services):
     old = stored(f"s{uuid4().hex}/report", "old")
     async with running(services) as up, open_store(services) as new:
         await up.store_client.schedules.swap(old.id, "", old)
@@ -277,7 +277,7 @@ async def double(number: int) -> int:
 
 @pytest.fixture
 def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    """The module of a service with a name of its own, and a `fogactors up` that has had its worker."""
+    """Provide the module of a uniquely named service, and a `fogactors up` to which its worker has connected."""
     name = f"shop{uuid4().hex[:6]}"
     (tmp_path / f"{name}.py").write_text(SHOP.format(name=name))
     monkeypatch.chdir(tmp_path)
@@ -296,7 +296,7 @@ async def run(*words: str) -> str:
 
 
 @pytest.mark.parametrize("is_running", [True, False])
-async def test_tasks_that_wait_run_on_the_new_broker(shop: str, fog: Fog, is_running: bool):
+async def test_queued_tasks_run_on_new_broker(shop: str, fog: Fog, is_running: bool):
     target = ("--to", fog.services.amqp_url, "--store", fog.services.redis_url, "--json")
     up = start("up", "--no-live")
     try:
@@ -323,6 +323,6 @@ async def test_tasks_that_wait_run_on_the_new_broker(shop: str, fog: Fog, is_run
         await eventually(have_ended, "the results")
 
 
-async def test_a_broker_without_the_topology_is_one_line_and_exit_2(shop: str, bare: Services):
+async def test_missing_target_topology_prints_one_line_and_exits_2(shop: str, bare: Services):
     text = await run("migrate", "--to", bare.amqp_url, "--store", bare.redis_url)
     assert text == (Mentions("tasks.direct", 53, "fogactors topology apply"))

@@ -1,5 +1,7 @@
-"""Three brokers on hosts of their own that cannot hear each other for a while: who serves, what is told, that they are
-one cluster again, and that nothing that was confirmed is lost.
+"""Test temporary network partitions between three brokers on separate hosts.
+
+The tests check which nodes keep serving, what is reported, that the cluster heals, and that no confirmed message is
+lost.
 """
 
 from __future__ import annotations
@@ -24,9 +26,9 @@ from tests.support.polling import eventually
 pytestmark = [pytest.mark.services, pytest.mark.asyncio, pytest.mark.slow]
 
 LANES = {"high_priority": "tasks.high_priority", "normal": "tasks.normal", "low_priority": "tasks.low_priority"}
-"""Keys and their queues, of which each node leads one or so."""
+"""Routing keys and their queues. Each node is the leader of roughly one queue."""
 CUT_S = 60.0
-"""Twice `net_ticktime`, after which the brokers give each other up."""
+"""Twice `net_ticktime`, the time after which a broker considers a silent peer down."""
 HEALED_S = 30.0
 SILENT_S = 5.0
 
@@ -45,7 +47,7 @@ def brokers(started: Brokers) -> Brokers:
     return started
 
 
-async def test_the_ports_between_brokers_are_closed_on_the_network_of_clients(brokers: Brokers) -> None:
+async def test_inter_node_ports_are_closed_on_client_network(brokers: Brokers) -> None:
     for node in brokers.nodes:
         ports = {"AMQP": node.port, "distribution": node.port + 2}
         open_ = []
@@ -56,7 +58,7 @@ async def test_the_ports_between_brokers_are_closed_on_the_network_of_clients(br
 
 
 class Load:
-    """Publishes to every lane all the time. `confirmed`: lane to id to when, by `time.monotonic`."""
+    """A continuous publisher to every queue. `confirmed[queue][id]` is the monotonic time of each confirm."""
 
     def __init__(self, brokers: Brokers, tag: str, *nodes: Node) -> None:
         self._brokers = brokers
@@ -67,7 +69,7 @@ class Load:
     async def run(self, lane: str) -> None:
         count = 0
         while True:
-            with suppress(BusError):  # it is lost, or not ours to tell: only what was confirmed counts
+            with suppress(BusError):  # the outcome is unknown, and only confirmed messages count
                 async with self._brokers.bus(*self._nodes) as bus:
                     while True:
                         count += 1
@@ -78,7 +80,7 @@ class Load:
             await anyio.sleep(0.2)
 
     def silence_s(self, since: float, until: float) -> float:
-        """The longest time in which some lane confirmed nothing."""
+        """Return the longest period during which some queue confirmed no message."""
         longest = 0.0
         for confirmed in self.confirmed.values():
             times = [since, *(at for at in confirmed.values() if since <= at <= until), until]
@@ -94,7 +96,7 @@ class Load:
 
 @asynccontextmanager
 async def under_load(brokers: Brokers, *loads: Load) -> AsyncIterator[None]:
-    """What was confirmed, and afterwards is not there, fails the test."""
+    """Run the loads, and fail the test if a confirmed message is missing afterward."""
     async with anyio.create_task_group() as tasks:
         for load in loads:
             for lane in LANES:
@@ -117,7 +119,7 @@ def still_on(told: list[ClusterChange]) -> set[tuple[str, str, str, str]]:
     return facts
 
 
-async def test_a_node_that_is_cut_off_serves_nobody_and_is_in_one_cluster_again(brokers, record_property):
+async def test_partitioned_node_stops_serving_and_later_rejoins(brokers, record_property):
     alone = await brokers.node_of_master()
     others = [node for node in brokers.nodes if node is not alone]
     marks = brokers.marks()
@@ -142,7 +144,7 @@ async def test_a_node_that_is_cut_off_serves_nobody_and_is_in_one_cluster_again(
 
             await eventually(moved, "one of the majority is the master", 30)
             assert await others[0].running() == names
-            await anyio.sleep(max(0.0, began + CUT_S - time.monotonic()))  # the length of the fault
+            await anyio.sleep(max(0.0, began + CUT_S - time.monotonic()))  # the duration of the partition
         healed = time.monotonic()
         await brokers.wait_whole(HEALED_S)
         whole_s = time.monotonic() - healed
@@ -159,17 +161,17 @@ async def test_a_node_that_is_cut_off_serves_nobody_and_is_in_one_cluster_again(
     assert [row for node in brokers.nodes for row in node.events("BrokerExited")] == []
 
 
-async def test_a_cut_that_is_over_before_it_is_noticed_changes_nothing(brokers):
+async def test_partition_that_heals_before_detection_changes_nothing(brokers):
     marks = brokers.marks()
     async with under_load(brokers, Load(brokers, "blip")):
         with brokers.lan.cut(brokers.nodes[0].host):
-            await anyio.sleep(10)  # a third of what the brokers wait
+            await anyio.sleep(10)  # a third of the brokers' timeout
         await brokers.wait_whole(HEALED_S)
     assert brokers.plans(marks) == set()
 
 
-async def test_a_cut_that_is_over_as_soon_as_one_side_has_noticed(brokers, record_property):
-    """The moment in which they differ on who is there."""
+async def test_cluster_recovers_when_partition_heals_right_after_detection(brokers, record_property):
+    """The partition heals while the nodes still disagree about which of them are up."""
     alone, *others = brokers.nodes
     marks = brokers.marks()
     async with brokers.notices() as told, under_load(brokers, Load(brokers, "edge", *others)):

@@ -1,4 +1,4 @@
-"""A task that kills its whole executor, each time that it runs, among fifty that do nothing wrong."""
+"""Test a task that kills its executor on every run, alongside fifty well-behaved tasks."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def args(**values):
     return Raw(msgspec.json.encode(values))
 
 
-async def test_one_poisoned_task_among_fifty_is_the_only_dead_letter(fog):
+async def test_only_poison_task_is_dead_lettered(fog):
     (fog.folder / "poison.py").write_text(POISON)
     trace = fog.folder / "trace"
     await fog.role("dlq-reaper")

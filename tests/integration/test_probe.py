@@ -15,7 +15,7 @@ async def probe(fog, question, port):
     return done.code, json.loads(done.out)["facts"]
 
 
-async def test_a_role_that_waits_for_its_broker_lives_and_is_not_ready(fog):
+async def test_role_waiting_for_broker_is_live_but_not_ready(fog):
     port, closed = str(free_port()), free_port()
     role = fog.start(
         "run", "dlq-reaper", PROBE__PORT=port, BUS__URL=f"amqp://a:b@127.0.0.1:{closed}/x", BUS__BOOT_WAIT_S="60"
@@ -29,7 +29,7 @@ async def test_a_role_that_waits_for_its_broker_lives_and_is_not_ready(fog):
     assert (await role.stop()).code == 0
 
 
-async def test_a_role_is_ready_with_its_broker_and_its_store_and_says_which_is_missing(fog):
+async def test_readiness_requires_broker_and_store_and_names_missing_one(fog):
     port, lonely = str(free_port()), str(free_port())
     role = fog.start("run", "dlq-reaper", PROBE__PORT=port)
     other = fog.start("run", "dlq-reaper", PROBE__PORT=lonely, STORE__URL=f"redis://127.0.0.1:{free_port()}/0")

@@ -36,12 +36,12 @@ async def look(services: Services) -> Queues:
 
 
 @pytest.mark.also_up
-async def test_a_queue_shows_what_waits_and_what_consumers_hold(fog):
+async def test_queue_shows_ready_and_unacked_counts(fog):
     await fill(fog.services, 5)
     async with connected(fog.services) as bus:
         await bus.consume(QUEUE, lambda _: None, prefetch=2)
 
-        async def as_expected() -> bool:  # the management API's counts are some seconds old
+        async def as_expected() -> bool:  # management API counts lag by a few seconds
             [row] = [each for each in (await look(fog.services)).queues if each.name == QUEUE]
             return (row.ready, row.held, row.consumers, row.consumed_by) == (3, 2, 1, ("test",))
 
@@ -49,7 +49,7 @@ async def test_a_queue_shows_what_waits_and_what_consumers_hold(fog):
 
 
 @pytest.mark.also_up
-async def test_delays_that_all_queues_share_are_summed_up(fog):
+async def test_shared_delay_queues_are_summed(fog):
     async with connected(fog.services) as bus:
         await bus.publish(retry_exchange(4096), due_queue(QUEUE), Message(b"{}"))
 
@@ -62,7 +62,7 @@ async def test_delays_that_all_queues_share_are_summed_up(fog):
     assert ["(delays", "and", "retries)", "1"] in [line.split() for line in done.out.splitlines()]
 
 
-async def test_without_the_management_api_lengths_are_known(fog):
+async def test_queue_lengths_are_available_without_management_api(fog):
     await fill(fog.services, 3)
     alone = replace(fog.services, management_url="http://nobody:x@127.0.0.1:1")
     done = await fog.run("queues", QUEUE, services=alone)
@@ -78,13 +78,13 @@ async def test_missing_topology_is_reported_without_the_management_api(fog):
 
 
 @pytest.mark.also_up
-async def test_a_name_that_no_queue_has_is_an_error(fog):
+async def test_unknown_queue_name_is_error(fog):
     done = await fog.run("queues", "nix")
     assert (done.code, done.said[-1]) == (1, Mentions("fogactors:", "nix"))
 
 
 @pytest.mark.also_up
-async def test_a_task_ages_in_a_paused_queue_and_runs_when_it_is_resumed(fog):
+async def test_task_ages_in_paused_queue_and_runs_after_resume(fog):
     assert (await fog.run("pause", "--queue", "tasks.norma?")).out == "paused tasks.normal\n"
     await fog.executor()
     submit = fog.start_submit("add", "a=1")

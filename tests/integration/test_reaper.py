@@ -1,7 +1,7 @@
-"""The reaper as a process of its own: what it was killed with is not lost, and the index comes back.
+"""Test that a killed reaper process loses no dead letters and that the index can be rebuilt.
 
-Each test has a Redis of its own: the index is of one stream, and the other modules' reapers have theirs in the shared
-one.
+Each test has a dedicated Redis, because an index covers only one stream and the reapers of other test modules keep
+their index in the shared Redis.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ pytestmark = [pytest.mark.services, pytest.mark.versions, pytest.mark.asyncio]
 
 KILLS = 25
 AHEAD = 2
-"""Processes that start while another is killed: a start takes a second."""
+"""Number of reapers to start in advance, because each takes a second to start."""
 
 
 @asynccontextmanager
@@ -54,7 +54,7 @@ async def own_index(fog: Fog) -> AsyncIterator[Store]:
 
 @contextmanager
 def unbound(services: Services, exchange: str) -> Iterator[None]:
-    """What is published there cannot be routed meanwhile."""
+    """Temporarily unbind the exchange, so that messages published to it are unroutable."""
     vhost = quote(services.vhost, safe="")
     place = f"/bindings/{vhost}/e/{exchange}/q/{exchange}"
     services.api("DELETE", f"{place}/~")
@@ -73,7 +73,7 @@ async def in_index(store: Store, id_: str, **wanted: object) -> None:
 
 
 async def in_stream(bus: Bus) -> list[DeadLetter | DeadLetterUpdate]:
-    """All that is there, up to a mark of our own."""
+    """Publish a marker and return all stream records before it."""
     found, mark = [], uuid4().hex
     await bus.publish(DLQ_STREAM, "", Message(b"", "mark", mark))
     consumer = await bus.consume(DLQ_STREAM, found.append, prefetch=10_000, offset="first")
@@ -84,7 +84,7 @@ async def in_stream(bus: Bus) -> list[DeadLetter | DeadLetterUpdate]:
 
 
 async def lost_task(bus: Bus, id_: str) -> None:
-    """The broker gives it up."""
+    """Publish a task and make the broker dead-letter it."""
     task = f'{{"schema":"task/1","id":"{id_}","name":"t","created":"2030-01-01T00:00:00Z"}}'
     await bus.publish("tasks.direct", "low_priority", Message(task.encode(), "task", correlation_id="order-7"))
     got = []
@@ -96,7 +96,7 @@ async def lost_task(bus: Bus, id_: str) -> None:
 
 
 async def deliveries(bus: Bus) -> int:
-    """How often the only entry of `dlq` came back from who held it; to look is one more."""
+    """Return how often the only entry in `dlq` was requeued. Calling this adds one to the count."""
     found = []
     consumer = await bus.consume("dlq", found.append, prefetch=1)
     await eventually(lambda: bool(found), "the entry")
@@ -105,8 +105,10 @@ async def deliveries(bus: Bus) -> int:
 
 
 async def killed_holding(fog: Fog, bus: Bus, count: int, **env: str) -> None:
-    """Reapers, each killed -9 as soon as one has the only entry of `dlq` in its hands, until `count` have been killed
-    that had it: the broker says how many, because it chooses who gets it next."""
+    """Kill each reaper as soon as it holds the only entry in `dlq`, until `count` holders have been killed.
+
+    The count comes from the broker, because the broker chooses which reaper receives the entry next.
+    """
 
     async def held() -> bool:
         return (await bus.inspect("dlq")).ready == 0
@@ -125,8 +127,8 @@ async def killed_holding(fog: Fog, bus: Bus, count: int, **env: str) -> None:
 
 
 @pytest.mark.slow
-async def test_killed_25_times_with_the_same_entry_in_its_hands(fog):
-    """First before the letter is in the stream, then behind it, where each leaves a copy."""
+async def test_entry_survives_25_reaper_kills(fog):
+    """Reapers are killed first before the stream write and then after it, where each one leaves a duplicate."""
     id_ = f"lost-{uuid4().hex}"
     policy = {"DLQ__WORKER_LOST__REPLAY_AFTER_S": "1"}
     async with own_index(fog) as store, connected(fog.services) as bus:
@@ -164,7 +166,7 @@ async def test_killed_25_times_with_the_same_entry_in_its_hands(fog):
         assert (await bus.inspect("dlq")).ready == 0
 
 
-async def test_an_index_that_was_flushed_comes_back(fog):
+async def test_flushed_index_is_rebuilt(fog):
     async with own_index(fog) as store, connected(fog.services) as bus:
         reaper = await fog.role("dlq-reaper")
         now = datetime.now(UTC)
@@ -188,8 +190,8 @@ async def test_an_index_that_was_flushed_comes_back(fog):
         assert (await reaper.stop()).code == 0
 
 
-async def test_an_index_of_another_stream_is_brought_back_to_this_one(fog):
-    """As after a broker that lost its data: the index stands where this stream will come in years."""
+async def test_index_of_another_stream_is_rebuilt(fog):
+    """Simulate a broker that lost its data: the index position is far beyond the end of the stream."""
     async with own_index(fog) as store, connected(fog.services) as bus:
         await store.dlq.apply(None, [], 1_000_000)
         now, id_ = datetime.now(UTC), f"anew-{uuid4().hex}"
@@ -202,8 +204,8 @@ async def test_an_index_of_another_stream_is_brought_back_to_this_one(fog):
         assert not reaper.logged("ActorExited")
 
 
-async def test_malformed_bytes_have_an_entry_with_all_that_is_known_at_their_first_delivery(fog):
-    """Behaviour 13 of what users ask for, in the index; for those that an executor met and those that it did not."""
+async def test_malformed_message_is_fully_indexed_on_first_delivery(fog):
+    """Check that an invalid message is indexed, whether or not an executor received the message."""
     async with own_index(fog) as store, connected(fog.services) as bus:
         await fog.role("dlq-reaper")
         executor = await fog.executor()
@@ -219,7 +221,7 @@ async def test_malformed_bytes_have_an_entry_with_all_that_is_known_at_their_fir
             assert (entry.reason, entry.state, entry.queue, entry.attempts) == ("malformed", "parked", queue, 0)
             assert entry.error.startswith("WireError: ")
             assert entry.worker.endswith(worker)
-            error = timedelta(seconds=1)  # the executor's time is the store's, measured over a connection
+            error = timedelta(seconds=1)  # executors use the store's clock, estimated over the network
             assert began - error <= entry.first <= entry.last <= datetime.now(UTC) + error
             assert (entry.correlation_id, entry.size) == ("order-7", 9)
         assert len(executor.logged("TaskDeadLettered")) == 1
@@ -227,8 +229,8 @@ async def test_malformed_bytes_have_an_entry_with_all_that_is_known_at_their_fir
         assert [each.body for each in letters] == [b"\xff\x00garbage"] * 2
 
 
-async def test_a_policy_replays_until_somebody_can(fog):
-    """An unknown task is given up on, comes back by itself, and meets a worker that has been updated meanwhile."""
+async def test_policy_replays_unknown_task_until_worker_can_run_it(fog):
+    """An unknown task fails permanently, is replayed automatically, and then runs on an updated worker."""
     policy = {"DLQ__UNKNOWN_TASK__REPLAY_AFTER_S": "1", "DLQ__UNKNOWN_TASK__MAX_REPLAYS": "1000"}
     async with own_index(fog) as store, submitting(fog.services) as submitter:
         reaper = await fog.role("dlq-reaper", **policy)

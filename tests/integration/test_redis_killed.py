@@ -1,4 +1,4 @@
-"""Redis, as its image is configured, dies under load: every task that was confirmed has its end."""
+"""Test that every confirmed task has an outcome when Redis, configured as in its image, is killed under load."""
 
 from __future__ import annotations
 
@@ -31,8 +31,10 @@ SILENT_S = 20.0
 
 @dataclass
 class Load:
-    """Tasks at a steady rate, or as fast as the machine can run them. `confirmed`: their ids and when, by the loop's
-    clock."""
+    """A load of tasks, submitted at a steady rate or as fast as the machine can run them.
+
+    `confirmed` maps task IDs to confirmation times on the event loop's clock.
+    """
 
     submitter: Submitter
     bus: AmqpBus
@@ -41,7 +43,7 @@ class Load:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """All that it has begun to publish is confirmed and in the account at the end."""
+        """Run the load. On exit, every publish that was started has been confirmed and recorded."""
         async with anyio.create_task_group() as group:
             stopped = anyio.Event()
             group.start_soon(self._submit, stopped)
@@ -61,7 +63,7 @@ class Load:
         self.confirmed[handle.id] = anyio.current_time()
 
     async def wait(self, more: int) -> None:
-        """Until this many more are confirmed."""
+        """Wait until `more` additional tasks are confirmed."""
         enough = len(self.confirmed) + more
         await eventually(lambda: len(self.confirmed) >= enough, f"{enough} confirmed tasks")
 
@@ -86,8 +88,11 @@ async def kill(server: RedisServer) -> None:
 
 
 async def kill_while_a_sync_does_not_end(server: RedisServer) -> None:
-    """Where another thread syncs its file, Redis keeps what it should write to itself meanwhile, for two seconds at
-    most, and has answered already; which is longer than this takes."""
+    """Kill Redis while its background fsync is blocked.
+
+    During a background fsync, Redis buffers writes that it has already acknowledged for up to two seconds. This
+    function kills it within that time.
+    """
     try:
         async with held_thread(server.pid, REDIS_SYNC):
             await anyio.sleep(SYNC_S)
@@ -102,7 +107,7 @@ async def cut_the_power(server: RedisServer) -> None:
 
 
 async def without_end(fog: Fog, ids: set[str]) -> set[str]:
-    """Those that have neither a record nor a dead letter when no more of them get one."""
+    """Wait until progress stops, and return the IDs that have neither a result nor a dead letter."""
     open_ids, news_at = set(ids), anyio.current_time()
     async with open_store(fog.services) as store:
         while open_ids and anyio.current_time() < news_at + SILENT_S:
@@ -124,7 +129,7 @@ async def without_end(fog: Fog, ids: set[str]) -> set[str]:
     ],
     ids=["killed", "killed-in-a-sync", "power-cut"],
 )
-async def test_when_redis_dies_under_load_every_confirmed_task_has_its_end(fog, kind, end):
+async def test_every_confirmed_task_has_outcome_after_redis_is_killed(fog, kind, end):
     async with (
         redis_of_the_image(fog, kind) as server,
         submitting(fog.services) as submitter,
@@ -136,7 +141,7 @@ async def test_when_redis_dies_under_load_every_confirmed_task_has_its_end(fog, 
             await load.wait(PER_S)
             await end(server)
             killed = anyio.current_time()
-            await anyio.sleep(AWAY_S)  # the length of the fault, not a wait for anything
+            await anyio.sleep(AWAY_S)  # the duration of the outage
             await server.start()
             await load.wait(PER_S)
         lost = await without_end(fog, set(load.confirmed))

@@ -1,5 +1,8 @@
-"""Redis away, or refusing writes: messages flow on, results wait on the bus and come home, and both ends of it are told
-in one line."""
+"""Test behavior while Redis is unavailable or rejects writes.
+
+Messages keep flowing, and results are queued on the bus until they can be stored. The outage and the recovery are each
+logged in one line.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
 @asynccontextmanager
 async def own_redis(fog: Fog) -> AsyncIterator[RedisServer]:
-    """One that this test may stop; the commands of `fog` use it from here on."""
+    """Provide a Redis server that the test may stop, and make the commands of `fog` use it."""
     server = RedisServer()
     try:
         await server.start()
@@ -46,7 +49,7 @@ async def own_redis(fog: Fog) -> AsyncIterator[RedisServer]:
             await server.stop(grace_s=0)
 
 
-async def test_down_at_boot_is_no_reason_not_to_start(fog):
+async def test_startup_succeeds_while_redis_is_down(fog):
     async with own_redis(fog) as server:
         await server.kill9()
         reaper = await fog.role("dlq-reaper")
@@ -60,7 +63,7 @@ async def test_down_at_boot_is_no_reason_not_to_start(fog):
 
 
 @pytest.mark.parametrize("how", ["killed", "frozen"])
-async def test_away_under_load(fog, tmp_path, how):
+async def test_results_survive_redis_outage_under_load(fog, tmp_path, how):
     trace, feed = tmp_path / "trace", Counter()
     trace.touch()
     async with own_redis(fog) as server:
@@ -78,7 +81,7 @@ async def test_away_under_load(fog, tmp_path, how):
             handles += [await submitter.submit_raw(task, line(trace, name)) for name in names[20:]]
 
             async def waiting() -> bool:
-                # More than an executor holds at once: so those before have been acked.
+                # This is more than an executor can hold at once, so the earlier tasks have been acked.
                 return (await bus.inspect("results.pending")).ready >= 10
 
             await eventually(waiting, "results on the bus")
@@ -101,7 +104,7 @@ async def test_away_under_load(fog, tmp_path, how):
 
 
 @pytest.mark.parametrize("seconds", [12, pytest.param(60, marks=pytest.mark.slow)])
-async def test_stopped_for_long_under_load_and_an_executor_dies_meanwhile(fog, tmp_path, seconds):
+async def test_results_survive_long_redis_outage_and_executor_crash(fog, tmp_path, seconds):
     trace, per_s, tick_s = tmp_path / "trace", 40, 0.1
     trace.touch()
     async with own_redis(fog) as server, submitting(fog.services) as submitter, connected(fog.services) as bus:
@@ -123,7 +126,7 @@ async def test_stopped_for_long_under_load_and_an_executor_dies_meanwhile(fog, t
         os.kill(server.pid, signal.SIGCONT)
         results = [await handle.outcome(DEADLINE_S) for handle in handles]
         assert [msgspec.json.decode(each.value) for each in results] == [f"task-{n}" for n in range(len(handles))]
-        # Nothing was blocked: what came in a second was gone in the next, but for the time without an executor.
+        # Each second's tasks were consumed within the next second, except while there was no executor.
         assert max(late[: len(late) // 2 - 1]) <= 2 * per_s
         (first, second), in_hand = executors, 3 * 5
         assert len(first.logged("ResultStoreUnavailable")) == 1
@@ -131,8 +134,8 @@ async def test_stopped_for_long_under_load_and_an_executor_dies_meanwhile(fog, t
         await eventually(lambda: second.logged("ResultStoreRecovered"), "it is over")
         assert len(second.logged("ResultStoreUnavailable")) == 1
         assert second.logged("ResultStoreRecovered")[-1]["unrecorded"] >= len(handles) // 8, "counted"
-        # The store could not say what had run already, so what the dead executor had in hand may have run twice; those
-        # of which it had told the end as well are counted.
+        # The store was unavailable for deduplication, so the dead executor's unacked tasks may have run twice.
+        # Those whose results it had already published are counted as duplicates.
         twice = lines(trace) - 1 - len(handles)
         counted = sum(len(each.logged("DuplicateResult")) for each in (*executors, reaper))
         assert 0 <= counted <= twice <= in_hand
@@ -145,8 +148,10 @@ Mend = Callable[[], Awaitable[None]]
 
 @asynccontextmanager
 async def failover(server: RedisServer, proxy: TcpProxy) -> AsyncIterator[Mend]:
-    """A planned one: the master hands over to its replica, becomes a replica itself and keeps its connections. The name
-    of the service, which is `proxy`, follows at the end."""
+    """Perform a planned failover, in which the master becomes a replica but keeps its connections.
+
+    `proxy` stands in for the service name and is switched to the new master at the end.
+    """
     new = RedisServer()
     new.password = server.password
     async with new, redis.asyncio.from_url(server.url) as old, redis.asyncio.from_url(new.url) as next_:
@@ -184,7 +189,7 @@ async def full(server: RedisServer, _proxy: TcpProxy) -> AsyncIterator[Mend]:
 
 @asynccontextmanager
 async def unable_to_save(server: RedisServer, _proxy: TcpProxy) -> AsyncIterator[Mend]:
-    """After a snapshot that failed Redis refuses all writes, with MISCONF."""
+    """Make a snapshot fail, so that Redis rejects all writes with MISCONF."""
     in_the_way = server.home / "dump.rdb"
     async with redis.asyncio.from_url(server.url) as admin:
 
@@ -213,7 +218,7 @@ async def unable_to_save(server: RedisServer, _proxy: TcpProxy) -> AsyncIterator
     ids=["failover", "full", "read-only"],
 )
 @pytest.mark.parametrize("seconds", [3, pytest.param(60, marks=pytest.mark.slow)])
-async def test_no_result_is_lost_while_redis_refuses_writes_under_load(fog, trouble, says, seconds):
+async def test_no_result_is_lost_while_redis_rejects_writes(fog, trouble, says, seconds):
     async with own_redis(fog) as server, TcpProxy.to("127.0.0.1", server.port) as proxy:
         fog.services = replace(fog.services, redis_url=server.url.replace(str(server.port), str(proxy.port)))
         probed = free_port()
@@ -245,7 +250,7 @@ async def test_no_result_is_lost_while_redis_refuses_writes_under_load(fog, trou
                 assert [(await each.stop()).code for each in (reaper, executor)] == [0, 0]
 
 
-async def test_a_permission_that_is_taken_away_is_no_task_s_fault(fog):
+async def test_revoked_redis_permission_does_not_fail_tasks(fog):
     name = f"fog-{uuid4().hex[:8]}"
     everything = ("on", ">secret", "~*", "&*", "+@all")
     with redis.Redis.from_url(fog.services.redis_url) as admin:

@@ -1,5 +1,4 @@
-"""A broker that refuses the login of a program that runs: it says so, does not knock like at a failover, and comes back
-when the login is right again."""
+"""Test that a running program reports a rejected login, backs off, and reconnects once the login is valid again."""
 
 from __future__ import annotations
 
@@ -20,7 +19,7 @@ pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 USER = "turned-away"
 
 
-async def test_a_password_that_became_wrong_is_not_tried_four_times_a_second_for_ever(services):
+async def test_reconnect_backs_off_after_password_is_rejected(services):
     def password(value: str) -> None:
         services.api("PUT", f"/users/{USER}", {"password": value, "tags": ""})
 
@@ -33,7 +32,7 @@ async def test_a_password_that_became_wrong_is_not_tried_four_times_a_second_for
         async with Session.open(services.as_user(USER, "right").amqp_url, "program", events=events) as session:
             password("another")
 
-            def closed() -> bool:  # again and again: the broker's list of connections lags behind
+            def closed() -> bool:  # polled, because the broker's connection list lags
                 services.api("DELETE", f"/connections/username/{USER}")
                 return not session.bus.is_open
 

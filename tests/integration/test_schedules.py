@@ -1,4 +1,4 @@
-"""Schedules with workers in processes of their own, which are killed and have wrong clocks."""
+"""Test schedules with worker processes that are killed and have skewed clocks."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ async def test_each_due_time_runs_once_while_workers_are_killed(fog: Fog, skewed
     print(f"seed {seed}")  # noqa: T201
     rng, keys = random.Random(seed), 'every_s = 1\noverlap = "allow"'
     name, workers = write_service(fog, {f"s{number}": keys for number in range(schedules)}), []
-    fog.start("run", "dlq-reaper")  # for results that a slow Redis has not taken in time
+    fog.start("run", "dlq-reaper")  # stores results whose write to a slow Redis timed out
     for skew in ("+60", "-60", "+0", "+60", "-60"):
         with skewed(skew):
             workers.append(fog.start("worker", f"{name}:service", "--tier", "light"))
@@ -101,12 +101,12 @@ async def test_each_due_time_runs_once_while_workers_are_killed(fog: Fog, skewed
 
 
 @pytest.mark.also_up
-async def test_a_worker_after_a_week_without_any_does_what_missed_says(fog: Fog):
-    hour = (datetime.now(UTC).hour + 12) % 24  # far from now, so that no run is on time
+async def test_missed_policy_applies_after_week_without_workers(fog: Fog):
+    hour = (datetime.now(UTC).hour + 12) % 24  # far from now, so that no run is due during the test
     policies = {"all": 7, "once": 1, "skip": 0}
     name = write_service(fog, {each: f'cron = "0 {hour} * * *"\nmissed = "{each}"' for each in policies})
 
-    fog.start("run", "dlq-reaper")  # for results that a slow Redis has not taken in time
+    fog.start("run", "dlq-reaper")  # stores results whose write to a slow Redis timed out
 
     async def turn_back(schedule, now):
         schedule.next_due -= timedelta(days=7)
@@ -132,7 +132,7 @@ async def test_a_worker_after_a_week_without_any_does_what_missed_says(fog: Fog)
     assert {line["schedule"].partition("/")[2]: line["kept"] for line in worker.logged("RunsMissed")} == policies
 
 
-async def test_commands_control_a_schedule_of_up_and_its_state_survives_a_kill(tmp_path):
+async def test_commands_control_schedule_and_state_survives_killing_up(tmp_path):
     fog = Fog(Services("", ""), tmp_path)
     name = write_service(fog, {"leap": 'cron = "0 0 29 2 *"'}, process=True)
     leap, env = f"{name}/leap", {"RUNTIME_DIR": str(tmp_path)}
@@ -163,7 +163,7 @@ async def test_commands_control_a_schedule_of_up_and_its_state_survives_a_kill(t
         fog.clean_up()
 
 
-async def test_up_and_the_list_name_a_table_whose_service_is_mistyped(tmp_path):
+async def test_up_and_list_report_schedule_with_mistyped_service(tmp_path):
     fog, env = Fog(Services("", ""), tmp_path), {"RUNTIME_DIR": str(tmp_path)}
     name = write_service(fog, {"daily": "every_s = 86400"})
     settings = tmp_path / "actors.toml"

@@ -1,4 +1,4 @@
-"""A cluster of one node: what needs a real broker and no second one."""
+"""Sentinel tests that need only a single real broker."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.polling import eventually
 pytestmark = pytest.mark.services
 
 
-def test_an_alarm_is_told_of_and_so_is_its_end_and_the_stop_is_in_order():
+def test_alarm_and_recovery_are_reported_and_stop_is_clean():
     with Brokers.open(version_here()) as brokers:
         node = brokers.nodes[0]
         node.start(CLUSTER__NODES=node.name, CLUSTER__WATCH_INTERVAL_S="1")

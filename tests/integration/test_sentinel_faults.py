@@ -33,11 +33,11 @@ pytestmark = pytest.mark.services
 
 
 class Bomb(Exception):
-    """Ours, so that no other failure is taken for it."""
+    """A dedicated exception type that distinguishes injected failures from real ones."""
 
 
 class Bombs:
-    """Real actors, beside whose loop something raises when the test says so."""
+    """A fault injector that raises an exception alongside a real actor's loop on demand."""
 
     def __init__(self) -> None:
         self._fuses: dict[str, anyio.Event] = {}
@@ -47,7 +47,7 @@ class Bombs:
         self._fuses.pop(path).set()
 
     def lay(self, spec: ChildSpec | SupervisorSpec) -> Any:
-        """The same tree, with a bomb in each worker."""
+        """Return the same tree with a fault injector in each worker."""
         if isinstance(spec, SupervisorSpec):
             return dataclasses.replace(spec, children=tuple(self.lay(child) for child in spec.children))
         make = spec.factory
@@ -90,7 +90,7 @@ class Bombs:
 
 
 @pytest.mark.parametrize("times", [10, pytest.param(100, marks=pytest.mark.slow)])
-def test_raising_in_every_child_many_times_leaves_the_broker_alone(times):
+def test_repeated_child_crashes_do_not_affect_broker(times):
     with Brokers.open("4.3") as brokers:
         anyio.run(_raise_everywhere, brokers, times)
 
@@ -129,7 +129,7 @@ async def _raise_everywhere(brokers: Brokers, times: int) -> None:
             assert state.server.running
             assert state.server.pid == pid
             assert state.server.starts == 1
-            # The figure is up to five seconds old; of a server that had been started again it would be none to compare.
+            # The reported uptime can be five seconds stale. A restarted server would report a much lower value.
             assert await node.uptime_s() >= uptime_s + (anyio.current_time() - began) - 6.0
             recorder.clear()
         await recorder.wait_for(ShutdownStep, step="server stopped", outcome="in order", timeout=1)

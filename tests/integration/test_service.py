@@ -1,4 +1,4 @@
-"""Services on a real broker: workers in processes of their own, several applications, and new code while tasks wait."""
+"""Test services on a real broker: worker processes, multiple applications, and deploys while tasks are queued."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ async def meet(others: int) -> int:
 
 
 class Application:
-    """A service in a module of its own, imported here, with workers in other processes."""
+    """A service in a separate module that is imported here and run by workers in other processes."""
 
     def __init__(self, fog: Fog, more: str = "") -> None:
         self._fog = fog
@@ -94,7 +94,7 @@ class Application:
         self.write(more)
 
     def write(self, more: str = "") -> None:
-        """Write its code, as a deploy does; processes that run keep what they have imported."""
+        """Write the module, as a deploy would. Running processes keep the code that they have imported."""
         self._path.write_text(CODE.format(name=self.name) + more)
 
     def load(self) -> ModuleType:
@@ -111,7 +111,7 @@ class Application:
 
 @pytest.fixture
 def fog(fog: Fog, monkeypatch: pytest.MonkeyPatch) -> Iterator[Fog]:
-    """Its services are those of this process too, and its folder is on the path."""
+    """Configure this process to use the same services as `fog`, and add its directory to `sys.path`."""
     for name, value in fog.services.environment().items():
         monkeypatch.setenv(name, value)
     monkeypatch.syspath_prepend(fog.folder)
@@ -141,7 +141,7 @@ async def dead_letters(services: Services) -> int:
         return (await bus.inspect(DLQ)).ready
 
 
-async def test_a_worker_runs_what_a_program_submits_and_its_tasks_submit_others(fog: Fog):
+async def test_worker_runs_submitted_tasks_that_submit_other_tasks(fog: Fog):
     app = Application(fog)
     code = app.load()
     worker = await app.worker()
@@ -151,7 +151,7 @@ async def test_a_worker_runs_what_a_program_submits_and_its_tasks_submit_others(
     assert (await worker.stop()).code == 0
 
 
-async def test_two_services_on_one_broker_never_get_each_others_tasks(fog: Fog):
+async def test_services_on_one_broker_never_receive_each_others_tasks(fog: Fog):
     one, other = Application(fog), Application(fog)
     await one.worker()
     await other.worker()
@@ -161,7 +161,7 @@ async def test_two_services_on_one_broker_never_get_each_others_tasks(fog: Fog):
     assert await dead_letters(fog.services) == 0
 
 
-async def test_tasks_wait_for_the_worker_that_knows_them_during_a_rolling_deploy(fog: Fog):
+async def test_new_tasks_wait_for_updated_worker_during_rolling_deploy(fog: Fog):
     app = Application(fog)
     old = await app.worker()
     app.write(NEW_TASK)
@@ -175,7 +175,7 @@ async def test_tasks_wait_for_the_worker_that_knows_them_during_a_rolling_deploy
     assert await dead_letters(fog.services) == 0
 
 
-async def test_a_worker_waits_for_its_resources_and_then_serves_tasks_events_and_calls(fog: Fog):
+async def test_worker_waits_for_resources_before_serving(fog: Fog):
     app = Application(fog, MESSAGING)
     code = app.load()
     async with code.service:
@@ -193,7 +193,7 @@ async def test_a_worker_waits_for_its_resources_and_then_serves_tasks_events_and
     assert (await worker.stop()).code == 0
 
 
-async def test_an_executor_runs_the_service_that_its_settings_name(fog: Fog):
+async def test_executor_runs_service_named_in_settings(fog: Fog):
     app = Application(fog)
     executor = fog.start("run", "tier-executor", "--tier", "light", TASKS__SERVICE=f"{app.module}:service")
     await executor.line(" is up ")
@@ -203,7 +203,7 @@ async def test_an_executor_runs_the_service_that_its_settings_name(fog: Fog):
     assert (await executor.stop()).code == 0
 
 
-async def test_a_worker_runs_as_many_waiting_tasks_at_once_as_it_is_told_to(fog: Fog):
+async def test_worker_runs_tasks_at_configured_concurrency(fog: Fog):
     app = Application(fog, MEETING)
     worker = fog.start("worker", f"{app.module}:service", "--concurrency", "20")
     await worker.line(" is up ")
@@ -213,7 +213,7 @@ async def test_a_worker_runs_as_many_waiting_tasks_at_once_as_it_is_told_to(fog:
         assert [await handle.result(timeout=30) for handle in handles] == [20] * 20
 
 
-async def test_a_task_of_a_service_is_submitted_from_a_shell(fog: Fog):
+async def test_service_task_can_be_submitted_from_shell(fog: Fog):
     app = Application(fog)
     await app.worker()
     done = await fog.run("submit", "--service", f"{app.module}:service", "double", "number=21")

@@ -29,19 +29,19 @@ async def opened(asked: Settings, up: anyio.Event) -> None:
     up.set()
 
 
-async def test_it_waits_for_the_queues_that_somebody_is_about_to_make(bare):
+async def test_role_waits_for_queues_to_be_created(bare):
     up = anyio.Event()
     with anyio.fail_after(2 * DEADLINE_S):
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(opened, settings(bare, DEADLINE_S), up)
-            with anyio.move_on_after(1.5):  # the second look is over by then, and nothing is there
+            with anyio.move_on_after(1.5):  # long enough for the second check to find no queues
                 await up.wait()
             assert not up.is_set()
             await apply_topology(bare)
             await up.wait()
 
 
-async def test_it_waits_for_its_user_as_well(services):
+async def test_role_waits_for_its_user_to_be_created(services):
     url = services.as_user("late", "late-password").amqp_url
     up = anyio.Event()
     try:
@@ -59,7 +59,7 @@ async def test_it_waits_for_its_user_as_well(services):
         services.api("DELETE", "/users/late")
 
 
-async def test_it_ends_with_the_same_words_when_the_time_is_over(bare):
+async def test_role_exits_with_original_error_after_timeout(bare):
     with raises(TopologyMismatch, "fogactors topology apply"):
         await opened(settings(bare, 1.0), anyio.Event())
     nobody = bare.as_user("nobody", "x").amqp_url
@@ -67,7 +67,7 @@ async def test_it_ends_with_the_same_words_when_the_time_is_over(bare):
         await opened(settings(bare, 1.0, nobody), anyio.Event())
 
 
-async def test_what_is_different_is_not_waited_for(services):
+async def test_topology_mismatch_fails_without_waiting(services):
     asked = settings(services, 10 * DEADLINE_S)
     wanted = topology_of(asked)
     other = replace(wanted.exchanges[0], type="headers")

@@ -1,4 +1,4 @@
-"""`fogactors status` on services that have the problems which it is to find."""
+"""Test that `fogactors status` detects problems on real services."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def own() -> Iterator[Own]:
 
 @pytest.fixture
 def alone(own: Own, tmp_path) -> Iterator[Fog]:
-    """Commands on services that no other test disturbs."""
+    """Provide a command runner for services that no other test uses."""
     fog = Fog(own.services, tmp_path)
     yield fog
     fog.clean_up()
@@ -47,7 +47,7 @@ async def found(services: Services) -> list[str]:
 
 
 async def see(services: Services, data: object, *, ends: bool = False) -> None:
-    """Wait for a problem, or for its end: what the management API tells is some seconds old."""
+    """Wait for a problem to appear or clear, because management API data lags by a few seconds."""
 
     async def is_seen() -> bool:
         await anyio.sleep(0.2)
@@ -56,7 +56,7 @@ async def see(services: Services, data: object, *, ends: bool = False) -> None:
     await eventually(is_seen, f"{'the end of ' if ends else ''}{data!r}")
 
 
-async def test_all_is_well_once_a_reaper_runs(alone):
+async def test_status_is_healthy_once_reaper_runs(alone):
     await see(alone.services, "no_reaper")
     ill = await alone.run("status")
     assert (ill.code, ill.err) == (1, "")
@@ -70,7 +70,7 @@ async def test_all_is_well_once_a_reaper_runs(alone):
 
 
 @pytest.mark.also_up
-async def test_tasks_without_a_worker_are_a_problem(fog):
+async def test_tasks_without_worker_are_reported(fog):
     async with connected(fog.services) as bus:
         await bus.publish(TASKS, "normal.heavy", Message(b"{}"))
 
@@ -82,12 +82,10 @@ async def test_tasks_without_a_worker_are_a_problem(fog):
         command = "fogactors run tier-executor --tier heavy --import MODULE"
         return ("no_worker", Mentions("tasks.normal.heavy", 1), command) in problems
 
-    await eventually(
-        names_the_command, "the problem and its command"
-    )  # the management API may still tell of the time before
+    await eventually(names_the_command, "the problem and its command")  # the management API may still return stale data
 
 
-async def test_a_full_queue_is_a_problem(alone):
+async def test_full_queue_is_reported(alone):
     vhost = quote(alone.services.vhost, safe="")
     policy = {"pattern": r"^tasks\.normal$", "definition": {"max-length": 2}, "apply-to": "queues"}
     alone.services.api("PUT", f"/operator-policies/{vhost}/small", policy)
@@ -99,14 +97,14 @@ async def test_a_full_queue_is_a_problem(alone):
     alone.services.api("DELETE", f"/operator-policies/{vhost}/small")
 
 
-async def test_results_that_the_store_did_not_take_are_a_problem(alone):
+async def test_unstored_results_are_reported(alone):
     async with connected(alone.services) as bus:
         await bus.publish(RESULTS, RESULTS_PENDING, Message(b"{}"))
         await see(alone.services, ("results_pending", 1))
         await bus.purge(RESULTS_PENDING)
 
 
-async def test_a_memory_alarm_is_a_problem(own):
+async def test_memory_alarm_is_reported(own):
     await own.broker.ctl("set_vm_memory_high_watermark", "0")
     try:
         await see(own.services, ("broker_alarm", "memory"))
@@ -114,7 +112,7 @@ async def test_a_memory_alarm_is_a_problem(own):
         await own.broker.ctl("set_vm_memory_high_watermark", "0.6")
 
 
-async def test_a_wrong_clock_is_a_problem(own):
+async def test_clock_skew_is_reported(own):
     async with open_store(own.services) as store:
         beat = Heartbeat(node="edge7", role="tier-executor-light", at=store.clock.now(), clock_skew_s=3600.0)
         writer = store.heartbeat_writer()
@@ -128,21 +126,21 @@ async def test_a_wrong_clock_is_a_problem(own):
     ("setting", "value", "normal", "text"),
     [("maxmemory", "1mb", "0", "store_full"), ("min-replicas-to-write", "1", "0", "store_unwritable")],
 )
-async def test_a_store_that_takes_no_writes_is_a_problem(own, setting, value, normal, text):
+async def test_store_that_rejects_writes_is_reported(own, setting, value, normal, text):
     with redis.Redis.from_url(own.services.redis_url) as client:
         client.config_set(setting, value)
         await see(own.services, text)
         client.config_set(setting, normal)
 
 
-async def test_a_store_that_is_a_replica_is_a_problem(own):
+async def test_replica_store_is_reported(own):
     with redis.Redis.from_url(own.services.redis_url) as client:
         client.execute_command("REPLICAOF", "127.0.0.1", "1")
         await see(own.services, "store_is_replica")
         client.execute_command("REPLICAOF", "NO", "ONE")
 
 
-async def test_services_that_are_down_are_told_one_by_one(own):
+async def test_unavailable_services_are_reported_individually(own):
     await own.redis.kill9()
     await see(own.services, "store_unavailable")
     await own.broker.kill9()

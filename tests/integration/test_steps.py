@@ -1,4 +1,4 @@
-"""Steps on workers in processes of their own."""
+"""Test steps on workers in separate processes."""
 
 import pytest
 
@@ -30,7 +30,7 @@ async def relay(ctx: Context = Context()) -> list[int]:
 """
 
 
-async def test_another_worker_continues_behind_the_steps_of_a_killed_one(fog: Fog):
+async def test_another_worker_resumes_after_completed_steps_of_killed_worker(fog: Fog):
     app = Application(fog, TASK)
     code, first = app.load(), await app.worker()
     async with code.service:

@@ -1,4 +1,4 @@
-"""A queue of tasks on a broker of its own, which is restarted and killed."""
+"""Test a task queue on a dedicated broker that is restarted and killed."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def own():
 
 
 @pytest.mark.parametrize("kill", [False, True])
-async def test_nothing_that_was_submitted_is_lost_when_the_broker_restarts(own: Own, kill: bool):
+async def test_submitted_tasks_survive_broker_restart(own: Own, kill: bool):
     url, store, events = own.services.amqp_url, own.services.redis_url, Events()
     recorder, first, runs = EventRecorder(events), True, list[int]()
     async with (
@@ -40,7 +40,7 @@ async def test_nothing_that_was_submitted_is_lost_when_the_broker_restarts(own: 
         async def handle(task: QueueTask[int]) -> int:
             runs.append(task.data)
             if first:
-                await anyio.sleep_forever()  # until its connection is lost, and with it this run
+                await anyio.sleep_forever()  # cancelled when the connection is lost
             return task.data
 
         await worker.start(concurrency=2)
@@ -50,7 +50,7 @@ async def test_nothing_that_was_submitted_is_lost_when_the_broker_restarts(own: 
         async with anyio.create_task_group() as tasks:
 
             async def submit() -> None:
-                """Meanwhile: each ends in time, with the broker's word or an error; with a key it can be repeated."""
+                """Submit during the outage. Each call returns or fails promptly, and its key makes retries safe."""
                 for number in range(21, 24):
                     while len(handles) == number:
                         try:

@@ -1,4 +1,4 @@
-"""TLS to a real broker, its management API and a real Redis: on by one switch, off by default, and no way around it."""
+"""Test TLS to a real broker, its management API and Redis. One setting enables it, and it cannot be bypassed."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
 @dataclass(frozen=True)
 class Secure:
-    """`services`: URLs as of servers that are plain."""
+    """TLS-only servers. The URLs in `services` use the plaintext schemes."""
 
     broker: TlsRabbitMQ
     redis: TlsRedis
@@ -70,7 +70,7 @@ def fog(tmp_path: Path) -> Iterator[Fog]:
 
 
 @pytest.mark.slow
-async def test_the_main_job_goes_its_way_over_tls(fog: Fog, secure: Secure):
+async def test_tasks_run_over_tls(fog: Fog, secure: Secure):
     on = secure.on()
     applied = await fog.run("topology", "apply", **on)
     assert applied.code == 0, applied
@@ -101,7 +101,7 @@ async def test_the_main_job_goes_its_way_over_tls(fog: Fog, secure: Secure):
         assert (await command.stop()).code == 0
 
 
-async def test_a_plain_client_gets_nowhere(fog: Fog, secure: Secure):
+async def test_plaintext_client_cannot_connect(fog: Fog, secure: Secure):
     done = await fog.run("run", "dlq-reaper", services=secure.services, BUS__BOOT_WAIT_S="1")
     assert done.code == 2, done
     assert done.said[0] == Mentions("AMQP")
@@ -116,7 +116,7 @@ async def test_a_plain_client_gets_nowhere(fog: Fog, secure: Secure):
         await store.close()
 
 
-async def test_servers_that_another_authority_has_signed_are_refused_in_one_line(fog: Fog, secure: Secure):
+async def test_untrusted_certificate_is_rejected_with_one_line_error(fog: Fog, secure: Secure):
     wrong = secure.on(secure.foreign)
     for words in (("run", "dlq-reaper"), ("topology", "diff")):
         done = await fog.run(*words, **wrong)
@@ -131,13 +131,13 @@ async def test_servers_that_another_authority_has_signed_are_refused_in_one_line
         await store.close()
 
 
-async def test_tls_to_servers_that_are_plain_is_refused(fog: Fog, secure: Secure, shared_services: Services):
+async def test_tls_connection_to_plaintext_servers_fails(fog: Fog, secure: Secure, shared_services: Services):
     done = await fog.run("run", "dlq-reaper", **{**secure.on(), "services": shared_services})
     assert done.code == 2, done
     assert done.said[0] == Mentions("TLS")
 
 
-async def test_the_name_in_the_certificate_counts(fog: Fog, secure: Secure):
+async def test_certificate_hostname_is_verified(fog: Fog, secure: Secure):
     services = secure.services
     other_name = Services(services.amqp_url.replace("127.0.0.1", "127.1"), "", services.redis_url)
     done = await fog.run("run", "dlq-reaper", **{**secure.on(), "services": other_name})

@@ -1,5 +1,4 @@
-"""`fogactors topology` against a real broker: what is there, made so, compared, exported; and roles that meet
-another."""
+"""Test the `fogactors topology` commands on a real broker, and roles that find a mismatched topology."""
 
 from __future__ import annotations
 
@@ -26,12 +25,12 @@ COUNT = "21 exchanges, 33 queues, 24 bindings"
 
 @pytest.fixture
 def command(command, bare) -> Callable[..., Done]:
-    """Against a virtual host of each test's own, with nothing in it."""
+    """Run commands against a separate, empty virtual host for each test."""
     return lambda *words, **more: command(*words, **{"services": bare, **more})
 
 
 class Operator:
-    """Somebody who changes things by hand."""
+    """An operator who changes the topology manually."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
@@ -53,7 +52,7 @@ class Operator:
         self._services.api("PUT", f"/policies/{self._vhost}/{name}", {**body, "definition": definition})
 
 
-def test_show_asks_no_broker(command):
+def test_show_does_not_contact_broker(command):
     nowhere = Services("amqp://nobody@127.0.0.1:1/fog", "", "redis://127.0.0.1:1")
     shown = command("topology", "show", services=nowhere)  # in 80 columns
     assert (shown.code, shown.err) == (0, "")
@@ -64,7 +63,7 @@ def test_show_asks_no_broker(command):
 
 
 @pytest.mark.versions
-def test_apply_makes_it_and_may_be_repeated(command, bare):
+def test_apply_creates_topology_and_is_idempotent(command, bare):
     before = command("topology", "diff")
     assert (before.code, before.err) == (2, "")
     assert Mentions("tasks.normal", "quorum") in before.out.splitlines()
@@ -78,7 +77,7 @@ def test_apply_makes_it_and_may_be_repeated(command, bare):
     assert (diff.code, diff.out) == (0, Mentions(COUNT))
 
 
-def test_diff_names_each_thing_that_was_changed_by_hand(command, bare):
+def test_diff_lists_each_manual_change(command, bare):
     anyio.run(apply_topology, bare)
     operator = Operator(bare)
     operator.set_policy("fog.metrics.node", r"^metrics\.node$", max_length=5, delivery_limit=-1, overflow="drop-head")
@@ -123,8 +122,8 @@ def test_diff_names_each_thing_that_was_changed_by_hand(command, bare):
 
 
 @pytest.mark.versions
-def test_limits_that_an_operator_policy_lowers_are_told(command, bare):
-    """Somebody above us has set it, and our policies look right: tasks would vanish after two seconds."""
+def test_limits_lowered_by_operator_policy_are_reported(command, bare):
+    """An operator policy would expire tasks after two seconds, even though our policies look correct."""
     anyio.run(apply_topology, bare)
     path = f"/operator-policies/{quote(bare.vhost, safe='')}/platform"
     definition = {"message-ttl": 2000, "max-length": 1_000_000}
@@ -138,8 +137,8 @@ def test_limits_that_an_operator_policy_lowers_are_told(command, bare):
 
 
 @pytest.mark.versions
-def test_a_blank_broker_that_loads_the_export_lets_its_owner_in(command, bare, tmp_path):
-    """With definitions at its first boot a broker makes no user of its own."""
+def test_owner_can_log_in_after_blank_broker_loads_export(command, bare, tmp_path):
+    """A broker that loads definitions on first boot does not create a default user."""
     definitions = tmp_path / "definitions.json"
     with user(bare, "") as owner:
         name = urlsplit(owner.management_url).username
@@ -152,11 +151,11 @@ def test_a_blank_broker_that_loads_the_export_lets_its_owner_in(command, bare, t
         assert (applied.code, json.loads(applied.out)) == (0, {"mended": 0, "left": []})
 
 
-# -- roles on a broker that has another
+# -- roles on a broker with a different topology
 
 
 @pytest.mark.parametrize("kind", ["classic", "stream"])
-def test_a_role_on_a_queue_of_another_type_ends_with_one_line(command, bare, kind):
+def test_role_exits_with_one_line_on_queue_type_mismatch(command, bare, kind):
     anyio.run(apply_topology, bare)
     operator = Operator(bare)
     operator.delete_queue("tasks.normal")
@@ -168,7 +167,7 @@ def test_a_role_on_a_queue_of_another_type_ends_with_one_line(command, bare, kin
     assert done.err == Mentions("fogactors topology diff")
 
 
-def test_a_role_without_a_queue_ends_with_one_line(command, bare):
+def test_role_exits_with_one_line_on_missing_queue(command, bare):
     anyio.run(apply_topology, bare)
     operator = Operator(bare)
     operator.delete_queue("retry.16")
@@ -182,12 +181,12 @@ def test_a_role_without_a_queue_ends_with_one_line(command, bare):
     assert done.err == Mentions(1, "fogactors topology diff")
 
 
-# -- users who may not
+# -- users with restricted permissions
 
 
 @contextmanager
 def user(services: Services, tags: str, **permissions: str) -> Iterator[Services]:
-    """The same broker, as somebody who may do this and nothing else."""
+    """Provide the same services as a user that has only these permissions."""
     name = f"fog-test-{uuid4().hex[:6]}"
     services.api("PUT", f"/users/{name}", {"password": "a/b@c", "tags": tags})
     try:
@@ -201,7 +200,7 @@ def user(services: Services, tags: str, **permissions: str) -> Iterator[Services
         services.api("DELETE", f"/users/{name}")
 
 
-def test_a_user_without_permissions_may_look(command, bare):
+def test_user_without_permissions_can_inspect_topology(command, bare):
     anyio.run(apply_topology, bare)
     with user(bare, "management") as watcher:
         diff = command("topology", "diff", services=watcher)
@@ -209,7 +208,7 @@ def test_a_user_without_permissions_may_look(command, bare):
 
 
 @pytest.mark.parametrize("tags", ["management", "policymaker", ""])
-def test_apply_without_the_permission_is_one_line(command, bare, tags):
+def test_apply_without_permission_prints_one_line_error(command, bare, tags):
     with user(bare, tags, read=".*", write=".*") as poor:
         done = command("topology", "apply", services=poor)
     assert (done.code, done.out, len(done.err.splitlines())) == (2, "", 1), done.err
@@ -218,8 +217,8 @@ def test_apply_without_the_permission_is_one_line(command, bare, tags):
 
 
 @pytest.mark.asyncio
-async def test_an_executor_needs_no_permission_to_configure(fog):
-    """But for its own queue on the control exchange."""
+async def test_executor_needs_no_configure_permission(fog):
+    """The only exception is the executor's queue on the control exchange."""
     with user(fog.services, "", configure=r"^ctl\..*$", write=".*", read=".*") as worker:
         executor = await fog.executor(services=worker)
         assert (await fog.submit("add", "a=1", services=worker)).out == "2\n"
@@ -238,7 +237,7 @@ async def test_an_executor_needs_no_permission_to_configure(fog):
         ("", 3, (15672, "[bus] management_url")),
     ],
 )
-def test_a_wrong_management_url_is_one_line(command, bare, url, code, says):
+def test_wrong_management_url_prints_one_line_error(command, bare, url, code, says):
     login, _, place = bare.management_url.partition("://")[2].rpartition("@")
     url = url.format(login=login, place=place, broker=bare.address)
     done = command("topology", "diff", services=replace(bare, management_url=url))
@@ -247,7 +246,7 @@ def test_a_wrong_management_url_is_one_line(command, bare, url, code, says):
     assert login.partition(":")[2] not in done.err
 
 
-def test_a_virtual_host_that_is_not_there_is_one_line(command, bare):
+def test_missing_virtual_host_prints_one_line_error(command, bare):
     done = command("topology", "apply", services=bare.in_vhost("/nope"))
     assert (done.code, len(done.err.splitlines())) == (2, 1), done.err
     assert done.err == Mentions("/nope")

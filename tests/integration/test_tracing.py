@@ -57,7 +57,7 @@ with traced("00-{TRACE}-{SPAN}-01"):
 """
 
 
-async def test_one_trace_spans_a_program_a_worker_and_its_worker_process(fog: Fog):
+async def test_one_trace_spans_program_worker_and_worker_process(fog: Fog):
     (fog.folder / "shop.py").write_text(SHOP)
     worker = fog.start("worker", "shop:shop")
     await worker.line(" is up ")
@@ -66,7 +66,7 @@ async def test_one_trace_spans_a_program_a_worker_and_its_worker_process(fog: Fo
         await anyio.run_process([sys.executable, "-c", PROGRAM], cwd=fog.folder, env=environment, stderr=None)
     for text in ("ordering", "drawing", "TaskDeadLettered"):
         assert json.loads(await worker.line(text))["trace_id"] == TRACE
-    assert (await worker.stop()).code == 0  # each process exports its last spans when it ends
+    assert (await worker.stop()).code == 0  # each process exports its remaining spans on exit
 
     spans = [json.loads(line) for file in fog.folder.glob("*.spans") for line in file.read_text().splitlines()]
     names = {f"0x{SPAN}": "request"} | {span["context"]["span_id"]: span["name"] for span in spans}

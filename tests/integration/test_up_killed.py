@@ -1,4 +1,4 @@
-"""`fogactors up` is killed again and again while a program submits tasks to it, and a worker runs them."""
+"""Kill `fogactors up` repeatedly while a program submits tasks and a worker runs them."""
 
 from __future__ import annotations
 
@@ -45,12 +45,12 @@ async def submit(confirmed: dict[Handle[int], int], seen: dict[Handle[int], Task
             handle = await square.submit(number)
             confirmed[handle] = number
             seen[handle] = await handle.outcome(timeout=1)
-        except FogError:  # there is none at the moment
+        except FogError:  # `fogactors up` is currently down
             await anyio.sleep(0.01)
 
 
 async def play(data: Path, sync: str, kills: int, end: Callable[[Process], Awaitable[None]]) -> None:
-    """Submit tasks to one process after the other, and check that each confirmed one has its result."""
+    """Submit tasks across repeated restarts, and check that every confirmed task has a result."""
     seed = random.SystemRandom().getrandbits(32)
     print(f"random.Random({seed})")  # noqa: T201 - pytest shows it when the test fails
     rng, confirmed, seen = random.Random(seed), dict[Handle[int], int](), dict[Handle[int], TaskResult]()
@@ -70,7 +70,7 @@ async def play(data: Path, sync: str, kills: int, end: Callable[[Process], Await
             assert len(seen) > 10 * kills
             for handle, number in confirmed.items():
                 assert await handle.result(timeout=60) == number**2
-                # A second run would have another time.
+                # A second run would have different timestamps.
                 assert seen.get(handle) in (None, await handle.outcome(timeout=60))
     finally:
         await kill(worker)
@@ -79,15 +79,15 @@ async def play(data: Path, sync: str, kills: int, end: Callable[[Process], Await
 
 @pytest.fixture(autouse=True)
 def quiet(monkeypatch):
-    monkeypatch.setenv("FOGACTORS_LOG__LEVEL", "error")  # nobody reads the pipe
+    monkeypatch.setenv("FOGACTORS_LOG__LEVEL", "error")  # the output pipe is never read
 
 
 @pytest.mark.parametrize("kills", [5, pytest.param(100, marks=pytest.mark.slow)])
-async def test_no_confirmed_task_is_lost_or_recorded_twice_when_it_is_killed(tmp_path, kills):
+async def test_kills_never_lose_or_duplicate_confirmed_tasks(tmp_path, kills):
     await play(tmp_path, "normal", kills, kill)
 
 
-async def test_no_confirmed_task_is_lost_when_the_power_is_cut(tmp_path):
+async def test_confirmed_tasks_survive_power_failure(tmp_path):
     disk = MortalDisk(tmp_path / "data")
     disk.folder.mkdir()
     try:

@@ -1,4 +1,4 @@
-"""`fogactors up` with many calls and many delayed tasks. What else users ask for is tested there, too: `also_up`."""
+"""Test `fogactors up` with many calls and delayed tasks. Tests marked `also_up` cover the other required behaviors."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def up(tmp_path: Path) -> Iterator[Instance]:
         process.communicate()
 
 
-async def test_a_hundred_calls_run_at_once(up: Instance):
+async def test_hundred_calls_run_concurrently(up: Instance):
     async with RPCServer(up.url, "slow", concurrency=100) as server, RPCClient(up.url) as client:
 
         @server.handler
@@ -53,14 +53,14 @@ async def test_a_hundred_calls_run_at_once(up: Instance):
                     calls.start_soon(client.call, "slow", number)
             return time.monotonic() - began
 
-        # The best of a few, because other processes of the machine take their share of any single one.
+        # Use the best of several runs, because other processes on the machine can slow down any single run.
         assert min([await burst() for _ in range(5)]) < 0.5
 
 
-async def test_many_delayed_tasks_are_on_disk_and_hold_up_no_short_one(up: Instance):
+async def test_many_delayed_tasks_stay_on_disk_without_blocking_short_delays(up: Instance):
     rng, memory = random.Random(8), psutil.Process(up.pid).memory_info
     async with submitting(Services(up.url, "", up.url)) as submitter:
-        await all_on_time(await submit_short(submitter, 1.0), 1.0)  # so that all is imported and connected
+        await all_on_time(await submit_short(submitter, 1.0), 1.0)  # warms up imports and connections
         before = memory().rss
         await submit_many(submitter, [rng.uniform(1, DAY_S) for _ in range(10_000)])
         await all_on_time(await submit_short(submitter, 1.0), 1.0)

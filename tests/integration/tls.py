@@ -1,4 +1,4 @@
-"""Servers that speak TLS and nothing else, with certificates of a private authority."""
+"""TLS-only servers with certificates from a private certificate authority."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def _openssl(*words: str | Path) -> None:
 
 
 def make_authority(folder: Path, name: str) -> Path:
-    """A certificate authority; its certificate, with the key beside it."""
+    """Create a certificate authority and return its certificate's path. The key is in the same directory."""
     ca = folder / f"{name}.pem"
     curve = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-days", "2")
     _openssl("req", "-x509", *curve, "-keyout", ca.with_suffix(".key"), "-out", ca, "-subj", f"/CN={name}")
@@ -31,7 +31,7 @@ def make_authority(folder: Path, name: str) -> Path:
 
 
 def make_certificate(ca: Path, name: str) -> tuple[Path, Path]:
-    """A certificate for this machine's loopback, signed by the authority, and its key."""
+    """Create a loopback certificate signed by `ca`, and return the paths of the certificate and its key."""
     certificate, key, request = (ca.parent / f"{name}{end}" for end in (".crt", ".key.pem", ".csr"))
     curve = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes")
     _openssl("req", "-new", *curve, "-keyout", key, "-out", request, "-subj", f"/CN={name}", "-addext", _NAMES)
@@ -41,7 +41,7 @@ def make_certificate(ca: Path, name: str) -> tuple[Path, Path]:
 
 
 def copy_into(home: Path, ca: Path, name: str) -> None:
-    """Where the server finds them: it may see nothing but its own folder."""
+    """Copy the certificates and key into the server's directory, which may be the only one that it can access."""
     certificate, key = make_certificate(ca, name)
     for source, target in ((ca, "ca.pem"), (certificate, "cert.pem"), (key, "key.pem")):
         (home / target).write_bytes(source.read_bytes())
@@ -49,7 +49,7 @@ def copy_into(home: Path, ca: Path, name: str) -> None:
 
 
 class TlsRabbitMQ(RabbitMQ):
-    """AMQP and the management API over TLS, on the ports that are plain elsewhere; nothing is plain."""
+    """A RabbitMQ server that serves AMQP and the management API only over TLS, on the usual plaintext ports."""
 
     def __init__(self, ca: Path, version: str = "4.3") -> None:
         files = {"cacertfile": f"{HOME}/ca.pem", "certfile": f"{HOME}/cert.pem", "keyfile": f"{HOME}/key.pem"}
@@ -101,7 +101,7 @@ class TlsRabbitMQ(RabbitMQ):
 
 
 class TlsRedis(RedisServer):
-    """Over TLS, on its one port."""
+    """A Redis server whose only port uses TLS."""
 
     def __init__(self, ca: Path) -> None:
         files = {"tls-ca-cert-file": "ca.pem", "tls-cert-file": "cert.pem", "tls-key-file": "key.pem"}

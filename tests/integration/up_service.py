@@ -1,4 +1,4 @@
-"""A service whose worker is a process of its own beside `fogactors up`."""
+"""A service whose worker runs in a separate process alongside `fogactors up`."""
 
 from fogactors import Service
 

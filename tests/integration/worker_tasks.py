@@ -1,4 +1,4 @@
-"""Tasks for executors in processes of their own, which import this module."""
+"""Tasks that executor subprocesses import."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from fogactors.tasks.task import task
 
 @task
 def wait_once(folder: Path) -> int:
-    """Leaves a file for each run, named by its number. The first run waits for a file `go`, the others do not."""
+    """Create a numbered file for each run. Only the first run waits for a file named `go`."""
     number = len(list(folder.glob("run *"))) + 1
     (folder / f"run {number}").touch()
     while number == 1 and not (folder / "go").exists():
@@ -22,7 +22,7 @@ def wait_once(folder: Path) -> int:
 
 @task(retry=RetryPolicy(attempts=2, first_s=1.0))
 def fail(folder: Path, until: int = 1_000) -> int:
-    """Leaves a file for each run, named by its number, and fails until the given one. The first waits for `go`."""
+    """Create a numbered file for each run, and fail until run `until`. The first run waits for a file named `go`."""
     number = len(list(folder.glob("run *"))) + 1
     (folder / f"run {number}").touch()
     while number == 1 and not (folder / "go").exists():
@@ -34,7 +34,7 @@ def fail(folder: Path, until: int = 1_000) -> int:
 
 @task
 async def block_loop(seconds: float) -> float:
-    """What a handler must not do."""
+    """Block the event loop, which a handler must never do."""
     time.sleep(seconds)  # noqa: ASYNC251
     return seconds
 

@@ -1,4 +1,4 @@
-"""What the tests of messaging share."""
+"""Shared helpers for the messaging tests."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ import anyio
 import anyio.from_thread
 
 DEADLINE_S = 15.0
-"""How long a test waits for what must come. Never reached when the code is right."""
+"""The timeout for an expected event, in seconds. A passing test never reaches it."""
 
 
 class Got:
-    """Collects, and can be waited for."""
+    """A collector that a test can wait on."""
 
     def __init__(self) -> None:
         self.all: list[Any] = []
@@ -24,14 +24,14 @@ class Got:
         self._came.set()
 
     async def hear(self, item: Any) -> None:
-        """The same, as a handler that runs in the loop."""
+        """Add an item. Use this method as an async handler."""
         self.add(item)
 
     def add_from_thread(self, item: Any) -> None:
         anyio.from_thread.run_sync(self.add, item)
 
     async def wait(self, count: int) -> list[Any]:
-        """All of them, once there are `count` at least."""
+        """Wait for at least `count` items and return all items."""
         with anyio.move_on_after(DEADLINE_S):
             while len(self.all) < count:
                 self._came = anyio.Event()
@@ -41,5 +41,5 @@ class Got:
 
 
 def word() -> str:
-    """The first word of this test's own event types, so that tests share a broker without meeting."""
+    """Return a unique event type prefix, so that tests can share a broker without interfering."""
     return f"t{uuid4().hex[:8]}"

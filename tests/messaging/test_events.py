@@ -1,4 +1,4 @@
-"""The event bus: on the embedded broker and on RabbitMQ alike. What goes wrong is in `test_events_trouble.py`."""
+"""The event bus, on both the embedded broker and RabbitMQ. See `test_events_faults.py` for failures."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ async def bus_at(backend: Backend, source: str = "shop", **options: Any) -> Asyn
         yield bus
 
 
-# -- who gets what
+# -- routing
 
 
-async def test_each_group_gets_all_and_its_processes_share(open_backend: OpenBackend):
+async def test_each_group_receives_all_events_shared_among_its_processes(open_backend: OpenBackend):
     async with (
         open_backend() as backend,
         bus_at(backend) as publisher,
@@ -60,7 +60,7 @@ async def test_each_group_gets_all_and_its_processes_share(open_backend: OpenBac
         assert [event.data["n"] for event in got["other"].all] == list(range(41))
 
 
-async def test_the_envelope_says_who_when_and_what(open_backend: OpenBackend):
+async def test_envelope_contains_source_time_and_type(open_backend: OpenBackend):
     async with open_backend() as backend, bus_at(backend, "fabrication") as bus:
         s, got = word(), Got()
         await bus.subscribe(f"{s}.#", got.hear, group="audit")
@@ -77,7 +77,7 @@ async def test_the_envelope_says_who_when_and_what(open_backend: OpenBackend):
         assert event.timestamp.utcoffset() == timedelta(0)
 
 
-async def test_events_wait_while_no_process_of_the_group_runs(open_backend: OpenBackend):
+async def test_events_stay_queued_while_group_has_no_consumer(open_backend: OpenBackend):
     async with open_backend() as backend, bus_at(backend) as publisher:
         s, got = word(), Got()
         async with bus_at(backend, "audit") as bus:
@@ -94,10 +94,10 @@ async def test_events_wait_while_no_process_of_the_group_runs(open_backend: Open
         assert [event.data for event in got.all] == [1, 2]
 
 
-async def test_without_a_group_a_process_gets_new_events_only(open_backend: OpenBackend):
+async def test_subscriber_without_group_receives_only_new_events(open_backend: OpenBackend):
     async with open_backend() as backend, bus_at(backend) as bus, bus_at(backend) as other:
         s, got, also = word(), Got(), Got()
-        await bus.publish(f"{s}.one", 1)  # nobody listens, which is no error
+        await bus.publish(f"{s}.one", 1)  # Publishing without subscribers is not an error.
         subscription = await bus.subscribe(f"{s}.*", got.hear)
         await bus.subscribe(f"{s}.*", also.hear)
         await other.subscribe(f"{s}.*", also.hear)
@@ -111,7 +111,7 @@ async def test_without_a_group_a_process_gets_new_events_only(open_backend: Open
         assert [event.data for event in got.all] == [2]
 
 
-async def test_a_declared_queue_is_read_as_it_is(open_backend: OpenBackend):
+async def test_declared_queue_is_consumed_unchanged(open_backend: OpenBackend):
     async with open_backend() as backend, bus_at(backend) as bus:
         s, got = word(), Got()
         queue = f"{s}.audit"
@@ -122,7 +122,7 @@ async def test_a_declared_queue_is_read_as_it_is(open_backend: OpenBackend):
         await bus.publish(f"{s}.model.made")
         await bus.publish(f"{s}.print.started")
         await got.wait(1)
-        await subscription.unsubscribe(forget=True)  # not ours to delete
+        await subscription.unsubscribe(forget=True)  # The subscription does not own the queue.
         assert (await bus.session.bus.inspect(queue)).ready == 0
         assert [(event.event_type, event.data) for event in got.all] == [(f"{s}.print.started", {})]
 
@@ -136,7 +136,7 @@ async def test_unsubscribe_with_forget_deletes_the_queue(open_backend: OpenBacke
         subscription = await bus.subscribe(f"{s}.#", got.hear, group="audit")
         await got.wait(1)
         await bus.unsubscribe(subscription, forget=True)
-        await bus.unsubscribe(subscription, forget=True)  # gone already
+        await bus.unsubscribe(subscription, forget=True)  # The queue is already deleted.
         await bus.publish(f"{s}.two", 2)
         await bus.subscribe(f"{s}.#", got.hear, group="audit")
         await bus.publish(f"{s}.three", 3)
@@ -157,7 +157,7 @@ class Made:
     at: datetime
 
 
-async def test_data_has_the_type_that_the_handler_asks_for(open_backend: OpenBackend):
+async def test_data_is_converted_to_annotated_type(open_backend: OpenBackend):
     async with open_backend() as backend, bus_at(backend) as bus:
         s, got = word(), Got()
 
@@ -181,7 +181,7 @@ async def test_data_has_the_type_that_the_handler_asks_for(open_backend: OpenBac
         assert got.all == [Started("print_123"), Made(at), Made(at)]
 
 
-async def test_a_plain_handler_runs_in_a_thread_and_blocks_no_other(open_backend: OpenBackend):
+async def test_sync_handler_runs_in_thread_without_blocking_others(open_backend: OpenBackend):
     async with open_backend() as backend, bus_at(backend) as bus:
         s, got, threads, go = word(), Got(), list[int](), threading.Event()
 
@@ -220,7 +220,7 @@ async def test_any_callable_can_handle_events():
         assert set(got.all) == {"partial", "lambda", 7}
 
 
-async def test_one_at_a_time_in_order_or_several_at_once(open_backend: OpenBackend):
+async def test_events_are_handled_in_order_or_concurrently(open_backend: OpenBackend):
     async with open_backend() as backend, bus_at(backend) as bus:
         s, got = word(), Got()
         running, most = {"one": 0, "many": 0}, {"one": 0, "many": 0}
@@ -247,13 +247,13 @@ async def test_one_at_a_time_in_order_or_several_at_once(open_backend: OpenBacke
         assert [number for name, number in got.all if name == "one"] == list(range(20))
 
 
-async def test_handlers_pass_the_correlation_id_on(open_backend: OpenBackend):
+async def test_handlers_propagate_correlation_id(open_backend: OpenBackend):
     async with open_backend() as backend, bus_at(backend) as bus:
         s, got = word(), Got()
         heard: list[str | None] = []
 
         async def first(event: Event[Any]) -> None:
-            async with anyio.create_task_group() as tasks:  # and into what a handler starts
+            async with anyio.create_task_group() as tasks:  # The ID also propagates to child tasks.
                 tasks.start_soon(bus.publish, f"{s}.second", event.data)
 
         def second(event: Event[Any]) -> None:
@@ -280,7 +280,7 @@ async def test_handlers_pass_the_correlation_id_on(open_backend: OpenBackend):
 
 
 @pytest.mark.parametrize("concurrency", [1, 4])
-async def test_the_same_event_is_handled_once_per_group(open_backend: OpenBackend, concurrency: int):
+async def test_same_event_is_handled_once_per_group(open_backend: OpenBackend, concurrency: int):
     async with open_backend() as backend, bus_at(backend) as bus:
         s, got, other = word(), Got(), Got()
 
@@ -300,7 +300,7 @@ async def test_the_same_event_is_handled_once_per_group(open_backend: OpenBacken
         assert subscription.stats.handled == 2
 
 
-async def test_with_a_store_the_processes_of_a_group_drop_each_others_duplicates(open_backend: OpenBackend):
+async def test_store_deduplicates_events_across_processes_of_group(open_backend: OpenBackend):
     async with open_backend() as backend:
         s, got = word(), Got()
         for process in ("one", "two"):
@@ -316,7 +316,7 @@ async def test_with_a_store_the_processes_of_a_group_drop_each_others_duplicates
         assert len(got.all) == 2
 
 
-async def test_without_a_window_no_duplicate_is_dropped(open_backend: OpenBackend):
+async def test_duplicates_are_kept_without_dedup_window(open_backend: OpenBackend):
     async with open_backend() as backend, bus_at(backend, dedup_window_s=0) as bus:
         s, got = word(), Got()
         await bus.subscribe(f"{s}.#", got.hear, group="audit")
@@ -325,10 +325,10 @@ async def test_without_a_window_no_duplicate_is_dropped(open_backend: OpenBacken
         await got.wait(2)
 
 
-# -- what is refused
+# -- invalid usage
 
 
-async def test_invalid_arguments_are_refused_at_once(open_backend: OpenBackend):
+async def test_invalid_arguments_are_rejected_immediately(open_backend: OpenBackend):
     async with open_backend() as backend, bus_at(backend, max_body=500) as bus:
         s, got = word(), Got()
         for wrong in ("", "a..b", "a b", "a.*", "#"):
@@ -354,7 +354,7 @@ async def test_invalid_arguments_are_refused_at_once(open_backend: OpenBackend):
             await bus.subscribe(f"{s}.#", got.hear, group="a")
 
 
-async def test_a_missing_exchange_is_named(open_backend: OpenBackend):
+async def test_error_names_missing_exchange(open_backend: OpenBackend):
     async with open_backend() as backend:
         with raises(TopologyMismatch, "kitty.nothing"):
             async with bus_at(backend, exchange="kitty.nothing"):
@@ -367,7 +367,7 @@ async def test_a_missing_exchange_is_named(open_backend: OpenBackend):
             await EventBus(backend.url, source="shop").publish("a.b")
 
 
-async def test_an_event_of_another_language_needs_only_the_required_fields(open_backend: OpenBackend):
+async def test_event_from_other_language_needs_only_required_fields(open_backend: OpenBackend):
     async with open_backend() as backend, bus_at(backend) as bus:
         s, got = word(), Got()
         await bus.subscribe(f"{s}.#", got.hear, group="audit")

@@ -1,4 +1,4 @@
-"""The event bus when something goes wrong, on the embedded broker and on RabbitMQ alike."""
+"""Event bus failures, on both the embedded broker and RabbitMQ."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def bus_at(
 
 
 async def letters(bus: EventBus, count: int, of: str) -> list[DeadLetter]:
-    """So many dead letters of one test's own, which lie in `dlq` because no reaper runs here."""
+    """Return `count` dead letters of this test. They remain in `dlq` because no reaper is running."""
     found: dict[str, DeadLetter] = {}
 
     def take(delivery: Delivery) -> None:
@@ -58,7 +58,7 @@ async def letters(bus: EventBus, count: int, of: str) -> list[DeadLetter]:
 
 
 @pytest.mark.asyncio
-async def test_a_failing_event_is_retried_then_a_dead_letter_and_blocks_no_other(open_backend: OpenBackend):
+async def test_failing_event_is_retried_then_dead_lettered_without_blocking_others(open_backend: OpenBackend):
     async with open_backend() as backend, bus_at(backend) as (bus, recorder):
         s, got, other = word(), Got(), Got()
 
@@ -93,7 +93,7 @@ async def test_a_failing_event_is_retried_then_a_dead_letter_and_blocks_no_other
 
 
 @pytest.mark.asyncio
-async def test_a_replayed_dead_letter_returns_to_its_group_with_all_attempts(open_backend: OpenBackend):
+async def test_replayed_dead_letter_returns_to_group_with_attempts_reset(open_backend: OpenBackend):
     async with open_backend() as backend, bus_at(backend) as (bus, _):
         s, got, other, broken = word(), Got(), Got(), True
 
@@ -115,7 +115,7 @@ async def test_a_replayed_dead_letter_returns_to_its_group_with_all_attempts(ope
 
 
 @pytest.mark.asyncio
-async def test_a_handler_decides_when_and_whether_it_is_retried(open_backend: OpenBackend):
+async def test_handler_controls_whether_and_when_event_is_retried(open_backend: OpenBackend):
     async with open_backend() as backend, bus_at(backend) as (bus, recorder):
         s, got = word(), Got()
 
@@ -142,7 +142,7 @@ async def test_a_handler_decides_when_and_whether_it_is_retried(open_backend: Op
 
 
 @pytest.mark.asyncio
-async def test_a_handler_that_takes_too_long_is_ended_and_counts_as_failed(open_backend: OpenBackend):
+async def test_handler_timeout_counts_as_failure(open_backend: OpenBackend):
     async with open_backend() as backend, bus_at(backend) as (bus, recorder):
         s, ended = word(), anyio.Event()
 
@@ -161,7 +161,7 @@ async def test_a_handler_that_takes_too_long_is_ended_and_counts_as_failed(open_
 
 
 @pytest.mark.asyncio
-async def test_a_handler_that_is_cancelled_exits_or_panics_has_failed(open_backend: OpenBackend):
+async def test_handler_cancellation_exit_or_panic_counts_as_failure(open_backend: OpenBackend):
     async with open_backend() as backend, bus_at(backend) as (bus, recorder):
         s, got = word(), Got()
 
@@ -187,7 +187,7 @@ async def test_a_handler_that_is_cancelled_exits_or_panics_has_failed(open_backe
 
 
 @pytest.mark.asyncio
-async def test_an_unreadable_event_is_a_dead_letter_at_once(open_backend: OpenBackend):
+async def test_unreadable_event_is_dead_lettered_immediately(open_backend: OpenBackend):
     async with open_backend() as backend, bus_at(backend, unknown_for_s=0) as (bus, recorder):
         s, got = word(), Got()
         numbers = await bus.subscribe(f"{s}.#", got.hear, group="numbers", data_type=int)
@@ -209,7 +209,7 @@ async def test_an_unreadable_event_is_a_dead_letter_at_once(open_backend: OpenBa
 
 
 @pytest.mark.asyncio
-async def test_without_a_group_an_event_is_retried_in_the_process_and_then_dropped(open_backend: OpenBackend):
+async def test_event_without_group_is_retried_locally_then_dropped(open_backend: OpenBackend):
     async with open_backend() as backend, bus_at(backend) as (bus, recorder):
         s, got = word(), Got()
 
@@ -231,7 +231,7 @@ async def test_without_a_group_an_event_is_retried_in_the_process_and_then_dropp
 
 @pytest.mark.asyncio
 async def test_unsubscribe_with_forget_waits_for_retries(open_backend: OpenBackend):
-    """One that comes back to a queue that is gone would stay in the ladder, where all retries pass."""
+    """A retry for a deleted queue would be stuck in the retry ladder, which all retries share."""
     async with open_backend() as backend, bus_at(backend) as (bus, recorder):
         s = word()
 
@@ -250,7 +250,7 @@ async def test_unsubscribe_with_forget_waits_for_retries(open_backend: OpenBacke
 
 
 @pytest.mark.asyncio
-async def test_a_refused_retry_is_published_again_without_calling_the_handler():
+async def test_rejected_retry_is_republished_without_calling_handler():
     url = f"memory://{word()}"
     refusing = embedded_broker(url).faults
     async with EventBus(url, source="shop", events=Events()) as bus:
@@ -295,14 +295,14 @@ async def test_no_confirmed_event_is_lost_while_connections_break(open_backend: 
                     backend.cut()
                 try:
                     await publisher.publish(f"{s}.one", number, event_id=f"{s}-{number}")
-                except BusUnavailable:  # it may have arrived: the same once more, which groups drop if it has
+                except BusUnavailable:  # The event may have arrived. Retry it, since groups drop duplicates.
                     await publisher.publish(f"{s}.one", number, event_id=f"{s}-{number}")
                 published.add(number)
         await eventually(lambda: seen >= published, "all are handled")
 
 
 @pytest.mark.asyncio
-async def test_a_publish_without_a_broker_is_an_error_in_time_and_may_be_repeated(open_backend: OpenBackend):
+async def test_publish_without_broker_times_out_and_can_be_retried(open_backend: OpenBackend):
     async with open_backend() as backend, bus_at(backend, "audit") as (bus, _):
         s, got = word(), Got()
         await bus.subscribe(f"{s}.#", got.hear, group="a")
@@ -316,8 +316,8 @@ async def test_a_publish_without_a_broker_is_an_error_in_time_and_may_be_repeate
 
 
 @pytest.mark.asyncio
-async def test_an_event_that_crashes_its_process_is_given_up_and_its_neighbours_are_not(open_backend: OpenBackend):
-    """The loss of the connection stands for the loss of the process: the broker cannot tell them apart."""
+async def test_only_event_that_crashes_process_is_dead_lettered(open_backend: OpenBackend):
+    """Simulate a process crash by dropping the connection, which looks the same to the broker."""
     async with open_backend() as backend, bus_at(backend) as (bus, recorder):
         s, got, published = word(), Got(), anyio.Event()
 
@@ -341,7 +341,7 @@ async def test_an_event_that_crashes_its_process_is_given_up_and_its_neighbours_
 
 
 @pytest.mark.asyncio
-async def test_a_deleted_queue_is_declared_again(open_backend: OpenBackend):
+async def test_deleted_queue_is_redeclared(open_backend: OpenBackend):
     async with open_backend() as backend, bus_at(backend) as (bus, recorder), bus_at(backend, "other") as (other, _):
         s, got = word(), Got()
         subscription = await bus.subscribe(f"{s}.#", got.hear, group="a")
@@ -362,7 +362,7 @@ async def declared(bus: EventBus, topology: Topology) -> bool:
 
 
 @pytest.mark.asyncio
-async def test_a_missing_queue_keeps_no_other_subscription_from_reconnecting(open_backend: OpenBackend):
+async def test_missing_queue_does_not_block_other_subscriptions_from_reconnecting(open_backend: OpenBackend):
     async with open_backend() as backend, bus_at(backend) as (bus, recorder):
         s, mine, group, live = word(), Got(), Got(), Got()
         topology = Topology(queues=(Queue(s),), bindings=(Binding(EVENTS, f"{s}.#", s),))
@@ -373,7 +373,7 @@ async def test_a_missing_queue_keeps_no_other_subscription_from_reconnecting(ope
             await bus.subscribe(f"{s}.#", live.hear),
         ]
         first, *others = [f"shop/{each.id}/{each.id}" for each in subscriptions]
-        with suppress(BusUnavailable):  # RabbitMQ closes the connection that asks for a queue while it is deleted
+        with suppress(BusUnavailable):  # RabbitMQ closes a connection that accesses a queue during its deletion.
             await bus.session.bus.delete(s)
         backend.cut()
         for path in others:
@@ -382,7 +382,7 @@ async def test_a_missing_queue_keeps_no_other_subscription_from_reconnecting(ope
         await group.wait(1)
         await live.wait(1)
         with anyio.fail_after(15):
-            # Whoever consumes from a queue while 4.0 makes it has its connection closed, now and then: INTERNAL_ERROR.
+            # RabbitMQ 4.0 may close a connection with INTERNAL_ERROR if it consumes from a queue being created.
             while not await declared(bus, topology):  # noqa: ASYNC110
                 await anyio.sleep(0.1)
         await recorder.wait_for(ActorStarted, path=first, count=2, timeout=15)
@@ -391,7 +391,7 @@ async def test_a_missing_queue_keeps_no_other_subscription_from_reconnecting(ope
 
 
 @pytest.mark.asyncio
-async def test_closing_a_bus_finishes_running_handlers_and_hands_back_the_others(open_backend: OpenBackend):
+async def test_close_finishes_running_handlers_and_requeues_other_events(open_backend: OpenBackend):
     async with open_backend() as backend:
         s, got, began, go = word(), Got(), anyio.Event(), anyio.Event()
         opened = list[EventBus]()
@@ -399,7 +399,7 @@ async def test_closing_a_bus_finishes_running_handlers_and_hands_back_the_others
         async def slow(event: Event[Any]) -> None:
             began.set()
             await go.wait()
-            await opened[0].publish(f"{s[::-1]}.done")  # the connection is still there
+            await opened[0].publish(f"{s[::-1]}.done")  # The connection is still open.
             got.add(event.data)
 
         async def leave() -> None:
@@ -428,11 +428,11 @@ async def test_closing_a_bus_finishes_running_handlers_and_hands_back_the_others
         assert [each if isinstance(each, int) else each.data for each in got.all] == [0, 1, 2]
 
 
-# -- a group that is too slow
+# -- slow groups
 
 
 @pytest.mark.asyncio
-async def test_a_slow_group_drops_its_oldest_events_and_blocks_no_publisher(open_backend: OpenBackend):
+async def test_slow_group_drops_oldest_events_without_blocking_publishers(open_backend: OpenBackend):
     async with open_backend() as backend, bus_at(backend, max_length=20, depth_poll_s=0.05) as (bus, recorder):
         s, got, go = word(), Got(), anyio.Event()
 
@@ -453,11 +453,11 @@ async def test_a_slow_group_drops_its_oldest_events_and_blocks_no_publisher(open
         assert got.all == sorted(got.all)
 
 
-# -- what is told
+# -- logging
 
 
 @pytest.mark.asyncio
-async def test_failures_are_logged_without_a_subscriber_of_log_events(
+async def test_failures_are_logged_without_log_events_subscriber(
     open_backend: OpenBackend, caplog: pytest.LogCaptureFixture
 ):
     async with open_backend() as backend, EventBus(backend.url, source="shop") as bus:

@@ -1,4 +1,4 @@
-"""Events and calls over exchanges that an application has declared, and a queue of its own: on both brokers alike."""
+"""Events and calls over exchanges and queues that the application declares, on both brokers."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ async def declare(backend: Backend, topology: Topology) -> None:
         await session.bus.declare(topology)
 
 
-async def test_a_declared_queue_is_read_by_its_name(open_backend: OpenBackend):
+async def test_declared_queue_is_consumed_by_name(open_backend: OpenBackend):
     own = word()
     events, queue = f"{own}.events", f"{own}.audit"
     topology = Topology((Exchange(events, "topic"),), (Queue(queue),), (Binding(events, f"{own}.#", queue),))
@@ -29,7 +29,7 @@ async def test_a_declared_queue_is_read_by_its_name(open_backend: OpenBackend):
     async with open_backend() as backend:
         await declare(backend, topology)
         async with EventBus(backend.url, source="test", exchange=events) as bus:
-            await bus.publish(f"{own}.a", {"n": 1})  # nobody reads yet
+            await bus.publish(f"{own}.a", {"n": 1})  # There is no consumer yet.
             await bus.subscribe("#", got.hear, queue=queue)
             await bus.subscribe(f"{own}.*", got.hear, group=own)
             await bus.publish(f"{own}.b", {"n": 2})
@@ -48,7 +48,7 @@ async def tell(backend: Backend, exchange: str, event_type: str) -> Event[Any]:
         return await bus.publish(event_type)
 
 
-async def test_calls_go_over_the_exchange_that_both_name(open_backend: OpenBackend):
+async def test_calls_use_exchange_configured_on_both_sides(open_backend: OpenBackend):
     own = word()
     calls, service = f"{own}.calls", f"{own}.add"
 
@@ -69,7 +69,7 @@ async def test_calls_go_over_the_exchange_that_both_name(open_backend: OpenBacke
                 await elsewhere.call(service, {"a": 2, "b": 3})
 
 
-async def test_a_missing_exchange_is_an_error_at_once(open_backend: OpenBackend):
+async def test_missing_exchange_fails_immediately(open_backend: OpenBackend):
     async with open_backend() as backend:
         with pytest.raises(BusError, match="nowhere"):
             async with RPCClient(backend.url, exchange="nowhere"):

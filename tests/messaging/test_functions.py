@@ -1,4 +1,4 @@
-"""What a function takes and returns is decided alike for tasks, events, calls and task queues."""
+"""Tasks, events, calls and task queues apply the same rules to function arguments and return values."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.asyncio
 
 Send = Callable[[Any], Awaitable[Any]]
-"""Sends one value to a function, and waits for its end where the sender can."""
+"""A function that sends one value to a handler and, if the API allows it, waits for the handler to finish."""
 
 
 class Order(pydantic.BaseModel):
@@ -46,14 +46,14 @@ class Names(TypedDict):
     own: Own
 
 
-# -- four ways to a function. Each takes functions of one argument, whose type is `envelope` of the data's.
+# -- Four ways to call a function. Each accepts a one-argument function whose data type is wrapped by `envelope`.
 
 
 @asynccontextmanager
 async def as_task(fn: Callable[..., Any]) -> AsyncGenerator[Send]:
     registry = Registry()
     definition = task(name="t", registry=registry)(fn)
-    registry.import_modules([])  # as an executor does at its start
+    registry.import_modules([])  # An executor does this at startup.
     async with fog(registry=registry, roles=("tier-executor",)) as system:
 
         async def send(data: Any) -> Any:
@@ -102,7 +102,7 @@ def typed(fn: Any, hint: str) -> Any:
 
 
 def kinds(hint: str, seen: list[int]) -> dict[str, Any]:
-    """Callables of every kind, which note the id of the `Order` that they are given."""
+    """Return callables of every kind. Each records the ID of the `Order` that it receives."""
 
     def plain(given: Any) -> None:
         order = given.data if isinstance(given, (Event, QueueTask)) else given
@@ -175,28 +175,30 @@ async def test_every_kind_of_callable_gets_the_annotated_type(way: Any, envelope
         ("OnlyForCheckers", ("OnlyForCheckers", "if TYPE_CHECKING")),
     ],
 )
-async def test_handlers_with_impossible_types_are_refused_at_registration(way: Any, envelope: str, hint: str, why: str):
+async def test_handlers_with_unsupported_types_are_rejected_at_registration(
+    way: Any, envelope: str, hint: str, why: str
+):
     with raises(ConfigError, why):
         async with way(typed(lambda given: None, envelope.format(hint))):
             pass
 
 
 @pytest.mark.parametrize("way", [as_event, as_queue_handler], ids=["event", "queue handler"])
-async def test_a_handler_annotated_with_the_data_type_alone_is_refused(way: Any):
+async def test_handler_annotated_with_bare_data_type_is_rejected(way: Any):
     with raises(ConfigError, "[Order]"):
         async with way(typed(lambda given: None, "Order")):
             pass
 
 
 @ways
-async def test_nan_is_an_error_where_it_is_sent(way: Any, envelope: str):
+async def test_nan_is_rejected_by_sender(way: Any, envelope: str):
     async with way(typed(lambda given: None, envelope.format("Any"))) as send:
         with raises(FogError, "NaN", "JSON") as caught:
             await send({"mean": math.nan, "note": None})
         assert not isinstance(caught.value, RemoteError)
 
 
-async def test_an_answer_that_cannot_be_sent_is_an_error_that_says_the_call_ran():
+async def test_unsendable_reply_error_states_that_call_ran():
     async with as_call(typed(lambda given: math.inf, "Any")) as send:
         with raises(RemoteError, "NaN") as caught:
             await send(1)
@@ -218,7 +220,7 @@ async def test_json_values_are_sent_unchanged(value: object, raw: bytes):
     assert to_json(value) == raw
 
 
-async def test_answers_and_results_come_as_the_model_that_is_asked_for():
+async def test_replies_and_results_are_converted_to_requested_model():
     async with as_call(typed(lambda given: given, "Order")), RPCClient("memory://functions") as client:
         assert await client.call("s", Order(id=1), returns=Order) == Order(id=1)
     async with TaskQueue("memory://functions", "q") as queue:
@@ -228,7 +230,7 @@ async def test_answers_and_results_come_as_the_model_that_is_asked_for():
         assert await handle.result(timeout=20, returns=Path) == Path("a/b")
 
 
-async def test_a_handler_decorator_without_a_type_is_refused():
+async def test_handler_decorator_without_type_is_rejected():
     async def paid(given: Any) -> None:
         pass
 
@@ -248,7 +250,7 @@ async def test_a_handler_decorator_without_a_type_is_refused():
 
 
 @pytest.mark.parametrize("way", [as_event, as_call, as_queue_handler], ids=["event", "call", "queue handler"])
-async def test_what_a_handler_raises_is_logged_with_its_traceback(way: Any, caplog: pytest.LogCaptureFixture):
+async def test_handler_exception_is_logged_with_traceback(way: Any, caplog: pytest.LogCaptureFixture):
     def fails(given: Any) -> None:
         raise LookupError("no luck")
 

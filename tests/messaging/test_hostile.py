@@ -1,4 +1,4 @@
-"""No message stops a subscriber, a server of calls or a worker."""
+"""Hostile messages do not stop a subscriber, an RPC server or a worker."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.asyncio
 COUNT, SEED = 300, 15
 
 
-async def test_every_hostile_event_is_handled_or_a_dead_letter():
+async def test_every_hostile_event_is_handled_or_dead_lettered():
     events, got = Events(), Got()
     recorder = EventRecorder(events)
     async with memory_backend() as backend, EventBus(backend.url, source="shop", events=events) as bus:

@@ -1,4 +1,4 @@
-"""Calls with an answer: on the embedded broker and on RabbitMQ alike."""
+"""RPC, on both the embedded broker and RabbitMQ."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class Rectangle:
 
 
 class Gate:
-    """A handler that waits to be let through, and knows what it was asked."""
+    """A handler that records its requests and blocks until released."""
 
     def __init__(self) -> None:
         self.asked: list[Any] = []
@@ -86,7 +86,7 @@ class Gate:
 async def serving(
     backend: Backend, handler: Callable[..., Any], service: str = "", **options: Any
 ) -> AsyncIterator[RPCServer]:
-    """A service of the test's own, that takes requests."""
+    """Yield a running server with a unique service name."""
     async with RPCServer(backend.url, service or name(), **options) as server:
         server.register_handler(handler)
         await server.start()
@@ -106,15 +106,15 @@ async def answers_again(client: RPCClient, server: RPCServer) -> None:
         try:
             return await client.call(server.service, 7) == 7
         except (NoSuchService, BusUnavailable):
-            return False  # of several connections that were cut, each notices and comes back in its own time
+            return False  # Each lost connection detects the failure and reconnects independently.
 
     await eventually(answered, "calls are answered again")
 
 
-# -- what a call gives
+# -- return values
 
 
-async def test_an_answer_comes_with_the_types_that_were_asked_for(open_backend: OpenBackend):
+async def test_reply_is_converted_to_requested_type(open_backend: OpenBackend):
     async def add(a: int, b: int = 10) -> int:
         return a + b
 
@@ -134,7 +134,7 @@ async def test_an_answer_comes_with_the_types_that_were_asked_for(open_backend: 
         assert await client.call(shapes.service, {"width": 1}) == {"width": 2.0, "height": 4.0}
 
 
-async def test_a_partial_can_be_a_service(open_backend: OpenBackend):
+async def test_partial_can_be_handler(open_backend: OpenBackend):
     async def add(a: int, b: int) -> int:
         return a + b
 
@@ -143,10 +143,10 @@ async def test_a_partial_can_be_a_service(open_backend: OpenBackend):
         RPCClient(backend.url) as client,
         serving(backend, partial(add, b=10)) as server,
     ):
-        assert await client.call(server.service, 5) == 15  # what is filled in is no parameter any more
+        assert await client.call(server.service, 5) == 15  # Bound arguments are no longer parameters.
 
 
-async def test_null_is_an_answer(open_backend: OpenBackend):
+async def test_null_is_valid_reply(open_backend: OpenBackend):
     async def forget(what: Any) -> None:
         del what
 
@@ -154,7 +154,7 @@ async def test_null_is_an_answer(open_backend: OpenBackend):
         assert await client.call(server.service, None) is None
 
 
-async def test_a_plain_function_runs_in_a_thread_and_the_loop_goes_on(open_backend: OpenBackend):
+async def test_sync_function_runs_in_thread_without_blocking_loop(open_backend: OpenBackend):
     entered, leave = threading.Event(), threading.Event()
 
     def block(request: int) -> str:
@@ -174,14 +174,13 @@ async def test_a_plain_function_runs_in_a_thread_and_the_loop_goes_on(open_backe
             answers.append(await client.call(server.service, 1))
 
         tasks.start_soon(call)
-        await eventually(entered.is_set, "the handler has begun")  # a blocked loop would not come here
+        await eventually(entered.is_set, "the handler has begun")  # This would hang if the loop were blocked.
         leave.set()
         await eventually(lambda: bool(answers), "the answer has come")
         assert answers != [threading.current_thread().name]
 
 
-async def test_a_hundred_calls_are_handled_concurrently(open_backend: OpenBackend):
-    """Behaviour 20."""
+async def test_hundred_calls_are_handled_concurrently(open_backend: OpenBackend):
     all_started = asyncio.Barrier(100)
 
     async def echo(request: int) -> int:
@@ -193,7 +192,7 @@ async def test_a_hundred_calls_are_handled_concurrently(open_backend: OpenBacken
         assert replies == list(range(100))
 
 
-async def test_no_more_run_at_once_than_the_server_allows(open_backend: OpenBackend):
+async def test_server_concurrency_limits_running_requests(open_backend: OpenBackend):
     gate = Gate()
     async with (
         open_backend() as backend,
@@ -211,7 +210,7 @@ async def test_no_more_run_at_once_than_the_server_allows(open_backend: OpenBack
         await eventually(lambda: sorted(gate.asked) == list(range(6)), "all have had their turn")
 
 
-async def test_the_correlation_id_flows_through_calls(open_backend: OpenBackend):
+async def test_correlation_id_flows_through_calls(open_backend: OpenBackend):
     async with open_backend() as backend, RPCClient(backend.url) as client:
 
         def inner(request: Any) -> str | None:
@@ -231,10 +230,10 @@ async def test_the_correlation_id_flows_through_calls(open_backend: OpenBackend)
                 assert alone[0] == alone[1]
 
 
-# -- what the other end says
+# -- remote errors
 
 
-async def test_the_servers_exception_arrives_with_its_type_and_text(open_backend: OpenBackend):
+async def test_server_exception_arrives_with_type_and_message(open_backend: OpenBackend):
     async def fail(request: int) -> int:
         raise LookupError(f"nothing at {request}")
 
@@ -251,7 +250,7 @@ class Unsayable(Exception):
         raise RuntimeError
 
 
-async def test_every_failure_of_a_handler_reaches_its_caller_and_the_server_runs_on(open_backend: OpenBackend):
+async def test_handler_failures_reach_caller_and_server_keeps_running(open_backend: OpenBackend):
     async def misbehave(request: str) -> str:
         match request:
             case "surrogate":
@@ -312,7 +311,7 @@ async def test_every_failure_of_a_handler_reaches_its_caller_and_the_server_runs
         ([1, 2], "Expected `object`"),
     ],
 )
-async def test_an_invalid_request_is_refused_and_not_run(open_backend: OpenBackend, request_: Any, says: str):
+async def test_invalid_request_is_rejected_without_running(open_backend: OpenBackend, request_: Any, says: str):
     async def add(a: int, b: int) -> int:
         raise AssertionError("it must not run")
 
@@ -322,7 +321,7 @@ async def test_an_invalid_request_is_refused_and_not_run(open_backend: OpenBacke
         assert caught.value.type == "BadRequest"
 
 
-async def test_requests_and_answers_that_cannot_be_sent_are_errors(open_backend: OpenBackend):
+async def test_unsendable_requests_and_replies_raise(open_backend: OpenBackend):
     async def give(what: str) -> Any:
         return {"object": object(), "much": "x" * 2000}[what]
 
@@ -345,7 +344,7 @@ async def test_requests_and_answers_that_cannot_be_sent_are_errors(open_backend:
             await client.call(server.service, "x" * 2000)
 
 
-async def test_an_answer_of_another_type_is_an_error(open_backend: OpenBackend):
+async def test_reply_of_wrong_type_raises(open_backend: OpenBackend):
     async def text(request: Any) -> str:
         return "8"
 
@@ -354,10 +353,10 @@ async def test_an_answer_of_another_type_is_an_error(open_backend: OpenBackend):
             await client.call(server.service, None, returns=int)
 
 
-# -- nobody there
+# -- missing servers
 
 
-async def test_no_such_service_is_said_at_once(open_backend: OpenBackend):
+async def test_unknown_service_fails_immediately(open_backend: OpenBackend):
     async with open_backend() as backend, RPCClient(backend.url) as client:
         began = time.monotonic()
         errors: list[NoSuchService] = []
@@ -372,10 +371,10 @@ async def test_no_such_service_is_said_at_once(open_backend: OpenBackend):
             for _ in range(20):
                 tasks.start_soon(call, service)
         assert len(errors) == 20
-        assert time.monotonic() - began < 10  # of 30 s
+        assert time.monotonic() - began < 10  # The timeout is 30 s.
 
 
-async def test_a_queue_without_a_consumer_is_no_service(open_backend: OpenBackend):
+async def test_queue_without_consumer_raises_no_such_service(open_backend: OpenBackend):
     async with open_backend() as backend, RPCClient(backend.url) as client, serving(backend, Gate()) as server:
         await server.stop()
         with raises(NoSuchService, code="no_consumer"):
@@ -384,7 +383,7 @@ async def test_a_queue_without_a_consumer_is_no_service(open_backend: OpenBacken
         assert (info.ready, info.consumers) == (0, 0)
 
 
-async def test_a_caller_notices_within_a_second_that_its_server_has_gone(open_backend: OpenBackend):
+async def test_caller_detects_lost_server_within_one_second(open_backend: OpenBackend):
     gate = Gate()
     async with (
         open_backend() as backend,
@@ -401,11 +400,11 @@ async def test_a_caller_notices_within_a_second_that_its_server_has_gone(open_ba
         began = time.monotonic()
         with raises(NoSuchService, code="no_consumer"):
             await client.call(server.service, 1)
-        assert 0.9 < time.monotonic() - began < 10  # of 30 s
+        assert 0.9 < time.monotonic() - began < 10  # The timeout is 30 s.
 
 
-async def test_a_stopping_server_answers_the_calls_that_it_runs(open_backend: OpenBackend):
-    gate, looked = Gate(), 2.0  # seconds: after one the client looks whether anybody is there
+async def test_stopping_server_replies_to_running_calls(open_backend: OpenBackend):
+    gate, looked = Gate(), 2.0  # In seconds. The client checks for a server after one second.
     async with (
         open_backend() as backend,
         RPCClient(backend.url) as client,
@@ -423,11 +422,11 @@ async def test_a_stopping_server_answers_the_calls_that_it_runs(open_backend: Op
         assert await client.call(server.service, 1) == 1
 
 
-# -- time
+# -- timeouts
 
 
 @pytest.mark.parametrize("prefetch", [1, 5], ids=["waiting in the queue", "waiting in the server's hand"])
-async def test_a_request_is_not_run_after_its_caller_gave_up(open_backend: OpenBackend, prefetch: int):
+async def test_request_does_not_run_after_caller_times_out(open_backend: OpenBackend, prefetch: int):
     gate = Gate()
     async with (
         open_backend() as backend,
@@ -467,8 +466,8 @@ async def test_calls_with_a_short_timeout_are_delivered_once():
 
 
 @pytest.mark.services
-async def test_a_request_that_lay_unread_beyond_its_time_is_not_run(services: Services):
-    """As in the socket of a process that was stopped: by our own clock it has only just come."""
+async def test_request_that_expired_unread_does_not_run(services: Services):
+    """A request can wait in the socket of a suspended process, where it looks new by the local clock."""
     gate, service, connected, stopped, gave_up = Gate(), name(), *(threading.Event() for _ in range(3))
     gate.open.set()
 
@@ -488,12 +487,12 @@ async def test_a_request_that_lay_unread_beyond_its_time_is_not_run(services: Se
         tasks.start_soon(anyio.to_thread.run_sync, anyio.run, call)
         await eventually(connected.is_set, "the first call is answered")
         stopped.set()
-        assert gave_up.wait(DEADLINE_S)  # in the loop: nothing is read meanwhile
-        time.sleep(0.2)  # noqa: ASYNC251 - the broker counts from when it had the request
+        assert gave_up.wait(DEADLINE_S)  # Block the loop so that the server reads nothing.
+        time.sleep(0.2)  # noqa: ASYNC251 - the broker measures expiry from when it received the request
     assert gate.asked == [0, 2]
 
 
-async def test_a_handler_is_cancelled_when_its_caller_has_given_up(open_backend: OpenBackend):
+async def test_handler_is_cancelled_when_caller_times_out(open_backend: OpenBackend):
     gate = Gate()
     async with open_backend() as backend, RPCClient(backend.url) as client, serving(backend, gate) as server:
         recorder = EventRecorder(server.session.events)
@@ -505,7 +504,7 @@ async def test_a_handler_is_cancelled_when_its_caller_has_given_up(open_backend:
         assert await client.call(server.service, 2) == 2
 
 
-async def test_a_late_answer_is_acked_and_dropped(open_backend: OpenBackend):
+async def test_late_reply_is_acked_and_dropped(open_backend: OpenBackend):
     gate = Gate()
     async with open_backend() as backend, RPCClient(backend.url) as client, serving(backend, gate) as server:
         with anyio.move_on_after(DEADLINE_S) as scope:
@@ -519,18 +518,17 @@ async def test_a_late_answer_is_acked_and_dropped(open_backend: OpenBackend):
         await eventually(lambda: client.session.bus.stats.settled == 1, "the answer has come")
 
 
-async def test_a_timeout_must_bound_the_wait(open_backend: OpenBackend):
+async def test_timeout_must_bound_wait(open_backend: OpenBackend):
     async with open_backend() as backend, RPCClient(backend.url) as client:
         for timeout in (0, -1, float("inf"), float("nan")):
             with raises(ValueError, "timeout", timeout):
                 await client.call("a.rpc", 1, timeout=timeout)
 
 
-# -- the way is lost
+# -- lost connections and queues
 
 
-async def test_losing_the_reply_queue_ends_calls_at_once(open_backend: OpenBackend):
-    """Behaviour 20."""
+async def test_losing_reply_queue_fails_calls_immediately(open_backend: OpenBackend):
     gate = Gate()
     async with open_backend() as backend, RPCClient(backend.url) as client, serving(backend, gate) as server:
         errors: list[CallLost] = []
@@ -547,12 +545,12 @@ async def test_losing_the_reply_queue_ends_calls_at_once(open_backend: OpenBacke
             old, began = client.replies.name, time.monotonic()
             await client.session.bus.delete(old)
             await eventually(lambda: len(errors) == 5, "all callers were told")
-            assert time.monotonic() - began < 10  # of 30 s
+            assert time.monotonic() - began < 10  # The timeout is 30 s.
         gate.open.set()
         assert await client.call(server.service, 6) == 6
 
 
-async def test_losing_the_connection_ends_calls_at_once_and_client_and_server_recover(open_backend: OpenBackend):
+async def test_connection_loss_fails_calls_immediately_and_both_sides_recover(open_backend: OpenBackend):
     gate = Gate()
     async with (
         open_backend() as backend,
@@ -569,12 +567,12 @@ async def test_losing_the_connection_ends_calls_at_once_and_client_and_server_re
         await asked(gate, 1)
         began = time.monotonic()
         backend.cut()
-        assert time.monotonic() - began < 10  # of 30 s
+        assert time.monotonic() - began < 10  # The timeout is 30 s.
         gate.open.set()
         await answers_again(client, server)
 
 
-async def test_a_call_without_a_confirm_says_that_it_may_have_run():
+async def test_unconfirmed_call_reports_that_it_may_have_run():
     gate = Gate()
     async with memory_backend() as backend, RPCClient(backend.url) as client, serving(backend, gate) as server:
         gate.open.set()
@@ -585,7 +583,7 @@ async def test_a_call_without_a_confirm_says_that_it_may_have_run():
         await asked(gate, 2)
 
 
-async def test_a_call_without_a_connection_waits_for_one_within_its_time(open_backend: OpenBackend):
+async def test_call_waits_for_connection_until_timeout(open_backend: OpenBackend):
     async def echo(request: int) -> int:
         return request
 
@@ -598,7 +596,7 @@ async def test_a_call_without_a_connection_waits_for_one_within_its_time(open_ba
         await answers_again(client, server)
 
 
-async def test_a_request_is_run_again_by_the_next_server_after_a_crash(open_backend: OpenBackend):
+async def test_request_reruns_on_next_server_after_crash(open_backend: OpenBackend):
     gate = Gate()
 
     async def echo(request: int) -> str:
@@ -624,7 +622,7 @@ async def test_a_request_is_run_again_by_the_next_server_after_a_crash(open_back
         assert gate.ended == [1]
 
 
-async def test_a_stop_finishes_running_requests_and_hands_back_the_others(open_backend: OpenBackend):
+async def test_stop_finishes_running_requests_and_requeues_others(open_backend: OpenBackend):
     gate = Gate()
 
     async def second(request: int) -> str:
@@ -655,7 +653,7 @@ async def test_a_stop_finishes_running_requests_and_hands_back_the_others(open_b
         assert gate.asked == [1]
 
 
-async def test_a_stop_waits_as_long_as_the_drain_may_take(open_backend: OpenBackend):
+async def test_stop_waits_up_to_drain_timeout(open_backend: OpenBackend):
     gate = Gate()
     async with (
         open_backend() as backend,
@@ -668,17 +666,17 @@ async def test_a_stop_waits_as_long_as_the_drain_may_take(open_backend: OpenBack
         server.session.timings = Timings(supervisor_timeout_s=0.1)
 
         async def let_go() -> None:
-            await anyio.sleep(0.5)  # longer than an order may take
+            await anyio.sleep(0.5)  # This exceeds the supervisor timeout.
             gate.open.set()
 
         tasks.start_soon(let_go)
         await server.stop()
         server.session.timings = Timings()
-        await server.start()  # it has come to its end
+        await server.start()  # The server has fully stopped, so it can restart.
         assert await client.call(server.service, 2) == 2
 
 
-async def test_closing_a_client_ends_its_waiting_calls(open_backend: OpenBackend):
+async def test_closing_client_fails_pending_calls(open_backend: OpenBackend):
     gate, client = Gate(), None
     async with (
         open_backend() as backend,
@@ -697,10 +695,10 @@ async def test_closing_a_client_ends_its_waiting_calls(open_backend: OpenBackend
             await client.call(server.service, 1)
 
 
-# -- who may answer whom
+# -- reply routing
 
 
-async def test_an_answer_never_becomes_a_request(open_backend: OpenBackend):
+async def test_reply_is_never_treated_as_request(open_backend: OpenBackend):
     gate = Gate()
     gate.open.set()
     async with open_backend() as backend, serving(backend, gate) as server, serving(backend, Gate()) as other:
@@ -722,7 +720,7 @@ async def test_an_answer_never_becomes_a_request(open_backend: OpenBackend):
         assert other.session.bus.stats.delivered == 0
 
 
-async def test_bytes_that_are_no_request_are_answered_where_the_properties_say(open_backend: OpenBackend):
+async def test_malformed_request_gets_reply_at_reply_to_address(open_backend: OpenBackend):
     async with open_backend() as backend, serving(backend, Gate()) as server:
         bus = server.session.bus
         recorder = EventRecorder(server.session.events)
@@ -742,12 +740,12 @@ async def test_bytes_that_are_no_request_are_answered_where_the_properties_say(o
 
 
 @pytest.mark.parametrize("service", ["", "a b", "ä", "x" * 201, ".a"])
-async def test_an_invalid_service_name_is_refused(service: str):
+async def test_invalid_service_name_is_rejected(service: str):
     with raises(ConfigError, code="invalid_name"):
         RPCServer("memory://", service)
 
 
-async def test_a_server_needs_exactly_one_valid_handler():
+async def test_server_needs_exactly_one_valid_handler():
     async with RPCServer("memory://t-one", "a.rpc") as server:
         with raises(ConfigError, "@server.handler"):
             await server.start()

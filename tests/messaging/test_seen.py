@@ -1,4 +1,4 @@
-"""What a subscription remembers of the events that it has handled."""
+"""The record of handled events that a subscription uses for deduplication."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def seen(
     return Deduplicator("event a", window_s, store, clock=clock or FakeClock(), max_ids=max_ids)
 
 
-async def test_an_event_is_forgotten_after_the_window():
+async def test_event_is_forgotten_after_window():
     clock = FakeClock()
     memory = seen(clock=clock)
     assert not await memory.handled("e")
@@ -35,7 +35,7 @@ async def test_an_event_is_forgotten_after_the_window():
     assert not await memory.handled("e")
 
 
-async def test_the_oldest_events_are_forgotten_beyond_the_limit():
+async def test_oldest_events_are_forgotten_beyond_limit():
     memory = seen(max_ids=3)
     for number in range(4):
         await memory.mark(str(number))
@@ -59,7 +59,7 @@ async def test_processes_share_handled_events_through_the_store():
     assert not await other_group.handled("e")
 
 
-async def test_an_unavailable_store_lets_duplicates_through_and_stops_nothing():
+async def test_unavailable_store_allows_duplicates_without_blocking_events():
     store = Keyspace()
     one, two = seen(store), seen(store)
     store.unavailable = True
@@ -68,4 +68,4 @@ async def test_an_unavailable_store_lets_duplicates_through_and_stops_nothing():
     assert await one.handled("e")
     assert not await two.handled("e")
     store.unavailable = False
-    assert not await two.handled("e")  # the store was never told, or is not asked again yet
+    assert not await two.handled("e")  # The write to the store failed, or the store has not been retried yet.

@@ -1,4 +1,4 @@
-"""The session: on the embedded broker and on RabbitMQ alike."""
+"""`Session`, on both the embedded broker and RabbitMQ."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ pytestmark = pytest.mark.asyncio
 
 
 class Reader(Actor[Any]):
-    """Consumes a queue, as long as it lives. `door`: held while it asks for the queue."""
+    """An actor that consumes a queue. It holds the lock `door` while it registers its consumer."""
 
     def __init__(self, bus: Bus, queue: str, got: Got, door: anyio.Lock | None = None) -> None:
         self._bus, self._queue, self._got, self._door = bus, queue, got, door or anyio.Lock()
@@ -50,7 +50,7 @@ class Reader(Actor[Any]):
         await self._consumer.close()
 
     def _take(self, delivery: Delivery) -> None:
-        with suppress(ActorError):  # ending
+        with suppress(ActorError):  # The actor is stopping.
             self.ctx.mailbox.put_nowait(delivery)
 
     async def handle(self, message: Any) -> None:
@@ -71,7 +71,7 @@ def reader(
 
 
 class Drainer(Reader):
-    """Takes until it is let go to stop."""
+    """A reader that does not finish stopping until `go` is set."""
 
     def __init__(self, bus: Bus, queue: str, got: Got, go: anyio.Event) -> None:
         super().__init__(bus, queue, got)
@@ -83,7 +83,7 @@ class Drainer(Reader):
 
 
 class Slow(Actor[Any]):
-    """Comes up when it is let to."""
+    """An actor that does not finish starting until `go` is set."""
 
     def __init__(self, starting: anyio.Event, go: anyio.Event) -> None:
         self._starting, self._go = starting, go
@@ -94,7 +94,7 @@ class Slow(Actor[Any]):
 
 
 async def bound(session: Session) -> str:
-    """A queue of this test's own, behind its name as the key."""
+    """Declare a unique queue, bound with its name as the routing key, and return the name."""
     name = f"t.{uuid4().hex[:8]}"
     await session.bus.declare(Topology(queues=(Queue(name),), bindings=(Binding(EVENTS, name, name),)))
     return name
@@ -112,13 +112,13 @@ async def test_children_restart_with_the_connection(open_backend: OpenBackend):
         for number in (1, 2, 3):
             await recorder.wait_for(ActorStarted, path=ref.path, count=number)
             await session.publish(EVENTS, queue, Message(b"%d" % number))
-            # What was not acked by the time of the cut comes again, so it is not counted.
+            # Messages that were unacked when the connection was cut are redelivered, so do not count them.
             await eventually(lambda body=b"%d" % number: body in got.all, "it has come")
             backend.cut()
         assert ref.path == "shop/reader/reader"
 
 
-async def test_a_publish_waits_for_a_reconnect(open_backend: OpenBackend):
+async def test_publish_waits_for_reconnect(open_backend: OpenBackend):
     async with open_backend() as backend, Session.open(backend.url, "shop") as session:
         got, queue = Got(), await bound(session)
         await session.start(reader(session, queue, got))
@@ -133,7 +133,7 @@ async def test_a_publish_waits_for_a_reconnect(open_backend: OpenBackend):
         assert got.all == [b"1"]
 
 
-async def test_a_failing_child_does_not_affect_the_others(open_backend: OpenBackend):
+async def test_failing_child_does_not_affect_others(open_backend: OpenBackend):
     async with open_backend() as backend, Session.open(backend.url, "shop") as session:
         recorder, first, second = EventRecorder(session.events), Got(), Got()
         ref = await session.start(reader(session, await bound(session), first, "first"))
@@ -148,7 +148,7 @@ async def test_a_failing_child_does_not_affect_the_others(open_backend: OpenBack
         assert len(recorder.of(ActorStarted, other.path)) == 1
 
 
-async def test_a_child_that_cannot_restart_keeps_no_other_from_restarting(open_backend: OpenBackend):
+async def test_child_that_cannot_restart_does_not_block_other_restarts(open_backend: OpenBackend):
     async with open_backend() as backend, Session.open(backend.url, "shop") as session:
         recorder, names = EventRecorder(session.events), ("mine", "second", "third")
         queues, gots, door = [await bound(session) for _ in names], [Got() for _ in names], anyio.Lock()
@@ -160,14 +160,14 @@ async def test_a_child_that_cannot_restart_keeps_no_other_from_restarting(open_b
             await session.publish(EVENTS, queue, Message(b"still here"))
             await got.wait(1)
         await recorder.wait_for(RestartFailed, path=refs[0].path)
-        async with door:  # RabbitMQ ends the connection of whoever consumes from a quorum queue that is being made
+        async with door:  # RabbitMQ closes a connection that consumes from a quorum queue being created.
             await session.bus.declare(Topology(queues=(Queue(queues[0]),), bindings=(Binding(EVENTS, "m", queues[0]),)))
         await recorder.wait_for(ActorStarted, path=refs[0].path, count=2, timeout=DEADLINE_S)
         await session.stop("mine")
         assert [len(recorder.of(ActorStarted, ref.path)) for ref in refs] == [2, 2, 2]
 
 
-async def test_a_child_that_was_stopped_during_an_outage_does_not_return(open_backend: OpenBackend):
+async def test_child_stopped_during_outage_is_not_restarted(open_backend: OpenBackend):
     async with open_backend() as backend, Session.open(backend.url, "shop") as session:
         recorder, got, other, go = EventRecorder(session.events), Got(), Got(), anyio.Event()
         queue = await bound(session)
@@ -184,11 +184,11 @@ async def test_a_child_that_was_stopped_during_an_outage_does_not_return(open_ba
         await session.publish(EVENTS, queue, Message(b"1"))
         await eventually(partial(lies_there, session, queue, 1), "nobody reads it")
         assert len(recorder.of(ActorStarted, ref.path)) == 1
-        await session.start(reader(session, queue, got, "drainer"))  # its place is free
+        await session.start(reader(session, queue, got, "drainer"))  # The child ID is available again.
         await got.wait(1)
 
 
-async def test_children_stop_at_the_same_time_without_blocking_others(open_backend: OpenBackend):
+async def test_children_stop_concurrently_without_blocking_others(open_backend: OpenBackend):
     async with open_backend() as backend, Session.open(backend.url, "shop") as session:
         got, go = Got(), anyio.Event()
         for number in range(3):
@@ -204,17 +204,17 @@ async def test_children_stop_at_the_same_time_without_blocking_others(open_backe
             go.set()
 
 
-async def test_a_cancelled_start_leaves_nothing_running(open_backend: OpenBackend):
+async def test_cancelled_start_leaves_nothing_running(open_backend: OpenBackend):
     async with open_backend() as backend, Session.open(backend.url, "shop") as session:
         recorder, starting, go = EventRecorder(session.events), anyio.Event(), anyio.Event()
         slow = ChildSpec(id="slow", factory=lambda: Slow(starting, go), start_s=DEADLINE_S)
         got, queue = Got(), await bound(session)
         await session.start(reader(session, queue, got))
-        with anyio.fail_after(DEADLINE_S / 2):  # it is not waited for
+        with anyio.fail_after(DEADLINE_S / 2):  # Cancellation must not wait for the slow child.
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(session.start, slow)
                 await starting.wait()
-                tasks.start_soon(session.start, reader(session, queue, got))  # another's backend, and not read yet
+                tasks.start_soon(session.start, reader(session, queue, got))  # This request is queued after the first.
                 await anyio.wait_all_tasks_blocked()
                 tasks.cancel_scope.cancel()
         assert [each.id for each in session.actors.tree()[0].children] == ["link", "reader"]
@@ -225,7 +225,7 @@ async def test_a_cancelled_start_leaves_nothing_running(open_backend: OpenBacken
         await got.wait(1)
 
 
-async def test_a_start_that_times_out_leaves_nothing_running():
+async def test_start_that_times_out_leaves_nothing_running():
     async with Session.open(f"memory://{uuid4().hex[:8]}", "shop") as session:
         starting, go = anyio.Event(), anyio.Event()
         slow = ChildSpec(id="slow", factory=lambda: Slow(starting, go), start_s=DEADLINE_S)
@@ -236,7 +236,7 @@ async def test_a_start_that_times_out_leaves_nothing_running():
         assert [each.id for each in session.actors.tree()[0].children] == ["link"]
 
 
-async def test_a_child_that_fails_to_start_is_an_error_and_not_retried(open_backend: OpenBackend):
+async def test_child_start_failure_raises_and_is_not_retried(open_backend: OpenBackend):
     async with open_backend() as backend, Session.open(backend.url, "shop") as session:
         with pytest.raises(QueueMissing):
             await session.start(reader(session, f"t.{uuid4().hex[:8]}", Got()))
@@ -252,7 +252,7 @@ async def test_a_child_that_fails_to_start_is_an_error_and_not_retried(open_back
         assert (info.ready, info.consumers) == (1, 0)
 
 
-async def test_the_bodys_own_error_leaves_as_it_is(open_backend: OpenBackend):
+async def test_error_in_context_body_propagates_unchanged(open_backend: OpenBackend):
     async with open_backend() as backend:
         with pytest.raises(ZeroDivisionError):
             async with Session.open(backend.url, "shop"):
@@ -263,7 +263,7 @@ async def test_the_bodys_own_error_leaves_as_it_is(open_backend: OpenBackend):
         assert scope.cancelled_caught
 
 
-async def test_a_body_over_the_limit_is_refused_but_can_be_republished(open_backend: OpenBackend):
+async def test_oversized_body_is_rejected_but_can_be_republished(open_backend: OpenBackend):
     async with open_backend() as backend, Session.open(backend.url, "shop", max_body=100) as session:
         queue = await bound(session)
         with raises(MessageTooLarge, 101):
@@ -290,7 +290,7 @@ async def test_open_waits_for_an_unavailable_broker(open_backend: OpenBackend):
         assert opened.is_set()
 
 
-async def test_a_start_without_a_broker_is_an_error_in_time(open_backend: OpenBackend):
+async def test_start_without_broker_times_out(open_backend: OpenBackend):
     async with open_backend() as backend, Session.open(backend.url, "shop") as session:
         queue = await bound(session)
         backend.down()
@@ -301,16 +301,16 @@ async def test_a_start_without_a_broker_is_an_error_in_time(open_backend: OpenBa
         await session.start(reader(session, queue, Got()))
 
 
-async def test_an_invalid_url_is_refused():
+async def test_invalid_url_is_rejected():
     with raises(ConfigError, "amqp://"):
         async with Session.open("http://shop", "shop"):
             raise AssertionError
 
 
-# -- the broker in this process
+# -- the in-process broker
 
 
-async def test_sessions_of_one_memory_url_share_a_broker_that_outlives_them():
+async def test_sessions_with_same_memory_url_share_persistent_broker():
     url = f"memory://{uuid4().hex[:8]}"
     async with Session.open(url, "one") as one:
         queue = await bound(one)
@@ -323,8 +323,8 @@ async def test_sessions_of_one_memory_url_share_a_broker_that_outlives_them():
         await MemoryBus(embedded_broker(url)).open()
 
 
-async def test_the_memory_broker_runs_on_when_its_first_session_closes():
-    """Delays pass, whoever runs its loop."""
+async def test_memory_broker_keeps_running_after_first_session_closes():
+    """Delayed messages are delivered regardless of which session runs the broker's loop."""
     url = f"memory://{uuid4().hex[:8]}"
     left = anyio.Event()
 

@@ -1,4 +1,4 @@
-"""SIGTERM and Ctrl-C end whatever blocks in an event loop as it should: what runs comes to its end, exit code 0."""
+"""SIGTERM and Ctrl-C stop every long-running async call gracefully: running work finishes, and the exit code is 0."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ EVERYTHING = """
 
 
 @pytest.mark.parametrize(("number", "loop"), [(signal.SIGTERM, "asyncio"), (signal.SIGINT, "uvloop")])
-def test_everything_that_blocks_drains_on_a_signal(programs: Programs, number: signal.Signals, loop: str):
+def test_all_blocking_calls_drain_on_signal(programs: Programs, number: signal.Signals, loop: str):
     started = programs.start(EVERYTHING, loop)
     started.until("all have begun")
     started.signal(number)

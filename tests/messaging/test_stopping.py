@@ -1,4 +1,4 @@
-"""Stops and starts that something comes in between: a connection that breaks, an error, a cancellation, each other."""
+"""Starts and stops that are interrupted by a lost connection, an error, a cancellation or another start or stop."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def lies_there(session: Session, queue: str, count: int) -> bool:
 
 
 class Hangs:
-    """A handler that never ends, of events and of tasks."""
+    """An event or task handler that never returns."""
 
     def __init__(self) -> None:
         self.got = Got()
@@ -50,10 +50,10 @@ class Hangs:
         await anyio.sleep_forever()
 
 
-# -- a connection that breaks
+# -- lost connections
 
 
-async def test_a_subscription_that_ended_during_an_outage_does_not_return(open_backend: OpenBackend):
+async def test_subscription_ended_during_outage_is_not_restored(open_backend: OpenBackend):
     async with open_backend() as backend, EventBus(backend.url, source="shop", events=Events()) as bus:
         s, hangs, recorder = word(), Hangs(), EventRecorder(bus.session.events)
         subscription = await bus.subscribe(f"{s}.#", hangs.hear, group="a")
@@ -61,7 +61,7 @@ async def test_a_subscription_that_ended_during_an_outage_does_not_return(open_b
         await hangs.got.wait(1)
         with anyio.fail_after(
             DEFAULT_TIMINGS.event_drain_s - 1
-        ):  # the loss ends its drain: nothing could be settled any more
+        ):  # Losing the connection ends the drain, because deliveries can no longer be settled.
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(subscription.unsubscribe)
                 await eventually(lambda: is_stopping(bus.session, subscription.id), "it drains")
@@ -75,7 +75,7 @@ async def test_a_subscription_that_ended_during_an_outage_does_not_return(open_b
         await again.wait(2)
 
 
-async def test_a_worker_stops_while_the_connection_is_lost(open_backend: OpenBackend):
+async def test_worker_stops_while_connection_is_lost(open_backend: OpenBackend):
     async with open_backend() as backend, TaskQueue(backend.url, word(), store=backend.store, events=Events()) as queue:
         hangs, recorder = Hangs(), EventRecorder(queue.session.events)
         queue.register_handler("t", hangs.hear)
@@ -91,10 +91,10 @@ async def test_a_worker_stops_while_the_connection_is_lost(open_backend: OpenBac
             await queue.submit("t", 2)
         await eventually(partial(lies_there, queue.session, work_queue(queue.name), 2), "nobody works")
         assert hangs.got.all == [1]
-        await queue.start(drain_s=0)  # it has stopped, so it can
+        await queue.start(drain_s=0)  # The worker has stopped, so it can restart.
 
 
-async def test_a_server_stops_while_the_connection_is_lost(open_backend: OpenBackend):
+async def test_server_stops_while_connection_is_lost(open_backend: OpenBackend):
     async with open_backend() as backend, Session.open(backend.url, "shop") as session:
         began, recorder, name = anyio.Event(), EventRecorder(session.events), word()
         async with RPCServer(session, name, drain_s=DEADLINE_S) as server, RPCClient(session) as client:
@@ -123,10 +123,10 @@ async def test_a_server_stops_while_the_connection_is_lost(open_backend: OpenBac
                 await client.call(name, 1, timeout=DEADLINE_S)
 
 
-# -- each other
+# -- concurrent stops
 
 
-async def test_closing_a_bus_ends_all_subscriptions_at_the_same_time():
+async def test_closing_bus_stops_all_subscriptions_concurrently():
     url, hangs = f"memory://{word()}", Hangs()
     async with EventBus(url, source="shop", events=Events()) as bus:
         bus.session.timings = Timings(event_drain_s=2.0)
@@ -140,10 +140,10 @@ async def test_closing_a_bus_ends_all_subscriptions_at_the_same_time():
     assert len(hangs.got.all) == 4
 
 
-# -- an error
+# -- errors
 
 
-async def test_a_failed_unsubscribe_can_be_repeated(monkeypatch: pytest.MonkeyPatch):
+async def test_failed_unsubscribe_can_be_retried(monkeypatch: pytest.MonkeyPatch):
     async with EventBus(f"memory://{word()}", source="shop", events=Events()) as bus:
         s, got, deletes = word(), Got(), list[str]()
         delete = bus.session.bus.delete
@@ -158,14 +158,14 @@ async def test_a_failed_unsubscribe_can_be_repeated(monkeypatch: pytest.MonkeyPa
         subscription = await bus.subscribe(f"{s}.#", got.hear, group="a")
         with pytest.raises(BusUnavailable, match="as asked"):
             await subscription.unsubscribe(forget=True)
-        for _ in range(2):  # then it is over
+        for _ in range(2):  # The retry succeeds, and a further call does nothing.
             await subscription.unsubscribe(forget=True)
         assert deletes == [subscription.queue] * 2
         with pytest.raises(QueueMissing):
             await bus.session.bus.inspect(subscription.queue)
 
 
-async def test_a_repeated_unsubscribe_does_not_affect_a_new_subscription(
+async def test_repeated_unsubscribe_does_not_affect_new_subscription(
     monkeypatch: pytest.MonkeyPatch,
 ):
     async with EventBus(f"memory://{word()}", source="shop", events=Events()) as bus:
@@ -185,7 +185,7 @@ async def test_a_repeated_unsubscribe_does_not_affect_a_new_subscription(
         await got.wait(1)
 
 
-async def test_a_stop_that_timed_out_can_be_repeated(monkeypatch: pytest.MonkeyPatch):
+async def test_timed_out_stop_can_be_retried(monkeypatch: pytest.MonkeyPatch):
     async with TaskQueue(f"memory://{word()}", "t", events=Events()) as queue:
         hangs = Hangs()
         queue.register_handler("t", hangs.hear)
@@ -199,18 +199,18 @@ async def test_a_stop_that_timed_out_can_be_repeated(monkeypatch: pytest.MonkeyP
             with pytest.raises(AskTimeout):
                 await queue.stop()
         await queue.submit("t", 1)
-        await hangs.got.wait(1)  # so it was right to say so
-        for _ in range(2):  # then it works no more
+        await hangs.got.wait(1)  # The worker is still running, so the error was correct.
+        for _ in range(2):  # The retry stops the worker, and a further call does nothing.
             await queue.stop()
         await queue.submit("t", 2)
         await queue.start(drain_s=0)
         await hangs.got.wait(2)
 
 
-# -- a cancellation
+# -- cancellation
 
 
-async def test_a_cancelled_subscribe_leaves_no_subscription(monkeypatch: pytest.MonkeyPatch):
+async def test_cancelled_subscribe_leaves_no_subscription(monkeypatch: pytest.MonkeyPatch):
     async with EventBus(f"memory://{word()}", source="shop", events=Events()) as bus:
         s, got, asked, go = word(), Got(), anyio.Event(), anyio.Event()
         declare = bus.session.bus.declare
@@ -240,7 +240,7 @@ async def test_a_cancelled_subscribe_leaves_no_subscription(monkeypatch: pytest.
 # -- functions that are cancelled
 
 
-async def test_a_plain_function_learns_that_its_time_is_over(open_backend: OpenBackend):
+async def test_sync_function_is_notified_of_timeout(open_backend: OpenBackend):
     ended = list[bool]()
 
     def work(endless: bool) -> str:
@@ -261,7 +261,7 @@ async def test_a_plain_function_learns_that_its_time_is_over(open_backend: OpenB
             assert await client.call(server.service, False) == "done"  # its thread is free again
 
 
-async def test_a_function_that_cancels_its_own_task_holds_up_no_other(open_backend: OpenBackend):
+async def test_function_cancelling_its_own_task_does_not_block_others(open_backend: OpenBackend):
     async def work(cancels: bool) -> str:
         if cancels:
             task = asyncio.current_task()
@@ -276,7 +276,7 @@ async def test_a_function_that_cancels_its_own_task_holds_up_no_other(open_backe
             assert [await client.call(server.service, cancels, timeout=5) for cancels in (True, True, False)]
 
 
-async def test_an_event_whose_handler_ignores_the_end_of_its_subscription_is_delivered_again(open_backend: OpenBackend):
+async def test_event_is_redelivered_if_handler_ignores_unsubscribe(open_backend: OpenBackend):
     s, got = word(), Got()
 
     async def hear(event: Any) -> None:

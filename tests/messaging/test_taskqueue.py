@@ -49,7 +49,7 @@ async def queue_at(backend: Backend, name: str, **options: Any) -> AsyncIterator
 
 
 class Gate:
-    """A handler that waits to be let through, and knows which tasks it was given."""
+    """A handler that records its tasks and blocks until released."""
 
     def __init__(self) -> None:
         self.got = Got()
@@ -64,7 +64,7 @@ class Gate:
 # -- from submit to result
 
 
-async def test_a_task_is_done_by_a_worker_and_its_result_comes_back(open_backend: OpenBackend):
+async def test_worker_runs_task_and_returns_result(open_backend: OpenBackend):
     async with open_backend() as backend, queue_at(backend, word()) as queue, queue_at(backend, queue.name) as worker:
         seen = Got()
 
@@ -102,7 +102,7 @@ async def test_tasks_wait_for_the_first_worker(open_backend: OpenBackend):
             assert await worker.size() == 0
 
 
-async def test_workers_share_the_tasks_of_one_queue_only(open_backend: OpenBackend):
+async def test_workers_share_tasks_only_within_their_queue(open_backend: OpenBackend):
     async with open_backend() as backend, queue_at(backend, word()) as one, queue_at(backend, one.name) as two:
         gates = {"one": Gate(), "two": Gate()}
         async with queue_at(backend, word()) as other:
@@ -180,7 +180,7 @@ async def test_any_callable_can_handle_tasks():
         assert await results["lambda"].result(timeout=DEADLINE_S) == "lambda"
 
 
-async def test_tasks_and_events_pass_the_correlation_id_on(open_backend: OpenBackend):
+async def test_tasks_and_events_propagate_correlation_id(open_backend: OpenBackend):
     async with (
         open_backend() as backend,
         queue_at(backend, word()) as queue,
@@ -210,14 +210,14 @@ async def test_tasks_and_events_pass_the_correlation_id_on(open_backend: OpenBac
 # -- priorities
 
 
-async def test_higher_priorities_go_first_and_equal_ones_in_order(open_backend: OpenBackend):
+async def test_tasks_run_by_priority_then_in_submission_order(open_backend: OpenBackend):
     async with open_backend() as backend, queue_at(backend, word()) as queue:
         order = Got()
 
         @queue.handler("t")
         async def handle(task: QueueTask[int]) -> None:
             order.add((task.priority, task.data))
-            await anyio.sleep(0.02)  # so that all that the broker has to hand over is here before the next is chosen
+            await anyio.sleep(0.02)  # Let the broker deliver all available tasks before the next is chosen.
 
         for number, priority in enumerate((0, 3, 5, 4, 7, 10, 6, 8, 1)):
             await queue.submit("t", number, priority=priority)
@@ -225,11 +225,11 @@ async def test_higher_priorities_go_first_and_equal_ones_in_order(open_backend: 
         await order.wait(9)
         first, rest = order.all[0], order.all[1:]
         expected = [(7, 4), (10, 5), (8, 7), (5, 2), (4, 3), (6, 6), (0, 0), (3, 1), (1, 8)]
-        expected.remove(first)  # the first starts when it comes, and any queue may be the first that is opened
+        expected.remove(first)  # The first task starts on arrival, and the queues can open in any order.
         assert rest == expected
 
 
-async def test_high_priority_waits_only_for_running_tasks_and_low_ones_make_progress(open_backend: OpenBackend):
+async def test_high_priority_waits_only_for_running_tasks(open_backend: OpenBackend):
     async with open_backend() as backend, queue_at(backend, word()) as queue:
         order = Got()
 
@@ -247,12 +247,12 @@ async def test_high_priority_waits_only_for_running_tasks_and_low_ones_make_prog
         await queue.submit("t", "high", priority=9)
         submitted = len(order.all)
         await eventually(lambda: "high" in order.all, "it started")
-        # What was started while it was on its way, and one for each slot that was taken when it came.
+        # Allow for tasks that started during the submit, plus one for each slot that was busy on arrival.
         assert order.all.index("high") - submitted <= concurrency
         assert started < 60
 
 
-async def test_low_priority_gets_one_start_in_ten_while_high_priority_waits(open_backend: OpenBackend):
+async def test_low_priority_gets_one_in_ten_starts_under_load(open_backend: OpenBackend):
     async with open_backend() as backend, queue_at(backend, word()) as queue:
         order = Got()
 
@@ -266,12 +266,12 @@ async def test_low_priority_gets_one_start_in_ten_while_high_priority_waits(open
         await queue.start(concurrency=2, prefetch=4)
         await order.wait(44)
         lows = order.all[4:44].count("low")  # the first few start before all queues are open
-        assert 3 <= lows <= 10  # four, and some more where the broker is slow to hand over the next
+        assert 3 <= lows <= 10  # Expect four, or more if the broker delivers slowly.
 
 
 @asynccontextmanager
 async def levels_at(backend: Backend, name: str) -> AsyncIterator[TaskQueue]:
-    """Skips where the broker is too old, after seeing that this is said."""
+    """Yield a queue with priority levels. If the broker is too old, check the error and skip the test."""
     async with queue_at(backend, word()) as queue:
         version = queue.session.bus.version
     assert version >= (4, 0)
@@ -299,11 +299,11 @@ async def test_priority_levels_are_strict(open_backend: OpenBackend):
         await eventually(lambda: _is(queue.size, 7), "all wait in one queue")
         await queue.start()
         await order.wait(7)
-        # The one that failed comes back a second later, when all others are done; `priority` is what was submitted.
+        # The failed task is retried a second later, after the others finish. `priority` keeps its submitted value.
         assert order.all == [(10, 1), (10, 5), (7, 3), (4, 6), (3, 2), (3, 4), (0, 0)]
 
 
-async def test_delays_of_high_priorities_do_not_block_those_of_low_ones(open_backend: OpenBackend):
+async def test_high_priority_delays_do_not_block_low_priority_delays(open_backend: OpenBackend):
     async with open_backend() as backend, levels_at(backend, word()) as queue:
         order = Got()
         queue.register_handler("t", order.hear)
@@ -317,7 +317,7 @@ async def test_delays_of_high_priorities_do_not_block_those_of_low_ones(open_bac
         assert anyio.current_time() - began < 5.5
 
 
-async def test_a_busy_worker_holds_no_more_than_its_prefetch(open_backend: OpenBackend):
+async def test_busy_worker_holds_no_more_than_its_prefetch(open_backend: OpenBackend):
     async with open_backend() as backend, queue_at(backend, word()) as queue:
         gate = Gate()
         queue.register_handler("t", gate)
@@ -335,10 +335,10 @@ async def _is(size: Any, wanted: int) -> bool:
     return await size() == wanted
 
 
-# -- failing
+# -- failures
 
 
-async def test_handler_policy_sets_growing_retry_delays():
+async def test_handler_policy_sets_increasing_retry_delays():
     events = Events()
     recorder = EventRecorder(events)
     async with TaskQueue(f"memory://{word()}", "t", events=events) as queue:
@@ -353,7 +353,7 @@ async def test_handler_policy_sets_growing_retry_delays():
         assert [each.delay_s for each in recorder.of(TaskRetried)] == [1, 2]
 
 
-async def test_a_task_without_a_handler_is_a_dead_letter_that_says_so(open_backend: OpenBackend):
+async def test_task_without_handler_is_dead_lettered_with_reason(open_backend: OpenBackend):
     async with open_backend() as backend, queue_at(backend, word(), unknown_for_s=0) as queue:
         queue.register_handler("known", _echo)
         await queue.start()
@@ -361,7 +361,7 @@ async def test_a_task_without_a_handler_is_a_dead_letter_that_says_so(open_backe
             await (await queue.submit("unknown")).result(timeout=DEADLINE_S)
 
 
-async def test_a_task_of_a_new_type_waits_for_a_worker_that_handles_it(open_backend: OpenBackend):
+async def test_task_of_new_type_waits_for_capable_worker(open_backend: OpenBackend):
     name = word()
     async with (
         open_backend() as backend,
@@ -396,10 +396,10 @@ async def test_idempotency_keys_are_scoped_to_their_queue(open_backend: OpenBack
         assert await submit(name) == await submit(name) != await submit(word())
 
 
-# -- what is known of it
+# -- control commands
 
 
-async def test_a_worker_answers_pings_and_leaves_other_orders_to_others(open_backend: OpenBackend):
+async def test_worker_replies_to_pings_and_ignores_other_commands(open_backend: OpenBackend):
     async with open_backend() as backend, queue_at(backend, word(), source="node-7") as queue:
         queue.register_handler("t", _echo)
         await queue.start()
@@ -412,12 +412,12 @@ async def test_a_worker_answers_pings_and_leaves_other_orders_to_others(open_bac
         await orders.close()
 
 
-# -- without a store, with another exchange, by another hand
+# -- no store, custom exchanges and other producers
 
 
 @pytest.mark.services
 @pytest.mark.parametrize("open_backend", ["rabbitmq"], indirect=True)  # A memory:// URL always has a store.
-async def test_without_a_store_tasks_are_done_and_what_needs_one_is_refused(open_backend: OpenBackend):
+async def test_without_store_tasks_run_and_store_features_are_rejected(open_backend: OpenBackend):
     async with open_backend() as backend, queue_at(backend, word(), store=None) as queue:
         got, gate = Got(), Gate()
 
@@ -440,7 +440,7 @@ async def test_without_a_store_tasks_are_done_and_what_needs_one_is_refused(open
         gate.open.set()
 
 
-async def test_another_exchange_and_a_declared_queue(open_backend: OpenBackend):
+async def test_supports_custom_exchange_and_declared_queue(open_backend: OpenBackend):
     async with open_backend() as backend:
         name, exchange = word(), f"{word()}.tasks"
         with raises(TopologyMismatch, exchange):
@@ -476,7 +476,7 @@ async def test_another_exchange_and_a_declared_queue(open_backend: OpenBackend):
                 assert len(runs.all) == 5
 
 
-async def test_a_task_of_another_language_needs_only_the_required_fields(open_backend: OpenBackend):
+async def test_task_from_other_language_needs_only_required_fields(open_backend: OpenBackend):
     async with open_backend() as backend, queue_at(backend, word()) as queue:
         got = Got()
         queue.register_handler("t", got.hear)
@@ -489,10 +489,10 @@ async def test_a_task_of_another_language_needs_only_the_required_fields(open_ba
         assert await queue.handle("shell-1").result(timeout=DEADLINE_S) is None
 
 
-# -- what is refused
+# -- invalid usage
 
 
-async def test_invalid_arguments_are_refused_at_once(open_backend: OpenBackend):
+async def test_invalid_arguments_are_rejected_immediately(open_backend: OpenBackend):
     async with open_backend() as backend, queue_at(backend, word(), max_body=800) as queue:
         for priority in (-1, 11, 2.5):
             with raises(ConfigError, "priority", repr(priority)):
@@ -526,11 +526,11 @@ async def test_invalid_arguments_are_refused_at_once(open_backend: OpenBackend):
         with raises(SpecError, code="duplicate"):
             await queue.start()
         await queue.stop()
-        await queue.stop()  # it does not work any more
+        await queue.stop()  # The worker is no longer running.
         await queue.start()
 
 
-async def test_an_invalid_queue_is_refused():
+async def test_invalid_queue_is_rejected():
     for name in ("", "a b", ".a", "x" * 101, "tasks.high", "tasks.low"):
         with raises(ConfigError, code="invalid_name"):
             TaskQueue("memory://", name)

@@ -1,4 +1,4 @@
-"""Queues of tasks when something goes wrong, on the embedded broker and on RabbitMQ alike."""
+"""Task queue failures, on both the embedded broker and RabbitMQ."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ async def queue_at(backend: Backend, name: str, **options: Any) -> AsyncIterator
 
 
 async def letters(queue: TaskQueue, count: int) -> list[DeadLetter]:
-    """So many dead letters of one queue, which lie in `dlq` because no reaper runs here."""
+    """Return `count` dead letters of a queue. They remain in `dlq` because no reaper is running."""
     found: dict[str, DeadLetter] = {}
 
     def take(delivery: Delivery) -> None:
@@ -76,8 +76,10 @@ async def letters(queue: TaskQueue, count: int) -> list[DeadLetter]:
 
 @asynccontextmanager
 async def mortal_worker(backend: Backend, name: str) -> AsyncIterator[tuple[anyio.Event, Callable[[], None]]]:
-    """A worker that begins a task and never ends it: an event for when it has begun, and what kills it. In a process of
-    its own, or where the broker is in this one the loss of its connection stands for that of its process."""
+    """Run a worker whose task never finishes. Yield an event that is set when the task starts, and a kill function.
+
+    The worker runs in a subprocess. With an in-process broker, dropping the connection simulates the crash instead.
+    """
     began = anyio.Event()
     if isinstance(backend, MemoryBackend):
         with anyio.CancelScope() as scope:
@@ -92,7 +94,7 @@ async def mortal_worker(backend: Backend, name: str) -> AsyncIterator[tuple[anyi
 
                 def kill() -> None:
                     backend.broker.kill_connection(queue.session.name)
-                    tasks.start_soon(queue.stop)  # it does not come back
+                    tasks.start_soon(queue.stop)  # Prevent the worker from reconnecting.
 
                 yield began, kill
                 scope.cancel()
@@ -114,7 +116,7 @@ async def mortal_worker(backend: Backend, name: str) -> AsyncIterator[tuple[anyi
 
 
 @pytest.mark.asyncio
-async def test_a_task_runs_again_after_its_worker_was_killed_and_ends_once(open_backend: OpenBackend):
+async def test_task_reruns_after_worker_kill_and_finishes_once(open_backend: OpenBackend):
     async with open_backend() as backend, queue_at(backend, word()) as (queue, recorder):
         async with mortal_worker(backend, queue.name) as (began, kill):
             handle = await queue.submit("long", 7)
@@ -123,7 +125,7 @@ async def test_a_task_runs_again_after_its_worker_was_killed_and_ends_once(open_
 
             @queue.handler("long")
             async def long(task: QueueTask[int]) -> int:
-                assert task.retry_count == 0  # a crash is no failure of the task
+                assert task.retry_count == 0  # A crash does not count as a task failure.
                 return task.data
 
             await queue.start()
@@ -136,9 +138,7 @@ async def test_a_task_runs_again_after_its_worker_was_killed_and_ends_once(open_
 
 @pytest.mark.parametrize("stored", [True, False])
 @pytest.mark.asyncio
-async def test_a_task_that_crashes_its_worker_is_a_dead_letter_and_its_neighbours_are_not(
-    open_backend: OpenBackend, stored: bool
-):
+async def test_only_task_that_crashes_worker_is_dead_lettered(open_backend: OpenBackend, stored: bool):
     async with (
         open_backend() as backend,
         queue_at(backend, word(), store=backend.store if stored else None) as (queue, _),
@@ -190,7 +190,7 @@ async def test_no_submitted_task_is_lost_while_connections_break(open_backend: O
                 try:
                     handles.append(await queue.submit("t", number, number % 11, idempotency_key=f"n-{number}"))
                     break
-                except BusUnavailable:  # it may have arrived: the same once more is the same task
+                except BusUnavailable:  # The task may have arrived, but resubmitting it does not create a new one.
                     assert attempt < 2
             if number in (90, 160):
                 await eventually(lambda n=started: len(recorder.of(TaskStarted)) > n, "the worker is back")
@@ -200,7 +200,7 @@ async def test_no_submitted_task_is_lost_while_connections_break(open_backend: O
 
 
 @pytest.mark.asyncio
-async def test_deleted_queues_are_declared_again(open_backend: OpenBackend):
+async def test_deleted_queues_are_redeclared(open_backend: OpenBackend):
     async with (
         open_backend() as backend,
         queue_at(backend, word()) as (queue, _),
@@ -229,12 +229,12 @@ async def _true(condition: Callable[[], Any]) -> bool:
         return False
 
 
-# -- a queue that is full, a store that is away
+# -- full queues and store outages
 
 
 @pytest.mark.asyncio
 @pytest.mark.system
-async def test_a_full_queue_refuses_tasks_and_blocks_no_other_queue(open_backend: OpenBackend):
+async def test_full_queue_rejects_tasks_without_blocking_other_queues(open_backend: OpenBackend):
     name = word()
     async with open_backend() as backend:
         for band in ("high", "normal", "low"):
@@ -250,7 +250,7 @@ async def test_a_full_queue_refuses_tasks_and_blocks_no_other_queue(open_backend
                 await fill()
             assert refused.value.unsent is not None
             assert 20 <= len(accepted) < 50
-            # What comes back from a delay to the full queue waits in its room, and the ladder goes on.
+            # Delayed tasks for the full queue wait in its delay queue, so they do not block the retry ladder.
             late = [await queue.submit("t", f"late {number}", delay=1) for number in range(40)]
             got = Got()
             other.register_handler("t", got.hear)
@@ -268,7 +268,7 @@ async def test_a_full_queue_refuses_tasks_and_blocks_no_other_queue(open_backend
 
 
 @pytest.mark.asyncio
-async def test_bytes_that_are_no_task_are_a_dead_letter_at_once(open_backend: OpenBackend):
+async def test_malformed_task_is_dead_lettered_immediately(open_backend: OpenBackend):
     async with open_backend() as backend, queue_at(backend, word()) as (queue, _):
         queue.register_handler("t", lambda task: None)
         await queue.start()
@@ -282,7 +282,7 @@ async def test_bytes_that_are_no_task_are_a_dead_letter_at_once(open_backend: Op
 
 
 @pytest.mark.asyncio
-async def test_closing_a_queue_finishes_running_tasks_and_hands_back_the_others_uncounted(open_backend: OpenBackend):
+async def test_close_finishes_running_tasks_and_requeues_others_without_penalty(open_backend: OpenBackend):
     async with open_backend() as backend:
         name, got, began, go = word(), Got(), anyio.Event(), anyio.Event()
         recorders = list[EventRecorder]()
@@ -295,7 +295,7 @@ async def test_closing_a_queue_finishes_running_tasks_and_hands_back_the_others_
                 async def slow(task: QueueTask[int]) -> None:
                     began.set()
                     await go.wait()
-                    await queue.submit("t", task.data + 10)  # the connection is still there
+                    await queue.submit("t", task.data + 10)  # The connection is still open.
                     got.add(task.data)
 
                 for number in range(3):
@@ -323,7 +323,7 @@ async def test_closing_a_queue_finishes_running_tasks_and_hands_back_the_others_
 
 
 @pytest.mark.asyncio
-async def test_a_stop_waits_as_long_as_the_drain_may_take():
+async def test_stop_waits_up_to_drain_timeout():
     async with TaskQueue(f"memory://{word()}", "t") as queue:
         began, got = anyio.Event(), Got()
 
@@ -339,14 +339,14 @@ async def test_a_stop_waits_as_long_as_the_drain_may_take():
         queue.session.timings = Timings(supervisor_timeout_s=0.1)
         await queue.stop()
         assert len(got.all) == 1
-        await queue.start()  # it has come to its end
+        await queue.start()  # The worker has fully stopped, so it can restart.
 
 
-# -- what is told
+# -- logging
 
 
 @pytest.mark.asyncio
-async def test_failures_are_logged_without_a_subscriber_of_log_events(
+async def test_failures_are_logged_without_log_events_subscriber(
     open_backend: OpenBackend, caplog: pytest.LogCaptureFixture
 ):
     async with open_backend() as backend, TaskQueue(backend.url, word(), store=backend.store) as queue:

@@ -1,4 +1,4 @@
-"""How a worker on a queue of one's own begins and ends, also when that is cut short."""
+"""Starting and stopping a `TaskQueue` worker, including interrupted starts and stops."""
 
 from __future__ import annotations
 
@@ -56,12 +56,12 @@ async def test_tasks_can_be_found_and_cancelled_while_their_worker_drains(open_b
                     told = await each.cancel()
                     assert (told.state, told.found) == ("cancelled", "running")
             assert log == ["ended", "ended"]
-            await worker.start()  # it has stopped with both of its parts
+            await worker.start()  # Both parts of the worker have stopped.
 
 
 @pytest.mark.parametrize("child", ["control", "executor"])
 @pytest.mark.parametrize("cancelled", [False, True])
-async def test_a_start_that_fails_halfway_is_undone(child: str, cancelled: bool, monkeypatch: pytest.MonkeyPatch):
+async def test_partially_failed_start_is_rolled_back(child: str, cancelled: bool, monkeypatch: pytest.MonkeyPatch):
     async with TaskQueue(f"memory://{word()}", "t") as queue:
         got, real = Got(), queue.session.start
         queue.register_handler("t", got.hear)
@@ -71,7 +71,7 @@ async def test_a_start_that_fails_halfway_is_undone(child: str, cancelled: bool,
                 raise BusUnavailable("as asked")
             ref = await real(spec, timeout=timeout)
             if spec.id == child:
-                scope.cancel()  # it is there, and nobody will hear of it
+                scope.cancel()  # The child has started, but the caller never receives its reference.
                 await anyio.sleep_forever()
             return ref
 
@@ -91,7 +91,7 @@ async def test_a_start_that_fails_halfway_is_undone(child: str, cancelled: bool,
         await handle.result(timeout=DEADLINE_S)
 
 
-async def test_a_stop_that_was_cancelled_can_be_repeated():
+async def test_cancelled_stop_can_be_retried():
     async with TaskQueue(f"memory://{word()}", "t") as queue:
         began, go, got = Got(), anyio.Event(), Got()
 

@@ -1,4 +1,4 @@
-"""`/metrics`, read as Prometheus reads it."""
+"""Test `/metrics` by scraping it as Prometheus does."""
 
 import re
 import urllib.request
@@ -94,10 +94,10 @@ def scrape(reports):
     server.close()
 
 
-def test_every_figure_of_a_report_is_a_series(reports, scrape):
+def test_every_report_value_is_exported_as_series(reports, scrape):
     assert reports.take(FULL) == "accepted"
     samples = {key: value for key, value in scrape()[0].items() if value}
-    node, process = ("edge-1",), ("edge-1", "7", "up")  # labels in the order of their names
+    node, process = ("edge-1",), ("edge-1", "7", "up")  # label values, ordered by label name
     tier, lane = ("edge-1", "7", "up", "light"), ("edge-1", "low", "7", "up", "light")
     age = samples.pop(("fogactors_report_age_seconds", *process))
     assert 0 <= age < 60
@@ -130,7 +130,7 @@ def test_every_figure_of_a_report_is_a_series(reports, scrape):
         ("fogactors_tasks_retried_total", *lane): 3,
         ("fogactors_tasks_requeued_total", *lane): 4,
         ("fogactors_worker_crashes_total", *lane): 5,
-        # Each bucket holds those below it as well.
+        # Buckets are cumulative.
         ("fogactors_task_wait_seconds_bucket", "0.005", *lane): 1,
         ("fogactors_task_wait_seconds_bucket", "0.5", *lane): 3,
         ("fogactors_task_wait_seconds_bucket", "+Inf", *lane): 6,
@@ -144,8 +144,8 @@ def test_every_figure_of_a_report_is_a_series(reports, scrape):
     }
 
 
-def test_counters_are_there_at_zero_before_the_first_event(reports, scrape):
-    """Prometheus' increase() does not count the first value of a series: an alarm would miss the first event."""
+def test_counters_start_at_zero_before_first_event(reports, scrape):
+    """Prometheus's `increase()` ignores the first value of a series, so an alert would miss the first event."""
     first = msgspec.structs.replace(Totals(["light"]).next(), id=7, incarnation="a")
     new = msgspec.structs.replace(FULL, process=first)
     assert reports.take(new) == "accepted"
@@ -157,7 +157,7 @@ def test_counters_are_there_at_zero_before_the_first_event(reports, scrape):
     assert {before[key] for key in counted} == {0, 1}  # 1: the report itself
 
 
-def test_a_sentinel_says_of_every_kind_of_fact_whether_it_holds(reports, scrape):
+def test_sentinel_exports_state_of_every_condition(reports, scrape):
     assert reports.take(SENTINEL) == "accepted"
     samples, _ = scrape()
     facts = {key[1]: value for key, value in samples.items() if key[0] == "fogactors_cluster_conditions"}
@@ -165,7 +165,7 @@ def test_a_sentinel_says_of_every_kind_of_fact_whether_it_holds(reports, scrape)
     assert samples["fogactors_broker_exits_total", "rabbitmq1", "7", "node-sentinel"] == 1
 
 
-def test_the_page_has_a_row_for_every_series_with_its_type_and_labels(reports, scrape):
+def test_docs_list_every_series_with_type_and_labels(reports, scrape):
     reports.take(FULL)
     reports.take(SENTINEL)
     _, families = scrape()
@@ -181,7 +181,7 @@ def test_the_page_has_a_row_for_every_series_with_its_type_and_labels(reports, s
     assert len(rows) == len(served)
 
 
-def test_of_two_processes_of_a_node_the_one_that_spoke_last_is_right_about_it(reports, scrape):
+def test_latest_process_report_determines_node_metrics(reports, scrape):
     class Clock:
         now = 0.0
 
@@ -206,16 +206,16 @@ def test_of_two_processes_of_a_node_the_one_that_spoke_last_is_right_about_it(re
     assert seen() == {"fogactors_node_cpu_percent": 30.0, "fogactors_queue_messages": 3}
 
 
-def test_a_sink_that_knows_nobody_serves_its_own_counts(scrape):
+def test_sink_without_reports_serves_its_own_counters(scrape):
     samples, _ = scrape()
     assert {name for name, *_ in samples} == {"fogactors_sink_reports_total"}
 
 
-def test_a_port_that_is_taken_is_one_line(reports):
+def test_port_in_use_raises_one_line_error(reports):
     server = serve_metrics("127.0.0.1", 0, reports)
     try:
         with raises(ConfigError, "[metrics]", "127.0.0.1"):
             serve_metrics("127.0.0.1", server.address[1], reports)
     finally:
         server.close()
-    serve_metrics("127.0.0.1", server.address[1], reports).close()  # it is free again at once
+    serve_metrics("127.0.0.1", server.address[1], reports).close()  # the port is released immediately

@@ -1,4 +1,4 @@
-"""`/livez` and `/readyz` as somebody from outside sees them, on a real loop."""
+"""Test `/livez` and `/readyz` from an external client, on a real event loop."""
 
 import json
 import threading
@@ -31,7 +31,7 @@ class Probed:
         self.server.close()
 
     def get(self, path):
-        """From the thread that calls: status and body."""
+        """Send a request from the calling thread, and return the status and body."""
         host, port = self.server.address
         try:
             with urllib.request.urlopen(f"http://{host}:{port}{path}", timeout=5) as answer:
@@ -53,7 +53,7 @@ class Probed:
                 await anyio.sleep(0.01)  # there is no event to wait for
 
 
-async def test_a_process_lives_from_its_first_moment_and_is_ready_when_all_is_up():
+async def test_process_is_live_immediately_and_ready_after_startup():
     with Probed() as probed:
         assert await probed.ask("/livez") == (200, {"ok": True, "facts": {"loop": "ok"}})
         starting = {"loop": "ok", "program": "starting"}
@@ -63,17 +63,17 @@ async def test_a_process_lives_from_its_first_moment_and_is_ready_when_all_is_up
         assert (await probed.ask("/nonsense"))[0] == 404
 
 
-async def test_a_role_adds_facts_of_its_own_and_takes_them_back():
+async def test_role_can_add_and_clear_readiness_checks():
     with Probed() as probed:
         probed.health.program = "ok"
         probed.health.ready("broker", lambda: "not connected")
         assert (await probed.until("/readyz", 503, broker="not connected"))["broker"] == "not connected"
-        assert (await probed.ask("/livez"))[0] == 200  # a restart of this process would not bring the broker back
+        assert (await probed.ask("/livez"))[0] == 200  # restarting this process would not fix the broker
         probed.health.ready("broker", lambda: None)
         await probed.until("/readyz", 200)
 
 
-async def test_a_fact_that_raises_is_not_well_and_hides_no_other():
+async def test_raising_check_fails_without_hiding_other_checks():
     with Probed() as probed:
         probed.health.program = "ok"
         probed.health.ready("a", lambda: {}["missing"])
@@ -82,7 +82,7 @@ async def test_a_fact_that_raises_is_not_well_and_hides_no_other():
         assert (facts["a"], facts["b"]) == ("KeyError: 'missing'", "ok")
 
 
-async def test_a_loop_that_hangs_is_told_of_while_it_hangs_and_not_before_its_time():
+async def test_blocked_loop_is_reported_only_after_threshold():
     with Probed(dead_s=1.0) as probed:
         seen = {}
 
@@ -95,7 +95,7 @@ async def test_a_loop_that_hangs_is_told_of_while_it_hangs_and_not_before_its_ti
 
         watcher = threading.Thread(target=watch)
         watcher.start()
-        time.sleep(3.0)  # noqa: ASYNC251 - that is the point
+        time.sleep(3.0)  # noqa: ASYNC251 - blocks the loop on purpose
         await anyio.to_thread.run_sync(watcher.join)
         assert seen[200][0] < 1
         assert 0.4 < seen[503][0] < 2.5
@@ -103,14 +103,14 @@ async def test_a_loop_that_hangs_is_told_of_while_it_hangs_and_not_before_its_ti
         await probed.until("/livez", 200)
 
 
-async def test_a_client_that_says_nothing_keeps_nobody_else_waiting():
+async def test_silent_client_does_not_block_other_clients():
     with Probed() as probed:
         async with await anyio.connect_tcp(*probed.server.address):
             with anyio.fail_after(10):
                 assert (await probed.ask("/livez"))[0] == 200
 
 
-async def test_a_port_that_is_taken_is_one_line():
+async def test_port_in_use_raises_one_line_error():
     with (
         Probed() as probed,
         raises(ConfigError, "[probe]", "127.0.0.1"),
@@ -119,7 +119,7 @@ async def test_a_port_that_is_taken_is_one_line():
         pass
 
 
-async def test_no_thread_and_no_port_stay_behind():
+async def test_shutdown_releases_thread_and_port():
     with Probed() as probed:
         address = probed.server.address
     with pytest.raises(OSError, match="connect"):
@@ -127,6 +127,6 @@ async def test_no_thread_and_no_port_stay_behind():
     await eventually(lambda: not any(t.name == "fogactors probe" for t in threading.enumerate()), "the thread ends")
 
 
-async def test_port_0_is_none():
+async def test_port_0_disables_probe_server():
     with probing("127.0.0.1", 0):
         assert not any(thread.name == "fogactors probe" for thread in threading.enumerate())

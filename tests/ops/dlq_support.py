@@ -1,4 +1,4 @@
-"""A stream of dead letters and its index on the embedded services, kept up to date by hand."""
+"""A dead letter stream and a manually updated index on the embedded services."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ EVERYTHING = Selection()
 
 
 def letter_of(id_: str, *, name: str = "shop.add", args: bytes = b'{"a":1,"b":2}', **fields: Any) -> DeadLetter:
-    """A task that failed a minute ago."""
+    """Return a dead letter for a task that failed a minute ago."""
     generation = fields.get("generation", 0)
     task = TaskMessage(id=id_, name=name, args=Raw(args), created=NOW - timedelta(hours=1), generation=generation)
     known: dict[str, Any] = {
@@ -65,7 +65,7 @@ class Desk:
         await self.catch_up()
 
     async def catch_up(self) -> None:
-        """What the reaper's indexer does."""
+        """Index new stream records, as the reaper does."""
         at = await self.index.position()
         for offset, record in enumerate(self.broker.read(DLQ_STREAM)):
             if at is not None and offset <= at:
@@ -82,7 +82,7 @@ class Desk:
         return {letter.id: letter.state async for batch in self.index.scan() for letter in batch}
 
     async def tasks(self, queue: str = "tasks.normal") -> list[TaskMessage]:
-        """Takes them out."""
+        """Consume and return the queued tasks."""
         got: list[Delivery] = []
         consumer = await self.bus.consume(queue, got.append, prefetch=10_000)
         for delivery in got:

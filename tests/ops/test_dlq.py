@@ -1,4 +1,4 @@
-"""What an operator does with dead letters, on the embedded services."""
+"""Test operator actions on dead letters, using the embedded services."""
 
 from functools import partial
 
@@ -34,7 +34,7 @@ async def chosen(here, **filters):
     return [letter.id async for batch in find(here.store_client, Selection(**filters)) for letter in batch]
 
 
-# -- choosing
+# -- selection
 
 
 @pytest.mark.parametrize(
@@ -55,7 +55,7 @@ async def chosen(here, **filters):
         ({"ids": ("d", "a", "d")}, ["a", "d"]),
     ],
 )
-async def test_filters(filters, expected):
+async def test_filters_select_matching_dead_letters(filters, expected):
     async with desk() as here:
         await here.park(
             letter_of("a"),
@@ -69,18 +69,18 @@ async def test_filters(filters, expected):
 
 
 @pytest.mark.parametrize("verb", ["replay", "purge", "export"])
-async def test_an_id_that_is_not_there_is_named_and_the_others_go_on(verb):
+async def test_unknown_id_is_reported_and_others_are_processed(verb):
     async with desk() as here:
         await here.park(letter_of("a"))
         operator, got = here.operator(), []
         more = (got.append,) if verb == "export" else ()
         tally = await getattr(operator, verb)(Selection(ids=("b", "a")), *more)
-        # What is to be purged and is not there is as it shall be, as after an interruption.
+        # Purging a missing dead letter is not a failure, because an interrupted purge may already have removed it.
         assert (tally.done, tally.skipped, list(tally.failed)) == ((1, 1, []) if verb == "purge" else (1, 0, ["b"]))
         assert here.told == [Mentions("'b'", "fogactors dlq list --state all")]
 
 
-async def test_to_look_at_one_that_is_not_there_says_so():
+async def test_inspecting_unknown_id_raises_error():
     async with desk() as here:
         with pytest.raises(DeadLetterMissing, match="'b'"):
             await here.operator().get("b")
@@ -89,7 +89,7 @@ async def test_to_look_at_one_that_is_not_there_says_so():
 # -- replay
 
 
-async def test_a_replay_needs_no_target_and_marks_what_was_replayed():
+async def test_replay_needs_no_target_and_marks_letters_as_replayed():
     async with desk() as here:
         await here.park(letter_of("a"), letter_of("b", origin="tasks.high_priority.medium"))
         tally = await here.operator().replay(EVERYTHING)
@@ -103,7 +103,7 @@ async def test_a_replay_needs_no_target_and_marks_what_was_replayed():
         assert (entry.by, entry.since) == ("fogactors dlq", NOW)
 
 
-async def test_what_was_replayed_is_not_replayed_again_unless_it_must_be():
+async def test_replayed_letter_is_skipped_unless_forced():
     async with desk() as here:
         await here.park(letter_of("a"))
         for _ in range(2):
@@ -112,7 +112,7 @@ async def test_what_was_replayed_is_not_replayed_again_unless_it_must_be():
         assert (named.done, named.skipped) == (0, 1)
         assert here.told[0] == Mentions("2030-01-01 12:00:00 UTC", "fogactors dlq")
         assert [each.generation for each in await here.tasks()] == [1]
-        # It ran meanwhile, and an executor does not run a generation whose end is recorded.
+        # The task has run since, and an executor skips a generation whose outcome is already recorded.
         await here.store_client.record(
             TaskResult(task_id="a", name="shop.add", state="succeeded", generation=1, finished=NOW)
         )
@@ -125,7 +125,7 @@ async def test_what_was_replayed_is_not_replayed_again_unless_it_must_be():
         assert [each.generation for each in await here.tasks()] == [3]
 
 
-async def test_a_letter_that_comes_back_while_all_are_replayed_does_not_come_up_again(monkeypatch):
+async def test_replay_all_skips_letter_that_fails_again_during_replay(monkeypatch):
     async with desk() as here:
         await here.park(*map(letter_of, ids(3)))
 
@@ -142,13 +142,13 @@ async def test_a_letter_that_comes_back_while_all_are_replayed_does_not_come_up_
         assert await here.states() == {"a-0": "parked", "a-1": "parked", "a-2": "replayed"}
 
 
-async def test_a_limit_counts_across_pages():
+async def test_limit_applies_across_pages():
     async with desk() as here:
         await here.park(*map(letter_of, ids(5)))
         assert await chosen(here, limit=3, page_size=1) == ids(3)
 
 
-async def test_an_interrupted_replay_goes_on_where_it_stopped():
+async def test_interrupted_replay_resumes_where_it_stopped():
     async with desk() as here:
         await here.park(*map(letter_of, ids(50)))
         stop = anyio.Event()
@@ -160,7 +160,7 @@ async def test_an_interrupted_replay_goes_on_where_it_stopped():
         assert [each.id for each in await here.tasks()] == ids(50)
 
 
-async def test_a_connection_that_is_lost_ends_it_and_what_was_done_is_marked():
+async def test_lost_connection_stops_replay_and_keeps_progress():
     async with desk() as here:
         await here.park(*map(letter_of, ids(5)))
         operator = here.operator(
@@ -175,7 +175,7 @@ async def test_a_connection_that_is_lost_ends_it_and_what_was_done_is_marked():
         assert [each.id for each in await here.tasks()] == ids(5)
 
 
-async def test_a_store_that_is_away_ends_it_before_anything_is_published():
+async def test_unavailable_store_stops_replay_before_publishing():
     async with desk() as here:
         await here.park(letter_of("a"))
         here.store.unavailable = True
@@ -184,7 +184,7 @@ async def test_a_store_that_is_away_ends_it_before_anything_is_published():
         assert await here.tasks() == []
 
 
-async def test_a_rate_is_not_passed():
+async def test_replay_respects_rate_limit():
     async with desk() as here:
         await here.park(*map(letter_of, ids(6)))
         began = anyio.current_time()
@@ -193,7 +193,7 @@ async def test_a_rate_is_not_passed():
         assert len(await here.tasks()) == 6
 
 
-async def test_a_stop_ends_the_wait_of_a_slow_rate():
+async def test_stop_interrupts_rate_limit_wait():
     async with desk() as here:
         await here.park(*map(letter_of, ids(2)))
         stop = anyio.Event()
@@ -203,7 +203,7 @@ async def test_a_stop_ends_the_wait_of_a_slow_rate():
         assert (tally.done, tally.stopped) == (1, True)
 
 
-async def test_a_queue_that_refuses_is_waited_for():
+async def test_replay_waits_for_full_queue():
     async with desk() as here:
         await here.park(*map(letter_of, ids(2)))
         here.broker.faults.reject("tasks.normal", 2)
@@ -212,7 +212,7 @@ async def test_a_queue_that_refuses_is_waited_for():
         assert here.told == [Mentions("normal", 60)]
 
 
-async def test_a_queue_that_stays_full_fails_its_own_letters_after_one_wait():
+async def test_persistently_full_queue_fails_only_its_letters_after_one_wait():
     async with desk() as here:
         await here.park(*map(letter_of, ids(3)), letter_of("b", origin="tasks.low_priority"))
         here.broker.faults.reject("tasks.normal", 1_000)
@@ -232,7 +232,7 @@ async def test_a_queue_that_stays_full_fails_its_own_letters_after_one_wait():
         ({"body": b""}, "body"),
     ],
 )
-async def test_one_that_cannot_be_replayed_is_reported_and_the_others_go_on(fields, text):
+async def test_unreplayable_letter_is_reported_and_others_are_replayed(fields, text):
     async with desk() as here:
         await here.park(letter_of("bad", **fields), letter_of("good"))
         tally = await here.operator().replay(EVERYTHING)
@@ -241,7 +241,7 @@ async def test_one_that_cannot_be_replayed_is_reported_and_the_others_go_on(fiel
         assert await here.states() == {"bad": "parked", "good": "replayed"}
 
 
-async def test_a_stream_that_takes_no_mark_ends_it():
+async def test_replay_stops_when_stream_rejects_marker():
     async with desk() as here:
         await here.park(*map(letter_of, ids(3)))
         here.broker.faults.reject("dlq.parked", 1)
@@ -253,7 +253,7 @@ async def test_a_stream_that_takes_no_mark_ends_it():
 # -- edit
 
 
-async def test_an_edit_changes_the_arguments_and_every_other_byte_stays():
+async def test_edit_changes_arguments_and_preserves_other_bytes():
     body = encode(TaskMessage(id="a", name="shop.add", args=Raw(b'{"a":"x"}'), created=NOW))
     body = body[:-1] + b',"tenant":"north"}'
     new = edited(letter_of("a", body=body), b'{"a": 5, "b": 2}', add)
@@ -261,7 +261,7 @@ async def test_an_edit_changes_the_arguments_and_every_other_byte_stays():
     assert (new.id, new.generation, new.revision) == ("a", 0, 1)
 
 
-async def test_an_edit_of_messagepack_stays_messagepack():
+async def test_edit_preserves_messagepack_encoding():
     known = TaskMessage(id="a", name="shop.add", args=Raw(b'{"a":"x"}'), created=NOW)
     kind = "application/msgpack"
     new = edited(letter_of("a", body=encode(known, kind), content_type=kind), b'{"a": 5}', add)
@@ -278,18 +278,18 @@ async def test_an_edit_of_messagepack_stays_messagepack():
         (b"[1]", "array"),
     ],
 )
-async def test_an_edit_that_does_not_fit_says_which_argument_is_wrong(arguments, text):
+async def test_invalid_edit_reports_wrong_argument(arguments, text):
     with pytest.raises(TaskArgumentError, match=r"shop\.add") as refused:
         edited(letter_of("a"), arguments, add)
     assert str(refused.value) == Mentions(text)
 
 
-async def test_what_is_no_task_cannot_be_edited():
+async def test_non_task_cannot_be_edited():
     with raises(WireError, "'a'"):
         task_of(letter_of("a", body=b"\xff"))
 
 
-async def test_a_replay_after_an_edit_takes_the_edited_one():
+async def test_replay_after_edit_uses_edited_task():
     async with desk() as here:
         letter = letter_of("a")
         await here.park(letter, letter_of("b"))
@@ -304,7 +304,7 @@ async def test_a_replay_after_an_edit_takes_the_edited_one():
         assert found == {"a": b'{"a":7,"b":7}', "b": b'{"a":1,"b":2}'}
 
 
-async def test_an_edit_that_nobody_indexes_is_noticed():
+async def test_edit_raises_error_if_no_reaper_indexes_it():
     async with desk() as here:
         await here.park(letter_of("a"))
         new = edited(letter_of("a"), b'{"a":7}', add)
@@ -312,10 +312,10 @@ async def test_an_edit_that_nobody_indexes_is_noticed():
             await here.operator().save(await here.index.get("a"), new, replay=False, timeout=0.1)
 
 
-# -- purge, export, look
+# -- purge, export, inspect
 
 
-async def test_purge_takes_letters_out_for_good():
+async def test_purge_removes_letters_permanently():
     async with desk() as here:
         await here.park(*map(letter_of, ids(120)), letter_of("b", reason="expired"))
         tally = await here.operator().purge(Selection(reasons=frozenset({"failed"})))
@@ -324,7 +324,7 @@ async def test_purge_takes_letters_out_for_good():
         assert sorted(here.fates()) == sorted((each, "purged") for each in ids(120))
 
 
-async def test_export_gives_whole_letters_in_the_order_of_the_stream():
+async def test_export_returns_complete_letters_in_stream_order():
     async with desk() as here:
         letters = [letter_of(each, worker="edge1/light") for each in ids(3)]
         await here.park(*letters)
@@ -333,7 +333,7 @@ async def test_export_gives_whole_letters_in_the_order_of_the_stream():
         assert got == letters
 
 
-async def test_looking_changes_nothing():
+async def test_inspection_changes_nothing():
     async with desk() as here:
         await here.park(*map(letter_of, ids(3)))
         await here.bus.publish("dlx", "task.failed", Message(b"x"))
@@ -349,7 +349,7 @@ async def test_looking_changes_nothing():
         assert got[0].delivery_count == 0
 
 
-async def test_history_is_all_that_the_stream_has_of_one_id():
+async def test_history_returns_all_stream_records_for_id():
     async with desk() as here:
         await here.park(letter_of("a"), letter_of("b"))
         await here.operator().replay(Selection(ids=("a",)))
@@ -360,7 +360,7 @@ async def test_history_is_all_that_the_stream_has_of_one_id():
         assert "ValueError: no luck" in events[0].detail.replace("\n", " ")
 
 
-async def test_nobody_consuming_dlq_is_told():
+async def test_dlq_without_consumer_is_reported():
     async with desk() as here:
         await here.bus.publish("dlx", "task.failed", Message(b"x"))
         assert await here.operator().lag() == Mentions("dlq-reaper", 1, "dlq")

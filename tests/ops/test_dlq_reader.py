@@ -1,4 +1,4 @@
-"""Letters of the stream by their offsets: what is read, what is not there, and how often the stream is opened."""
+"""Test reading dead letters by stream offset, including missing offsets and how often the stream is opened."""
 
 from contextlib import aclosing
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.asyncio
 
 
 class Counting:
-    """A bus that counts how often it consumes."""
+    """A bus wrapper that records each `consume` call."""
 
     def __init__(self, bus):
         self._bus = bus
@@ -33,7 +33,7 @@ def entries(letters):
     return [entry_of(letter, offset) for offset, letter in enumerate(letters)]
 
 
-async def test_forwards_it_is_one_consumer_however_scattered():
+async def test_ascending_offsets_use_one_consumer():
     async with desk() as here:
         letters = [letter_of(f"a-{n}") for n in range(1_000)]
         await here.park(*letters)
@@ -46,7 +46,7 @@ async def test_forwards_it_is_one_consumer_however_scattered():
         assert here.broker.depths()[DLQ_STREAM].consumers == 0
 
 
-async def test_a_wide_gap_is_jumped_and_backwards_works_too():
+async def test_reader_skips_large_gaps_and_seeks_backward():
     async with desk() as here:
         letters = [letter_of(f"a-{n}") for n in range(700)]
         await here.park(*letters)
@@ -57,7 +57,7 @@ async def test_a_wide_gap_is_jumped_and_backwards_works_too():
         assert bus.opened == [0, 600, 5, 5]
 
 
-async def test_what_the_stream_has_forgotten_is_missing_and_looked_for_once():
+async def test_expired_offset_is_missing_and_looked_up_once():
     async with desk() as here:
         letters = [letter_of(f"a-{n}") for n in range(10)]
         await here.park(*letters)
@@ -75,7 +75,7 @@ async def test_what_the_stream_has_forgotten_is_missing_and_looked_for_once():
 
 
 @pytest.mark.parametrize("other", [letter_of("b"), None])
-async def test_another_message_in_its_place_is_not_taken_for_it(other):
+async def test_different_message_at_offset_is_not_returned(other):
     async with desk() as here:
         await here.bus.publish(DLQ_STREAM, "", Message(b"{}")) if other is None else await here.park(other)
         async with aclosing(StreamReader(here.bus)) as reader:
@@ -83,13 +83,13 @@ async def test_another_message_in_its_place_is_not_taken_for_it(other):
                 await reader.read(entry_of(letter_of("a"), 0))
 
 
-async def test_an_offset_that_never_comes_is_not_waited_for_without_end():
+async def test_wait_for_nonexistent_offset_times_out():
     async with desk() as here, aclosing(StreamReader(here.bus, timeout=0.1)) as reader:
         with anyio.fail_after(5), raises(BusUnavailable, 7):
             await reader.read(entry_of(letter_of("a"), 7))
 
 
-async def test_a_lost_connection_is_an_error_at_once():
+async def test_lost_connection_fails_immediately():
     async with desk() as here, aclosing(StreamReader(here.bus)) as reader, anyio.create_task_group() as tasks:
         tasks.start_soon(cut, here)
         with anyio.fail_after(5), pytest.raises(BusUnavailable, match="cut by the test"):

@@ -1,4 +1,4 @@
-"""Check what `fogactors doctor` calls a finding. That it sees real ones is in tests/integration/test_doctor.py."""
+"""Test the rules of `fogactors doctor`. tests/integration/test_doctor.py covers faults on real servers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ GOOD = replace(WELL, store=replace(WELL.store, eviction="noeviction", append_onl
 
 
 def told(**changed) -> list[str]:
-    """Return what was found, and what to do about it."""
+    """Return each finding with its suggested fix."""
     setup = replace(Installation(settings=SETTINGS, snapshot=GOOD), **changed)
     return [f"{finding.code} {finding.summary} > {finding.fix}" for finding in findings_of(setup)]
 
@@ -29,12 +29,12 @@ def test_good_settings_have_no_finding():
     assert told() == []
 
 
-def test_a_history_that_could_fill_redis_is_a_finding():
+def test_history_that_could_fill_redis_is_reported():
     [line] = with_store(max_mb=100.0)
     assert line == Mentions("history_too_large", "[history] max_mb = 50")
 
 
-def test_what_is_unknown_is_no_finding():
+def test_unknown_values_produce_no_finding():
     assert with_store(eviction=None, append_only=None, sync=None) == []
 
 
@@ -46,7 +46,7 @@ def test_what_is_unknown_is_no_finding():
         ({"sync": "everysec"}, "redis-cli CONFIG SET appendfsync always"),
     ],
 )
-def test_a_redis_that_may_lose_data_is_told_with_the_command(changed, command):
+def test_unsafe_redis_settings_are_reported_with_fix(changed, command):
     [line] = with_store(**changed)
     assert f" > {command} " in line
 
@@ -54,7 +54,7 @@ def test_a_redis_that_may_lose_data_is_told_with_the_command(changed, command):
 @pytest.mark.parametrize(
     ("version", "is_known"), [("3.13.7", False), ("4.0.5", True), ("4.3.6", True), ("4.4.0", False)]
 )
-def test_a_version_that_was_not_tested_is_told(version, is_known):
+def test_untested_version_is_reported(version, is_known):
     broker = replace(WELL.broker, kind=f"RabbitMQ {version}")
     assert (told(snapshot=replace(GOOD, broker=broker)) == []) == is_known
 
@@ -67,12 +67,12 @@ def test_priority_levels_need_a_newer_broker(tmp_path):
     assert "jobs" in line
 
 
-def test_a_broker_that_takes_tasks_back_too_early_is_told_with_both_times():
+def test_short_consumer_timeout_is_reported_with_both_values():
     [line] = told(differences=(Difference("policy fog.tasks.normal consumer-timeout", "1800000", "900000"),))
     assert line == (Mentions("consumer_timeout", 900, "[bus] consumer_timeout_s", 1800, "fogactors topology apply"))
 
 
-def test_an_operator_policy_is_told_apart_from_other_differences():
+def test_operator_policy_is_distinguished_from_other_differences():
     theirs = Difference("max-length in force for queue a", "9", "2", "the operator policy x says so: ask for a change")
     ours = Difference("queue b", "quorum", "none")
     found = told(differences=(ours, theirs))
@@ -82,7 +82,7 @@ def test_an_operator_policy_is_told_apart_from_other_differences():
     ]
 
 
-def test_a_user_with_too_few_permissions_is_told_with_the_command():
+def test_insufficient_permissions_are_reported_with_fix():
     everything = {"configure": ".*", "write": ".*", "read": ".*"}
     rights = ({"user": "submitter", **everything, "write": "^$"}, {"user": "reaper", **everything})
     [line] = told(rights=rights)

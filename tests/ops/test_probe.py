@@ -1,4 +1,4 @@
-"""`fogactors probe`: both ways to ask say the same."""
+"""Test `fogactors probe`, including that its fast path agrees with the full command."""
 
 import json
 import subprocess
@@ -42,7 +42,7 @@ HOST, PORT = "FOGACTORS_PROBE__HOST", "FOGACTORS_PROBE__PORT"
         ("[probe]\nport = 9101\n", {f"{HOST}_FILE": "host"}, False),
     ],
 )
-def test_the_short_way_finds_what_the_loader_finds_or_leaves_it_to_it(file, env, plain, tmp_path, monkeypatch):
+def test_fast_path_matches_settings_loader_or_defers_to_it(file, env, plain, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     if file is not None:
         Path("actors.toml").write_text(file)
@@ -63,7 +63,7 @@ def fogactors(*words, folder, **env):
 
 
 @pytest.mark.asyncio
-async def test_it_prints_what_is_wrong_and_exits_1(tmp_path):
+async def test_failed_probe_prints_problems_and_exits_1(tmp_path):
     health = Health()
     server = ProbeServer("127.0.0.1", 0, health)
     port = str(server.address[1])
@@ -98,23 +98,23 @@ async def test_it_prints_what_is_wrong_and_exits_1(tmp_path):
         (["livez"], {PORT: "many"}, (PORT, "[probe] port")),
     ],
 )
-def test_what_cannot_be_asked_is_one_line_and_exit_2(words, env, says, tmp_path):
+def test_unusable_probe_prints_one_line_and_exits_2(words, env, says, tmp_path):
     done = fogactors("probe", *words, folder=tmp_path, **env)
     assert (done.returncode, len(done.stderr.splitlines())) == (2, 1)
     assert done.stderr == Mentions(says)
 
 
-def test_the_short_way_pays_for_no_library(tmp_path):
+def test_fast_path_imports_no_libraries(tmp_path):
     code = "import sys; from fogactors.ops.probe import main; main(['livez']); print(sorted(sys.modules))"
     done = subprocess.run(
         [sys.executable, "-c", code], cwd=tmp_path, env={PORT: "1"}, capture_output=True, text=True, timeout=30
     )
-    assert done.stdout.startswith("probe: no answer")
+    assert done.stdout.startswith("probe: no response")
     for name in ("typer", "msgspec", "anyio", "fogactors.core"):
         assert f"'{name}'" not in done.stdout
 
 
-def test_an_answer_without_facts_still_says_something():
+def test_response_without_checks_prints_overall_status():
     assert lines({"ok": True, "facts": {}}) == ["ok"]
     assert lines({"ok": False, "facts": {}}) == ["not ok"]
     with pytest.raises(ConfigError):

@@ -1,4 +1,4 @@
-"""Check what `fogactors queues` makes of the broker's answers. That these are right is in tests/integration."""
+"""Test how `fogactors queues` interprets broker responses. tests/integration covers real responses."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def printed(capsys, *queues: QueueState, delayed: int = 0) -> list[list[str]]:
     return [line.split() for line in capsys.readouterr().out.splitlines()[1:]]
 
 
-def test_a_row_of_the_management_api_has_rates_and_the_limit():
+def test_management_api_row_includes_rates_and_limit():
     stats = {"publish_details": {"rate": 2.0}, "ack_details": {"rate": 3.0}, "deliver_no_ack_details": {"rate": 1.0}}
     policy = {"max-length": 10, "overflow": "reject-publish"}
     row = {"name": "a", "messages_ready": 8, "messages_unacknowledged": 1, "consumers": 2, "message_stats": stats}
@@ -27,21 +27,21 @@ def test_a_row_of_the_management_api_has_rates_and_the_limit():
     assert found.backlog_s == 2.0
 
 
-def test_a_queue_without_traffic_or_policy_has_no_statistics():
+def test_queue_without_traffic_or_policy_has_no_statistics():
     found = state_of_row({"name": "a", "effective_policy_definition": [], "arguments": {}})
     assert found == state("a", held=0, in_per_s=0.0, out_per_s=0.0)
 
 
-def test_a_full_queue_drops_its_oldest_unless_its_policy_says_otherwise():
+def test_overflow_policy_defaults_to_dropping_oldest_message():
     assert state_of_row({"name": "a", "effective_policy_definition": {"max-length": 10}}).drops_oldest
 
 
-def test_what_waits_for_room_counts_as_delayed_and_running_delays_are_summed_up():
+def test_due_tasks_count_as_delayed_and_retry_queues_are_summed():
     found = [state("work.a", 5), state("due.work.a", 3), state("retry.1", 2), state("retry.64", 4)]
     assert merged(found, set()) == ((state("work.a", 5, delayed=3, has_tasks=True),), 6)
 
 
-def test_idle_queues_of_the_system_and_of_priorities_are_folded():
+def test_idle_system_and_priority_queues_are_collapsed():
     idle = [
         state("tasks.normal", is_system=True),
         state("work.a"),
@@ -66,12 +66,12 @@ def test_idle_queues_of_the_system_and_of_priorities_are_folded():
         (state("q", 5, 1, out_per_s=0.0), "?"),
     ],
 )
-def test_the_last_column_says_how_long_the_backlog_takes(capsys, queue, shown):
+def test_last_column_estimates_time_to_clear_backlog(capsys, queue, shown):
     [row] = printed(capsys, queue)
     assert " ".join(row[4:]) == shown
 
 
-def test_a_name_that_somebody_else_chose_is_one_cell(capsys):
+def test_untrusted_name_stays_in_one_cell(capsys):
     [row] = printed(capsys, state("[/red]\nforged\x1b[2J", 1, 1))
     assert row[0] == r"[/red]\nforged\x1b[2J"
 
@@ -80,11 +80,11 @@ def test_a_name_that_somebody_else_chose_is_one_cell(capsys):
     ("ready", "delivered", "oldest_s"),
     [
         ([9, 5, 1, 0, 7], [], 10),  # no consumer, and empty 15 s ago
-        ([25, 25, 25, 25, 25], [40, 30, 20, 10, 0], 10),  # all that waited 15 s ago were delivered since
+        ([25, 25, 25, 25, 25], [40, 30, 20, 10, 0], 10),  # everything queued 15 s ago has been delivered
         ([], [], 0),
     ],
 )
-def test_the_oldest_message_is_estimated_from_samples(ready, delivered, oldest_s):
+def test_oldest_message_age_is_estimated_from_samples(ready, delivered, oldest_s):
     def samples(values):
         return {"samples": [{"sample": value, "timestamp": -5000 * at} for at, value in enumerate(values)]}
 

@@ -1,5 +1,5 @@
 # Run by tests/prometheus/test_alerts.py, or: promtool test rules tests/prometheus/alerts.yml
-# Each group is a situation, and names every alert that fires in it, with all labels.
+# Each group is a scenario that lists every alert that fires in it, with all labels.
 
 rule_files: [../../docs/prometheus/alerts.yml]
 evaluation_interval: 1m
@@ -18,7 +18,7 @@ tests:
       # Delay queues have no consumers.
       - {series: 'rabbitmq_detailed_queue_messages_ready{instance="a",vhost="/fog",queue="due.tasks.normal"}', values: '9999x90'}
       - {series: 'rabbitmq_detailed_queue_consumers{instance="a",vhost="/fog",queue="due.tasks.normal"}', values: '0x90'}
-      # A service that is not deployed, and for which nothing waits.
+      # A service that is not deployed and has no queued messages.
       - {series: 'rabbitmq_detailed_queue_messages_ready{instance="a",vhost="/fog",queue="work.shop"}', values: '0x90'}
       - {series: 'rabbitmq_detailed_queue_consumers{instance="a",vhost="/fog",queue="work.shop"}', values: '0x90'}
       # The last dead letter was an hour ago.
@@ -49,7 +49,7 @@ tests:
       - *reaper
       - {series: 'fogactors_cluster_conditions{node="r1",role="node-sentinel",process="7",condition="quorum_critical"}', values: '0x10 1x3 0x30'}
       - {series: 'fogactors_cluster_conditions{node="r1",role="node-sentinel",process="7",condition="node_down"}', values: '0x10 1x3 0x30'}
-      # It stops in order; its successor has another process id.
+      # The process stops gracefully, and its successor has a different process ID.
       - {series: 'fogactors_process_stopped{node="edge-1",role="tier-executor",process="7"}', values: '0x10 1 stale'}
       - {series: 'fogactors_process_stopped{node="edge-1",role="tier-executor",process="8"}', values: '_x13 0x30'}
       # This node is taken out of service.

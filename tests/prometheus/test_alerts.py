@@ -48,7 +48,7 @@ SERIES = {name for expression in EXPRESSIONS for name in re.findall(r"\b(?:fogac
 
 @pytest.fixture(scope="module")
 def promtool():
-    """Run promtool, which must succeed."""
+    """Provide a function that runs promtool and asserts that it succeeds."""
     try:
         program = shutil.which("promtool") or anyio.run(unpacked_program, "prometheus", "usr/bin/promtool")
     except ServiceUnavailable as error:
@@ -61,15 +61,15 @@ def promtool():
     return run
 
 
-def test_the_rules_are_valid(promtool):
+def test_rules_are_valid(promtool):
     promtool("check", "rules", RULES)
 
 
-def test_the_right_alerts_fire_in_each_situation(promtool):
+def test_expected_alerts_fire_in_each_scenario(promtool):
     promtool("test", "rules", SITUATIONS)
 
 
-def test_each_alert_is_on_the_page_has_a_situation_and_names_only_its_own_labels():
+def test_each_alert_is_documented_tested_and_uses_valid_labels():
     cases = [case for group in yaml.safe_load(SITUATIONS.read_text())["tests"] for case in group["promql_expr_test"]]
     fired = {}
     for sample in (sample for case in cases for sample in case["exp_samples"]):
@@ -81,7 +81,7 @@ def test_each_alert_is_on_the_page_has_a_situation_and_names_only_its_own_labels
         assert all(used <= labels.keys() for labels in fired[alert["alert"]]), alert["alert"]
 
 
-def test_the_commands_that_alerts_name_exist():
+def test_commands_mentioned_in_alerts_exist():
     texts = [alert["annotations"]["description"] for alert in ALERTS]
     commands = {command for text in texts for command in re.findall(r"`fogactors ([^`]+)`", text)}
     assert commands
@@ -90,20 +90,20 @@ def test_the_commands_that_alerts_name_exist():
         assert shown.exit_code == 0, f"fogactors {command}: {shown.output}"
 
 
-def test_every_expression_of_the_dashboard_is_valid(promtool, tmp_path):
+def test_dashboard_expressions_are_valid(promtool, tmp_path):
     rules = [{"record": f"panel:{n}", "expr": expression} for n, expression in enumerate(EXPRESSIONS)]
     (tmp_path / "rules.yml").write_text(yaml.safe_dump({"groups": [{"name": "dashboard", "rules": rules}]}))
     promtool("check", "rules", tmp_path / "rules.yml")
 
 
-def test_the_sink_serves_every_series_that_is_used():
+def test_metrics_sink_serves_all_referenced_series():
     reports = Reports(("light",), ("dlq",))
     assert [reports.take(FULL), reports.take(SENTINEL)] == ["accepted", "accepted"]
     served = {sample.name for family in ReportsCollector(reports).collect() for sample in family.samples}
     assert {name for name in SERIES if name.startswith("fogactors_")} <= served
 
 
-def test_the_configuration_of_the_page_is_valid(promtool, tmp_path):
+def test_documented_configuration_is_valid(promtool, tmp_path):
     (block,) = YAML.findall(PAGE.read_text())
     shutil.copy(RULES, tmp_path)
     (tmp_path / "prometheus.yml").write_text(block)
@@ -115,7 +115,7 @@ def test_the_configuration_of_the_page_is_valid(promtool, tmp_path):
 @pytest.mark.versions
 @pytest.mark.asyncio
 @pytest.mark.parametrize("version", EACH_VERSION)
-async def test_rabbitmq_serves_every_series_that_is_used(version):
+async def test_rabbitmq_serves_all_referenced_series(version):
     port = free_port()
     settings = {"prometheus.tcp.ip": "127.0.0.1", "prometheus.tcp.port": str(port)}
     (jobs,) = [yaml.safe_load(block)["scrape_configs"] for block in YAML.findall(PAGE.read_text())]
@@ -133,7 +133,7 @@ async def test_rabbitmq_serves_every_series_that_is_used(version):
     ):
         channel = await connection.channel()
         await channel.declare_queue("tasks.normal", durable=True, arguments={"x-queue-type": "quorum"})
-        await eventually(served, f"all of {sorted(wanted)}")  # the broker counts every five seconds
+        await eventually(served, f"all of {sorted(wanted)}")  # The broker updates its metrics every five seconds.
 
 
 def page(port, path):

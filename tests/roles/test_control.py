@@ -1,4 +1,4 @@
-"""Commands to roles: which roles receive them, carry them out and answer."""
+"""Control commands: which roles receive them, execute them and reply."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def echo(text: str) -> str:
 
 @asynccontextmanager
 async def operator(**config):
-    """Run a system, with an operator who gives commands and collects the answers."""
+    """Run a system with an operator client that sends commands and collects the replies."""
     async with fog(registry=registry, **config) as system:
         replies: list[ControlReply] = []
         queue = await system.bus.open_exclusive("operator", ((REPLIES, "reply.operator"),))
@@ -61,7 +61,7 @@ async def operator(**config):
         yield system, give, replies
 
 
-async def test_every_role_answers_a_ping():
+async def test_every_role_replies_to_ping():
     async with operator(serve=("light", "heavy")) as (_, give, _replies):
         answers = await give("ping", 3)
         assert [(each.node, each.role, each.error) for each in answers] == [
@@ -81,14 +81,14 @@ async def test_every_role_answers_a_ping():
         ("=tier-executor", []),
     ],
 )
-async def test_a_command_for_one_role_is_ignored_by_others(role, who):
+async def test_command_for_one_role_is_ignored_by_others(role, who):
     async with operator(serve=("light", "heavy")) as (_, give, replies):
         await give("ping", len(who), role=role)
-        await give("ping", 3, node="node")  # whoever answered too much before has done so by now
+        await give("ping", 3, node="node")  # Any extra replies to the earlier command have arrived by now.
         assert sorted(each.role for each in replies) == ["dlq-reaper", "tier-executor-heavy", "tier-executor-light"]
 
 
-async def test_a_command_for_another_node_is_ignored():
+async def test_command_for_another_node_is_ignored():
     async with operator() as (system, give, replies):
         order = Control(id="x", command="ping", at=datetime.now(UTC), node="elsewhere", reply_to="reply.operator")
         await system.bus.publish(CONTROL, "", Message(encode(order)), mandatory=False)
@@ -96,13 +96,13 @@ async def test_a_command_for_another_node_is_ignored():
         assert {each.id for each in replies} == {"ping"}
 
 
-async def test_the_tree_command_returns_the_running_tree():
+async def test_tree_command_returns_running_tree():
     async with operator() as (system, give, _):
         [reply] = await give("tree", role="dlq-reaper")
         assert msgspec.json.decode(reply.data)[0]["id"] == system.actors.tree()[0].id == "fogactors"
 
 
-async def test_a_paused_executor_hands_tasks_back_and_continues_after_resume():
+async def test_paused_executor_requeues_tasks_and_continues_after_resume():
     gates["p"] = anyio.Event()
     async with operator() as (system, give, _):
         running = [await system.submit(wait_for, "p") for _ in range(4)]
@@ -110,7 +110,7 @@ async def test_a_paused_executor_hands_tasks_back_and_continues_after_resume():
         await give("pause", role="tier-executor")
         await system.recorder.wait_for(TaskRequeued, task_id=waiting.id, reason="paused")
         gates["p"].set()
-        for handle in running:  # what ran may finish
+        for handle in running:  # Running tasks are allowed to finish.
             assert await handle.result(5) == "p"
         later = await system.submit(echo, "later")
         await eventually(lambda: system.ready("tasks.normal") == 2, "both wait in the queue", timeout=5)
@@ -120,7 +120,7 @@ async def test_a_paused_executor_hands_tasks_back_and_continues_after_resume():
         assert [(await each.outcome(1)).attempts for each in (waiting, later)] == [1, 1]
 
 
-async def test_a_pause_survives_a_lost_connection():
+async def test_pause_survives_lost_connection():
     async with operator() as (system, give, _):
         await give("pause", role="tier-executor")
         system.kill("tier-executor-light")
@@ -133,7 +133,7 @@ async def test_a_pause_survives_a_lost_connection():
         assert await handle.result(5) == "x"
 
 
-async def test_where_names_the_worker_that_runs_a_task():
+async def test_where_names_worker_that_runs_task():
     gates["w"] = anyio.Event()
     async with operator() as (system, give, _):
         handle = await system.submit(wait_for, "w")
@@ -156,7 +156,7 @@ def in_a_thread(gate: str) -> None:
 
 
 @pytest.mark.parametrize("kind", [wait_for, in_a_thread], ids=["loop", "thread"])
-async def test_a_running_task_is_cancelled(kind):
+async def test_running_task_is_cancelled(kind):
     gates["c"], threads["c"] = anyio.Event(), threading.Event()
     async with operator() as (system, give, _):
         handle = await system.submit(kind, "c")
@@ -179,7 +179,7 @@ def state_of(nodes, id_):
     return None
 
 
-async def test_a_draining_program_still_answers_where_and_cancel():
+async def test_draining_program_still_handles_where_and_cancel():
     """The control actor of a role stops before its executor, but a program drains its executors before it stops."""
     gates["d"], events, found = anyio.Event(), Events(), []
 
@@ -204,7 +204,7 @@ async def test_a_draining_program_still_answers_where_and_cancel():
     assert recorder.of(TaskFinished)[0].state == "cancelled"
 
 
-async def test_a_waiting_task_that_is_cancelled_never_runs():
+async def test_cancelled_queued_task_never_runs():
     gates["c"] = anyio.Event()
     async with operator() as (system, give, _):
         running = [await system.submit(wait_for, "c") for _ in range(4)]
@@ -221,8 +221,8 @@ async def test_a_waiting_task_that_is_cancelled_never_runs():
 
 
 @pytest.mark.parametrize("command", ["drain", "pause"])
-async def test_a_command_is_obeyed_only_from_its_own_exchange(command):
-    """A submitter may write to `tasks.fanout`, and to any queue by way of a delay."""
+async def test_command_is_accepted_only_from_its_designated_exchange(command):
+    """A submitter can publish to `tasks.fanout`, and can reach any queue through a delay queue."""
     async with operator() as (system, _, replies):
 
         async def send(exchange: str, command: Command, key: str = "") -> None:
@@ -247,7 +247,7 @@ async def test_garbage_and_unknown_commands_are_ignored():
         assert not [each for each in system.recorder.of(ActorExited) if each.path.endswith("control")]
 
 
-async def test_a_command_reply_cannot_be_sent_to_the_result_feed():
+async def test_command_reply_cannot_be_sent_to_result_feed():
     async with operator() as (system, give, _):
         order = Control(id="y", command="ping", at=datetime.now(UTC), reply_to="results.success.x")
         await system.bus.publish(CONTROL, "", Message(encode(order)), mandatory=False)

@@ -30,7 +30,7 @@ def facts(health):
     return health.report("readyz", 0.0).checks
 
 
-async def test_readiness_follows_the_state_of_the_store():
+async def test_readiness_follows_store_state():
     health = Health()
     async with any_fog(roles=()) as system:
         from fogactors.store import local_store
@@ -45,7 +45,7 @@ async def test_readiness_follows_the_state_of_the_store():
         await eventually(lambda: facts(health)["redis"] != "ok", "it answers, and is full")
 
 
-async def test_a_store_that_was_not_asked_yet_is_not_ready():
+async def test_unchecked_store_is_not_ready():
     class Silent:
         async def open(self, timeout):
             await checked.wait()
@@ -60,7 +60,7 @@ async def test_a_store_that_was_not_asked_yet_is_not_ready():
         checked.set()
 
 
-async def test_a_check_that_has_not_run_yet_does_not_count_as_passed():
+async def test_pending_check_does_not_count_as_passed():
     health = Health()
     health.program = "ok"
     health.ready("broker", lambda: None)
@@ -68,7 +68,7 @@ async def test_a_check_that_has_not_run_yet_does_not_count_as_passed():
     assert facts(health)["broker"] == "ok"
 
 
-async def test_a_program_is_ready_when_its_roles_are_connected():
+async def test_program_is_ready_when_its_roles_are_connected():
     settings, events = replace(Settings(), probe=ProbeSettings(port=1)), Events()
     recorder, health = EventRecorder(events), Health()
     async with Program.start(settings, ("dlq-reaper",), events=events, registry=Registry(), health=health) as program:
@@ -84,7 +84,7 @@ async def test_a_program_is_ready_when_its_roles_are_connected():
     assert facts(health)["program"] == "stopping"
 
 
-async def test_a_refused_login_is_reported_and_retried_slowly():
+async def test_rejected_login_is_reported_and_retried_slowly():
     settings, events = replace(Settings(), probe=ProbeSettings(port=1)), Events()
     recorder, health = EventRecorder(events), Health()
     async with Program.start(settings, ("dlq-reaper",), events=events, registry=Registry(), health=health) as program:
@@ -103,7 +103,7 @@ async def test_a_refused_login_is_reported_and_retried_slowly():
         assert facts(health)["broker/dlq-reaper"] == "ok"
 
 
-async def test_a_probe_without_a_server_reports_no_answer():
+async def test_probe_without_server_reports_no_response():
     with probing("127.0.0.1", 0) as health:
         assert json.dumps(health.report("livez", 0.0).checks) == '{"loop": "ok"}'
     answer = ask("livez", "127.0.0.1", 1)

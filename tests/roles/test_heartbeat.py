@@ -1,4 +1,4 @@
-"""Behaviour 14: heartbeats continue during blocking code, report a blocked loop, and stop if the loop is dead."""
+"""Heartbeats continue during blocking code, report a blocked loop, and stop if the loop is dead."""
 
 import threading
 import time
@@ -28,7 +28,7 @@ spans = []
 @task(registry=registry)
 async def freeze(seconds: float) -> None:
     began = datetime.now(UTC)
-    time.sleep(seconds)  # noqa: ASYNC251 - that is the point
+    time.sleep(seconds)  # noqa: ASYNC251 - the task blocks the loop on purpose
     spans.append((began, datetime.now(UTC)))
 
 
@@ -105,7 +105,7 @@ def during(beats):
     return [beat for beat in beats if began < beat.at < ended]
 
 
-async def test_a_node_writes_heartbeats():
+async def test_node_writes_heartbeats():
     async with fog() as (system, watched):
         await eventually(lambda: len(watched.beats) >= 3, "three beats")
         [beat] = stored_heartbeats(system)
@@ -113,13 +113,13 @@ async def test_a_node_writes_heartbeats():
         assert beat.lag_s < 1
 
 
-async def test_an_orderly_stop_deletes_the_heartbeat():
+async def test_graceful_stop_deletes_heartbeat():
     async with fog(ttl_s=600.0) as (system, _):
         await eventually(lambda: stored_heartbeats(system), "a beat")
     assert stored_heartbeats(system) == []
 
 
-async def test_a_heartbeat_reports_the_capacity_and_the_load_of_executors():
+async def test_heartbeat_reports_executor_capacity_and_load():
     async with fog() as (system, watched):
         handle = await system.submit(hold, 2.0)
         await eventually(lambda: watched.beats and watched.beats[-1].running == 1, "a beat with the task that runs")
@@ -140,14 +140,14 @@ async def test_a_heartbeat_reports_the_capacity_and_the_load_of_executors():
         (("heartbeat", "dlq-reaper", "tier-executor"), "up"),
     ],
 )
-async def test_a_heartbeat_names_the_roles_of_its_process(roles, name):
+async def test_heartbeat_names_roles_of_its_process(roles, name):
     """Several processes on one node must not overwrite each other's heartbeats."""
     async with fog(roles=roles) as (system, watched):
         await eventually(lambda: watched.beats, "a beat")
         assert {beat.role for beat in stored_heartbeats(system)} == {name}
 
 
-async def test_the_first_heartbeat_with_a_capacity_is_sent_at_once():
+async def test_first_heartbeat_with_capacity_is_sent_immediately():
     async with fog(interval_s=60.0, ttl_s=180.0) as (_, watched):
         await eventually(lambda: any(beat.tier for beat in watched.beats), "a beat with a tier")
         assert len(watched.beats) <= 2
@@ -166,13 +166,13 @@ async def test_heartbeat_names_unknown_tasks_while_they_wait():
         await eventually(lambda: reported() == [()], "a beat without it")
 
 
-async def test_a_node_without_executors_reports_no_capacity():
+async def test_node_without_executors_reports_no_capacity():
     async with fog(roles=("heartbeat",)) as (_, watched):
         await eventually(lambda: len(watched.beats) >= 3, "three beats")
         assert {(beat.tier, beat.cpu, beat.running) for beat in watched.beats} == {(None, None, None)}
 
 
-async def test_a_broker_node_has_a_heartbeat_while_it_is_up():
+async def test_broker_node_has_heartbeat_while_it_is_up():
     node = ["rabbit@rabbitmq1"]
     async with fog(roles=("heartbeat",), broker_node=lambda: node[0], ttl_s=0.5) as (system, watched):
         await eventually(lambda: system.store.keys("rabbitmq:node:rabbit@rabbitmq1:heartbeat"), "the broker's beat")
@@ -182,13 +182,13 @@ async def test_a_broker_node_has_a_heartbeat_while_it_is_up():
         await eventually(lambda: len(watched.beats) > count, "the process beats on")
 
 
-async def test_a_node_without_a_broker_writes_no_broker_heartbeat():
+async def test_node_without_broker_writes_no_broker_heartbeat():
     async with fog(roles=("heartbeat",)) as (system, watched):
         await eventually(lambda: len(watched.beats) >= 3, "three beats")
         assert system.store.keys("rabbitmq:node:*") == []
 
 
-async def test_a_second_of_blocking_code_stops_neither_heartbeats_nor_connections():
+async def test_briefly_blocked_loop_keeps_heartbeats_and_connections_alive():
     async with fog() as (system, watched):
         await (await system.submit(freeze, 1.0)).result(5)
         assert len(during(watched.beats)) >= 3
@@ -198,7 +198,7 @@ async def test_a_second_of_blocking_code_stops_neither_heartbeats_nor_connection
         await (await system.submit(freeze, 0)).result(5)
 
 
-async def test_a_blocked_loop_is_reported_at_once_with_the_name_of_the_task(caplog):
+async def test_blocked_loop_is_reported_immediately_with_task_name(caplog):
     async with fog(loop_blocked_s=1) as (system, _):
         handle = await system.submit(freeze, 2)
         await handle.result(5)
@@ -212,7 +212,7 @@ async def test_a_blocked_loop_is_reported_at_once_with_the_name_of_the_task(capl
         assert not system.recorder.of(ActorExited)
 
 
-async def test_each_block_of_the_loop_is_reported_once(caplog):
+async def test_each_loop_block_is_reported_once(caplog):
     async with fog(loop_blocked_s=1) as (system, watched):
         for n in (1, 2):
             await (await system.submit(freeze, 2)).result(5)
@@ -230,7 +230,7 @@ async def test_heartbeats_stop_while_the_loop_is_dead():
         await eventually(lambda: len(watched.beats) > count, "it beats again")
 
 
-async def test_an_unavailable_store_and_its_recovery_are_reported_once_each():
+async def test_store_outage_and_recovery_are_each_reported_once():
     async with fog(roles=("heartbeat",)) as (system, watched):
         await eventually(lambda: watched.beats, "a beat")
         system.store.unavailable = True
@@ -243,7 +243,7 @@ async def test_an_unavailable_store_and_its_recovery_are_reported_once_each():
         assert len(system.recorder.of(HeartbeatLost)) == len(system.recorder.of(HeartbeatRecovered)) == 1
 
 
-async def test_a_wrong_clock_and_its_correction_are_reported_once_each():
+async def test_clock_skew_and_correction_are_each_reported_once():
     async with fog(roles=("heartbeat",)) as (system, watched):
         clock = watched.clock
         clock.measured(time.time() - 3600, clock.steady())
@@ -256,7 +256,7 @@ async def test_a_wrong_clock_and_its_correction_are_reported_once_each():
         assert len(system.recorder.of(ClockSkewed)) == len(system.recorder.of(ClockSynchronized)) == 1
 
 
-async def test_a_failed_heartbeat_is_repeated_before_the_next_interval():
+async def test_failed_heartbeat_is_retried_before_next_interval():
     async with fog(fail=[StoreUnavailable("restarting")], interval_s=60, ttl_s=180) as (_, watched):
         await eventually(lambda: watched.beats, "a beat", timeout=10)
 
@@ -268,7 +268,7 @@ async def test_several_failed_heartbeats_are_reported_as_one_loss():
         assert len(system.recorder.of(HeartbeatLost)) == len(system.recorder.of(HeartbeatRecovered)) == 1
 
 
-async def test_a_crashed_heartbeat_thread_is_replaced():
+async def test_crashed_heartbeat_thread_is_replaced():
     async with fog(roles=("heartbeat",)) as (system, watched):
         await eventually(lambda: watched.beats, "a beat")
         watched.fail = [ValueError("a bug in the client library")]
@@ -279,7 +279,7 @@ async def test_a_crashed_heartbeat_thread_is_replaced():
         await eventually(lambda: len(watched.beats) > count, "it beats again")
 
 
-async def test_the_heartbeat_thread_ends_with_its_actor():
+async def test_heartbeat_thread_stops_with_its_actor():
     async with fog(roles=("heartbeat",)) as (_, watched):
         await eventually(lambda: watched.beats, "a beat")
     await eventually(

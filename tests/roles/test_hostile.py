@@ -1,4 +1,4 @@
-"""No message stops a role: each is processed or becomes a dead letter, and no actor restarts."""
+"""Hostile messages do not stop a role. Each is processed or dead-lettered, and no actor restarts."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ KEPT = [name for name in QUEUES if name.startswith(("tasks", "results", "dlq,"))
 
 
 class Letters:
-    """The contents of the stream of dead letters."""
+    """The contents of the dead-letter stream."""
 
     def __init__(self) -> None:
         self.ids: set[str | None] = set()
@@ -70,7 +70,7 @@ class Letters:
         await bus.consume(DLQ_STREAM, deliveries.put_nowait, prefetch=1000, offset="first")
         while True:
             delivery = await deliveries.get()
-            with suppress(WireError):  # one that an attack put there
+            with suppress(WireError):  # The attack may have published invalid records here.
                 letter = decode(delivery.body, DeadLetter, delivery.content_type)
                 self.ids |= {letter.id, letter.task_id}
                 self.bodies.add(letter.body)
@@ -93,7 +93,7 @@ async def flood(bus: Bus, queue: str, count: int) -> list[tuple[str | None, byte
 
 
 async def survives(system: Fog, bus: Bus, store: Store, queue: str, count: int) -> None:
-    """Check that every message of a flood has left a result or a letter, and that no actor has restarted."""
+    """Check that every message of a flood produced a result or a dead letter, and that no actor restarted."""
     letters, deadline_s = Letters(), DEADLINE_S + EACH_S * count
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(letters.read, bus)
@@ -150,7 +150,7 @@ async def in_memory(port: int) -> AsyncIterator[tuple[Fog, Bus, Store]]:
 
 @asynccontextmanager
 async def on_services(services: Services, port: int) -> AsyncIterator[tuple[Fog, Bus, Store]]:
-    """The same roles, on a real broker and a real store."""
+    """Run the same roles on a real broker and a real store."""
     store = create_store(services.redis_url, "test")
     bus = AmqpBus(services.amqp_url, name="test")
     await bus.open()
@@ -178,14 +178,14 @@ def system(port: int, **options):
 
 
 @pytest.mark.parametrize("queue", QUEUES)
-async def test_no_message_stops_a_role(queue: str):
+async def test_roles_survive_hostile_messages(queue: str):
     async with in_memory(free_port()) as (system, bus, store):
         await survives(system, bus, store, queue, 200)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("queue", QUEUES)
-async def test_a_hundred_thousand_messages_stop_no_role(queue: str):
+async def test_roles_survive_hundred_thousand_hostile_messages(queue: str):
     async with in_memory(free_port()) as (system, bus, store):
         await survives(system, bus, store, queue, int(os.environ.get("FOG_HOSTILE", "100000")))
 
@@ -193,6 +193,6 @@ async def test_a_hundred_thousand_messages_stop_no_role(queue: str):
 @pytest.mark.slow
 @pytest.mark.services
 @pytest.mark.parametrize("queue", QUEUES)
-async def test_ten_thousand_messages_on_a_real_broker_stop_no_role(queue: str, services):
+async def test_roles_survive_ten_thousand_hostile_messages_on_rabbitmq(queue: str, services):
     async with on_services(services, free_port()) as (system, bus, store):
         await survives(system, bus, store, queue, int(os.environ.get("FOG_HOSTILE", "10000")))

@@ -27,7 +27,7 @@ async def context():
 
 
 @pytest.mark.asyncio
-async def test_executors_start_last_and_so_stop_first(context):
+async def test_executors_start_last_and_stop_first(context):
     names = tuple(name for name, role in ROLES.items() if not role.runs_broker)
     tree = up_tree(context, names, ("light", "heavy"))
     assert [child.id for child in tree.children] == [
@@ -40,13 +40,13 @@ async def test_executors_start_last_and_so_stop_first(context):
 
 
 @pytest.mark.asyncio
-async def test_a_tree_has_only_the_requested_roles(context):
+async def test_tree_has_only_requested_roles(context):
     assert [child.id for child in up_tree(context, ("dlq-reaper",), ("light",)).children] == ["metrics", "dlq-reaper"]
     assert [child.id for child in up_tree(context, ("heartbeat",), ("light",)).children] == ["heartbeat"]
 
 
 @pytest.mark.asyncio
-async def test_metrics_sink_needs_a_port_and_serves_without_a_broker(context):
+async def test_metrics_sink_needs_port_and_serves_without_broker(context):
     assert up_tree(context, ("metrics-sink",), ()).children == ()
     made = replace(context, metrics=MetricsConfig(port=1))
     endpoint, sink = up_tree(made, ("metrics-sink",), ()).children
@@ -55,19 +55,19 @@ async def test_metrics_sink_needs_a_port_and_serves_without_a_broker(context):
 
 
 @pytest.mark.asyncio
-async def test_an_interval_of_0_disables_reports(context):
+async def test_interval_of_0_disables_reports(context):
     made = replace(context, metrics=MetricsConfig(interval_s=0))
     assert [child.id for child in up_tree(made, ("dlq-reaper",), ()).children] == ["dlq-reaper"]
 
 
 @pytest.mark.asyncio
-async def test_roles_restart_with_their_link_and_pause_when_the_broker_is_unavailable(context):
+async def test_roles_restart_with_link_and_pause_during_broker_outage(context):
     for child in up_tree(context, ("dlq-reaper", "tier-executor"), ("light",)).children[1:]:
         assert (child.strategy, child.exceeded, child.children[0].id) == ("rest_for_one", "pause", "link")
 
 
 @pytest.mark.asyncio
-async def test_an_executor_has_time_to_drain_and_a_mailbox_for_all_deliveries(context):
+async def test_executor_has_enough_drain_time_and_mailbox_capacity(context):
     made = context
     for tier in made.tiers:
         [tree] = ROLES["tier-executor"].trees(made, (tier.name,))
@@ -78,13 +78,13 @@ async def test_an_executor_has_time_to_drain_and_a_mailbox_for_all_deliveries(co
 
 
 @pytest.mark.asyncio
-async def test_an_unknown_tier_is_refused(context):
+async def test_unknown_tier_is_rejected(context):
     with raises(NoTierFits, "light", "medium", "heavy"):
         ROLES["tier-executor"].trees(context, ("huge",))
 
 
 @pytest.mark.asyncio
-async def test_a_link_fails_with_the_reason_when_its_connection_is_lost():
+async def test_link_fails_with_reason_on_connection_loss():
     async with MemoryBroker().running() as broker, ActorSystem() as system:
         recorder = EventRecorder(system)
         bus = MemoryBus(broker, name="a")
@@ -94,11 +94,11 @@ async def test_a_link_fails_with_the_reason_when_its_connection_is_lost():
         event = await recorder.wait_for(ActorExited, path="link")
         assert isinstance(event.exit.error, BusUnavailable)
         assert "somebody pulled the plug" in str(event.exit.error)
-        system._failure = None  # the root's own end is what was tested
+        system._failure = None  # The root's failure is expected in this test.
 
 
 @pytest.mark.asyncio
-async def test_a_link_that_cannot_connect_does_not_start():
+async def test_link_that_cannot_connect_does_not_start():
     async with MemoryBroker().running() as broker, ActorSystem() as system:
         broker.faults.down("closed on Sundays")
         with pytest.raises(StartFailed, match="closed on Sundays"):
@@ -106,7 +106,7 @@ async def test_a_link_that_cannot_connect_does_not_start():
 
 
 @pytest.mark.asyncio
-async def test_a_lost_connection_restarts_only_its_own_role():
+async def test_lost_connection_restarts_only_its_own_role():
     async with fog(serve=("light", "heavy")) as system:
         system.kill("tier-executor-heavy")
         await system.recorder.wait_for(ActorStarted, path="fogactors/tier-executor-heavy/executor", incarnation=2)

@@ -1,4 +1,4 @@
-"""Errors become one line and an exit code."""
+"""Each error is reported as a one-line message and an exit code."""
 
 from __future__ import annotations
 
@@ -48,11 +48,11 @@ def caused(error: Exception, by: Exception) -> Exception:
         (ValueError("x"), 1),
     ],
 )
-def test_exit_codes(error, code):
+def test_errors_map_to_exit_codes(error, code):
     assert exit_code(error) == code
 
 
-def test_one_line_for_each_reason_and_a_bug_says_that_it_is_one(capsys):
+def test_errors_are_deduplicated_and_bugs_suggest_debug_option(capsys):
     twice = ExceptionGroup("", [ConfigError("no such tier"), ConfigError("no such tier"), ZeroDivisionError("oh")])
     report(twice, debug=False)
     assert capsys.readouterr().err.splitlines() == [
@@ -63,7 +63,7 @@ def test_one_line_for_each_reason_and_a_bug_says_that_it_is_one(capsys):
 
 
 @pytest.mark.asyncio
-async def test_a_stop_while_it_waits_for_the_broker_is_heard():
+async def test_stop_interrupts_wait_for_broker():
     bus = replace(Settings().bus, url="amqp://nobody:x@127.0.0.1:1/x", boot_wait_s=60.0)
     settings = replace(Settings(), bus=bus, store=replace(Settings().store, url="redis://127.0.0.1:1/0"))
     stop = anyio.Event()
@@ -82,7 +82,7 @@ async def stop_soon(stop: anyio.Event) -> None:
 @pytest.mark.parametrize(
     ("error", "told"), [(socket.gaierror(-3, "Temporary failure in name resolution"), False), (ValueError("x"), True)]
 )
-def test_a_lookup_that_nobody_waits_for_any_more_is_no_news(error, told, caplog):
+def test_abandoned_dns_lookup_error_is_not_logged(error, told, caplog):
     async def main() -> int:
         asyncio.get_running_loop().create_future().set_exception(error)
         gc.collect()

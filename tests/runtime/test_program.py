@@ -1,4 +1,4 @@
-"""A program's end."""
+"""Tests of program shutdown."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ EXECUTOR = "fogactors/tier-executor-light/executor"
 
 
 @pytest.mark.asyncio
-async def test_an_executor_whose_connection_breaks_while_it_drains_does_not_come_back():
+async def test_draining_executor_is_not_restarted_after_connection_loss():
     registry, events = Registry(), Events()
     recorder = EventRecorder(events)
 

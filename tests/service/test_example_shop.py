@@ -1,4 +1,4 @@
-"""examples/shop: one program, on the broker inside and with a worker on RabbitMQ and Redis."""
+"""Run examples/shop with the embedded broker, and with a separate worker on RabbitMQ and Redis."""
 
 from __future__ import annotations
 
@@ -28,25 +28,25 @@ OURS = re.compile(r"fogactors import|Service\(|@shop\.|async with shop|shop\.\w+
 
 @pytest.fixture(autouse=True)
 def path(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let its processes import this fogactors, and a worker the example."""
+    """Set up the environment so that subprocesses can import this fogactors checkout and the example."""
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join((str(ROOT), str(FOLDER))))
 
 
 def run_shop() -> list[str]:
-    """Run the program to its end. It finds its broker by the environment."""
+    """Run the program to completion. It reads the broker URL from the environment."""
     command = [sys.executable, "-W", "error", "shop.py"]
     done = subprocess.run(command, cwd=FOLDER, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0, done.stderr
     return done.stdout.splitlines()
 
 
-def test_it_needs_at_most_12_lines_for_fogactors():
-    """Imports, the service, decorators, and whatever submits, calls, publishes or waits."""
+def test_example_needs_at_most_12_fogactors_lines():
+    """Count imports, the service, decorators, and every line that submits, calls, publishes or waits."""
     lines = (FOLDER / "shop.py").read_text().splitlines()
     assert len([line for line in lines if OURS.search(line)]) <= 12
 
 
-def test_it_runs_in_one_process():
+def test_example_runs_in_one_process():
     printed = run_shop()
     assert [line for line in printed if not line.startswith("mail")] == PRINTED
     assert sorted(line for line in printed if line.startswith("mail")) == MAILS
@@ -54,9 +54,7 @@ def test_it_runs_in_one_process():
 
 @pytest.mark.services
 @pytest.mark.asyncio
-async def test_it_submits_to_a_worker_where_two_variables_name_a_broker_and_a_store(
-    fog: Fog, monkeypatch: pytest.MonkeyPatch
-):
+async def test_example_uses_worker_when_environment_sets_broker_and_store(fog: Fog, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("FOGACTORS_BUS__URL", fog.services.amqp_url)
     monkeypatch.setenv("FOGACTORS_STORE__URL", fog.services.redis_url)
     monkeypatch.setenv("SHOP_DATABASE", str(fog.folder / "shop.db"))

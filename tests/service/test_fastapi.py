@@ -1,4 +1,4 @@
-"""A `Service` inside of a FastAPI application."""
+"""Tests for a `Service` in a FastAPI application."""
 
 from __future__ import annotations
 
@@ -64,14 +64,14 @@ async def show(bread: str) -> tuple[str, float | None, str]:
     return status.state, status.progress, status.note
 
 
-def test_a_request_submits_a_task_and_returns_its_result():
+def test_request_submits_task_and_returns_result():
     with TestClient(app) as client:
         answer = client.post("/orders", json={"name": "order-7", "cents": 1250})
     assert answer.json() == {"text": "order-7: 12.50 paid"}
 
 
 @pytest.mark.asyncio
-async def test_later_requests_ask_how_far_a_task_is():
+async def test_later_requests_can_query_task_status():
     baked.clear()
     with TestClient(app) as client:
         bread = client.post("/bread").json()
@@ -81,7 +81,7 @@ async def test_later_requests_ask_how_far_a_task_is():
 
 
 @pytest.mark.asyncio
-async def test_a_background_task_of_fastapi_submits_one_after_the_response():
+async def test_fastapi_background_task_submits_after_response():
     baked.set()
     loaves.clear()
     with TestClient(app) as client:
@@ -89,6 +89,6 @@ async def test_a_background_task_of_fastapi_submits_one_after_the_response():
         await eventually(lambda: len(loaves) == 1, "it has run")
 
 
-def test_an_application_without_the_lifespan_says_what_to_do():
+def test_missing_lifespan_error_suggests_fix():
     with raises(ConfigError, "shop", "async with"):
-        TestClient(app).post("/orders", json={"name": "order-7", "cents": 1250})  # without `with` nothing starts
+        TestClient(app).post("/orders", json={"name": "order-7", "cents": 1250})  # The lifespan requires `with`.

@@ -243,7 +243,7 @@ async def test_base_exception_settles_the_message(run, place, kind, grouped):
         assert kind.__name__ in failure.traceback
 
 
-async def test_thread_cancelled_between_waits_is_cancelled_in_each_later_wait(run):
+async def test_cancelled_thread_raises_in_every_later_wait(run):
     resume, outcomes = threading.Event(), []
 
     async def clean_up():

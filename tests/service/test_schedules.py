@@ -32,7 +32,7 @@ HOUR_S = 3600
 
 
 class Shop:
-    """A service with the schedule `report`, whose clock starts at 00:30. `ran`: the due hour of each start."""
+    """A service with a `report` schedule and a clock that starts at 00:30. `ran` lists the due hour of each run."""
 
     def __init__(self, cron: str = "0 * * * *", *, holds: bool = False, **options) -> None:
         self.service = Service("shop")
@@ -58,7 +58,7 @@ class Shop:
 
 
 def worker(fog: Fog, code: Shop | None) -> Scheduler:
-    """Return the scheduler of another worker, with the schedules of its own code."""
+    """Return a scheduler for another worker, whose code defines its own schedules."""
     return dataclasses.replace(fog.scheduler, declared=code.schedules.declared() if code else {})
 
 
@@ -84,7 +84,7 @@ def totals(fog: Fog):
 # -- runs
 
 
-async def test_a_run_has_the_id_and_time_of_its_due_time_and_the_arguments_of_its_schedule():
+async def test_run_gets_id_due_time_and_arguments_from_schedule():
     shop = Shop(args={"region": "north"})
     async with shop.testing() as fog:
         first, _ = await fog.run_schedules(hours=2)
@@ -94,7 +94,7 @@ async def test_a_run_has_the_id_and_time_of_its_due_time_and_the_arguments_of_it
     assert (status.last_run.due.hour, status.last_run.state, status.next_run.hour) == (2, "succeeded", 3)
 
 
-async def test_a_retry_after_the_next_due_time_keeps_its_own():
+async def test_late_retry_keeps_original_due_time():
     service = Service("shop")
 
     @service.every(hours=1)
@@ -107,7 +107,7 @@ async def test_a_retry_after_the_next_due_time_keeps_its_own():
         assert [bytes(run.value) for run in await fog.run_schedules(hours=1)] == [b"1"]
 
 
-async def test_workers_that_tick_at_once_publish_one_task():
+async def test_concurrent_worker_ticks_publish_one_task():
     shop = Shop()
     async with shop.testing() as fog:
         fog.advance(1800)
@@ -128,7 +128,7 @@ async def test_workers_that_tick_at_once_publish_one_task():
         ({"missed": "all", "missed_max": 500, "overlap": "allow"}, list(range(1, 169))),
     ],
 )
-async def test_after_a_week_without_workers_missed_decides(options, hours):
+async def test_missed_policy_applies_after_week_without_workers(options, hours):
     shop = Shop(**options)
     async with shop.testing() as fog:
         fog.advance(168 * HOUR_S)
@@ -138,7 +138,7 @@ async def test_after_a_week_without_workers_missed_decides(options, hours):
         assert event.dropped == (await shop.status()).missed == totals(fog).runs_missed == 168 - len(hours)
 
 
-async def test_a_restart_over_the_due_time_misses_nothing():
+async def test_restart_spanning_due_time_misses_no_run():
     shop = Shop(missed="skip")
     async with shop.testing() as fog:
         fog.advance(1800 + 30)
@@ -155,7 +155,7 @@ async def test_a_restart_over_the_due_time_misses_nothing():
         ("replace", 3, ["cancelled", "cancelled", "succeeded"]),
     ],
 )
-async def test_overlap_decides_while_a_run_is_unfinished(overlap, begun, ends):
+async def test_overlap_policy_applies_while_run_is_unfinished(overlap, begun, ends):
     shop = Shop("*/6 * * * *", overlap=overlap, holds=True)
     async with shop.testing() as fog:
         for _ in range(3):
@@ -167,7 +167,7 @@ async def test_overlap_decides_while_a_run_is_unfinished(overlap, begun, ends):
         assert (await shop.status()).skipped == totals(fog).runs_skipped == 3 - len(ends)
 
 
-async def test_a_run_whose_result_has_expired_does_not_count_as_unfinished():
+async def test_run_with_expired_result_counts_as_finished():
     shop = Shop()
     async with shop.testing() as fog:
         await live(fog, 1800, fog.scheduler)
@@ -178,14 +178,14 @@ async def test_a_run_whose_result_has_expired_does_not_count_as_unfinished():
         assert submitted(fog) == ["01:00", "02:00"]
 
 
-async def test_a_run_without_a_result_does_not_block_its_schedule_for_ever():
+async def test_run_without_result_does_not_block_schedule_forever():
     async with Shop().testing(roles=("dlq-reaper",)) as fog:
         await live(fog, 3 * HOUR_S, fog.scheduler)
         assert (submitted(fog), len(fog.recorder.of(RunLost))) == (["01:00", "03:00"], 1)
 
 
 @pytest.mark.parametrize(("queue", "runs"), [("tasks.normal", 1), ("tasks.low_priority", 2)])
-async def test_a_run_is_not_presumed_lost_for_the_time_that_its_queue_is_paused(queue, runs):
+async def test_run_in_paused_queue_is_not_presumed_lost(queue, runs):
     async with Shop().testing(roles=("dlq-reaper",)) as fog:
         for paused, hours in ((True, 3), (False, 1)):
             await set_paused(fog.scheduler.store, CommandClient(fog.bus), [queue], paused=paused)
@@ -193,7 +193,7 @@ async def test_a_run_is_not_presumed_lost_for_the_time_that_its_queue_is_paused(
         assert len(submitted(fog)) == runs
 
 
-async def test_a_run_that_an_outage_has_interrupted_is_not_presumed_lost():
+async def test_run_interrupted_by_outage_is_not_presumed_lost():
     shop = Shop()
     async with shop.testing(roles=("dlq-reaper",)) as fog:
         await live(fog, 1800, fog.scheduler)
@@ -202,7 +202,7 @@ async def test_a_run_that_an_outage_has_interrupted_is_not_presumed_lost():
         assert submitted(fog) == ["01:00"]
 
 
-async def test_a_draining_worker_claims_nothing_and_notes_the_end_of_its_last_run():
+async def test_draining_worker_claims_nothing_but_records_last_run():
     url, began = "memory://draining-scheduler", anyio.Event()
     service = Service("shop", url=url, store=url)
 
@@ -221,7 +221,7 @@ async def test_a_draining_worker_claims_nothing_and_notes_the_end_of_its_last_ru
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
-async def test_a_crash_at_any_call_neither_loses_nor_repeats_a_run(when):
+async def test_crash_at_any_call_neither_loses_nor_repeats_run(when):
     for number in count(1):
         shop, process = Shop(holds=True), Mortal(crash_at(number, when), lambda: None)
         async with shop.testing() as fog:
@@ -239,8 +239,8 @@ async def test_a_crash_at_any_call_neither_loses_nor_repeats_a_run(when):
     assert number > 5
 
 
-async def test_the_second_copy_of_a_limited_run_does_not_wait_for_a_permit():
-    # Its turn would come after the result has expired, so it would run.
+async def test_duplicate_of_limited_run_does_not_wait_for_permit():
+    # The duplicate would get its permit after the result has expired, and would therefore run again.
     service = Service("shop")
 
     @service.task(rate="1/h")
@@ -256,7 +256,7 @@ async def test_the_second_copy_of_a_limited_run_does_not_wait_for_a_permit():
         await service.handle("shop/report/1").result(timeout=10)
 
 
-async def test_an_unreadable_schedule_is_listed_with_its_error_beside_the_others():
+async def test_listing_includes_unreadable_schedule_with_its_error():
     shop = Shop()
     async with shop.testing() as fog:
         fog.store.execute("HSET", "fog:schedule:state:shop/newer", "body", "{}")
@@ -266,7 +266,7 @@ async def test_an_unreadable_schedule_is_listed_with_its_error_beside_the_others
         assert (newer.id, report.id, report.error) == ("shop/newer", "shop/report", "")
 
 
-async def test_an_unavailable_store_is_logged_once_and_delays_the_run():
+async def test_store_outage_is_logged_once_and_delays_run():
     shop = Shop()
     async with shop.testing() as fog:
         fog.store.unavailable = True
@@ -276,7 +276,7 @@ async def test_an_unavailable_store_is_logged_once_and_delays_the_run():
         assert (shop.ran, len(fog.recorder.of(ScheduleFailed))) == ([1], 1)
 
 
-async def test_a_run_that_cannot_be_published_shows_why_and_waits_for_a_repair():
+async def test_unpublishable_run_reports_error_and_waits_for_fix():
     shop = Shop("0 0 1 1 *")
     async with shop.testing() as fog:
         await shop.schedules.add("big", shop.report.options(tier="huge").call(), hours=1)
@@ -288,7 +288,7 @@ async def test_a_run_that_cannot_be_published_shows_why_and_waits_for_a_repair()
         assert (submitted(fog), (await shop.schedules.list())[0].error) == (["01:00"], "")
 
 
-async def test_workers_restore_their_schedules_in_a_store_that_has_lost_them():
+async def test_workers_restore_schedules_after_store_data_loss():
     async with Shop().testing() as fog:
         await live(fog, HOUR_S, fog.scheduler)
         fog.store.delete("fog:schedule:*")
@@ -299,7 +299,7 @@ async def test_workers_restore_their_schedules_in_a_store_that_has_lost_them():
 # -- control
 
 
-async def test_the_due_times_of_a_pause_get_no_runs():
+async def test_due_times_during_pause_are_skipped():
     shop = Shop(missed="all")
     async with shop.testing() as fog:
         await shop.schedules.pause("report")
@@ -309,7 +309,7 @@ async def test_the_due_times_of_a_pause_get_no_runs():
     assert shop.ran == [4]
 
 
-async def test_an_extra_run_waits_for_the_unfinished_one_and_ignores_a_pause():
+async def test_manual_run_waits_for_unfinished_run_and_ignores_pause():
     shop = Shop(holds=True)
     async with shop.testing() as fog:
         await live(fog, HOUR_S, fog.scheduler)
@@ -322,7 +322,7 @@ async def test_an_extra_run_waits_for_the_unfinished_one_and_ignores_a_pause():
     assert shop.ran == [1, 1.5]
 
 
-async def test_a_schedule_of_run_time_is_added_changed_and_removed():
+async def test_runtime_schedule_can_be_added_changed_and_removed():
     shop = Shop("0 0 1 1 *")
     async with shop.testing() as fog:
         for hours in (1, 2):
@@ -336,13 +336,13 @@ async def test_a_schedule_of_run_time_is_added_changed_and_removed():
 # -- deploys
 
 
-async def test_a_changed_schedule_takes_effect_while_old_workers_run():
+async def test_changed_schedule_takes_effect_while_old_workers_run():
     async with Shop().testing() as fog:
         await live(fog, HOUR_S, fog.scheduler, worker(fog, Shop("15 * * * *")))
         assert submitted(fog) == ["01:15"]
 
 
-async def test_a_deploy_keeps_a_pause():
+async def test_deploy_preserves_pause():
     shop = Shop()
     async with shop.testing() as fog:
         await shop.schedules.pause("report")
@@ -350,21 +350,21 @@ async def test_a_deploy_keeps_a_pause():
         assert ((await shop.status()).when, submitted(fog)) == ("15 * * * * UTC", [])
 
 
-async def test_a_deploy_over_a_due_time_does_not_lose_its_run():
+async def test_deploy_spanning_due_time_loses_no_run():
     async with Shop().testing() as fog:
         fog.advance(1800 + 120)
         await live(fog, 10, worker(fog, Shop("15 * * * *")))
         assert submitted(fog) == ["01:00"]
 
 
-async def test_a_rollback_restores_the_old_definition():
+async def test_rollback_restores_old_definition():
     async with Shop().testing() as fog:
         await live(fog, 600, fog.scheduler, worker(fog, Shop("15 * * * *")))
         await live(fog, HOUR_S, fog.scheduler)
         assert submitted(fog) == ["01:00"]
 
 
-async def test_a_removed_schedule_ends_with_its_last_worker():
+async def test_removed_schedule_stops_with_its_last_worker():
     shop = Shop(overlap="allow")
     async with shop.testing() as fog:
         new = worker(fog, None)
@@ -382,7 +382,7 @@ def tables(tmp_path, text: str):
     return load(path, {}, default_ok=False).schedules
 
 
-async def test_a_table_replaces_the_schedule_of_the_code(tmp_path):
+async def test_config_table_overrides_schedule_in_code(tmp_path):
     text = 'task = "report"\nevery_s = 300\nargs = {region = "north"}\noverlap = "queue"'
     same = Shop("", minutes=5, args={"region": "north"}, overlap="queue")
     assert Shop().schedules.declared(tables(tmp_path, text)) == same.schedules.declared()
@@ -398,7 +398,7 @@ async def test_a_table_replaces_the_schedule_of_the_code(tmp_path):
         ('task = "repot"\nevery_s = 1', ("report", "repot")),
     ],
 )
-async def test_a_bad_table_is_refused(tmp_path, text, error):
+async def test_invalid_config_table_is_rejected(tmp_path, text, error):
     with raises(ConfigError, error):
         Shop().schedules.declared(tables(tmp_path, text))
 
@@ -425,12 +425,12 @@ async def test_a_bad_table_is_refused(tmp_path, text, error):
         ("", {"days": 1, "args": {"x": 1}}, "x"),
     ],
 )
-async def test_a_bad_schedule_is_refused_in_one_line(cron, options, error):
+async def test_invalid_schedule_raises_one_line_error(cron, options, error):
     with raises(ScheduleError, "shop/report", error):
         Shop(cron, **options).schedules.declared()
 
 
-async def test_a_second_schedule_of_one_task_needs_a_name():
+async def test_second_schedule_for_task_requires_name():
     shop = Shop()
     with raises(ScheduleError, code="duplicate"):
         shop.service.every(days=1)(shop.report)
@@ -438,7 +438,7 @@ async def test_a_second_schedule_of_one_task_needs_a_name():
     assert list(shop.schedules.declared()) == ["shop/report", "shop/daily"]
 
 
-async def test_a_refused_change_at_run_time_leaves_the_schedules_as_they_are():
+async def test_rejected_runtime_change_leaves_schedules_unchanged():
     shop = Shop()
     add, call = shop.schedules.add, shop.report.call()
     async with shop.testing():

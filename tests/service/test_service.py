@@ -58,26 +58,26 @@ async def order_all(orders: list[str]) -> list[dict[str, int]]:
     return [await handle.result(timeout=10) for handle in handles]
 
 
-async def test_a_submitted_task_runs_and_its_typed_result_comes_back():
+async def test_submitted_task_runs_and_returns_typed_result():
     async with shop:
         assert await (await charge.submit("order-7", cents=1250)).result(timeout=10) == {"order-7": 1250}
         assert await (await shout.submit("fog")).result(timeout=10) == "FOG"
 
 
-async def test_a_task_in_a_worker_process_knows_its_id():
+async def test_task_in_worker_process_can_read_its_id():
     async with shop:
         handle = await inside.submit()
         assert await handle.result(timeout=20) == (handle.id, handle.id)
 
 
-async def test_a_task_in_a_worker_process_cannot_submit_others_and_says_so():
+async def test_submitting_from_worker_process_raises_clear_error():
     async with shop:
         handle = await submits_inside.submit()
         with raises(TaskFailed, "shop", "process=True"):
             await handle.result(timeout=20)
 
 
-async def test_what_a_task_raises_is_in_the_log_with_its_traceback(caplog):
+async def test_task_exception_is_logged_with_traceback(caplog):
     async with shop:
         handle = await attempts.submit()
         await handle.result(timeout=10)
@@ -86,35 +86,35 @@ async def test_what_a_task_raises_is_in_the_log_with_its_traceback(caplog):
     assert 'raise ConnectionError("not yet")' in record.exc_text
 
 
-async def test_a_task_may_submit_others_and_wait_for_them():
+async def test_task_can_submit_and_await_other_tasks():
     async with shop:
         handle = await order_all.submit(["a", "b"])
         assert await handle.result(timeout=20) == [{"a": 100}, {"b": 100}]
 
 
-async def test_a_task_is_called_as_any_function_in_a_unit_test():
+async def test_task_can_be_called_directly_in_unit_test():
     assert await charge("order-7") == {"order-7": 100}
     assert await attempts(Context(attempt=3)) == 3
 
 
-async def test_the_connection_stays_open_until_the_last_async_with_ends():
+async def test_connection_stays_open_until_last_context_exits():
     async with shop:
         async with shop:
             pass
         assert await (await shout.submit("still")).result(timeout=10) == "STILL"
 
 
-async def test_an_application_is_connected_during_its_lifespan():
+async def test_application_is_connected_during_lifespan():
     async with shop.lifespan(object()):
         assert await (await shout.submit("fog")).result(timeout=10) == "FOG"
 
 
-async def test_outside_of_async_with_it_says_what_to_do():
+async def test_use_outside_async_with_suggests_fix():
     with raises(ConfigError, "shop", "async with"):
         await charge.submit("order-7")
 
 
-async def test_a_task_of_no_service_says_what_to_do():
+async def test_task_without_service_error_suggests_fix():
     @task(name="lonely")
     async def lonely() -> None: ...
 
@@ -146,13 +146,13 @@ async def publishes_late() -> None:
     seen.append("published")
 
 
-async def test_tasks_that_call_functions_that_wait_for_tasks_do_not_block_each_other():
+async def test_nested_waits_through_calls_do_not_deadlock():
     async with shop:
         handles = [await ask_for_total.submit([1, 2]) for _ in range(12)]
         assert [await handle.result(timeout=20) for handle in handles] == [6] * 12
 
 
-async def test_a_running_task_uses_the_connection_until_its_end():
+async def test_running_task_can_use_connection_until_it_finishes():
     seen.clear()
     async with shop:
         await publishes_late.submit()
@@ -160,7 +160,7 @@ async def test_a_running_task_uses_the_connection_until_its_end():
     assert seen[-1] == "published"
 
 
-async def test_other_threads_use_the_system_that_runs_here():
+async def test_other_threads_share_running_system():
     async with shop:
         handle = await shout.submit("here")
         assert await anyio.to_thread.run_sync(lambda: shop.blocking.handle(handle).result(timeout=10)) == "HERE"
@@ -172,7 +172,7 @@ async def test_other_threads_use_the_system_that_runs_here():
         assert await anyio.to_thread.run_sync(lambda: anyio.run(page)) == "THERE"
 
 
-async def test_another_thread_is_told_when_the_event_loop_of_the_service_is_blocked():
+async def test_blocked_event_loop_is_reported_to_calling_thread():
     shop = Service("blocked")
     shop.connection.timings = Timings(loop_call_s=0.1)
 
@@ -193,7 +193,7 @@ async def test_another_thread_is_told_when_the_event_loop_of_the_service_is_bloc
             assert await (await shout.submit("fog")).result(timeout=10) == "FOG"
 
 
-async def test_a_service_does_not_take_the_task_of_another_one():
+async def test_service_does_not_take_tasks_of_another_service():
     async with Service("other") as other:
         with raises(TaskDefinitionError, "shout", "shop"):
             await other.submit(shout, "fog")
@@ -238,6 +238,6 @@ async def test_in_memory_service_logs_one_durability_warning(caplog: pytest.LogC
     assert caplog.messages == [Mentions("shop", "fogactors up")]
 
 
-async def test_a_copy_of_a_handle_is_its_id():
+async def test_copying_handle_returns_its_id():
     handle = shop.handle("a-1")
     assert copy.deepcopy([handle]) == pickle.loads(pickle.dumps([handle])) == ["a-1"]  # noqa: S301

@@ -82,7 +82,7 @@ async def double(number: int) -> int:
     return 2 * number
 
 
-async def test_each_group_hears_an_event_with_its_typed_data():
+async def test_each_group_receives_event_with_typed_data():
     heard.clear()
     async with shop:
         await shop.publish("fabrication.print.started", Print("job-7", 100))
@@ -90,48 +90,48 @@ async def test_each_group_hears_an_event_with_its_typed_data():
     assert sorted(heard) == [("fabrication.print.started", 2.0), ("mail", "job-7")]
 
 
-async def test_a_call_is_answered_by_a_worker():
+async def test_worker_replies_to_call():
     async with shop:
         assert await estimate.call(100) == 2.0
         assert await estimate.options(timeout=5).call(grams=50, material="pla") == 1.0
         assert await get_version.call() == "1.2"
 
 
-async def test_what_a_called_function_raises_is_the_callers_error():
+async def test_handler_exception_is_raised_in_caller():
     async with shop:
         with raises(RemoteError, type="KeyError", detail="'wood'"):
             await estimate.call(100, "wood")
 
 
-async def test_wrong_arguments_of_a_call_are_refused_before_it_is_sent():
+async def test_invalid_call_arguments_are_rejected_before_sending():
     async with shop:
         with raises(WireError, "shop.estimate", "grams", "Expected `float`, got `str`"):
             await estimate.call("many")  # pyright: ignore[reportArgumentType]
 
 
-async def test_an_unserved_call_raises_no_such_service():
+async def test_unserved_call_raises_no_such_service():
     async with Service("elsewhere") as other:
         missing = other.rpc(get_version.fn)  # defined after the workers have started
         with raises(NoSuchService, "elsewhere.get_version"):
             await missing.call()
 
 
-async def test_all_tasks_of_a_worker_share_its_resources():
+async def test_tasks_share_worker_resources():
     async with shop:
         handles = [await charge.submit(100) for _ in range(3)]
         assert sorted([await handle.result(timeout=10) for handle in handles]) == [3.0, 4.0, 5.0]
 
 
-async def test_a_unit_test_passes_its_own_resources():
+async def test_unit_test_can_pass_resources():
     assert await estimate(100, table={"pla": 1.0}) == 100
 
 
-async def test_a_direct_call_without_the_resource_fails():
+async def test_direct_call_without_resource_fails():
     with pytest.raises(TypeError):
         await estimate(100)
 
 
-async def test_a_resource_that_fails_to_open_is_an_error_in_a_program_of_one_process():
+async def test_resource_open_failure_raises_in_single_process_mode():
     broken = Service("broken")
 
     @broken.resource
@@ -144,7 +144,7 @@ async def test_a_resource_that_fails_to_open_is_an_error_in_a_program_of_one_pro
             pass
 
 
-async def test_a_worker_waits_for_a_resource_that_fails_to_open(caplog: pytest.LogCaptureFixture):
+async def test_worker_waits_for_resource_that_fails_to_open(caplog: pytest.LogCaptureFixture):
     tries: list[int] = []
 
     @Service("patient").resource
@@ -159,7 +159,7 @@ async def test_a_worker_waits_for_a_resource_that_fails_to_open(caplog: pytest.L
     assert caplog.text == Mentions("db", "ConnectionError: no database")
 
 
-async def test_a_worker_that_waits_for_a_resource_can_be_stopped():
+async def test_worker_waiting_for_resource_can_be_stopped():
     stop = anyio.Event()
 
     @Service("patient").resource
@@ -173,7 +173,7 @@ async def test_a_worker_that_waits_for_a_resource_can_be_stopped():
             pass
 
 
-async def test_definitions_that_cannot_work_are_refused():
+async def test_invalid_definitions_are_rejected():
     with raises(ConfigError, "fabrication.print.#", code="duplicate"):
         shop.on("fabrication.print.#")(audit)
     with raises(ConfigError, "shop.estimate", code="duplicate"):
@@ -186,13 +186,13 @@ async def test_definitions_that_cannot_work_are_refused():
         shop.task(process=True)(weigh)
 
 
-async def test_many_calls_are_submitted_at_once_and_keep_their_order():
+async def test_submit_many_preserves_order():
     async with shop:
         handles = await shop.submit_many(double.call(number) for number in range(500))
         assert [await handle.result(timeout=10) for handle in handles] == list(range(0, 1000, 2))
 
 
-async def test_what_was_submitted_of_many_calls_is_known_after_an_error():
+async def test_submit_many_error_reports_submitted_tasks():
     async with shop:
         with raises(PartiallySubmitted, 3, "number") as caught:
             await shop.submit_many(double.call(number) for number in (1, 2, 3, "four", 5))  # pyright: ignore[reportArgumentType]

@@ -1,4 +1,4 @@
-"""`Service` without an event loop: its blocking facade, its name, and the place where a worker finds it."""
+"""Tests for `Service` without an event loop: the blocking facade, name validation and loading by a worker."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def fail() -> None:
     raise ConnectionError("not yet")
 
 
-def test_programs_without_await_use_its_blocking_facade():
+def test_synchronous_programs_use_blocking_facade():
     with shop.blocking as service:
         handle = service.submit(shout, "fog")
         assert handle.result(timeout=10) == "FOG"
@@ -35,35 +35,35 @@ def test_programs_without_await_use_its_blocking_facade():
             service.submit(fail).result(timeout=10)
 
 
-def test_two_tasks_of_one_name_are_refused():
+def test_duplicate_task_name_is_rejected():
     def elsewhere() -> None: ...
 
     with raises(TaskDefinitionError, "shout", "elsewhere"):
         shop.task(name=shout.name)(elsewhere)
 
 
-def test_a_type_that_no_json_can_be_is_refused_at_the_definition():
+def test_non_json_type_is_rejected_at_definition():
     def listen(connection: socket.socket) -> None: ...
 
     with raises(TaskDefinitionError, "connection", "socket", "JSON"):
         shop.task(name="listen")(listen)
 
 
-def test_without_a_broker_it_says_which_one_it_has_tried(monkeypatch: pytest.MonkeyPatch):
+def test_connection_error_names_broker(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("FOGACTORS_BUS__BOOT_WAIT_S", "0.2")
     away = Service("away", url="amqp://127.0.0.1:1", store="redis://127.0.0.1:1")
     with pytest.raises(BusUnavailable, match=r"127\.0\.0\.1:1: .*refused"):
         away.blocking.connect()
 
 
-def test_after_disconnect_it_says_what_to_do():
+def test_use_after_disconnect_suggests_fix():
     shop.blocking.disconnect()
     with raises(ConfigError, "shop", "connect()"):
         shop.blocking.submit(shout, "fog")
 
 
 @pytest.mark.parametrize("name", ["", "Shop", "a b", "x" * 51, "shop.orders"])
-def test_an_invalid_name_is_refused(name):
+def test_invalid_name_is_rejected(name):
     with raises(ConfigError, code="invalid_name"):
         Service(name)
 
@@ -78,7 +78,7 @@ def test_an_invalid_name_is_refused(name):
         (f"{__name__}:empty", (f"{__name__}:empty", "@empty.task")),
     ],
 )
-def test_a_worker_says_what_is_wrong_with_its_service(place, text):
+def test_worker_reports_why_service_cannot_be_loaded(place, text):
     with pytest.raises(ConfigError) as error:
         find_service(place)
     assert str(error.value) == Mentions(text)

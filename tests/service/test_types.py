@@ -1,4 +1,4 @@
-"""Type checkers know what the tasks, events and calls of a `Service` take and return."""
+"""Type checkers infer the argument and return types of the tasks, events and calls of a `Service`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ REFUSED = {number for number, line in enumerate(PROGRAM.read_text().splitlines()
 
 
 def run(folder: Path, *command: str) -> str:
-    """Run a checker elsewhere, so that fogactors is a library to it, as it is to an application."""
+    """Run a type checker outside the repository, so that it treats fogactors as a third-party library."""
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     done = subprocess.run(
         [sys.executable, "-m", *command], cwd=folder, env=environment, capture_output=True, text=True, timeout=300
@@ -23,12 +23,12 @@ def run(folder: Path, *command: str) -> str:
     return done.stdout
 
 
-def test_mypy_refuses_what_does_not_fit_and_nothing_else(tmp_path: Path):
+def test_mypy_rejects_exactly_the_marked_lines(tmp_path: Path):
     report = run(tmp_path, "mypy", "--strict", str(PROGRAM))
     assert {int(line) for line in re.findall(r":(\d+): error: ", report)} == REFUSED, report
 
 
-def test_basedpyright_refuses_what_does_not_fit_and_nothing_else(tmp_path: Path):
+def test_basedpyright_rejects_exactly_the_marked_lines(tmp_path: Path):
     config = tmp_path / "pyrightconfig.json"
     options = {"include": [str(PROGRAM)], "extraPaths": [str(ROOT)], "typeCheckingMode": "strict"}
     config.write_text(json.dumps(options))

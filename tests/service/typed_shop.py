@@ -1,5 +1,7 @@
-"""All of `Service`, as an application uses it. test_types.py has type checkers read it: they must refuse the
-lines marked `# refused`, and no other."""
+"""An application that uses the whole `Service` API.
+
+test_types.py runs type checkers on this file. They must reject exactly the lines marked `# refused`.
+"""
 
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass

@@ -1,8 +1,10 @@
-"""The command: ``python -m tests.services start | stop | status | fetch | run -- COMMAND``.
+"""The command-line interface: ``python -m tests.services start | stop | status | fetch | run -- COMMAND``.
 
-Standard output carries only NAME=VALUE lines, so that ``eval "$(python -m tests.services status)"`` works in a shell
-that exports what it assigns (``set -a``). Everything else goes to standard error. Exit codes: 0, 1 (`status`: nothing
-runs), 2 (a service cannot run here, or did not start), 128 + the signal's number; `run` ends with its command's own.
+Standard output contains only NAME=VALUE lines, so ``eval "$(python -m tests.services status)"`` works in a shell that
+exports its assignments (``set -a``). All other output goes to standard error.
+
+The exit code is 0 on success, 1 if `status` finds no running services, 2 if a service is unavailable or fails to start,
+and 128 plus the signal number after a signal. `run` exits with the exit code of its command.
 """
 
 import argparse
@@ -26,7 +28,7 @@ from tests.services.server import Server
 from tests.services.state import base_folder, records, sweep
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-_LOCK_S = 1800  # another start may be making the root
+_LOCK_S = 1800  # Another process may be building the root filesystem.
 _COMMAND_GRACE_S = 30
 
 
@@ -76,7 +78,7 @@ async def _start(options: argparse.Namespace) -> int:
         async with AsyncExitStack() as stack:
             fresh = [server for server in wanted if server.release.name not in running]
             await _start_all(fresh, stack)
-            stack.pop_all()  # all are up: from here on they are left running
+            stack.pop_all()  # All servers have started, so leave them running.
         for server in wanted:
             record = running.get(server.release.name)
             _print(server.variables() if record is None else record.variables)
@@ -127,7 +129,7 @@ async def _run(options: argparse.Namespace) -> int:
 
 
 def _wanted(options: argparse.Namespace, environment: Mapping[str, str], *, kept: bool) -> list[Server]:
-    """What is asked for; for `run` less what the environment already points to."""
+    """Return the requested servers. For `run`, omit those whose URL is already set in the environment."""
     both = options.rabbitmq is None and not options.redis
     servers: list[Server] = []
     if (options.rabbitmq or both) and (kept or not environment.get("FOGACTORS_TEST_AMQP_URL")):
@@ -151,12 +153,12 @@ async def _start_one(server: Server) -> None:
 
 async def _stop_shielded(server: Server) -> None:
     with anyio.CancelScope(shield=True):
-        await server.stop(grace_s=0)  # nobody needs the data any more
+        await server.stop(grace_s=0)  # The data is no longer needed.
 
 
 async def _command(program: Sequence[str], environment: dict[str, str], received: "list[signal.Signals]") -> int:
-    """Run the command to its end, or, after a signal, until it has had its time to stop."""
-    # Without it the command would outlive us when we are killed, and go on without its services.
+    """Run the command until it exits. After a signal, give it a grace period to stop."""
+    # Without this, the command would keep running without its services if this process were killed.
     follow = ("setpriv", "--pdeathsig", "TERM", "--") if shutil.which("setpriv") else ()
     try:
         process = await anyio.open_process((*follow, *program), stdin=None, stdout=None, stderr=None, env=environment)
@@ -172,9 +174,9 @@ async def _command(program: Sequence[str], environment: dict[str, str], received
 
 
 async def _end_command(process: Process, number: signal.Signals) -> None:
-    # Ctrl-C in a terminal has reached the command as well, and a second one would cut off its cleanup.
+    # Ctrl-C in a terminal also reaches the command, and a second SIGINT would interrupt its cleanup.
     if not (number == signal.SIGINT and sys.stdin.isatty()):
-        with suppress(ProcessLookupError):  # it has ended by itself, e.g. by the same signal
+        with suppress(ProcessLookupError):  # It may have exited already, for example on the same signal.
             process.send_signal(number)
     with anyio.move_on_after(_COMMAND_GRACE_S):
         await process.wait()
@@ -185,7 +187,7 @@ async def _end_command(process: Process, number: signal.Signals) -> None:
 
 @asynccontextmanager
 async def _cancelled_by_signals() -> AsyncGenerator["list[signal.Signals]"]:
-    """The first signal cancels the body, which then cleans up; the caller finds it in the list."""
+    """Cancel the block on the first signal so that it can clean up. Yield the list of received signals."""
     received: list[signal.Signals] = []
 
     async def listen(scope: anyio.CancelScope) -> None:

@@ -1,7 +1,7 @@
-"""What this machine's own apt knows: the address of its Debian archive, and how it gets there.
+"""Find this machine's Debian archive and apt transport settings.
 
-apt is asked, its files are not parsed: it alone knows one-line and deb822 sources, included folders and disabled
-entries. The address is this machine's business and stays out of messages (`Archive.hide`).
+This module queries apt instead of parsing its files, because only apt handles one-line and deb822 sources, included
+directories and disabled entries. The archive's address is private, so `Archive.hide` removes it from messages.
 """
 
 import os
@@ -25,7 +25,7 @@ _ASK_S = 60
 
 @dataclass(frozen=True)
 class Archive:
-    """Where Debian's packages come from: `uri`, apt's transport options (proxies, checks), and the same for wget."""
+    """A Debian archive's URI, apt's transport options (proxies and checks), and the equivalent variables for wget."""
 
     uri: str
     options: str
@@ -36,7 +36,7 @@ class Archive:
 
 
 async def ensure_tools(**packages: str) -> None:
-    """Install what is missing on the host, given as program=package. Raises ServiceUnavailable."""
+    """Install any missing programs, given as `program=package`. Raise `ServiceUnavailable` if that fails."""
     missing = sorted({package for program, package in packages.items() if shutil.which(program) is None})
     if not missing:
         return
@@ -47,14 +47,14 @@ async def ensure_tools(**packages: str) -> None:
 
 
 async def unpacked_program(package: str, program: str) -> Path:
-    """Return a program of a Debian package, from the cache if it is there. The package is not installed.
+    """Extract a program from a Debian package into the cache, without installing the package, and return its path.
 
     Args:
-        package: the name of the package, such as "prometheus".
-        program: the path of the program in it, such as "usr/bin/promtool".
+        package: The package name, such as "prometheus".
+        program: The program's path within the package, such as "usr/bin/promtool".
 
     Raises:
-        ServiceUnavailable: this machine has no apt, or apt cannot get the package.
+        ServiceUnavailable: This machine has no apt, or apt cannot download the package.
     """
     cache = _cache() / "programs"
     target = cache / f"{os.uname().machine}-{Path(program).name}"
@@ -62,24 +62,24 @@ async def unpacked_program(package: str, program: str) -> Path:
         return target
     if shutil.which("apt-get") is None:
         raise ServiceUnavailable(f"there is no {Path(program).name} here, and no apt-get to download {package} with")
-    if not await _apt("apt-cache", "search", "--names-only", f"^{package}$"):  # a slim image comes without lists
+    if not await _apt("apt-cache", "search", "--names-only", f"^{package}$"):  # Slim images have no package lists.
         await _update()
     cache.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=cache) as name:
         await _apt("apt-get", "download", "--quiet", package, timeout=_UPDATE_S, folder=name)
         (archive,) = [file async for file in anyio.Path(name).glob("*.deb")]
         await _apt("dpkg-deb", "--extract", str(archive), name)
-        await anyio.Path(name, program).rename(target)  # whole or not at all: another program may be doing the same
+        await anyio.Path(name, program).rename(target)  # Atomic, because another process may do the same.
     return target
 
 
 async def find_archive() -> Archive:
-    """The Debian archive of this machine's apt sources. Raises ServiceUnavailable where there is none."""
+    """Return the Debian archive in this machine's apt sources. Raise `ServiceUnavailable` if there is none."""
     if shutil.which("apt-get") is None:
         raise ServiceUnavailable("there is no apt on this machine, hence no Debian archive to build a root from")
     uri = await _debian_uri()
     if uri is None:
-        await _update()  # a slim image comes without lists, and only the lists tell whose archive an address is
+        await _update()  # Slim images lack the package lists that identify an archive as Debian's.
         uri = await _debian_uri()
     if uri is None:
         raise ServiceUnavailable("none of this machine's apt sources is a Debian archive over http or https")

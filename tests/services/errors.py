@@ -1,4 +1,4 @@
-"""What can go wrong, and what a test does about it."""
+"""Errors from test services, and helpers that skip or fail the affected test."""
 
 import os
 from pathlib import Path
@@ -11,15 +11,15 @@ UNAVAILABLE = "FOGACTORS_TEST_UNAVAILABLE"
 
 
 class ServiceUnavailable(Exception):
-    """This machine cannot run the service; the message says in one line what is missing."""
+    """This machine cannot run the service. The one-line message explains what is missing."""
 
 
 class ServiceFailed(Exception):
-    """The service can run here and did not; the message ends with the tail of its log."""
+    """The service is supported on this machine but failed. The message ends with the last lines of its log."""
 
 
 def skip_or_fail(error: ServiceUnavailable) -> NoReturn:
-    """Skip on a laptop, fail where CI=true: there a missing service would hide every test that needs it."""
+    """Skip the test, or fail it if CI=true, so that a missing service cannot silently disable tests in CI."""
     if os.environ.get("CI", "").lower() == "true":
         pytest.fail(str(error), pytrace=False)
     pytest.skip(str(error))
@@ -34,7 +34,7 @@ def service_url(variable: str) -> str:
 
 
 def tail(path: Path, lines: int = 25) -> str:
-    """The last lines of a log, for an error message; empty where there is no log yet."""
+    """Return the last lines of a log for an error message, or an empty string if the log does not exist yet."""
     try:
         text = path.read_text(encoding="utf-8", errors="replace")
     except OSError:

@@ -1,4 +1,4 @@
-"""A disk whose power can be cut: what is not on it then is lost."""
+"""A disk that simulates a power failure by discarding unsynced writes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _STEP_S = 30
 
 
 class MortalDisk:
-    """A folder on a file system in a file, whose power can be cut. Needs root, mkfs.ext4 and loop devices."""
+    """A directory on a loop-mounted filesystem that can simulate a power failure. Requires root and mkfs.ext4."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -28,7 +28,7 @@ class MortalDisk:
         self._at_the_cut = folder.with_name("disk.cut")
 
     def make(self) -> None:
-        """Begin an empty one. Raises `ServiceUnavailable`."""
+        """Create and mount an empty filesystem. Raise `ServiceUnavailable` if root or mkfs.ext4 is unavailable."""
         if os.geteuid() != 0 or shutil.which("mkfs.ext4") is None:
             raise ServiceUnavailable("a disk of its own needs root and mkfs.ext4")
         with self._file.open("wb") as file:
@@ -37,9 +37,9 @@ class MortalDisk:
         _now("mount", "-o", "loop", self._file, self.folder)
 
     async def cut(self, pid: int, kill: Callable[[], Awaitable[object]]) -> None:
-        """The machine of a process stops at this moment, and then the power is back."""
-        os.kill(pid, signal.SIGSTOP)  # it answers nobody any more
-        # What the kernel holds back is in its memory, not in this file.
+        """Simulate a power failure: kill the process and remount the disk without its unsynced writes."""
+        os.kill(pid, signal.SIGSTOP)  # Stop the process from acknowledging further writes.
+        # Unsynced writes are still in the page cache, so the copy does not include them.
         await anyio.to_thread.run_sync(shutil.copyfile, self._file, self._at_the_cut)
         await kill()
         await self.unmount()
@@ -51,17 +51,17 @@ class MortalDisk:
 
 
 class MortalRedis(RedisServer):
-    """Its home is such a disk."""
+    """A Redis server whose home directory is on a `MortalDisk`."""
 
     async def power_cut(self) -> None:
-        """The machine stops at this moment; `start` is the power back."""
+        """Simulate a power failure. Call `start` to restart the server."""
         await self._disk.cut(self.pid, self.kill9)
 
     def write_configuration(self) -> None:
         self._disk = MortalDisk(self.home)
         self._disk.make()
         super().write_configuration()
-        _now("sync", "--file-system", self.home)  # what stood there before it began is not what is lost
+        _now("sync", "--file-system", self.home)  # The configuration must survive the power failure.
 
 
 async def _run(*command: str | Path) -> None:

@@ -1,4 +1,4 @@
-"""Processes that outlive the program that started them, and a lock between programs."""
+"""Helpers for tracking processes that outlive their parent, and an interprocess lock."""
 
 import errno
 import fcntl
@@ -17,10 +17,9 @@ _LOCK_POLL_S = 0.2
 
 @dataclass(frozen=True)
 class ProcessId:
-    """A pid and the moment its process started, so that a number used again is never mistaken for ours.
+    """A PID and its process's start time, which together guard against PID reuse.
 
-    The moment is the boot's id and the kernel's tick count: unlike a wall-clock time it does not move when the clock is
-    set.
+    The start time consists of the boot ID and the kernel's tick count, so changes to the system clock do not affect it.
     """
 
     pid: int
@@ -28,24 +27,24 @@ class ProcessId:
 
     @classmethod
     def of(cls, pid: int) -> "ProcessId":
-        """Raises ProcessLookupError where there is no such process."""
+        """Identify a running process. Raise `ProcessLookupError` if it does not exist."""
         started = _started(pid)
         if started is None:
             raise ProcessLookupError(errno.ESRCH, f"process {pid} is gone")
         return cls(pid, started)
 
     def alive(self) -> bool:
-        """False also for a zombie: it has ended and only waits to be noticed."""
+        """Return whether the process is running. A zombie counts as exited."""
         return _started(self.pid) == self.started
 
     def signal(self, number: signal.Signals) -> None:
-        """Send a signal; nothing happens when the process has ended."""
+        """Send a signal, or do nothing if the process has exited."""
         try:
             handle = os.pidfd_open(self.pid)
         except ProcessLookupError:
             return
         try:
-            # Checked while the handle is open: the number cannot be given to another process in between.
+            # Check while the pidfd is open, so that the signal cannot reach another process that reuses the PID.
             if self.alive():
                 signal.pidfd_send_signal(handle, number)
         except ProcessLookupError:
@@ -59,7 +58,7 @@ def _started(pid: int) -> str | None:
         stat = Path(f"/proc/{pid}/stat").read_text(encoding="ascii", errors="replace")
     except (FileNotFoundError, ProcessLookupError):
         return None
-    # The program's name stands in parentheses and may hold any character: count from the last one.
+    # The program name is in parentheses and can contain any character, so split at the last parenthesis.
     fields = stat.rpartition(")")[2].split()
     if fields[0] in "ZX":
         return None
@@ -68,18 +67,18 @@ def _started(pid: int) -> str | None:
 
 
 async def wait_gone(process: ProcessId, timeout: float) -> bool:
-    """Whether the process ended within `timeout` seconds."""
+    """Wait up to `timeout` seconds for the process to exit, and return whether it did."""
     with anyio.move_on_after(timeout):
-        while process.alive():  # noqa: ASYNC110 (nobody tells us of the end of a process that is not our child)
+        while process.alive():  # noqa: ASYNC110 (only a parent is notified when a process exits)
             await anyio.sleep(_POLL_S)
     return not process.alive()
 
 
 @asynccontextmanager
 async def file_lock(path: Path, timeout: float) -> AsyncGenerator[int]:
-    """Held by one program at a time, given back by the kernel when it dies. Raises TimeoutError.
+    """Hold an exclusive lock, which the kernel releases if the process dies. Raise `TimeoutError` after `timeout`.
 
-    The value is the lock's file descriptor: a child that inherits it goes on holding the lock should we be killed.
+    Yield the lock's file descriptor. A child that inherits it keeps holding the lock if this process is killed.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
     handle = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)

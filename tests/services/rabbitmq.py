@@ -1,4 +1,4 @@
-"""One RabbitMQ node with the management plugin, small and on loopback only."""
+"""A small RabbitMQ node that has the management plugin and listens only on loopback."""
 
 import base64
 import http.client
@@ -21,9 +21,9 @@ VHOST = "/fog"
 _ADMIN = "fogadmin"
 _PROBE_S = 5
 _API_S = 30
-_NOTHING = "^$"  # as a permission: matches only the empty name
+_NOTHING = "^$"  # A permission pattern that matches only the empty name.
 
-# Two schedulers and no busy waiting: the node shares a small machine with what is tested against it.
+# Use two schedulers and no busy waiting, because the node shares a small machine with the tests.
 _ERLANG = "+S 2:2 +sbwt none +sbwtdcpu none +sbwtdio none -kernel inet_dist_use_interface {127,0,0,1}"
 _ADVANCED = """[
   {{rabbit, [
@@ -38,13 +38,16 @@ _FAST_TICK_MS = 500
 
 
 class RabbitMQ(Server):
-    """A RabbitMQ of the given version, "4.3" or "4.0", with the virtual host /fog and an administrator.
+    """A RabbitMQ server, version "4.3" or "4.0", with the virtual host /fog and an administrator.
 
-    `settings` are lines of rabbitmq.conf that add to ours or replace them. `consumer_timeout_ms` is the broker-wide
-    time that a delivery may stay unacknowledged (None: the broker's 30 minutes). 4.0 looks for such once a minute, or
-    twice a second where a time is given. The dead letter workers' settings are those of advanced.config that fogactors
-    needs in production; `advanced` is the text of that file in place of ours. `plugins` run beside the
-    management plugin.
+    The dead letter arguments set the advanced.config values that fogactors needs in production.
+
+    Args:
+        consumer_timeout_ms: How long any delivery may stay unacknowledged. `None` uses RabbitMQ's default of 30
+            minutes. RabbitMQ 4.0 checks the timeout once a minute, or twice a second if this argument is set.
+        settings: Entries that extend or override the default rabbitmq.conf.
+        advanced: Text that replaces the default advanced.config.
+        plugins: Plugins to enable in addition to the management plugin.
     """
 
     def __init__(
@@ -79,12 +82,12 @@ class RabbitMQ(Server):
         if consumer_timeout_ms is not None:
             self._settings["consumer_timeout"] = str(consumer_timeout_ms)
         if "vm_memory_high_watermark.relative" in (settings or {}):
-            del self._settings["vm_memory_high_watermark.absolute"]  # which would win
+            del self._settings["vm_memory_high_watermark.absolute"]  # The absolute limit would take precedence.
         self._settings.update(settings or {})
 
     @property
     def amqp_url(self) -> str:
-        """As the administrator, who may do everything in /fog."""
+        """The URL for the administrator, who has full permissions in /fog."""
         return self.amqp_url_for(_ADMIN, self.password)
 
     def amqp_url_for(self, user: str, password: str, vhost: str = VHOST) -> str:
@@ -92,7 +95,7 @@ class RabbitMQ(Server):
 
     @property
     def management_url(self) -> str:
-        """The root of the management UI with the administrator's credentials; the API is below /api."""
+        """The root URL of the management UI, with the administrator's credentials. The API is under /api."""
         return f"http://{_ADMIN}:{self.password}@127.0.0.1:{self.management_port}"
 
     @property
@@ -108,19 +111,19 @@ class RabbitMQ(Server):
         return self.home / "log" / "rabbit.log"
 
     async def ctl(self, *arguments: str, timeout: float = 60) -> str:
-        """rabbitmqctl; takes a second or two. Raises ServiceFailed with its output, TimeoutError."""
+        """Run rabbitmqctl, which takes a second or two. Raise `ServiceFailed` with its output, or `TimeoutError`."""
         return await self.run_inside("rabbitmqctl", "--quiet", *arguments, timeout=timeout)
 
     async def flush_declarations(self) -> None:
-        """Make the node write down which quorum queues it holds, as it does by itself within a second.
+        """Flush the node's list of quorum queues to disk, which otherwise takes up to a second.
 
-        A queue that was declared less than that before a `kill9` comes back without the messages that were confirmed
-        to it (4.0.5 and 4.3.6: names.dets is written late, and the log of a queue unknown to it is skipped).
+        A queue declared less than a second before `kill9` loses its confirmed messages. RabbitMQ 4.0.5 and 4.3.6 write
+        names.dets with a delay, and skip the log of any queue that it does not list.
         """
         await self.ctl("eval", "[ok = dets:sync(Table) || Table <- dets:all()].")
 
     async def api(self, method: str, path: str, body: object = None) -> object:
-        """The management API, with `path` such as "/api/overview"; milliseconds. Raises ServiceFailed."""
+        """Call the management API at `path`, such as "/api/overview". Raise `ServiceFailed` on an error response."""
         return await anyio.to_thread.run_sync(partial(self._call, method, path, body))
 
     async def add_user(
@@ -133,7 +136,7 @@ class RabbitMQ(Server):
         tags: str = "",
         vhost: str = VHOST,
     ) -> str:
-        """A user with these permissions (regular expressions; anchor them) in `vhost`; its AMQP URL."""
+        """Create a user in `vhost` and return its AMQP URL. Permissions are regular expressions; anchor them."""
         password = secrets.token_urlsafe(12)
         await self.api("PUT", f"/api/users/{quote(name, safe='')}", {"password": password, "tags": tags})
         permissions = {"configure": configure, "write": write, "read": read}
@@ -149,15 +152,15 @@ class RabbitMQ(Server):
             "RABBITMQ_DIST_PORT": str(port + 2),
             "RABBITMQ_CTL_DIST_PORT_MIN": str(port + 4),
             "RABBITMQ_CTL_DIST_PORT_MAX": str(port + 8),
-            "RABBITMQ_CONF_ENV_FILE": f"{HOME}/none",  # or the package's own would be read
+            "RABBITMQ_CONF_ENV_FILE": f"{HOME}/none",  # Prevents the package's file from being read.
             "RABBITMQ_CONFIG_FILE": f"{HOME}/rabbitmq.conf",
             "RABBITMQ_ADVANCED_CONFIG_FILE": f"{HOME}/advanced.config",
             "RABBITMQ_ENABLED_PLUGINS_FILE": f"{HOME}/enabled_plugins",
             "RABBITMQ_MNESIA_BASE": f"{HOME}/data",
             "RABBITMQ_LOG_BASE": f"{HOME}/log",
             "RABBITMQ_LOGS": f"{HOME}/log/rabbit.log",
-            # Without it the start script stays as a parent that ends the node when it is stopped itself; with it the
-            # Erlang VM takes the script's place, and the pid that we keep is the VM's.
+            # This makes the start script exec the Erlang VM, so the recorded PID is the VM's. Otherwise, the script
+            # remains as a parent process and shuts the node down when the script itself is stopped.
             "RABBITMQ_ALLOW_INPUT": "true",
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": f"{_ERLANG} -noinput",
         }
@@ -182,13 +185,14 @@ class RabbitMQ(Server):
         (self.home / "enabled_plugins").write_text(f"[{','.join(self._plugins)}].\n", encoding="ascii")
         cookie = self.home / ".erlang.cookie"
         cookie.write_text(self._cookie, encoding="ascii")
-        cookie.chmod(0o400)  # Erlang refuses one that others may read
+        cookie.chmod(0o400)  # Erlang rejects a cookie that other users can read.
         for name in ("data", "log"):
             (self.home / name).mkdir()
 
     async def probe(self) -> str | None:
-        # The port opens before the boot is over, and a management call at that moment fails. `running` is what
-        # `rabbitmq-diagnostics check_running` asks, for milliseconds instead of a second; the handshake proves /fog.
+        # The port opens before the node finishes booting, and management calls fail until then. Reading `running` is
+        # equivalent to `rabbitmq-diagnostics check_running`, but takes milliseconds instead of a second. The AMQP
+        # handshake verifies that /fog is available.
         try:
             node = await self.api("GET", f"/api/nodes/{self.node_name}")
             if not (isinstance(node, dict) and node.get("running")):

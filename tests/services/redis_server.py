@@ -1,4 +1,4 @@
-"""One Redis, on loopback only, that writes what it is told to an append-only file."""
+"""A Redis server that listens on loopback and persists writes to an append-only file."""
 
 import secrets
 import shutil
@@ -17,14 +17,14 @@ from tests.services.server import Server
 
 _PROBE_S = 5
 _REPAIR = Path(__file__).parents[2] / "images/redis/repair"
-"""What our image runs before each start."""
+"""The script that the Redis image runs before each start."""
 
 
 class RedisServer(Server):
-    """A Redis 8 with a password.
+    """A password-protected Redis 8 server.
 
-    `config` are directives of redis.conf that replace ours, such as ``{"maxmemory": "8mb"}``. `users` maps the name of
-    an ACL user to its rules, such as ``{"fog": "on >secret ~fog:* &fog:* +@all"}``.
+    `config` overrides the default redis.conf directives, for example ``{"maxmemory": "8mb"}``. `users` maps ACL
+    usernames to their rules, for example ``{"fog": "on >secret ~fog:* &fog:* +@all"}``.
     """
 
     def __init__(
@@ -41,7 +41,7 @@ class RedisServer(Server):
 
     @property
     def url(self) -> str:
-        """As the default user, who may do everything."""
+        """The URL for the default user, which has full permissions."""
         return self.url_for("", self.password)
 
     def url_for(self, user: str, password: str) -> str:

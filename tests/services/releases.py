@@ -1,7 +1,7 @@
-"""Which servers we run, and where each comes from.
+"""The server releases that the tests run, and their sources.
 
-A Debian suite moves on under us, so a release names the version that must be reported at start, and a server that
-reports another one is refused instead of tested by mistake.
+The packages in a Debian suite change over time, so each release specifies the version that the server must report at
+startup. A server that reports another version is rejected, so that it is not tested by mistake.
 """
 
 import os
@@ -12,7 +12,7 @@ from tests.services.errors import ServiceUnavailable
 
 @dataclass(frozen=True)
 class Suite:
-    """A Debian suite, and the programs that must exist in a root made from it (a root that lacks one is remade)."""
+    """A Debian suite and the programs that its root filesystem must contain. A root that lacks one is rebuilt."""
 
     name: str
     packages: tuple[str, ...]
@@ -21,7 +21,7 @@ class Suite:
 
 @dataclass(frozen=True)
 class Release:
-    """One server: `version` is the prefix that its own report must have, `user` its account in the Debian root."""
+    """A server release. `version` is the required version prefix, and `user` is its account in the Debian root."""
 
     product: str
     version: str
@@ -39,7 +39,7 @@ class Release:
 
 _RABBITMQ = "usr/lib/rabbitmq/bin/rabbitmq-server"
 
-# Python is for the images of `tests.swarm`, each of which would install it anew.
+# Python is included so that each image in `tests.swarm` does not have to install it.
 TRIXIE = Suite("trixie", ("rabbitmq-server", "python3-venv"), (_RABBITMQ,))
 FORKY = Suite("forky", ("rabbitmq-server", "redis-server", "python3-venv"), (_RABBITMQ, "usr/bin/redis-server"))
 
@@ -51,7 +51,7 @@ REDIS = Release("Redis", "8", "redis:8", FORKY, "redis")
 
 
 def version_here() -> str:
-    """Of the RabbitMQ beside which this program runs (`python -m tests.services run`): what starts its own takes it."""
+    """Return the RabbitMQ version chosen by `python -m tests.services run`, for tests that start their own broker."""
     return os.environ.get("FOGACTORS_TEST_RABBITMQ", "4.3")
 
 

@@ -1,8 +1,8 @@
-"""Debian roots with the servers in them, made once and kept in the cache.
+"""Build and cache Debian root filesystems that contain the servers.
 
-A root is made under another name and renamed when it is whole, so one that was cut off halfway is never taken for a
-good one. The steps run in mount and pid namespaces of their own and hold the lock: whatever ends them or us, nothing
-stays mounted or running, and nobody else begins before they have ended.
+A root is built under a temporary name and renamed when it is complete, so an interrupted build is never used. The build
+steps run in separate mount and PID namespaces and inherit the lock. However a step or this process exits, no mounts or
+processes remain, and no other build starts until the steps have exited.
 """
 
 import hashlib
@@ -20,7 +20,7 @@ from tests.services.errors import ServiceUnavailable, tail
 from tests.services.processes import file_lock
 from tests.services.releases import Suite
 
-_RECIPE = "1"  # part of a root's name: raise it when the steps below change what they make
+_RECIPE = "1"  # Part of a root's name. Increment it when a change to the build steps affects the result.
 _BUILD_S = 1800
 _NAMESPACES = (
     "setpriv",
@@ -47,14 +47,14 @@ rm -rf "$root"/var/lib/apt/lists/*
 
 
 def cached_root(suite: Suite) -> Path | None:
-    """The root of a suite if it has been made and is whole."""
+    """Return the suite's cached root, or `None` if it is missing or incomplete."""
     root = _location(suite)
     whole = (root / ".whole").is_file() and all((root / program).exists() for program in suite.programs)
     return root if whole else None
 
 
 async def ensure_root(suite: Suite) -> Path:
-    """The root of a suite, made now if need be. Raises ServiceUnavailable."""
+    """Return the suite's root, building it if necessary. Raise `ServiceUnavailable` if that fails."""
     require_privilege()
     await ensure_tools(unshare="util-linux", setpriv="util-linux", nsenter="util-linux", mount="mount")
     root = cached_root(suite)
@@ -64,7 +64,7 @@ async def ensure_root(suite: Suite) -> Path:
     try:
         with anyio.fail_after(_BUILD_S):
             async with file_lock(target.with_name(f"{target.name}.lock"), _BUILD_S) as lock:
-                root = cached_root(suite)  # another program may have made it while we waited
+                root = cached_root(suite)  # Another process may have built it while we waited.
                 return root if root is not None else await _make(suite, target, lock)
     except TimeoutError:
         raise ServiceUnavailable(f"no Debian {suite.name} root within {_BUILD_S} s; the log is beside it") from None
@@ -93,7 +93,7 @@ async def _make(suite: Suite, target: Path, lock: int) -> Path:
     partial.mkdir(mode=0o755)
     log = target.with_name(f"{target.name}.log")
     log.unlink(missing_ok=True)
-    # An older debootstrap does not know the name of a newer suite; the script of sid fits every recent one.
+    # An older debootstrap has no script for a newer suite, but the script for sid works for all recent suites.
     script = next(path for name in (suite.name, "sid") if (path := _DEBOOTSTRAP_SCRIPTS / name).exists())
     include = ["--include=ca-certificates"] if archive.uri.startswith("https:") else []
     bootstrap = ("debootstrap", "--variant=minbase", *include, suite.name, str(partial), archive.uri, str(script))
@@ -120,7 +120,7 @@ async def _step(name: str, command: tuple[str, ...], archive: Archive, log: Path
 
 
 def _configure(root: Path, archive: Archive) -> None:
-    # No server may be started by the installation of its package.
+    # Prevent packages from starting their servers during installation.
     policy = root / "usr/sbin/policy-rc.d"
     policy.write_text("#!/bin/sh\nexit 101\n", encoding="ascii")
     policy.chmod(0o755)

@@ -1,7 +1,7 @@
-"""The two ways to run a server: an official image under docker, or a chroot into a Debian root.
+"""Two ways to run a server: from its official Docker image, or in a chroot with a Debian root filesystem.
 
-Both run one foreground program with the same arguments, environment and configuration, on the host's own loopback and
-with one private folder of ours at /srv, so the servers do not know which way was taken.
+Both run one foreground program with the same arguments, environment and configuration. Both use the host's loopback
+interface and mount a private directory at /srv, so the server behaves the same either way.
 """
 
 import json
@@ -27,10 +27,10 @@ HOME = "/srv"
 _DOCKER_ANSWERS_S = 3
 _DOCKER_PULL_S = 300
 _SPAWN_S = 20
-# Where Debian and the official images keep the programs; whichever exists is found.
+# The program directories of both Debian and the official images.
 _PATH = "/usr/lib/rabbitmq/bin:/opt/rabbitmq/sbin:/opt/erlang/bin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-# The mounts exist in this namespace only and vanish with its last process. The server becomes the first process of its
-# pid namespace, so one SIGKILL to it also ends epmd and whatever else the Erlang VM started, at once.
+# The mounts exist only in this namespace and disappear with its last process. The server becomes PID 1 of its PID
+# namespace, so a single SIGKILL also kills epmd and every other process that the Erlang VM started.
 _ENTER = """
 set -e
 root=$1 folder=$2 user=$3
@@ -44,9 +44,10 @@ exec chroot "$root" /usr/bin/setpriv --reuid "$user" --regid "$user" --init-grou
 
 @dataclass(frozen=True)
 class Running:
-    """What was started, and enough to end it later from another program.
+    """A handle to a running server, which another process can use to stop it.
 
-    `processes` begin with the one to signal (the server, as the host sees it); `container` is docker's id or "".
+    The first of `processes` is the server as seen from the host, and receives the signals. `container` is the Docker
+    container ID, or an empty string for a chroot.
     """
 
     processes: tuple[ProcessId, ...]
@@ -61,17 +62,17 @@ class Running:
 
     def signal(self, number: signal.Signals) -> None:
         if self.container:
-            # The server belongs to the engine, and only the engine may signal it where we are not root.
+            # Unless we are root, only the Docker Engine has permission to signal the server.
             command = ("docker", "kill", "--signal", number.name, self.container)
             subprocess.run(command, stdout=DEVNULL, stderr=DEVNULL, timeout=_SPAWN_S, check=False)
         else:
             self.processes[0].signal(number)
 
     async def kill(self, timeout: float = 10) -> None:
-        """End everything at once. Raises ServiceFailed if something survives for `timeout` seconds."""
+        """Kill all processes. Raise `ServiceFailed` if one is still running after `timeout` seconds."""
         self.signal(signal.SIGKILL)
         for process in self.processes:
-            # The later ones wait for the first; they are killed only if they fail to follow it.
+            # The other processes exit when the first one does. Kill them only if they fail to.
             if not await wait_gone(process, timeout / 2):
                 process.signal(signal.SIGKILL)
             if not await wait_gone(process, timeout / 2):
@@ -87,20 +88,20 @@ class Running:
 
 
 class Route(Protocol):
-    """How one server is run. The folder given to `prepare` is the server's /srv."""
+    """A way to run a server. The directory passed to `prepare` becomes the server's /srv."""
 
     def prepare(self, folder: Path) -> None:
-        """Give the folder and what is in it to the server's account."""
+        """Make the server's user the owner of the directory and its contents."""
         ...
 
     def command(self, folder: Path, environment: Mapping[str, str], program: Sequence[str]) -> list[str]: ...
 
     def identify(self, folder: Path, spawned: int) -> Running | None:
-        """What `command` became, once the pid `spawned` has come that far; None before."""
+        """Return a handle to the server that process `spawned` started, or `None` if it has not started yet."""
         ...
 
     def inside(self, running: Running, environment: Mapping[str, str], program: Sequence[str]) -> list[str]:
-        """The command that runs a program beside the server, for rabbitmqctl."""
+        """Return a command that runs a program, such as rabbitmqctl, in the server's environment."""
         ...
 
 
@@ -140,16 +141,16 @@ class Chroot:
 
 @dataclass(frozen=True)
 class Docker:
-    """Needs an engine on this very machine: host networking, so that each server binds its own loopback ports."""
+    """A route that uses a local Docker Engine with host networking, so each server binds its own loopback ports."""
 
     image: str
 
     def prepare(self, folder: Path) -> None:
-        pass  # the container runs under our own account
+        pass  # The container runs as the current user.
 
     def command(self, folder: Path, environment: Mapping[str, str], program: Sequence[str]) -> list[str]:
         identity = folder.with_name("container")
-        identity.unlink(missing_ok=True)  # docker refuses to write over one
+        identity.unlink(missing_ok=True)  # Docker does not overwrite an existing ID file.
         account = f"{os.getuid()}:{os.getgid()}"
         options = ["--rm", "--cidfile", str(identity), "--network", "host", "--user", account]
         volume = ["--mount", f"type=bind,source={folder},target={HOME}"]
@@ -172,9 +173,9 @@ class Docker:
 
 
 async def choose_route(release: Release) -> Route:
-    """The cheapest way that works here: what is already on this machine comes before what must be fetched.
+    """Return the cheapest available route, preferring one that needs no download.
 
-    Raises ServiceUnavailable where there is neither a docker engine that can pull nor root.
+    Raise `ServiceUnavailable` if Docker cannot provide the image and this process is not running as root.
     """
     with _test_timeout_paused():
         engine = await _docker_engine()

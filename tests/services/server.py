@@ -1,4 +1,4 @@
-"""What every server has in common: folder, ports, start, sudden death, restart, stop."""
+"""The base class for test servers, which manages their directory, ports and lifecycle."""
 
 import os
 import random
@@ -22,20 +22,22 @@ from tests.services.releases import Release
 from tests.services.routes import Route, Running, choose_route
 from tests.services.state import Record, new_folder, remove, sweep
 
-# Below the range from which the kernel takes the ports of outgoing connections: a client that dials a dead server's
-# port again and again would now and then be given that very port, connect to itself, and keep the server from coming
-# back.
+# These ports are below the kernel's ephemeral range. Otherwise, a client that keeps reconnecting to a stopped server
+# could be assigned the server's port, connect to itself, and prevent the server from restarting.
 _PORTS = range(20_000, 32_000, 10)
 _marks: list[socket.socket] = []
 _BOOT_S = 120
 _POLL_S = 0.01
-_READY_POLL_S = 0.05  # not so often that what a test measures in these moments is our own polling
+_READY_POLL_S = 0.05  # Faster polling would distort the tests' measurements.
 _RUN_INSIDE_S = 60
 
 
 @dataclass(frozen=True)
 class Boot:
-    """One start: seconds from the spawn to the open port and to ready, and when the port opened on `time.monotonic`."""
+    """The timings of one server start.
+
+    `port_open_s` and `ready_s` are seconds since the spawn. `port_open_at` is a `time.monotonic` timestamp.
+    """
 
     port_open_s: float
     ready_s: float
@@ -43,23 +45,23 @@ class Boot:
 
 
 class Server(ABC):
-    """One server of ours. Its methods are for one asyncio task at a time; it may move between event loops.
+    """A test server. Only one asyncio task may use it at a time, but it can move between event loops.
 
-    `kept` servers outlive this program, until `python -m tests.services stop`; the others are also stopped by the next
-    program that uses this package, should this one be killed before it could.
+    A `kept` server outlives this process and runs until `python -m tests.services stop`. If this process is killed
+    before it stops any other server, the next process that uses this package stops it.
     """
 
     def __init__(self, release: Release, *, kept: bool = False) -> None:
         self.release = release
         self.version = ""
         self._kept = kept
-        self.route: Route | None = None  # the cheapest, unless somebody has chosen one
+        self.route: Route | None = None  # Defaults to the cheapest available route.
         self._folder: Path | None = None
         self._running: Running | None = None
         self._spawned: subprocess.Popen[bytes] | None = None
         self._base_port = 0
 
-    # What a kind of server says about itself.
+    # Methods that subclasses implement.
 
     @property
     @abstractmethod
@@ -73,17 +75,17 @@ class Server(ABC):
 
     @abstractmethod
     def write_configuration(self) -> None:
-        """Write the files in `self.home`; the ports are chosen by now."""
+        """Write the configuration files to `self.home`. The ports have already been chosen."""
 
     @abstractmethod
     async def probe(self) -> str | None:
-        """The version that the server reports, or None while it is not ready to work."""
+        """Return the version that the server reports, or `None` if it is not ready."""
 
     @abstractmethod
     def variables(self) -> dict[str, str]:
-        """The variables of the environment that tell tests where it is."""
+        """Return the environment variables that give tests the server's address."""
 
-    # What all of them can do.
+    # Methods shared by all servers.
 
     @property
     def home(self) -> Path:
@@ -93,18 +95,19 @@ class Server(ABC):
 
     @property
     def port(self) -> int:
-        """The port of its own protocol, on 127.0.0.1; the nine above it are its own too."""
+        """The server's main port on 127.0.0.1. The next nine ports are also reserved for it."""
         return self._base_port
 
     @property
     def pid(self) -> int:
-        """The server's process, as this machine numbers it. SIGSTOP freezes it, as an overloaded machine would."""
+        """The server's PID on the host. Send it SIGSTOP to simulate an overloaded machine."""
         return self._started().pid
 
     async def start(self) -> Boot:
-        """Start on new ports with no data, or, after `kill9`, on the same ports and data; ready when it returns.
+        """Start the server and wait until it is ready.
 
-        Raises ServiceUnavailable, ServiceFailed.
+        The server uses new ports and no data, except after `kill9`, when it reuses both. Raise `ServiceUnavailable` if
+        this machine cannot run it, or `ServiceFailed` if it fails to start.
         """
         if self._running is not None:
             raise RuntimeError(f"{self.release.name} is running")
@@ -122,18 +125,18 @@ class Server(ABC):
             raise
 
     async def kill9(self) -> None:
-        """The whole server dies at once, with all that it had started."""
+        """Kill the server and all of its child processes immediately."""
         await self._started().kill()
         self._forget()
 
     async def restart(self) -> Boot:
-        """Start again on the same ports and data; a server that runs is stopped in order first."""
+        """Restart with the same ports and data. A running server is stopped gracefully first."""
         if self._running is not None:
             await self._end(grace_s=30)
         return await self.start()
 
     async def stop(self, grace_s: float = 10) -> None:
-        """End it, in order if it does so within `grace_s` seconds, and remove its data. May be called twice."""
+        """Stop the server, killing it after `grace_s` seconds, and remove its data. Safe to call twice."""
         if self._running is not None:
             await self._end(grace_s)
         elif self._spawned is not None:
@@ -144,9 +147,9 @@ class Server(ABC):
             self._folder = None
 
     async def run_inside(self, *program: str, timeout: float = _RUN_INSIDE_S) -> str:
-        """Run a program beside the server, in its environment and under its account; what it printed.
+        """Run a program in the server's environment as the server's user, and return its output.
 
-        Raises ServiceFailed on another exit code than 0, TimeoutError.
+        Raise `ServiceFailed` on a nonzero exit code, or `TimeoutError` after `timeout` seconds.
         """
         if self.route is None:
             raise RuntimeError(f"{self.release.name} has not been started")
@@ -166,7 +169,7 @@ class Server(ABC):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         with anyio.CancelScope(shield=True):
-            await self.stop(grace_s=0)  # nobody needs the data any more
+            await self.stop(grace_s=0)  # The data is no longer needed.
 
     def _started(self) -> Running:
         if self._running is None:
@@ -238,17 +241,17 @@ class Server(ABC):
 
 
 def is_open(port: int) -> bool:
-    """Whether somebody listens there: a loopback connection is accepted or refused at once."""
+    """Return whether a loopback port accepts connections. The kernel accepts or refuses them immediately."""
     with socket.socket() as probe:
         probe.settimeout(1)
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 def free_ports() -> int:
-    """Reserve ten neighbouring ports for as long as this process lives; the first of them.
+    """Reserve ten consecutive ports for the lifetime of this process, and return the first.
 
-    The last one is never for a server: this process keeps it bound, so that no other takes the same ten before the
-    server that they are for has started.
+    Servers never use the last port. This process keeps it bound so that no other process can reserve the same range
+    before the server starts.
     """
     for base in random.sample(_PORTS, k=len(_PORTS)):
         mark = socket.socket()
@@ -267,5 +270,5 @@ def free_ports() -> int:
 
 def _spawn(command: list[str], console: Path) -> "subprocess.Popen[bytes]":
     with console.open("ab") as output:
-        # A session of its own: Ctrl-C in our terminal is not the server's business.
+        # Use a separate session so that Ctrl-C in the terminal does not reach the server.
         return subprocess.Popen(command, stdin=DEVNULL, stdout=output, stderr=STDOUT, start_new_session=True)

@@ -1,7 +1,8 @@
-"""A disk that is busy: the thread with which a server syncs its file stands still, and all the rest of it runs.
+"""Simulate a busy disk by suspending the thread that syncs a server's file while its other threads keep running.
 
-`python -m tests.services.stall PID THREAD` is a program of its own, because only the thread that holds another one may
-let it go. It says `held`, holds it until it is ended or the server dies, and lets go by ending.
+`python -m tests.services.stall PID THREAD` runs as a separate process, because only the thread that attached with
+ptrace can detach. It prints `held` and keeps the thread suspended until it is killed or the server dies. Exiting
+resumes the thread.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ _ANSWER_S = 10
 
 @asynccontextmanager
 async def held_thread(pid: int, name: str) -> AsyncIterator[None]:
-    """That thread of the process does nothing inside. Raises ServiceUnavailable where the kernel does not let us."""
+    """Suspend the named thread during the block. Raise `ServiceUnavailable` if the kernel does not permit it."""
     command = [sys.executable, "-m", "tests.services.stall", str(pid), name]
     async with await anyio.open_process(command, stdout=PIPE, stderr=PIPE) as holder:
         assert holder.stdout is not None
@@ -52,10 +53,10 @@ def _hold(pid: int, name: str) -> None:
     for request in (_SEIZE, _INTERRUPT):
         if libc.ptrace(request, found[0], None, None) != 0:
             sys.exit(f"thread {name} of process {pid} cannot be held: {os.strerror(ctypes.get_errno())}")
-    os.waitpid(found[0], _WALL)  # it stands still
+    os.waitpid(found[0], _WALL)  # Wait until the thread has stopped.
     sys.stdout.write("held\n")
     sys.stdout.flush()
-    # Its death with the server. Nobody else is told of it before we are.
+    # Wait for the thread to exit with the server. No other process is notified of the exit until the tracer has been.
     os.waitpid(found[0], _WALL)
 
 

@@ -1,8 +1,8 @@
-"""The folders of running servers, from which another program can stop them.
+"""State directories for running servers, which let another process stop them.
 
-.services/<name>/service.json   what runs there, for whom, and how it is reached
-.services/<name>/console.log    what the server wrote to its terminal
-.services/<name>/home/          the server's own folder: configuration, data, log
+.services/<name>/service.json   The server's release, processes, owner and URLs
+.services/<name>/console.log    The server's console output
+.services/<name>/home/          The server's configuration, data and log
 """
 
 import json
@@ -23,7 +23,7 @@ _BASE = Path(__file__).resolve().parents[2] / ".services"
 
 @dataclass(frozen=True)
 class Record:
-    """`owner` is the program that will stop the server; None means that it is kept until somebody stops it."""
+    """A running server. `owner` is the process that will stop it, or `None` if it runs until explicitly stopped."""
 
     folder: Path
     release: str
@@ -39,7 +39,8 @@ class Record:
             "owner": owner,
             "variables": self.variables,
         }
-        # Renamed into place: a reader never sees half of it. Not for others' eyes: the URLs hold passwords.
+        # Rename the file into place so that readers never see a partial write. It is private because the URLs contain
+        # passwords.
         fresh = self.folder / "service.json.new"
         fresh.touch(mode=0o600)
         fresh.write_text(json.dumps(data, indent=2), encoding="utf-8")
@@ -60,7 +61,7 @@ class Record:
         return self.owner is not None and not self.owner.alive()
 
     async def stop(self, grace_s: float = 10) -> None:
-        """Ask, wait, kill; then remove the folder."""
+        """Send SIGTERM, kill the server after the grace period, and remove its directory."""
         self.running.signal(signal.SIGTERM)
         await wait_gone(self.running.processes[0], grace_s)
         await self.running.kill()
@@ -68,7 +69,7 @@ class Record:
 
 
 def base_folder() -> Path:
-    """.services, which hides itself from git."""
+    """Create and return the .services directory, which Git ignores."""
     _BASE.mkdir(mode=0o700, exist_ok=True)
     ignore = _BASE / ".gitignore"
     if not ignore.exists():
@@ -77,7 +78,7 @@ def base_folder() -> Path:
 
 
 def new_folder(name: str) -> Path:
-    """A private folder with a home in it. Raises FileExistsError."""
+    """Create a private directory with a `home` subdirectory. Raise `FileExistsError` if it exists."""
     folder = base_folder() / name
     folder.mkdir(mode=0o700)
     (folder / "home").mkdir(mode=0o700)
@@ -86,7 +87,7 @@ def new_folder(name: str) -> Path:
 
 def remove(folder: Path) -> None:
     home = folder / "home"
-    if home.is_mount():  # a disk of its own
+    if home.is_mount():  # A `MortalDisk` is mounted here.
         subprocess.run(["umount", "--lazy", home], stdout=DEVNULL, stderr=DEVNULL, timeout=30, check=False)
     shutil.rmtree(folder, ignore_errors=True)
     if folder.exists():
@@ -98,11 +99,11 @@ def records() -> Iterator[Record]:
         try:
             yield Record.load(file.parent)
         except FileNotFoundError:
-            continue  # stopped by its owner a moment ago
+            continue  # Its owner has just stopped the server.
 
 
 async def sweep() -> list[str]:
-    """Stop what programs left behind that were killed; the names of what was stopped."""
+    """Stop servers whose owner has exited, and return their names."""
     stopped: list[str] = []
     for record in records():
         if record.abandoned:

@@ -1,4 +1,4 @@
-"""The services start, die, come back and leave nothing behind."""
+"""Tests of starting, killing, restarting and cleaning up the test services."""
 
 import os
 import signal
@@ -29,7 +29,7 @@ COMMAND = (sys.executable, "-m", "tests.services")
 
 @pytest.fixture(autouse=True)
 def nothing_runs_yet(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever runs these tests may have services already, which `run` would use instead of its own."""
+    """Hide any services that are already running, which `run` would otherwise reuse."""
     for name in [name for name in os.environ if name.startswith("FOGACTORS_TEST_")]:
         monkeypatch.delenv(name)
 
@@ -54,7 +54,7 @@ def version(request: pytest.FixtureRequest) -> str:
 
 @pytest.mark.asyncio
 @pytest.mark.system
-async def test_a_confirmed_message_survives_kill9_and_nothing_survives_stop(version: str) -> None:
+async def test_confirmed_message_survives_kill9_and_stop_cleans_up(version: str) -> None:
     async with RabbitMQ(version, consumer_timeout_ms=600_000) as broker:
         assert broker.version.startswith(f"{version}.")
         async with await aio_pika.connect(broker.amqp_url) as connection:
@@ -79,11 +79,11 @@ async def test_a_confirmed_message_survives_kill9_and_nothing_survives_stop(vers
             assert message.body == b"here"
             with pytest.raises(aiormq.exceptions.ChannelAccessRefused):
                 await channel.declare_queue("mine", durable=True)
-        # The settings reached the node, also those of advanced.config.
+        # The node applied the settings, including those in advanced.config.
         settings = "[application:get_env(rabbit, K) || K <- [consumer_timeout, dead_letter_worker_consumer_prefetch]]."
         assert "".join((await broker.ctl("eval", settings)).split()) == "[{ok,600000},{ok,1000}]"
         processes = [ProcessId.of(pid) for pid in (broker.pid, *descendants(broker.pid))]
-        assert len(processes) > 1  # epmd and the VM's helpers: they must not outlive it either
+        assert len(processes) > 1  # These include epmd and the VM's helpers, which must also exit.
 
     assert not any(process.alive() for process in processes)
     assert not folder.exists()
@@ -93,7 +93,7 @@ async def test_a_confirmed_message_survives_kill9_and_nothing_survives_stop(vers
 
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("redis_here")
-async def test_redis_keeps_its_data_over_kill9_and_knows_our_users_and_limits() -> None:
+async def test_redis_keeps_data_users_and_limits_after_kill9() -> None:
     users = {"fog": "on >secret ~fog:* &fog:* +@all"}
     async with RedisServer(config={"maxmemory": "8mb"}, users=users) as server:
         assert server.version.startswith("8.")
@@ -111,7 +111,7 @@ async def test_redis_keeps_its_data_over_kill9_and_knows_our_users_and_limits() 
 
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("redis_here")
-async def test_another_version_than_the_one_asked_for_is_refused() -> None:
+async def test_unexpected_server_version_is_rejected() -> None:
     server = RedisServer()
     server.release = replace(REDIS, version="7")
     with pytest.raises(ServiceFailed, match=r"Redis 7 is needed, .* moved on to 8\."):
@@ -121,14 +121,14 @@ async def test_another_version_than_the_one_asked_for_is_refused() -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("redis_here")
-async def test_a_server_that_cannot_start_shows_its_log() -> None:
+async def test_startup_error_includes_server_log() -> None:
     with pytest.raises(ServiceFailed, match="nonsense"):
         await RedisServer(config={"nonsense": "yes"}).start()
 
 
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("redis_here")
-async def test_what_a_killed_program_left_behind_is_stopped_by_the_next() -> None:
+async def test_sweep_stops_orphaned_servers() -> None:
     script = (
         "import anyio, os\nfrom tests.services import RedisServer\nserver = RedisServer()\nanyio.run(server.start)\n"
         "print(server.pid, server.home.parent.name, flush=True)\nos.kill(os.getpid(), 9)"
@@ -158,7 +158,7 @@ async def test_run_stops_its_services_after_a_signal(number: signal.Signals) -> 
 
 
 @pytest.mark.usefixtures("redis_here")
-def test_run_ends_with_the_code_of_its_command_and_keeps_what_already_runs() -> None:
+def test_run_propagates_exit_code_and_reuses_existing_services() -> None:
     environment = {**os.environ, "FOGACTORS_TEST_REDIS_URL": "redis://elsewhere"}
     program = ("sh", "-c", 'echo "$FOGACTORS_TEST_REDIS_URL"; exit 7')
     for given in (os.environ, environment):
@@ -170,7 +170,7 @@ def test_run_ends_with_the_code_of_its_command_and_keeps_what_already_runs() -> 
         assert not is_open(urlsplit(done.stdout.strip()).port or 1)
 
 
-def test_without_docker_and_root_the_reason_is_one_line_and_ci_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_docker_and_root_skips_locally_and_fails_ci(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     monkeypatch.setenv("PATH", "/nonexistent")
     with pytest.raises(ServiceUnavailable, match="needs root") as caught:
@@ -184,7 +184,7 @@ def test_without_docker_and_root_the_reason_is_one_line_and_ci_fails(monkeypatch
         skip_or_fail(caught.value)
 
 
-def test_a_half_made_root_is_not_taken_for_a_good_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incomplete_root_is_not_reused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     suite = replace(FORKY, programs=("one", "two"))
     monkeypatch.setattr("tests.services.roots._location", lambda _: tmp_path)
@@ -197,7 +197,7 @@ def test_a_half_made_root_is_not_taken_for_a_good_one(tmp_path: Path, monkeypatc
     assert cached_root(suite) is None
 
 
-def test_a_pid_that_was_given_to_another_process_is_left_alone() -> None:
+def test_reused_pid_is_not_signaled() -> None:
     with subprocess.Popen(("sleep", "30")) as process:
         ours = ProcessId.of(process.pid)
         stranger = replace(ours, started="an earlier boot:1")
@@ -210,7 +210,7 @@ def test_a_pid_that_was_given_to_another_process_is_left_alone() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_second_holder_of_the_lock_waits_for_the_first(tmp_path: Path) -> None:
+async def test_file_lock_is_exclusive(tmp_path: Path) -> None:
     async with file_lock(tmp_path / "lock", timeout=1):
         with pytest.raises(TimeoutError):
             async with file_lock(tmp_path / "lock", timeout=0.1):
@@ -220,7 +220,7 @@ async def test_a_second_holder_of_the_lock_waits_for_the_first(tmp_path: Path) -
 
 
 def descendants(pid: int) -> list[int]:
-    """Also the grandchildren: epmd leaves its parent's process group and session."""
+    """Return all descendants of a process, including epmd, which leaves its parent's process group and session."""
     children = [int(child) for task in Path(f"/proc/{pid}/task").iterdir() for child in read(task / "children").split()]
     return children + [below for child in children for below in descendants(child)]
 

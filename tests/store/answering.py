@@ -1,4 +1,4 @@
-"""A fake Redis that answers as the test wants, for states that a real one reaches only slowly."""
+"""A fake Redis with scripted replies, for states that are slow to reproduce on a real server."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ _HELLO = b"%1\r\n$5\r\nproto\r\n:3\r\n"
 
 
 class Answering:
-    """A server that answers commands by `answer`, which gets a command's name in capitals and returns b"" for success.
+    """A server that replies to commands by calling `answer`.
 
-    `asked` counts the connections.
+    `answer` receives the uppercase command name and returns b"" for success. `asked` counts the connections.
     """
 
     def __init__(self, answer: Callable[[bytes], bytes]) -> None:
@@ -37,7 +37,7 @@ class Answering:
             tasks.cancel_scope.cancel()
 
     async def _serve(self, stream: SocketStream) -> None:
-        with suppress(anyio.BrokenResourceError):  # the client has gone
+        with suppress(anyio.BrokenResourceError):  # The client has disconnected.
             async with stream:
                 await self._talk(stream)
 

@@ -24,7 +24,7 @@ from tests.store.walled import AclRedis
 
 
 class MemoryHarness:
-    """Clients of one store in memory. Its time passes only by `advance`."""
+    """Clients of one in-memory store, whose clock moves only when `advance` is called."""
 
     def __init__(self) -> None:
         self.now = 1000.0
@@ -34,7 +34,7 @@ class MemoryHarness:
         return local_store(self.store)
 
     async def advance(self, seconds: float) -> None:
-        """Let the store's time pass; on Redis, by waiting."""
+        """Advance the store's clock. The Redis harness sleeps instead."""
         self.now += seconds
 
     async def wipe(self) -> None:
@@ -79,7 +79,7 @@ class RedisHarness:
 
 
 class ServedHarness(MemoryHarness):
-    """Clients of a store that another thread serves, with its broker, as `fogactors up` does."""
+    """Clients of a store that another thread serves alongside its broker, as `fogactors up` does."""
 
     def __init__(self) -> None:
         super().__init__()

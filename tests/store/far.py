@@ -51,7 +51,7 @@ async def far(server: RedisServer) -> AsyncIterator[tuple[Store, TcpProxy]]:
 
 
 async def lose_the_answer(proxy: TcpProxy, operation: Awaitable[T]) -> T:
-    """Let Redis execute the operation, but lose its answer, so that redis-py repeats it."""
+    """Let Redis execute the operation, but drop the reply so that redis-py retries it."""
     answers: list[T] = []
 
     async def ask() -> None:
@@ -60,7 +60,7 @@ async def lose_the_answer(proxy: TcpProxy, operation: Awaitable[T]) -> T:
     proxy.half_open()
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(ask)
-        await anyio.sleep(0.2)  # until Redis has executed it
+        await anyio.sleep(0.2)  # Wait for Redis to execute the operation.
         assert answers == []
         proxy.resume()
         assert proxy.cut() >= 1

@@ -18,13 +18,13 @@ def ahead_s(clock: Clock) -> float:
     return (clock.now() - datetime.now(UTC)).total_seconds()
 
 
-def test_the_clock_is_the_machines_own_before_the_first_measurement():
+def test_clock_uses_local_time_before_first_measurement():
     clock = Clock()
     assert (clock.is_shared, clock.skew_s) == (False, 0)
     assert ahead_s(clock) == pytest.approx(0, abs=0.5)
 
 
-def test_a_change_of_the_machines_clock_changes_only_the_skew(monkeypatch):
+def test_local_clock_change_affects_only_skew(monkeypatch):
     clock = Clock()
     clock.measured(time.time(), Clock.steady())
     monkeypatch.setattr(module, "time", SimpleNamespace(time=lambda: time.time() - 50 * 365 * 24 * HOUR_S))
@@ -33,13 +33,13 @@ def test_a_change_of_the_machines_clock_changes_only_the_skew(monkeypatch):
     assert clock.skew_s == pytest.approx(-50 * 365 * 24 * HOUR_S, abs=0.5)
 
 
-def test_the_offset_assumes_an_answer_in_the_middle_of_the_round_trip():
+def test_offset_assumes_reply_at_round_trip_midpoint():
     clock = Clock()
     clock.measured(time.time() + HOUR_S, Clock.steady() - 10)
     assert ahead_s(clock) == pytest.approx(HOUR_S + 5, abs=0.5)
 
 
-def test_a_slow_answer_does_not_replace_a_fast_one():
+def test_slow_measurement_does_not_replace_fast_one():
     clock = Clock()
     clock.measured(time.time(), Clock.steady())
     clock.measured(time.time(), Clock.steady() - 10)

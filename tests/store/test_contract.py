@@ -1,4 +1,4 @@
-"""The contract of every store: results, notices, leases, groups and heartbeats."""
+"""The contract of every store: results, notifications, leases, groups and heartbeats."""
 
 import sys
 import threading
@@ -34,17 +34,17 @@ async def take(notices, count: int) -> list[str]:
         return [await anext(notices) for _ in range(count)]
 
 
-async def test_is_a_store(store):
+async def test_implements_store_protocol(store):
     assert isinstance(store, Store)
     await store.open(timeout=5)
     await store.close()
     await store.close()
 
 
-async def test_the_clock_follows_the_store(store, other):
+async def test_clock_follows_store(store, other):
     await store.read_clock()
     assert store.clock.is_shared
-    assert other.clock.is_shared  # one client of a process has asked for all
+    assert other.clock.is_shared  # Clients in one process share the measurement.
     assert abs(store.clock.now() - datetime.now(UTC)) < timedelta(seconds=1)
 
 
@@ -65,7 +65,7 @@ async def test_closed_client_is_unavailable_and_others_are_not(store, other):
         result(state="failed", error=ErrorInfo(type="ValueError", message="no", traceback="...")),
     ],
 )
-async def test_a_result_is_returned_unchanged(store, other, given):
+async def test_result_is_returned_unchanged(store, other, given):
     assert await store.record(given) == "recorded"
     assert await other.result("me-1") == given
 
@@ -74,21 +74,21 @@ async def test_unknown_result_is_none(store):
     assert await store.result("me-404") is None
 
 
-async def test_a_result_is_recorded_although_its_bytes_look_like_nan(store):
-    # In MessagePack this number has the first bytes of a NaN. So does the time of about one result in a million.
+async def test_result_is_recorded_although_its_bytes_look_like_nan(store):
+    # In MessagePack, this number starts with the same bytes as NaN, as do about one in a million result timestamps.
     at = datetime(2030, 1, 1, tzinfo=UTC)
     ended = TaskResult(task_id="a-1", name="a", state="succeeded", value=Raw(b"null"), attempts=0xCB7FF8, finished=at)
     assert await store.record(ended) == "recorded"
 
 
-async def test_first_result_stays(store, other):
+async def test_first_result_is_kept(store, other):
     await store.record(result(worker="first"))
     assert await other.record(result(worker="second", state="worker_lost")) == "duplicate"
     assert await store.record(result(worker="first", attempts=2)) == "duplicate"
     assert (await other.result("me-1")).worker == "first"
 
 
-async def test_a_repeated_record_is_no_duplicate(store):
+async def test_repeated_record_is_not_a_duplicate(store):
     assert [await store.record(result()) for _ in range(3)] == ["recorded"] * 3
 
 
@@ -96,13 +96,13 @@ async def test_a_repeated_record_is_no_duplicate(store):
     ("known", "new", "outcome", "kept"),
     [(0, 1, "recorded", 1), (1, 1, "duplicate", 1), (2, 1, "duplicate", 2), (9, 10, "recorded", 10)],
 )
-async def test_only_a_newer_generation_replaces(store, known, new, outcome, kept):
+async def test_only_newer_generation_replaces_result(store, known, new, outcome, kept):
     await store.record(result(generation=known))
     assert await store.record(result(generation=new, worker="second")) == outcome
     assert (await store.result("me-1")).generation == kept
 
 
-async def test_concurrent_records_are_one(store, other):
+async def test_concurrent_records_store_one_result(store, other):
     outcomes: list[str] = []
 
     async def record(client: Store, worker: str) -> None:
@@ -114,7 +114,7 @@ async def test_concurrent_records_are_one(store, other):
     assert sorted(outcomes) == ["duplicate"] * 9 + ["recorded"]
 
 
-async def test_an_expired_result_can_be_recorded_again(store, harness):
+async def test_expired_result_can_be_recorded_again(store, harness):
     await store.record(result("me-1"), ttl_s=1)
     await store.record(result("me-2"), ttl_s=60)
     await harness.advance(1.1)
@@ -123,14 +123,14 @@ async def test_an_expired_result_can_be_recorded_again(store, harness):
     assert await store.record(result("me-1")) == "recorded"
 
 
-async def test_a_duplicate_does_not_extend_the_expiry_time(store, harness):
+async def test_duplicate_does_not_extend_expiry_time(store, harness):
     await store.record(result(), ttl_s=1)
     await store.record(result(), ttl_s=60)
     await harness.advance(1.1)
     assert await store.result("me-1") is None
 
 
-async def test_what_is_read_is_a_copy(store):
+async def test_read_returns_copy(store):
     given = result()
     await store.record(given)
     given.state = "failed"
@@ -138,19 +138,19 @@ async def test_what_is_read_is_a_copy(store):
     assert (await store.result("me-1")).state == "succeeded"
 
 
-# -- notices
+# -- notifications
 
 
 async def test_record_notifies_its_submitter_once(store, other):
     async with other.listen(done_channel("me-1")) as notices:
         await store.record(result("me-1"))
-        await store.record(result("me-1"))  # a duplicate is no news
+        await store.record(result("me-1"))  # A duplicate sends no notification.
         await store.record(result("you-1"))  # another submitter
         await store.record(result("me-2"))
         assert await take(notices, 2) == ["me-1", "me-2"]
 
 
-async def test_new_results_are_written_together_and_the_others_are_named(store, other):
+async def test_record_new_writes_batch_and_reports_existing_results(store, other):
     await store.record(result("me-2", worker="first"))
     async with other.listen(done_channel("me-1")) as notices:
         assert await store.record_new([result(f"me-{n}") for n in range(1, 4)]) == [1]
@@ -158,21 +158,21 @@ async def test_new_results_are_written_together_and_the_others_are_named(store, 
     assert [(await other.result(f"me-{n}")).worker for n in range(1, 4)] == ["w1", "first", "w1"]
 
 
-async def test_a_subscription_is_active_on_entering_and_repeats_nothing(store, other):
+async def test_subscription_is_active_on_entry_and_replays_nothing(store, other):
     await store.notify("c", "before")
     async with other.listen("c") as notices:
         await store.notify("c", "after")
         assert await take(notices, 1) == ["after"]
 
 
-async def test_a_notice_reaches_every_listener_of_its_channel(store, other):
+async def test_notification_reaches_every_listener_on_channel(store, other):
     async with other.listen("a") as one, store.listen("a") as two, store.listen("b") as three:
         await store.notify("a", "1")
         await store.notify("b", "2")
         assert [await take(each, 1) for each in (one, two, three)] == [["1"], ["1"], ["2"]]
 
 
-async def test_notices_end_when_their_client_closes(store, other):
+async def test_notifications_stop_when_client_closes(store, other):
     async with other.listen("a") as notices:
         await store.notify("a", "last")
         assert await take(notices, 1) == ["last"]
@@ -181,7 +181,7 @@ async def test_notices_end_when_their_client_closes(store, other):
             assert [each async for each in notices] == []
 
 
-async def test_leaving_the_subscription_ends_it(store):
+async def test_exiting_subscription_context_unsubscribes(store):
     async with store.listen("a") as notices:
         pass
     await store.notify("a", "nobody hears it")
@@ -192,7 +192,7 @@ async def test_leaving_the_subscription_ends_it(store):
 # -- leases
 
 
-async def test_one_holder_at_a_time(store, other):
+async def test_lease_has_one_holder_at_a_time(store, other):
     lease = await store.acquire("master", "n1", 30)
     assert (lease.name, lease.owner, lease.ttl_s) == ("master", "n1", 30)
     assert await other.acquire("master", "n2", 30) is None
@@ -201,7 +201,7 @@ async def test_one_holder_at_a_time(store, other):
     assert await store.holder("nothing") is None
 
 
-async def test_acquiring_an_own_lease_extends_it_and_keeps_the_token(store, harness):
+async def test_reacquiring_held_lease_extends_it_and_keeps_token(store, harness):
     first = await store.acquire("master", "n1", 1)
     again = await store.acquire("master", "n1", 60)
     assert again.token == first.token
@@ -211,7 +211,7 @@ async def test_acquiring_an_own_lease_extends_it_and_keeps_the_token(store, harn
 
 @pytest.mark.parametrize("how", ["released", "run out"])
 @pytest.mark.parametrize("next_owner", ["n1", "n2"])
-async def test_token_grows_with_every_new_holder(store, other, harness, how, next_owner):
+async def test_token_increases_with_every_new_holder(store, other, harness, how, next_owner):
     tokens = []
     for owner in ("n1", next_owner, "n3"):
         lease = await other.acquire("master", owner, 1)
@@ -224,7 +224,7 @@ async def test_token_grows_with_every_new_holder(store, other, harness, how, nex
     assert tokens == sorted(set(tokens))
 
 
-async def test_renewed_lease_holds(store, other, harness):
+async def test_renewed_lease_stays_held(store, other, harness):
     lease = await store.acquire("master", "n1", 2)
     for _ in range(2):
         await harness.advance(1.2)
@@ -236,10 +236,10 @@ async def test_renewed_lease_holds(store, other, harness):
     assert await store.holder("master") is None
 
 
-async def test_an_old_lease_can_be_neither_renewed_nor_released(store, other, harness):
+async def test_stale_lease_cannot_be_renewed_or_released(store, other, harness):
     old = await store.acquire("master", "n1", 1)
     await harness.advance(1.1)
-    new = await other.acquire("master", "n1", 30)  # the same name, restarted: the token tells them apart
+    new = await other.acquire("master", "n1", 30)  # After a restart with the same name, only the token differs.
     with pytest.raises(LeaseLost):
         await store.renew(old)
     await store.release(old)
@@ -267,7 +267,7 @@ async def test_members_join_and_leave_a_group(store, other):
 # -- heartbeats
 
 
-async def test_beats_are_the_last_of_each_node_and_role_in_order(store, other):
+async def test_heartbeats_returns_latest_per_node_and_role_in_order(store, other):
     write_beat(store, beat("n2", "sentinel", lag_s=0.5), 60)
     write_beat(store, beat("n2", running=1), 60)
     write_beat(other, beat("n1", "sentinel"), 60)
@@ -279,7 +279,7 @@ async def test_beats_are_the_last_of_each_node_and_role_in_order(store, other):
     ]
 
 
-async def test_beat_runs_out_unless_renewed(store, harness):
+async def test_heartbeat_expires_unless_renewed(store, harness):
     write_beat(store, beat("n1"), 1)
     write_beat(store, beat("n2"), 1)
     write_beat(store, beat("n2"), 60)
@@ -289,7 +289,7 @@ async def test_beat_runs_out_unless_renewed(store, harness):
 
 @pytest.fixture
 def eager_threads():
-    """Switch threads so often that a missing lock shows."""
+    """Switch threads often enough to expose a missing lock."""
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
     yield
@@ -297,7 +297,7 @@ def eager_threads():
 
 
 @pytest.mark.usefixtures("eager_threads")
-async def test_beat_writer_writes_from_threads(store):
+async def test_heartbeat_writer_works_from_threads(store):
     def write(node: str) -> None:
         writer = store.heartbeat_writer()
         for n in range(200):
@@ -313,7 +313,7 @@ async def test_beat_writer_writes_from_threads(store):
     assert len(await store.heartbeats()) == 600
 
 
-async def test_a_beat_is_withdrawn_unless_another_process_has_beaten_since(store):
+async def test_heartbeat_is_withdrawn_unless_another_process_replaced_it(store):
     old, new = beat("n1", running=1), beat("n1", running=2)
     writer = store.heartbeat_writer()
     writer.write(old, 60)
@@ -325,7 +325,7 @@ async def test_a_beat_is_withdrawn_unless_another_process_has_beaten_since(store
     writer.close()
 
 
-async def test_closed_beat_writer_writes_no_more(store):
+async def test_closed_heartbeat_writer_stops_writing(store):
     writer = store.heartbeat_writer()
     writer.close()
     with pytest.raises(StoreUnavailable):

@@ -14,25 +14,25 @@ pytestmark = pytest.mark.asyncio
 COPY = AttemptStart("me-1", generation=0, attempt=2, mark="12:00:01", hops=1)
 
 
-async def test_only_the_first_copy_of_an_attempt_may_begin(store, other):
+async def test_only_first_copy_of_attempt_can_start(store, other):
     assert await store.start_attempt(COPY, ttl_s=60)
     assert not await other.start_attempt(replace(COPY, mark="12:00:02"), ttl_s=60)
     assert not await other.start_attempt(replace(COPY, mark=""), ttl_s=60)
 
 
-async def test_a_redelivered_copy_may_begin_again(store, other):
+async def test_redelivered_copy_can_start_again(store, other):
     assert await store.start_attempt(COPY, ttl_s=60)
     assert await other.start_attempt(COPY, ttl_s=60)
 
 
-async def test_a_republished_copy_replaces_the_original(store, other):
+async def test_republished_copy_replaces_original(store, other):
     assert await store.start_attempt(COPY, ttl_s=60)
     assert await other.start_attempt(replace(COPY, hops=2), ttl_s=60)
     assert not await store.start_attempt(COPY, ttl_s=60)
     assert not await store.start_attempt(replace(COPY, hops=3, mark="12:00:02"), ttl_s=60)
 
 
-async def test_no_earlier_attempt_may_begin_after_a_later_one(store, other):
+async def test_earlier_attempt_cannot_start_after_later_one(store, other):
     later = replace(COPY, attempt=3, mark="12:00:09", hops=2)
     assert await store.start_attempt(COPY, ttl_s=60)
     assert await store.start_attempt(later, ttl_s=60)
@@ -47,7 +47,7 @@ async def test_attempts_of_other_tasks_and_generations_are_independent(store):
     assert await store.start_attempt(replace(COPY, task_id="me-2", attempt=1, mark=""), ttl_s=60)
 
 
-async def test_an_attempt_expires(store, harness):
+async def test_attempt_expires(store, harness):
     assert await store.start_attempt(COPY, ttl_s=1)
     await harness.advance(1.1)
     assert await store.start_attempt(replace(COPY, mark="12:00:02"), ttl_s=60)
@@ -63,7 +63,7 @@ async def record(store):
 
 
 async def record_with_others(store):
-    """Record it in one request with another generation and another task."""
+    """Record the result in one batch with results of another generation and another task."""
     async with anyio.create_task_group() as group:
         group.start_soon(partial(store.record, result("me-2", generation=1), ttl_s=60))
         group.start_soon(record, store)
@@ -71,14 +71,14 @@ async def record_with_others(store):
 
 
 async def record_behind_its_end(store):
-    """Begin after the result is recorded, and end a second time."""
+    """Start an attempt after the result is recorded, then record a second result."""
     await store.record(result(), ttl_s=1)
     assert await store.start_attempt(COPY, ttl_s=60)
     assert await store.record(result(state="failed"), ttl_s=60) == "duplicate"
 
 
 async def begin_behind_its_end(store):
-    """Begin after the result is recorded, and crash before a second end."""
+    """Start an attempt after the result is recorded, then crash before recording a second result."""
     await store.record(result(), ttl_s=1)
     assert await store.start_attempt(COPY, ttl_s=60)
 
@@ -88,7 +88,7 @@ async def cancel(store):
 
 
 @pytest.mark.parametrize("end", [record, record_with_others, record_behind_its_end, begin_behind_its_end, cancel])
-async def test_an_attempt_expires_with_the_result(store, other, harness, end):
+async def test_attempt_expires_with_result(store, other, harness, end):
     others = [replace(COPY, task_id="me-2", generation=1), replace(COPY, task_id="me-2"), replace(COPY, task_id="me-3")]
     for each in (COPY, replace(COPY, generation=1), *others):
         assert await store.start_attempt(each, ttl_s=60)
@@ -100,21 +100,21 @@ async def test_an_attempt_expires_with_the_result(store, other, harness, end):
         assert not await other.start_attempt(replace(each, attempt=1, mark=""), ttl_s=60)
 
 
-async def test_the_result_of_an_older_generation_does_not_expire_an_attempt(store, harness):
+async def test_result_from_older_generation_does_not_expire_attempt(store, harness):
     await record(store)
     assert await store.start_attempt(replace(COPY, generation=1), ttl_s=60)
     await harness.advance(1.1)
     assert not await store.start_attempt(replace(AGAIN, generation=1), ttl_s=60)
 
 
-async def test_no_result_of_another_generation_expires_an_attempt(store, harness):
+async def test_result_from_other_generation_never_expires_attempt(store, harness):
     assert await store.start_attempt(replace(COPY, generation=1), ttl_s=60)
     await record(store)
     await harness.advance(1.1)
     assert not await store.start_attempt(replace(AGAIN, generation=1), ttl_s=60)
 
 
-# -- starts: the store counts those whose process has not released them
+# -- starts: the store counts each start until its process releases it
 
 
 def start(name, copy=COPY):
@@ -127,7 +127,7 @@ async def test_each_start_of_a_copy_counts_until_it_is_released(store, other):
     assert await other.start_attempt(start("n4:d"), ttl_s=60) == 3
 
 
-async def test_a_repeated_begin_or_release_counts_once(store):
+async def test_repeated_start_or_release_counts_once(store):
     assert [await store.start_attempt(start("n1:a"), ttl_s=60) for _ in range(2)] == [1, 1]
     for _ in range(2):
         await store.release_start(start("n1:a"))
@@ -139,7 +139,7 @@ async def test_releasing_an_unknown_start_does_nothing(store):
     assert await store.start_attempt(start("n2:b"), ttl_s=60) == 1
 
 
-async def test_releasing_a_start_of_an_earlier_publish_does_nothing(store, other):
+async def test_releasing_start_from_earlier_publish_does_nothing(store, other):
     assert await store.start_attempt(start("n1:a"), ttl_s=60) == 1
     assert await other.start_attempt(start("n2:b", replace(COPY, hops=2)), ttl_s=60) == 1
     await store.release_start(start("n1:a"))
@@ -150,7 +150,7 @@ async def test_releasing_a_start_of_an_earlier_publish_does_nothing(store, other
 @pytest.mark.parametrize(
     "later", [replace(COPY, hops=2), replace(COPY, attempt=3, mark="12:00:09"), replace(COPY, generation=1)]
 )
-async def test_the_starts_of_an_earlier_publish_do_not_count_for_the_next(store, later):
+async def test_starts_from_earlier_publish_do_not_carry_over(store, later):
     assert await store.start_attempt(start("n1:a"), ttl_s=60) == 1
     assert await store.start_attempt(start("n2:b", later), ttl_s=60) == 1
     await store.release_start(start("n1:a"))

@@ -16,16 +16,16 @@ def cancellation(task_id: str = "me-1", **fields):
 # -- cancellations
 
 
-async def test_cancel_records_keeps_and_notifies(store, other):
+async def test_cancel_records_result_and_cancellation_and_notifies(store, other):
     async with other.listen(done_channel("me-1")) as notices:
         assert await store.cancel(cancellation()) == cancellation()
         assert await take(notices, 1) == ["me-1"]
     assert await other.result("me-1") == cancellation()
     assert await other.cancelled() == {"me-1": 0}
-    assert await other.record(result()) == "duplicate"  # it ended before it could be stopped
+    assert await other.record(result()) == "duplicate"  # The task finished before it could be stopped.
 
 
-async def test_a_repeated_cancel_notifies_only_once(store, other):
+async def test_repeated_cancel_notifies_only_once(store, other):
     async with other.listen(done_channel("me-1")) as notices:
         for _ in range(3):
             assert await store.cancel(cancellation()) == cancellation()
@@ -42,19 +42,19 @@ async def test_cancelling_a_finished_task_changes_nothing(store, other, state):
     assert await other.cancelled() == {}
 
 
-async def test_the_first_cancellation_stands(store, other):
+async def test_first_cancellation_is_kept(store, other):
     await store.cancel(cancellation(worker="first"))
     assert (await other.cancel(cancellation(worker="second"))).worker == "first"
 
 
-async def test_cancel_keeps_a_cancellation_that_a_worker_recorded(store):
+async def test_cancel_keeps_cancellation_that_worker_recorded(store):
     """The broker may deliver the task again after its result has expired."""
     await store.record(cancellation(worker="w1"))
     assert (await store.cancel(cancellation(worker="me"))).worker == "w1"
     assert await store.cancelled() == {"me-1": 0}
 
 
-async def test_a_replay_is_cancelled_although_the_first_run_failed(store):
+async def test_replay_can_be_cancelled_after_first_run_failed(store):
     await store.record(result(state="failed", generation=0))
     assert await store.cancel(cancellation(generation=1)) == cancellation(generation=1)
     assert await store.result("me-1") == cancellation(generation=1)
@@ -62,7 +62,7 @@ async def test_a_replay_is_cancelled_although_the_first_run_failed(store):
 
 
 @pytest.mark.parametrize("state", ["succeeded", "cancelled"])
-async def test_an_older_generation_cannot_be_cancelled_after_a_replay(store, state):
+async def test_older_generation_cannot_be_cancelled_after_replay(store, state):
     replay = result(generation=1, state=state)
     await store.record(replay)
     assert await store.cancel(cancellation(generation=0)) == replay
@@ -72,13 +72,13 @@ async def test_an_older_generation_cannot_be_cancelled_after_a_replay(store, sta
 async def test_cancelled_returns_the_newest_generation_of_each_task(store, other, harness):
     for generation in (0, 1, 10):
         await store.cancel(cancellation(generation=generation), ttl_s=1)
-    await harness.advance(1.1)  # the record is gone, and an old worker cancels what it still holds
+    await harness.advance(1.1)  # The results expire. An old worker then cancels an earlier generation.
     await other.cancel(cancellation(generation=2))
     await other.cancel(cancellation("you:2-7"))
     assert await store.cancelled() == {"me-1": 10, "you:2-7": 0}
 
 
-async def test_a_cancellation_outlives_its_result(store, harness):
+async def test_cancellation_outlives_its_result(store, harness):
     await store.cancel(cancellation("me-1"), ttl_s=1, keep_s=60)
     await store.cancel(cancellation("me-2"), ttl_s=60, keep_s=1)
     await harness.advance(1.1)
@@ -102,14 +102,14 @@ async def test_cancelled_returns_more_than_one_batch(store):
 # -- idempotency keys
 
 
-async def test_the_first_claim_holds_the_key(store, other):
+async def test_first_claim_holds_key(store, other):
     assert await store.claim("k", "me-1", ttl_s=60) == Claim("me-1", confirmed=False)
     assert await other.claim("k", "you-1", ttl_s=60) == Claim("me-1", confirmed=False)
     assert await store.claim("k", "me-1", ttl_s=60) == Claim("me-1", confirmed=False)
     assert await other.claim("another", "you-1", ttl_s=60) == Claim("you-1", confirmed=False)
 
 
-async def test_a_confirmed_claim_is_confirmed_for_every_client(store, other):
+async def test_confirmed_claim_is_confirmed_for_every_client(store, other):
     await store.claim("k", "me-1", ttl_s=60)
     for _ in range(2):
         await store.confirm("k", "me-1", ttl_s=60)
@@ -123,21 +123,21 @@ async def test_another_task_cannot_confirm_a_claim(store, other):
     assert await store.claim("k", "me-1", ttl_s=60) == Claim("me-1", confirmed=False)
 
 
-async def test_a_repeated_claim_does_not_extend_its_expiry_time(store, other, harness):
+async def test_repeated_claim_does_not_extend_its_expiry_time(store, other, harness):
     await store.claim("k", "me-1", ttl_s=1)
     await other.claim("k", "you-1", ttl_s=60)
     await harness.advance(1.1)
     assert await other.claim("k", "you-1", ttl_s=60) == Claim("you-1", confirmed=False)
 
 
-async def test_a_confirmation_restarts_the_expiry_time(store, other, harness):
+async def test_confirmation_resets_expiry_time(store, other, harness):
     await store.claim("k", "me-1", ttl_s=1)
     await store.confirm("k", "me-1", ttl_s=60)
     await harness.advance(1.1)
     assert await other.claim("k", "you-1", ttl_s=60) == Claim("me-1", confirmed=True)
 
 
-async def test_confirming_an_expired_claim_takes_a_free_key(store, other, harness):
+async def test_confirming_expired_claim_takes_free_key(store, other, harness):
     for key in ("free", "taken"):
         await store.claim(key, "me-1", ttl_s=1)
     await harness.advance(1.1)

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.asyncio
 ONE, TWO, THREE = "rabbit@rabbitmq1", "rabbit@rabbitmq2", "rabbit@rabbitmq3"
 
 
-async def test_a_lost_master_lease_removes_no_member(store, other, harness):
+async def test_lost_master_lease_cannot_remove_members(store, other, harness):
     await store.join(CLUSTER_MEMBERS, ONE)
     old = await store.acquire(CLUSTER_MASTER, TWO, 1)
     await harness.advance(1.1)
@@ -25,14 +25,14 @@ async def test_a_lost_master_lease_removes_no_member(store, other, harness):
     assert await other.expire_members(new, 0) == [ONE]
 
 
-async def test_no_member_is_removed_before_the_lease_has_watched_long_enough(store, other, harness):
+async def test_members_are_not_removed_until_lease_is_old_enough(store, other, harness):
     """All heartbeats may be missing because the store was unavailable."""
     await store.join(CLUSTER_MEMBERS, ONE)
     lease = await store.acquire(CLUSTER_MASTER, ONE, 60)
     assert await store.expire_members(lease, 1) == []
     await harness.advance(1.1)
     await store.release(lease)
-    lease = await other.acquire(CLUSTER_MASTER, TWO, 60)  # the new holder has not watched yet
+    lease = await other.acquire(CLUSTER_MASTER, TWO, 60)  # The new holder has only just started monitoring.
     assert await other.expire_members(lease, 1) == []
     await harness.advance(0.6)
     assert await other.expire_members(lease, 1) == []
@@ -40,7 +40,7 @@ async def test_no_member_is_removed_before_the_lease_has_watched_long_enough(sto
     assert await other.expire_members(lease, 1) == [ONE]
 
 
-async def test_the_leases_of_the_cluster_are_independent(store, other):
+async def test_cluster_leases_are_independent(store, other):
     master = await store.acquire(CLUSTER_MASTER, ONE, 30)
     assert await other.acquire(CLUSTER_STOPPING, TWO, 30) is not None
     assert await other.acquire(CLUSTER_MASTER, TWO, 30) is None
@@ -62,13 +62,13 @@ async def test_members_without_a_heartbeat_are_removed(store, other, harness):
     assert await other.expire_members(lease, 0) == [ONE]
     assert await store.members(CLUSTER_MEMBERS) == {TWO}
     write_broker_beat(store, ONE, 60)
-    assert await store.members(CLUSTER_MEMBERS) == {TWO}  # a heartbeat alone makes no member
+    assert await store.members(CLUSTER_MEMBERS) == {TWO}  # A heartbeat alone does not add a member.
     await store.join(CLUSTER_MEMBERS, ONE)
     assert await other.expire_members(lease, 0) == []
     assert await store.members(CLUSTER_MEMBERS) == {ONE, TWO}
 
 
-async def test_a_thread_writes_the_heartbeat_of_a_broker(store):
+async def test_thread_writes_broker_heartbeat(store):
     def write() -> None:
         writer = store.heartbeat_writer()
         writer.broker_heartbeat(ONE, 60)

@@ -1,4 +1,4 @@
-"""The contract of every index of dead letters."""
+"""The contract of every dead-letter index."""
 
 from datetime import UTC, datetime, timedelta, timezone
 
@@ -54,14 +54,14 @@ def second(other) -> DeadLetterIndex:
     return other.dlq
 
 
-async def test_a_new_index_is_empty(index):
+async def test_new_index_is_empty(index):
     assert isinstance(index, DeadLetterIndex)
     assert await index.position() is None
     assert await index.get("a") is None
     assert await all_of(index) == []
 
 
-async def test_a_letter_is_returned_unchanged(index, second):
+async def test_dead_letter_is_returned_unchanged(index, second):
     full = letter(
         name="größe.task",
         task_id="me-1",
@@ -82,7 +82,7 @@ async def test_a_letter_is_returned_unchanged(index, second):
     assert await all_of(second) == [full, letter("b", 1)]
 
 
-async def test_what_is_read_is_a_copy(index):
+async def test_read_returns_copy(index):
     given = letter()
     await index.apply(None, [given], 0)
     given.error = "changed"
@@ -94,11 +94,11 @@ async def test_what_is_read_is_a_copy(index):
 # -- the position
 
 
-async def test_records_are_applied_from_the_position_of_the_index(index, second):
+async def test_records_are_applied_from_index_position(index, second):
     assert await index.apply(None, [letter("a", 3)], 5) == 5
     assert await second.position() == 5
     assert await second.apply(5, [letter("b", 6)], 6) == 6
-    assert await second.apply(6, [], 9) == 9  # nothing for the index among them
+    assert await second.apply(6, [], 9) == 9  # None of these records affect the index.
     assert await index.position() == 9
 
 
@@ -110,14 +110,14 @@ async def test_records_from_another_position_are_not_applied(index, second, afte
     assert await second.get("a") == letter("a", 5)
 
 
-async def test_a_repeated_apply_changes_nothing(index):
+async def test_repeated_apply_changes_nothing(index):
     records = [letter("a", 0), fate("replayed"), letter("b", 2)]
     for _ in range(3):
         assert await index.apply(None, records, 2) == 2
     assert await all_of(index) == [replayed(letter("a", 0)), letter("b", 2)]
 
 
-async def test_a_lost_index_can_be_built_again(index, harness):
+async def test_lost_index_can_be_rebuilt(index, harness):
     records = [letter("a", 0), fate("replayed"), letter("b", 2), letter("c", 3), fate("purged", "b"), letter("b", 5)]
     await build(index, *records)
     before = await all_of(index)
@@ -130,7 +130,7 @@ async def test_a_lost_index_can_be_built_again(index, harness):
 
 
 async def test_several_indexers_apply_each_record_once(index, second):
-    """Each reads from the index's position, and again when another has moved it."""
+    """Each indexer reads from the index's position, and rereads if another indexer has advanced it."""
     applied: list[int] = []
 
     async def keep_up(mine: DeadLetterIndex) -> None:
@@ -149,15 +149,15 @@ async def test_several_indexers_apply_each_record_once(index, second):
     assert max(applied) == 99
 
 
-# -- the rules
+# -- update rules
 
 
-async def test_a_newer_generation_replaces_the_letter_and_is_parked(index):
+async def test_newer_generation_replaces_dead_letter_and_is_parked(index):
     await build(index, letter("a", 0), fate("replayed"), letter("a", 2, generation=1, error="again"))
     assert await all_of(index) == [letter("a", 2, generation=1, error="again")]
 
 
-async def test_a_newer_revision_replaces_the_letter_and_keeps_the_state(index):
+async def test_newer_revision_replaces_dead_letter_and_keeps_state(index):
     await build(index, letter("a", 0), fate("replayed"), letter("a", 2, revision=1, name="edited"))
     assert await all_of(index) == [replayed(letter("a", 2, revision=1, name="edited"))]
 
@@ -166,13 +166,13 @@ async def test_a_newer_revision_replaces_the_letter_and_keeps_the_state(index):
     ("generation", "revision"),
     [pytest.param(0, 9, id="older generation"), pytest.param(1, 1, id="older revision")],
 )
-async def test_an_older_letter_is_ignored(index, generation, revision):
+async def test_older_dead_letter_is_ignored(index, generation, revision):
     known = letter("a", 0, generation=1, revision=2)
     await build(index, known, letter("a", 1, generation=generation, revision=revision, error="old"))
     assert await all_of(index) == [known]
 
 
-async def test_an_equal_letter_changes_only_the_offset(index):
+async def test_identical_dead_letter_changes_only_offset(index):
     await build(index, letter("a", 0), letter("b", 1), fate("replayed"), letter("a", 3))
     assert await index.get("a") == replayed(letter("a", 3))
     assert [each.id for each in await all_of(index)] == ["b", "a"]
@@ -186,14 +186,14 @@ async def test_generations_and_revisions_are_compared_as_numbers(index):
     assert (await index.get("b")).revision == 10
 
 
-async def test_a_new_letter_is_parked_whatever_state_it_names(index):
+async def test_new_dead_letter_is_parked_regardless_of_its_state(index):
     await build(index, letter("a", 0, **REPLAYED))
     assert await index.get("a") == letter("a", 0)
 
 
 @pytest.mark.parametrize("how", ["apply", "mark"])
 @pytest.mark.parametrize("generation", [0, 2])
-async def test_a_fate_of_another_generation_changes_nothing(index, how, generation):
+async def test_update_for_other_generation_changes_nothing(index, how, generation):
     known = letter("a", 0, generation=1)
     await build(index, known)
     for state in ("replayed", "purged"):
@@ -204,13 +204,13 @@ async def test_a_fate_of_another_generation_changes_nothing(index, how, generati
     assert await all_of(index) == [known]
 
 
-async def test_a_letter_can_be_parked_again(index):
+async def test_dead_letter_can_be_parked_again(index):
     await build(index, letter("a", 0), fate("replayed"), fate("parked", at=LATER, by="reaper"))
     assert await index.get("a") == letter("a", 0, since=LATER, by="reaper")
 
 
 @pytest.mark.parametrize("copy", [{}, {"revision": 1}], ids=["the same", "a newer revision"])
-async def test_copies_of_a_purged_letter_are_ignored(index, copy):
+async def test_copies_of_purged_dead_letter_are_ignored(index, copy):
     await build(index, letter("a", 0), letter("b", 1), fate("purged"))
     assert await index.get("a") is None
     assert [each.id for each in await all_of(index)] == ["b"]
@@ -219,7 +219,7 @@ async def test_copies_of_a_purged_letter_are_ignored(index, copy):
     assert len(await all_of(index)) == 1
 
 
-async def test_a_newer_generation_of_a_purged_letter_is_a_new_letter(index):
+async def test_newer_generation_of_purged_dead_letter_is_new_entry(index):
     again = letter("a", 2, generation=1)
     await build(index, letter("a", 0), fate("purged"), again)
     assert await all_of(index) == [again]
@@ -227,12 +227,12 @@ async def test_a_newer_generation_of_a_purged_letter_is_a_new_letter(index):
     assert await all_of(index) == [again]
 
 
-async def test_a_fate_applies_to_a_letter_that_is_read_after_it(index):
+async def test_update_applies_to_dead_letter_read_later(index):
     await build(index, fate("purged", "a"), fate("replayed", "b"), letter("a", 2), letter("b", 3))
     assert await all_of(index) == [replayed(letter("b", 3))]
 
 
-async def test_a_mark_is_visible_at_once_and_may_be_applied_again(index, second):
+async def test_mark_is_visible_immediately_and_can_be_reapplied(index, second):
     await build(index, letter("a", 0), letter("b", 1))
     for _ in range(2):
         await index.mark(fate("replayed"))
@@ -244,11 +244,11 @@ async def test_a_mark_is_visible_at_once_and_may_be_applied_again(index, second)
     assert await all_of(index) == [replayed(letter("a", 0))]
 
 
-# -- all of them
+# -- scanning
 
 
 @pytest.mark.parametrize("batch", [1, 7, 10, 1000])
-async def test_scan_yields_letters_by_offset(index, batch):
+async def test_scan_yields_dead_letters_in_offset_order(index, batch):
     offsets = [(7 * n) % 25 for n in range(25)]
     await index.apply(None, [letter(f"l{offset}", offset) for offset in offsets], 25)
     batches = [found async for found in index.scan(batch)]
@@ -256,22 +256,22 @@ async def test_scan_yields_letters_by_offset(index, batch):
     assert max(map(len, batches)) == min(batch, 25)
 
 
-async def test_scan_yields_all_letters_of_one_offset(index):
-    """Offsets repeat if the stream was deleted and began again."""
+async def test_scan_yields_all_dead_letters_with_same_offset(index):
+    """Offsets repeat if the stream was deleted and recreated."""
     await index.apply(None, [letter(f"{n}-{offset}", offset) for offset in (1, 2) for n in range(5)], 2)
     found = await all_of(index, 3)
     assert sorted(each.id for each in found) == sorted(f"{n}-{offset}" for offset in (1, 2) for n in range(5))
     assert [each.offset for each in found] == [1] * 5 + [2] * 5
 
 
-async def test_offsets_are_exact_when_they_are_large(index):
+async def test_large_offsets_are_exact(index):
     large = 2**53 - 3
     await index.apply(None, [letter("a", large), letter("b", large + 1)], large + 1)
     assert await index.position() == large + 1
     assert [each.offset for each in await all_of(index, 1)] == [large, large + 1]
 
 
-async def test_changes_during_a_scan_neither_repeat_nor_skip_letters(index, second):
+async def test_changes_during_scan_neither_repeat_nor_skip_entries(index, second):
     await index.apply(None, [letter(f"l{n}", n) for n in range(10)], 9)
     seen: list[str] = []
     async for found in index.scan(2):
@@ -284,7 +284,7 @@ async def test_changes_during_a_scan_neither_repeat_nor_skip_letters(index, seco
 # -- sweeping
 
 
-async def test_sweep_deletes_only_old_letters(index, second):
+async def test_sweep_deletes_only_old_dead_letters(index, second):
     letters = [letter(f"l{n}", n, last=AT + timedelta(microseconds=n)) for n in range(5)]
     await index.apply(None, letters, 4)
     await index.mark(fate("replayed", "l0"))
@@ -293,7 +293,7 @@ async def test_sweep_deletes_only_old_letters(index, second):
     assert await all_of(index) == letters[3:]
     assert await index.get("l0") is None
     assert await index.position() == 4
-    await build(index, letter("l0", 5))  # its fate went with it
+    await build(index, letter("l0", 5))  # The sweep also deleted its earlier state.
     assert await index.get("l0") == letter("l0", 5)
 
 
@@ -305,13 +305,13 @@ async def test_sweep_deletes_more_than_one_batch(index):
     assert len(await all_of(index)) == 0
 
 
-async def test_the_age_of_a_letter_is_that_of_its_last_revision(index):
+async def test_dead_letter_age_is_based_on_latest_revision(index):
     await build(index, letter("a", 0), letter("a", 1, revision=1, last=LATER))
     assert await index.sweep(LATER) == 0
     assert len(await all_of(index)) == 1
 
 
-async def test_the_mark_of_a_purged_letter_is_swept_by_its_own_age(index):
+async def test_purge_mark_is_swept_based_on_its_own_age(index):
     await build(index, letter("a", 0), fate("purged", at=LATER))
     assert await index.sweep(LATER) == 0
     await build(index, letter("a", 2))

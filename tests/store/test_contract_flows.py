@@ -40,7 +40,7 @@ async def states(store) -> list[str]:
     return [each.state for each in await store.flows.steps(ID, 1)]
 
 
-async def test_a_gather_joins_once_however_often_its_members_are_added_or_recorded(store):
+async def test_gather_joins_once_despite_repeated_adds_and_records(store):
     assert await store.flows.add(HEAD, joined(), 60)
     assert await take(store) == [1, 2]
     for generation in (0, 0, 1):
@@ -56,7 +56,7 @@ async def test_a_gather_joins_once_however_often_its_members_are_added_or_record
     assert await store.flows.results(ID, -1, 0) == ResultPage([result(1), result(2)], 2)
 
 
-async def test_a_gather_does_not_join_before_it_is_complete(store):
+async def test_gather_does_not_join_before_it_is_complete(store):
     for node in joined()[:2]:
         await store.flows.add(HEAD, [node], 60)
         assert await take(store) == [node.number]
@@ -66,7 +66,7 @@ async def test_a_gather_does_not_join_before_it_is_complete(store):
     assert await take(store) == [3]
 
 
-async def test_unconfirmed_steps_are_taken_again_after_their_lease(store, harness):
+async def test_unconfirmed_steps_are_taken_again_after_lease_expires(store, harness):
     await store.flows.add(HEAD, joined(3), 60)
     await take(store, lease_s=0.05)
     await store.flows.confirm(ID, [1])
@@ -77,7 +77,7 @@ async def test_unconfirmed_steps_are_taken_again_after_their_lease(store, harnes
     assert await store.flows.due(10) == [ID]
 
 
-async def test_the_window_counts_steps_until_they_end(store):
+async def test_window_counts_steps_until_they_finish(store):
     await store.flows.add(HEAD, joined(5), 60)
     assert await take(store, window=2) == [1, 2]
     await store.record(result(1))
@@ -86,7 +86,7 @@ async def test_the_window_counts_steps_until_they_end(store):
 
 
 @pytest.mark.parametrize("number", [START, 1, 3])
-async def test_the_first_failure_or_cancellation_ends_the_flow(store, number):
+async def test_first_failure_or_cancellation_ends_flow(store, number):
     await store.flows.add(HEAD, joined(), 60)
     await store.cancel(result(number, "cancelled"))
     await store.record(result(2, "failed"))
@@ -97,7 +97,7 @@ async def test_the_first_failure_or_cancellation_ends_the_flow(store, number):
     assert not await store.flows.add(HEAD, [step(4)], 60)
 
 
-async def test_a_failure_fills_its_error_slot_also_before_the_rest_of_its_member_is_added(store):
+async def test_failure_fills_error_slot_even_if_member_is_incomplete(store):
     await store.flows.add(HEAD, [step(1, error_slot="-1:0")], 60)
     await store.record(result(1, "failed"))
     inner = [step(3, slot="-2:0", error_slot="-1:1"), FlowNode(number=-2, slot="-1:1", members=1)]
@@ -110,7 +110,7 @@ async def test_a_failure_fills_its_error_slot_also_before_the_rest_of_its_member
 
 
 @pytest.mark.parametrize(("added", "is_finished"), [(3, True), (4, False)])
-async def test_only_an_incomplete_flow_ends_with_the_lease_of_its_submitter(store, harness, added, is_finished):
+async def test_only_incomplete_flow_ends_when_submitter_lease_expires(store, harness, added, is_finished):
     await store.flows.add(HEAD, joined()[:added], 0.05)
     await take(store, lease_s=0.05)
     await store.flows.confirm(ID, [1, 2])
@@ -118,7 +118,7 @@ async def test_only_an_incomplete_flow_ends_with_the_lease_of_its_submitter(stor
     assert (await store.flows.take(ID, 10, 60)).is_finished == is_finished
 
 
-async def test_a_flow_and_its_results_expire_only_after_it_is_closed(store, harness):
+async def test_flow_and_results_expire_only_after_close(store, harness):
     await store.flows.add(HEAD, joined(), 60)
     await store.record(result(1, "failed"), ttl_s=0.05)
     await harness.advance(0.1)
@@ -141,7 +141,7 @@ async def test_pages_are_limited_by_count_and_by_size(store):
     assert [len((await store.flows.results(ID, -1, start)).items) for start in (0, PAGE, PAGE + 9)] == [PAGE, 5, 1]
 
 
-async def test_the_journal_keeps_a_flow_until_it_expires(tmp_path):
+async def test_journal_keeps_flow_until_it_expires(tmp_path):
     def restored(journal: Journal) -> Store:
         keyspace = Keyspace()
         keyspace.keep(journal)

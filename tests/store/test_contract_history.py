@@ -1,4 +1,4 @@
-"""The contract of the history's log, for every implementation."""
+"""The contract of the history log, for every implementation."""
 
 import pytest
 
@@ -15,7 +15,7 @@ async def chunks_in(store):
     return found
 
 
-async def test_a_reader_continues_behind_its_position(store, other):
+async def test_reader_resumes_after_its_position(store, other):
     assert await other.history.read(0) == Page(None, [])
     await store.history.append(b"one")
     ((position, _),) = (await other.history.read(0)).chunks
@@ -32,7 +32,7 @@ async def test_large_chunks_are_read_in_pages(store):
     assert await chunks_in(store) == chunks
 
 
-async def test_the_size_limit_holds_for_all_writers(store, other):
+async def test_size_limit_applies_to_all_writers(store, other):
     await other.history.limit(60, 2 * (1 + OVERHEAD_BYTES))
     for chunk in (b"a", b"b", b"c", b"d"):
         await store.history.append(chunk)
@@ -47,7 +47,7 @@ async def test_old_chunks_expire_without_a_write(store):
     assert await store.history.read(0) == Page(None, [])
 
 
-async def test_a_limit_of_no_time_keeps_nothing(store):
+async def test_zero_retention_keeps_nothing(store):
     await store.history.limit(0, 1000)
     await store.history.append(b"secret")
     assert await chunks_in(store) == []

@@ -14,7 +14,7 @@ def permit(ticket, *, key="k", at_once=1, interval_s=0.0, lease_s=60.0):
     return Permit(key, CHANNEL, ticket, f"holder of {ticket}", at_once, interval_s, lease_s)
 
 
-async def test_clients_share_the_permits_of_a_key(store, other):
+async def test_clients_share_permits_of_key(store, other):
     assert await store.limits.acquire(permit("a", at_once=2)) is None
     assert await other.limits.acquire(permit("b", at_once=2)) is None
     wait = await store.limits.acquire(permit("c", at_once=2))
@@ -23,7 +23,7 @@ async def test_clients_share_the_permits_of_a_key(store, other):
     assert await store.limits.acquire(permit("d", key="another")) is None
 
 
-async def test_repeated_calls_take_and_free_one_permit(store):
+async def test_repeated_calls_acquire_and_release_one_permit(store):
     for ticket in "aab":
         assert await store.limits.acquire(permit(ticket, at_once=2)) is None
     for _ in range(2):
@@ -32,7 +32,7 @@ async def test_repeated_calls_take_and_free_one_permit(store):
     assert await store.limits.acquire(permit("d", at_once=2)) is not None
 
 
-async def test_a_free_permit_goes_to_the_first_ticket_which_is_called(store, other):
+async def test_free_permit_goes_to_first_ticket_with_notification(store, other):
     await store.limits.acquire(permit("a"))
     assert [(await store.limits.acquire(permit(ticket))).position for ticket in "cbdc"] == [0, 0, 2, 1]
     async with other.listen(CHANNEL) as notices:
@@ -43,7 +43,7 @@ async def test_a_free_permit_goes_to_the_first_ticket_which_is_called(store, oth
     assert await store.limits.acquire(permit("b")) is None
 
 
-async def test_an_absent_ticket_is_passed_and_is_first_when_it_returns(store, harness):
+async def test_absent_ticket_is_skipped_but_keeps_its_position(store, harness):
     for ticket in "abcd":
         await store.limits.acquire(permit(ticket))
     await store.limits.release(permit("a"), 0.0)
@@ -51,18 +51,18 @@ async def test_an_absent_ticket_is_passed_and_is_first_when_it_returns(store, ha
     assert await store.limits.acquire(permit("c")) is None
     assert [(await store.limits.acquire(permit(ticket))).position for ticket in "dbd"] == [0, 0, 1]
     await store.limits.release(permit("c"), 0.0)
-    await harness.advance(SKIP_NEXT_S + 0.01)  # the second time it is passed sooner
+    await harness.advance(SKIP_NEXT_S + 0.01)  # The ticket is skipped sooner the second time.
     assert await store.limits.acquire(permit("d")) is None
 
 
-async def test_a_withdrawn_ticket_leaves_the_list(store):
+async def test_withdrawn_ticket_leaves_waiting_list(store):
     for ticket in "abc":
         await store.limits.acquire(permit(ticket))
     await store.limits.release(permit("b"), 0.0)
     assert (await store.limits.acquire(permit("c"))).position == 0
 
 
-async def test_an_expired_permit_goes_to_another_holder_and_cannot_be_renewed(store, harness):
+async def test_expired_permit_goes_to_another_holder_and_cannot_be_renewed(store, harness):
     await store.limits.acquire(permit("a", lease_s=0.05))
     await harness.advance(0.1)
     assert await store.limits.acquire(permit("b")) is None
@@ -71,19 +71,19 @@ async def test_an_expired_permit_goes_to_another_holder_and_cannot_be_renewed(st
     assert await store.limits.acquire(permit("c")) is not None
 
 
-async def test_a_renewal_extends_a_permit(store, harness):
+async def test_renewal_extends_permit(store, harness):
     await store.limits.acquire(permit("a", lease_s=0.1))
     assert await store.limits.renew(permit("a"))
     await harness.advance(0.2)
     assert await store.limits.acquire(permit("b")) is not None
 
 
-async def test_a_renewal_restores_a_permit_that_the_store_has_lost(store):
+async def test_renewal_restores_permit_that_store_has_lost(store):
     assert await store.limits.renew(permit("a"))
     assert await store.limits.acquire(permit("b")) is not None
 
 
-async def test_starts_are_an_interval_apart_also_after_a_pause(store, harness):
+async def test_starts_are_spaced_by_interval_even_after_pause(store, harness):
     assert await store.limits.acquire(permit("a", at_once=0, interval_s=0.05)) is None
     await harness.advance(0.4)
     assert await store.limits.acquire(permit("b", at_once=0, interval_s=100)) is None
@@ -91,7 +91,7 @@ async def test_starts_are_an_interval_apart_also_after_a_pause(store, harness):
     assert wait.retry_after_s == wait.rate_s == pytest.approx(100, abs=10)
 
 
-async def test_waiting_tasks_learn_the_mean_run_time(store):
+async def test_waiting_tasks_receive_mean_run_time(store):
     for ticket, run_s in (("a", 1.0), ("b", 2.0)):
         await store.limits.acquire(permit(ticket))
         await store.limits.release(permit(ticket), run_s)

@@ -19,7 +19,7 @@ def stored(schedule_id: str, revision: str, wake_s: float = 0) -> Schedule:
     return Schedule(id=schedule_id, revision=revision, definition=definition, next_due=AT, wake=wake, outbox=(AT,))
 
 
-async def test_only_the_first_of_two_writers_of_one_revision_wins(store, other):
+async def test_first_writer_of_revision_wins(store, other):
     assert await store.schedules.swap(ID, "", stored(ID, "a"))
     assert not await other.schedules.swap(ID, "", stored(ID, "b"))
     assert await other.schedules.swap(ID, "a", stored(ID, "c"))
@@ -28,13 +28,13 @@ async def test_only_the_first_of_two_writers_of_one_revision_wins(store, other):
     assert await store.schedules.get(ID) == stored(ID, "c")
 
 
-async def test_a_repeated_swap_has_the_same_answer(store):
+async def test_repeated_swap_returns_same_result(store):
     for revision, new in (("", stored(ID, "a")), ("a", stored(ID, "b")), ("b", None)):
         assert await store.schedules.swap(ID, revision, new)
         assert await store.schedules.swap(ID, revision, new)
 
 
-async def test_a_deleted_schedule_leaves_nothing_and_a_late_writer_does_not_restore_it(store):
+async def test_deleted_schedule_is_not_restored_by_late_writer(store):
     await store.schedules.swap(ID, "", stored(ID, "a"))
     await store.schedules.swap(ID, "a", None)
     assert not await store.schedules.swap(ID, "a", stored(ID, "b"))
@@ -43,7 +43,7 @@ async def test_a_deleted_schedule_leaves_nothing_and_a_late_writer_does_not_rest
     assert await store.schedules.upcoming("shop", AT.timestamp(), 10) == []
 
 
-async def test_upcoming_schedules_are_those_of_one_service_by_wake_time(store):
+async def test_upcoming_lists_schedules_of_one_service_by_wake_time(store):
     for each, wake_s in (("shop/a", 2), ("shop/b", 0), ("shop/c", 3), ("shop-2/a", 0)):
         await store.schedules.swap(each, "", stored(each, "a", wake_s))
     at = AT.timestamp()
@@ -51,7 +51,7 @@ async def test_upcoming_schedules_are_those_of_one_service_by_wake_time(store):
     assert await store.schedules.upcoming("shop", at + 2, 1) == [(at, "shop/b")]
 
 
-async def test_ids_come_in_pages(store):
+async def test_ids_are_paginated(store):
     for each in ("b/a", "a/b", "a/a"):
         await store.schedules.swap(each, "", stored(each, "a"))
     assert await store.schedules.ids("", 2) == ["a/a", "a/b"]

@@ -1,23 +1,23 @@
-"""The contract of every store: the steps of tasks."""
+"""The contract of every store: task steps."""
 
 import pytest
 
 pytestmark = pytest.mark.asyncio
 
 
-async def test_the_first_value_of_a_step_stays(store, other):
+async def test_first_step_value_is_kept(store, other):
     assert await store.steps.put("a", "charge", '"5 €"', 60) == '"5 €"'
     assert await other.steps.put("a", "charge", "null", 60) == '"5 €"'
     assert await other.steps.get("a", "charge") == '"5 €"'
 
 
-async def test_a_step_belongs_to_its_task_and_name(store):
+async def test_step_is_keyed_by_task_and_name(store):
     await store.steps.put("a", "charge", "null", 60)
     assert await store.steps.get("a", "ship") is None
     assert await store.steps.get("b", "charge") is None
 
 
-async def test_the_steps_of_a_task_expire_together(store, harness):
+async def test_steps_of_one_task_expire_together(store, harness):
     for task_id in "abc":
         await store.steps.put(task_id, "charge", "1", 60)
     await store.steps.put("a", "ship", "2", 0.05)

@@ -72,7 +72,7 @@ async def test_existing_values_and_their_ttl_take_precedence(target, raw):
     await assert_filled(target, raw, "target", 5000)
 
 
-async def test_result_of_a_later_generation_replaces_an_earlier_one(target):
+async def test_result_of_later_generation_replaces_earlier_one(target):
     await fill(target, "target", 5000)
     await copy_to(target, generation=1)
     assert (await target.result("a-1")).name == "source"

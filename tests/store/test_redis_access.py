@@ -176,14 +176,14 @@ async def test_each_role_has_exactly_the_permissions_that_it_needs(walled: AclRe
         assert allowed == MAY[role]
 
 
-async def test_a_missing_name_or_a_wrong_password_is_refused(walled: AclRedis):
+async def test_missing_username_or_wrong_password_is_rejected(walled: AclRedis):
     for login in ("", f":{walled.password}@", "default:x@", "operator:wrong@"):
         async with client(f"redis://{login}127.0.0.1:{walled.port}/0") as store:
             with pytest.raises(StoreRejected):
                 await store.open()
 
 
-async def test_the_redis_admin_may_save_and_list_clients(walled: AclRedis):
+async def test_redis_admin_may_save_and_list_clients(walled: AclRedis):
     async with redis.asyncio.from_url(walled.url_of("redis-admin")) as raw:
         assert (await raw.info("server"))["redis_version"]
         assert await raw.client_list()

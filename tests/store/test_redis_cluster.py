@@ -27,7 +27,7 @@ async def store(server: RedisServer) -> AsyncIterator[Store]:
         yield store
 
 
-async def test_cluster_keys_keep_the_names_of_the_old_scheduler(store: Store):
+async def test_cluster_keys_keep_names_of_old_scheduler(store: Store):
     redis = store.transport._client
     await store.acquire(CLUSTER_MASTER, ONE, 90)
     await store.join(CLUSTER_MEMBERS, ONE)
@@ -40,7 +40,7 @@ async def test_cluster_keys_keep_the_names_of_the_old_scheduler(store: Store):
     assert others == {"fog:fence:rabbitmq:cluster:master"}
 
 
-async def test_a_member_whose_own_script_writes_the_heartbeat_stays(store: Store):
+async def test_member_with_heartbeat_from_its_own_script_is_kept(store: Store):
     await store.transport._client.sadd("rabbitmq:cluster:members", ONE, TWO)
     await store.transport._client.set(f"rabbitmq:node:{ONE}:heartbeat", int(time.time()), ex=90)
     lease = await store.acquire(CLUSTER_MASTER, ONE, 90)
@@ -48,7 +48,7 @@ async def test_a_member_whose_own_script_writes_the_heartbeat_stays(store: Store
 
 
 @pytest.mark.usefixtures("store")
-async def test_a_repeated_expire_members_removes_no_other_member(server: RedisServer):
+async def test_repeated_expire_members_removes_no_other_member(server: RedisServer):
     async with far(server) as (store, proxy):
         for node in (ONE, TWO):
             await store.join(CLUSTER_MEMBERS, node)

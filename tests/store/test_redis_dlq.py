@@ -1,4 +1,4 @@
-"""Repeat lost answers, and find foreign or unreadable values under our keys on Redis."""
+"""The dead-letter index on Redis: retries after lost replies, and foreign or unreadable values under its keys."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def ids(store: Store) -> list[str]:
 
 
 @pytest.mark.usefixtures("store")
-async def test_repeated_scripts_return_the_same_answers(server: RedisServer):
+async def test_repeated_scripts_return_same_replies(server: RedisServer):
     async with far(server) as (store, proxy), client(server.url) as other:
         async with other.listen(done_channel("me-1")) as notices:
             assert await lose_the_answer(proxy, store.cancel(CANCELLED)) == CANCELLED
@@ -48,7 +48,7 @@ async def test_repeated_scripts_return_the_same_answers(server: RedisServer):
         assert await ids(store) == ["a", "c"]
 
 
-async def test_flushed_scripts_are_loaded_again(store: Store):
+async def test_flushed_scripts_are_reloaded(store: Store):
     assert await store.dlq.apply(None, LETTERS[:1], 0) == 0
     await store.transport._client.script_flush()
     assert await store.dlq.apply(0, LETTERS[1:], 2) == 2
@@ -59,7 +59,7 @@ async def test_flushed_scripts_are_loaded_again(store: Store):
 
 
 @pytest.mark.parametrize("key", KEYS)
-async def test_an_index_with_a_key_of_a_foreign_type_is_deleted_and_built_again(store: Store, key: str):
+async def test_index_with_wrong_key_type_is_deleted_and_rebuilt(store: Store, key: str):
     await store.dlq.apply(None, LETTERS, 2)
     await store.transport._client.delete(key)
     await store.transport._client.lpush(key, "not ours")
@@ -70,7 +70,7 @@ async def test_an_index_with_a_key_of_a_foreign_type_is_deleted_and_built_again(
 
 
 @pytest.mark.parametrize("read", ["position", "get", "ids", "sweep", "mark"])
-async def test_every_method_detects_a_key_of_a_foreign_type(store: Store, read: str):
+async def test_every_method_detects_wrong_key_type(store: Store, read: str):
     for key in KEYS:
         await store.transport._client.lpush(key, "not ours")
     calls = {
@@ -85,7 +85,7 @@ async def test_every_method_detects_a_key_of_a_foreign_type(store: Store, read: 
 
 
 @pytest.mark.parametrize("junk", [b"", b"\xff\x00", b"7", b"null", b"{}", b'{"id":"b"', b'[{"id":"b"}]'])
-async def test_unreadable_letters_are_skipped_and_replaced(store: Store, junk: bytes):
+async def test_unreadable_dead_letters_are_skipped_and_replaced(store: Store, junk: bytes):
     await store.dlq.apply(None, LETTERS, 2)
     await store.transport._client.hset(KEYS[0], "b", junk)
     await store.transport._client.hset(KEYS[2], "a", junk)
@@ -99,7 +99,7 @@ async def test_unreadable_letters_are_skipped_and_replaced(store: Store, junk: b
 
 
 @pytest.mark.parametrize("junk", ["", "x", "-1", "nan", "1e3"])
-async def test_an_invalid_position_counts_as_none(store: Store, junk: str):
+async def test_invalid_position_counts_as_none(store: Store, junk: str):
     await store.dlq.apply(None, LETTERS, 2)
     await store.transport._client.set(KEYS[4], junk)
     assert await store.dlq.position() is None
@@ -130,7 +130,7 @@ async def test_expired_cancellations_are_deleted(store: Store):
     assert await store.transport._client.zrange("fog:cancelled", 0, -1) == [b"0:me-1"]
 
 
-async def test_letters_can_be_purged_while_the_store_is_full(store: Store):
+async def test_dead_letters_can_be_purged_while_store_is_full(store: Store):
     await store.dlq.apply(None, LETTERS, 2)
     await store.transport._client.config_set("maxmemory", "1kb")
     try:

@@ -1,4 +1,4 @@
-"""Translate errors that redis-py does not."""
+"""Translate errors that redis-py does not wrap in its own exception types."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def write_with(guard: AbstractContextManager[None], writer: asyncio.StreamWriter
         writer.writelines([b"PING"])
 
 
-def test_a_write_on_a_connection_closed_by_uvloop_raises_unavailable() -> None:
+def test_write_on_connection_closed_by_uvloop_raises_unavailable() -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read()
         writer.close()

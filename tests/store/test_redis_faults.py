@@ -1,4 +1,4 @@
-"""Break the network or the Redis server: every method must end in time."""
+"""Network and Redis server failures: every method must return or raise within its timeout."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ BEAT = Heartbeat(node="n1", role="heartbeat", at=AT)
 LETTER = DeadLetterEntry(id="a", offset=0, reason="failed", first=AT, last=AT)
 FATE = DeadLetterUpdate(id="a", state="replayed", at=AT)
 BOUND_S = 3.3
-"""Seconds that any method may take while Redis is silent."""
+"""The maximum duration of any method while Redis is unresponsive, in seconds."""
 
 
 def result(task_id: str = "") -> TaskResult:
@@ -97,7 +97,7 @@ async def all_work(store: Store) -> None:
 
 
 @pytest.mark.parametrize("how", ["stall", "half_open"])
-async def test_every_method_ends_in_time_when_redis_is_silent(server: RedisServer, how: str):
+async def test_every_method_times_out_when_redis_is_unresponsive(server: RedisServer, how: str):
     async with far(server) as (store, proxy):
         await all_work(store)
         getattr(proxy, how)()
@@ -107,7 +107,7 @@ async def test_every_method_ends_in_time_when_redis_is_silent(server: RedisServe
         await all_work(store)
 
 
-async def test_more_calls_than_connections_end_in_time(server: RedisServer):
+async def test_calls_exceeding_connection_pool_size_time_out(server: RedisServer):
     async with far(server) as (store, proxy):
         answers = []
 
@@ -132,11 +132,11 @@ async def test_more_calls_than_connections_end_in_time(server: RedisServer):
                 tasks.start_soon(fail)
         assert max(failed) < BOUND_S + 0.3
         proxy.resume()
-        for _ in range(40):  # no place was lost by those that gave up
+        for _ in range(40):  # Timed-out calls did not leak pool slots.
             assert await store.result("me-1") is None
 
 
-async def test_a_call_survives_a_broken_connection(server: RedisServer):
+async def test_call_survives_broken_connection(server: RedisServer):
     async with far(server) as (store, proxy):
         for _ in range(3):
             await all_work(store)
@@ -144,13 +144,13 @@ async def test_a_call_survives_a_broken_connection(server: RedisServer):
             await all_work(store)
 
 
-async def test_a_closed_port_is_reported_at_once():
+async def test_closed_port_is_reported_immediately():
     async with client("redis://127.0.0.1:1/0") as store:
         said = await all_fail(store, StoreUnavailable, 1.0)
     assert said["record"] == Mentions("ConnectionError")
 
 
-async def test_a_cancelled_call_does_not_mix_up_answers(server: RedisServer):
+async def test_cancelled_call_does_not_mix_up_replies(server: RedisServer):
     async with far(server) as (store, proxy):
         ids = [f"mix{uuid4().hex[:6]}-{number}" for number in range(30)]
         for task_id in ids:
@@ -164,7 +164,7 @@ async def test_a_cancelled_call_does_not_mix_up_answers(server: RedisServer):
             assert found.task_id == task_id
 
 
-# -- answers that are lost: redis-py asks again
+# -- lost replies, which redis-py retries
 
 
 async def test_repeated_calls_change_nothing(server: RedisServer):
@@ -174,7 +174,7 @@ async def test_repeated_calls_change_nothing(server: RedisServer):
         async with other.listen(done_channel(mine.task_id)) as notices:
             assert await lose_the_answer(proxy, store.record(mine)) == "recorded"
             assert await store.record(mine) == "recorded"
-            assert await other.record(result(mine.task_id)) == "recorded"  # equal: it may be the same one
+            assert await other.record(result(mine.task_id)) == "recorded"  # An equal result may be a retry.
             with anyio.fail_after(5):
                 assert await anext(notices) == mine.task_id
         name = f"lease-{uuid4().hex}"
@@ -192,7 +192,7 @@ async def test_repeated_calls_change_nothing(server: RedisServer):
 # -- listening
 
 
-async def test_a_listener_survives_a_broken_connection(server: RedisServer):
+async def test_listener_survives_broken_connection(server: RedisServer):
     async with far(server) as (store, proxy), store.listen("cut") as notices:
         heard: list[str] = []
 
@@ -213,7 +213,7 @@ async def test_a_listener_survives_a_broken_connection(server: RedisServer):
 
 
 @pytest.mark.parametrize("how", ["stall", "half_open"])
-async def test_a_listener_on_a_dead_connection_raises(server: RedisServer, how: str):
+async def test_listener_on_dead_connection_raises(server: RedisServer, how: str):
     async with far(server) as (store, proxy), store.listen("dead") as notices:
         await store.notify("dead", "before")
         assert await anext(notices) == "before"
@@ -229,7 +229,7 @@ async def test_a_listener_on_a_dead_connection_raises(server: RedisServer, how: 
             assert await anext(again) == "after"
 
 
-async def test_a_listener_waits_as_long_as_redis_answers_pings(server: RedisServer):
+async def test_listener_waits_as_long_as_redis_answers_pings(server: RedisServer):
     async with far(server) as (store, _), store.listen("still") as notices:
         with anyio.move_on_after(5) as scope:
             await anext(notices)
@@ -239,7 +239,7 @@ async def test_a_listener_waits_as_long_as_redis_answers_pings(server: RedisServ
             assert await anext(notices) == "now"
 
 
-async def test_a_cancelled_wait_loses_no_notice(server: RedisServer):
+async def test_cancelled_wait_loses_no_notification(server: RedisServer):
     async with far(server) as (store, _), store.listen("slow") as notices:
         heard: list[str] = []
         for number in range(20):
@@ -260,7 +260,7 @@ async def test_clients_recover_after_a_killed_redis_restarts(server: RedisServer
         mine, name = result(), f"lease-{uuid4().hex}"
         await store.record(mine)
         lease = await store.acquire(name, "n1", 60)
-        await anyio.sleep(1.1)  # an append-only file is written to disk once a second
+        await anyio.sleep(1.1)  # Redis syncs the append-only file to disk once a second.
         async with store.listen("kill") as notices:
             await server.kill9()
             await all_fail(store, StoreUnavailable, 1.0)
@@ -273,13 +273,13 @@ async def test_clients_recover_after_a_killed_redis_restarts(server: RedisServer
         await all_work(store)
 
 
-async def test_a_wrong_password_is_refused_at_once(server: RedisServer):
+async def test_wrong_password_is_rejected_immediately(server: RedisServer):
     for login in (":wrong@", "nobody:wrong@", ""):
         async with client(f"redis://{login}127.0.0.1:{server.port}/0") as store:
             await all_fail(store, StoreRejected, 1.0)
 
 
-async def test_a_missing_permission_is_refused(server: RedisServer):
+async def test_call_without_permission_is_rejected(server: RedisServer):
     async with client(server.url_for("other", "secret")) as store:
         await store.open()
         calls = everything(store)
@@ -292,7 +292,7 @@ async def test_a_missing_permission_is_refused(server: RedisServer):
             await store.record(result())
 
 
-async def test_a_full_store_refuses_writes_and_answers_reads(server: RedisServer):
+async def test_full_store_rejects_writes_and_serves_reads(server: RedisServer):
     async with far(server) as (store, _):
         mine, name = result(), f"lease-{uuid4().hex}"
         await store.record(mine)
@@ -315,8 +315,8 @@ async def test_a_full_store_refuses_writes_and_answers_reads(server: RedisServer
         await all_work(store)
 
 
-async def test_every_method_finds_the_new_master_after_a_failover(server: RedisServer):
-    """The old master keeps its connections, and refuses writes as a replica."""
+async def test_every_method_finds_new_master_after_failover(server: RedisServer):
+    """The old master keeps its connections, but rejects writes because it is now a replica."""
     new = RedisServer()
     new.password = server.password
     async with new, far(server) as (store, proxy):

@@ -22,7 +22,7 @@ def loading(command: bytes) -> bytes:
     return b"" if command in AT_ANY_TIME else b"-LOADING Redis is loading the dataset in memory\r\n"
 
 
-async def test_a_redis_that_is_loading_is_unavailable():
+async def test_redis_is_unavailable_while_loading():
     async with Answering.open(loading) as redis, client(f"redis://u:p@127.0.0.1:{redis.port}/0") as store:
         for call in (
             store.open(5),

@@ -19,8 +19,8 @@ pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 AT = datetime(2026, 1, 1, tzinfo=UTC)
 
 
-async def test_writes_of_scripts_survive_a_restart() -> None:
-    """Redis reads writes of scripts back as its default user, and skips them if that user lacks the permissions."""
+async def test_script_writes_survive_restart() -> None:
+    """Redis replays script writes as its default user, and skips them if that user lacks the permissions."""
     executor = User("worker1", ("tier-executor",), (), token_urlsafe(12))
     results = [TaskResult(task_id=f"me-{number}", name="t", state="succeeded", finished=AT) for number in range(20)]
     server = AclRedis({"executor": executor})

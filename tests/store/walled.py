@@ -13,7 +13,7 @@ _KEEPER = "keeper"
 
 
 class AclRedis(RedisServer):
-    """A Redis that only `users` may enter, keyed by any name. `url` is that of an additional `redis-admin`."""
+    """A Redis that accepts only `users`, a mapping with arbitrary keys. `url` logs in as an extra `redis-admin`."""
 
     def __init__(self, users: Mapping[str, User]) -> None:
         super().__init__(config={"aclfile": f"{HOME}/users.acl"})

@@ -1,4 +1,4 @@
-"""Folders that are made once and kept in the cache, for all copies of this repository."""
+"""Cached directories that are built once and shared by all checkouts of this repository."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MAKE_S = 300
 
 
 async def cached(name: str, content: str, commands: Callable[[Path], list[list[str]]]) -> Path:
-    """Return a folder that these commands make. It is made anew when `content`, which describes it, has changed."""
+    """Return a cached directory built by `commands`. It is rebuilt when its description, `content`, changes."""
     digest = hashlib.sha256(f"{content}\n{CONSTRAINTS.read_text()}".encode()).hexdigest()[:10]
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     target = cache / "fogactors" / f"{name}-{digest}"
@@ -36,7 +36,7 @@ async def cached(name: str, content: str, commands: Callable[[Path], list[list[s
 
 
 def environment(folder: Path, packages: list[str], python: str = sys.executable) -> list[list[str]]:
-    """Return the commands that make a virtual environment with packages."""
+    """Return the commands that create a virtual environment with the given packages."""
     # Use the new environment's pip, because ours may be too old to run on its interpreter.
     pip = [str(folder / "bin/python"), "-m", "pip", "--disable-pip-version-check", "-qq", "install", "--no-compile"]
     return [[python, "-m", "venv", str(folder)], [*pip, "-c", str(CONSTRAINTS), *packages]]

@@ -1,8 +1,8 @@
 """Crash a process at a chosen call of its broker or its store.
 
-Between two such calls a process changes nothing outside itself, so a crash between them has the same effect as one
-right after the first. Therefore crashes before and after each call, and in the middle of a task, cover all cases
-without hooks in the production code. (After the fail points of FreeBSD and TiKV.)
+A process has no external effects between two such calls, so a crash between them is equivalent to a crash right after
+the first. Crashing before and after each call, and in the middle of a task, therefore covers all cases without hooks in
+the production code. The design is based on the fail points of FreeBSD and TiKV.
 
     plan = crash_at(1, "before", name="delivery.ack")
     process = Mortal(plan, kill=lambda: system.kill("tier-executor-light"))
@@ -26,7 +26,7 @@ from fogactors.errors import BusUnavailable, StoreUnavailable
 from fogactors.store import Store
 
 When = Literal["before", "after"]
-"""`before`: the call did not happen. `after`: it took effect, but its caller did not get the answer."""
+"""`before` means that the call did not happen. `after` means that it took effect, but the caller got no response."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ Plan = Callable[[Call], Awaitable[When | None]]
 """Decides at every call whether the process crashes. It may wait, to let other tasks run first."""
 
 _PASSIVE: Final = frozenset({"wait_lost", "wait_open"})
-"""Methods that only wait. They are no crash points, and continue in a dead process until it is stopped."""
+"""Methods that only wait. They are not crash points, and keep running in a crashed process until it is stopped."""
 
 
 def crash_at(number: int, when: When, *, name: str = "") -> Plan:
@@ -75,15 +75,15 @@ class _Life:
 
 
 class Mortal:
-    """A process that crashes by a plan. `bus` and `store` wrap its clients.
+    """A simulated process that crashes according to a plan. `bus` and `store` wrap its clients.
 
-    After a crash no call reaches the broker or the store: it raises `BusUnavailable` or `StoreUnavailable`, and
-    settling does nothing. The process lives again when it opens its bus again, as its link does after a restart.
+    After a crash, no call reaches the broker or the store. Calls raise `BusUnavailable` or `StoreUnavailable`, and
+    settling a delivery does nothing. The process recovers when it reopens its bus, as its link does after a restart.
 
     Args:
-        plan: decides at which call it crashes.
-        kill: called once per crash.
-        once: it does not live again.
+        plan: Decides at which call the process crashes.
+        kill: Called once per crash.
+        once: If true, the process never recovers from a crash.
     """
 
     def __init__(self, plan: Plan, kill: Callable[[], object], *, once: bool = False) -> None:
@@ -115,7 +115,7 @@ class Mortal:
             raise BusUnavailable(f"{name}: the process is dead")
 
     def begin(self) -> None:
-        """Start a new life after a crash, because the bus is opened."""
+        """Recover from a crash when the bus is reopened."""
         if self._life.dead and not self._once:
             self._life = _Life()
 

@@ -61,7 +61,7 @@ class TcpProxy:
         return len(self._scopes)
 
     def cut(self) -> int:
-        """Reset every connection and return their number. New ones are accepted."""
+        """Reset every connection and return how many there were. New connections are still accepted."""
         scopes, self._scopes = self._scopes, set()
         for scope in scopes:
             scope.cancel()
@@ -73,7 +73,7 @@ class TcpProxy:
             self._flows = anyio.Event()
 
     def half_open(self) -> None:
-        """Discard all data from the server, including the end of its connections. The client's data still arrives."""
+        """Discard all data from the server, including connection closes. The client's data still arrives."""
         if self._hears.is_set():
             self._hears = anyio.Event()
 
@@ -91,7 +91,7 @@ class TcpProxy:
             try:
                 server = await anyio.connect_tcp(*self.target)
             except OSError:
-                _reset_on_close(client)  # as from a port without a listener
+                _reset_on_close(client)  # Behave like a port without a listener.
                 return
             async with server:
                 with anyio.CancelScope() as scope:

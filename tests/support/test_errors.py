@@ -1,4 +1,4 @@
-"""The assertion helpers reject other failures than the expected one."""
+"""The assertion helpers reject any failure other than the expected one."""
 
 import pytest
 

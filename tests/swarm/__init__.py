@@ -1,6 +1,8 @@
-"""A real five-host Swarm on one Linux machine, and what breaks it.
+"""A real five-host Swarm on one Linux machine, with fault injection.
 
-`hosts.py` makes the hosts, `bases.py` and `images.py` what runs on them, `faults.py` the bad days, `ledger.py` and
-`load.py` the account of what was confirmed and what became of it. Needs root on Linux; everything lives in namespaces
-of its own, which end with the program that made them, however it ends.
+`hosts.py` creates the hosts, `bases.py` and `images.py` build their images, and `faults.py` injects faults. `load.py`
+and `ledger.py` submit tasks and track the outcome of each confirmed task.
+
+The tests require root on Linux. Everything runs in separate namespaces, which are destroyed when the test process exits
+for any reason.
 """

@@ -1,10 +1,11 @@
-"""Stand-ins for the official base images, made from the Debian roots of `tests.services`.
+"""Stand-ins for the official base images, built from the Debian root filesystems of `tests.services`.
 
-No container registry is needed, so the Swarm can run where only Debian's archive and PyPI can be reached. A stand-in is
-what our Dockerfiles rely on in the official image: the programs, the accounts and their numbers, the paths. All have
-Python, in the layer that they share, or it would be installed, pushed and pulled for each image.
-It also carries what this machine needs to reach its package sources (certificates, pip's own settings), of which
-the project's Dockerfiles know nothing.
+They need no container registry, so the Swarm tests can run with access to only the Debian archive and PyPI. Each
+stand-in provides what our Dockerfiles rely on in the official image: programs, accounts with their IDs, and paths.
+Python is in the shared layer so that it is not installed, pushed and pulled separately for each image.
+
+The stand-ins also contain the certificates and pip settings that this machine needs to reach its package sources, so
+the project's Dockerfiles do not have to.
 """
 
 import hashlib
@@ -22,12 +23,12 @@ from tests.swarm.hosts import Engine
 from tests.swarm.shell import DOCKER, SwarmFailed, run
 
 _CERTIFICATES = Path("/etc/ssl/certs/ca-certificates.crt")
-# Not where Debian has its bundle: installing its package of certificates would write over it.
+# Avoid Debian's bundle path, which installing the ca-certificates package would overwrite.
 _COPY = "/etc/ssl/machine.crt"
 _ROOT_S = 600
 _BUILD_S = 900
-# The official image keeps its programs in /opt/rabbitmq/sbin and numbers its account 999. Debian's own wrappers in
-# /usr/sbin want root; those below /usr/lib do not.
+# The official image keeps its programs in /opt/rabbitmq/sbin and uses UID 999. Debian's wrappers in /usr/sbin require
+# root, but the scripts under /usr/lib do not.
 _RABBITMQ = """
 RUN usermod -o --uid 999 rabbitmq && groupmod -o --gid 999 rabbitmq \\
  && install -d -o rabbitmq -g rabbitmq -m 0755 /var/lib/rabbitmq /var/log/rabbitmq /etc/rabbitmq \\
@@ -51,7 +52,7 @@ CMD ["python3"]
 
 @dataclass(frozen=True)
 class Base:
-    """`official` is the image that the stand-in is for, `suite` the Debian root, `recipe` what is done to it."""
+    """A stand-in for the `official` image, built by applying `recipe` to the Debian root of `suite`."""
 
     official: str
     suite: Suite
@@ -67,7 +68,7 @@ BASES = {
 
 
 def ensure_base(builder: Engine, name: str) -> str:
-    """The stand-in's image on the engine that builds, made now if need be. Raises ServiceUnavailable, SwarmFailed."""
+    """Return a stand-in's image tag, building it if necessary. Raise `ServiceUnavailable` or `SwarmFailed` on error."""
     base = BASES[name]
     root = anyio.run(ensure_root, base.suite)
     settings = _machine_settings()
@@ -98,7 +99,7 @@ def _has(builder: Engine, tag: str) -> bool:
 
 
 def _import(builder: Engine, root: Path, tag: str) -> None:
-    """A Debian root as an image of one layer."""
+    """Import a Debian root filesystem as a single-layer image."""
     pack = (
         "tar",
         "--directory",
@@ -118,7 +119,7 @@ def _import(builder: Engine, root: Path, tag: str) -> None:
 
 
 def _machine_settings() -> str:
-    """pip's settings of this machine that mean something in a container: where its index is, and whom it trusts."""
+    """Return a pip.conf with this machine's index, proxy and certificate settings."""
     listed = run((sys.executable, "-m", "pip", "config", "list"))
     lines = ["[global]"]
     if _CERTIFICATES.exists():

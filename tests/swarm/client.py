@@ -1,4 +1,4 @@
-"""Clients of the stack: containers on its network, as its submitter."""
+"""Clients that run in containers on the stack's network and log in as the submitter."""
 
 import json
 from contextlib import suppress
@@ -12,7 +12,7 @@ from tests.swarm.stack import Stack
 
 
 def client_options(stack: Stack) -> list[str]:
-    """Of `docker run`: where the servers are, and who we are."""
+    """Return the `docker run` options that provide the server addresses and credentials."""
     environment = {
         "FOGACTORS_BUS__URL": "amqp://rabbitmq1,rabbitmq2,rabbitmq3/%2Ffog",
         "FOGACTORS_STORE__URL": "redis://redis:6379/0",
@@ -27,14 +27,14 @@ def client_options(stack: Stack) -> list[str]:
 
 
 def run_client(stack: Stack, *command: str, host: str = "worker1", timeout: float) -> str:
-    """What a command of fogactors prints, in a container that ends with it. Raises SwarmFailed."""
+    """Run a fogactors command in a temporary container and return its output. Raise `SwarmFailed` if it fails."""
     image = f"{REGISTRY}/{LOAD_IMAGE}:{stack.tag}"
     options = ("--rm", "--init", "--no-healthcheck", *client_options(stack))
     return stack.bed.hosts[host].docker("run", *options, image, *command, timeout=timeout)
 
 
 class LoadRun:
-    """The load in a container on worker1, on the stack's network; `with LoadRun(stack, folder, rate=500) as load`."""
+    """A load generator in a container on the stack's network: `with LoadRun(stack, folder, rate=500) as load`."""
 
     def __init__(self, stack: Stack, folder: Path, *, rate: float, again: bool = False, host: str = "worker1") -> None:
         self._stack = stack
@@ -56,18 +56,18 @@ class LoadRun:
         return self
 
     def __exit__(self, *exc: object) -> None:
-        with suppress(SwarmFailed):  # its host may be off, and everything ends with the testbed
+        with suppress(SwarmFailed):  # The host may be off. The testbed's teardown removes the container anyway.
             self._engine.docker("rm", "--force", "--volumes", self._id, timeout=30)
 
     def status(self) -> dict[str, Any]:
-        """How it goes; empty before it does."""
+        """Return the load generator's status, or an empty dictionary if it has not started yet."""
         try:
             return json.loads((self.folder / "status.json").read_text(encoding="utf-8"))
         except FileNotFoundError:
             return {}
 
     def wait_confirmed(self, more: int, timeout: float) -> None:
-        """Wait until so many more tasks are confirmed than now."""
+        """Wait until `more` additional tasks have been confirmed."""
         wanted = self.status().get("confirmed", 0) + more
 
         def there() -> bool:
@@ -77,8 +77,10 @@ class LoadRun:
         wait_for(f"{more} more confirmed tasks ({self.status()})", there, timeout=timeout)
 
     def finish(self, timeout: float = 900) -> dict[str, Any]:
-        """Stop publishing, wait until all is accounted for, which with a backlog takes minutes; the report. Raises
-        SwarmFailed."""
+        """Stop publishing, wait until every task is accounted for, and return the report.
+
+        This can take minutes if there is a backlog. Raise `SwarmFailed` on a timeout or if the load generator crashes.
+        """
         (self.folder / "stop").touch()
 
         def reported() -> bool:

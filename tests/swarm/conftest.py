@@ -1,4 +1,4 @@
-"""One testbed for the tests of a module: this machine can have one at a time."""
+"""Module-scoped testbed fixtures. A machine can run only one testbed at a time."""
 
 import time
 from collections.abc import Iterator
@@ -15,7 +15,7 @@ from tests.swarm.testbed import testbed as make_testbed
 
 @pytest.fixture(scope="module")
 def bed() -> Iterator[Testbed]:
-    """Five hosts that are one Swarm, and an engine that builds."""
+    """Provide a five-host Swarm and an engine for building images."""
     try:
         made = make_testbed()
         bed = made.__enter__()
@@ -30,7 +30,7 @@ def bed() -> Iterator[Testbed]:
 
 @pytest.fixture(scope="module")
 def stack(bed: Testbed) -> Stack:
-    """Deployed on hosts that have the images, and whole: the cold start is measured here."""
+    """Deploy the stack on hosts that already have the images, and measure the time until it is healthy."""
     stack = Stack(bed, build(bed, RABBITMQ), tls=TLS)
     stack.prepare()
     stack.pull()

@@ -1,4 +1,4 @@
-"""Bad days for hosts and containers, each undone at the end of its `with`, whatever happens inside."""
+"""Faults for hosts and containers. Each context manager undoes its fault on exit, even after an exception."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -10,7 +10,7 @@ _VXLAN = ("-p", "udp", "--dport", "4789", "-j", "DROP")
 
 @contextmanager
 def link_down(hosts: Hosts, name: str) -> Iterator[None]:
-    """The host's cable is pulled: Swarm notices, and replaces what ran there."""
+    """Disconnect the host from the network. Swarm detects this and replaces the host's tasks."""
     hosts.link(name, up=False)
     try:
         yield
@@ -20,9 +20,9 @@ def link_down(hosts: Hosts, name: str) -> Iterator[None]:
 
 @contextmanager
 def overlay_cut(hosts: Hosts, name: str) -> Iterator[None]:
-    """What containers of the host say to those of others is dropped, both ways; Swarm's own traffic passes.
+    """Drop container traffic to and from the host, but allow Swarm's control traffic.
 
-    So the broker there, and whatever else runs there, is cut off, and Swarm has no reason to replace it.
+    This isolates the host's broker and other containers without causing Swarm to replace them.
     """
     engine = hosts[name]
     chains = ("INPUT", "OUTPUT")
@@ -37,7 +37,7 @@ def overlay_cut(hosts: Hosts, name: str) -> Iterator[None]:
 
 @contextmanager
 def powered_off(hosts: Hosts, name: str) -> Iterator[None]:
-    """The host loses power: all that runs on it is gone at once, and its disk stays."""
+    """Power off the host, which kills all of its processes immediately and preserves its disk."""
     hosts.power_cut(name)
     try:
         yield
@@ -46,5 +46,5 @@ def powered_off(hosts: Hosts, name: str) -> Iterator[None]:
 
 
 def kill_container(engine: Engine, container: str) -> None:
-    """SIGKILL to the container's init, and so to all that runs in it, at once."""
+    """Send SIGKILL to the container's init process, which kills every process in the container."""
     engine.docker("kill", "--signal", "KILL", container)

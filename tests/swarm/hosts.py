@@ -1,9 +1,9 @@
-"""Hosts: network namespaces on one bridge, each with a Docker Engine of its own, and the registry they pull from.
+"""Simulated hosts, each a network namespace with a Docker Engine, on one bridge with an image registry.
 
-Every host is one process tree in pid, mount, UTS and network namespaces of its own, whose first process is an init. One
-SIGKILL to that init is a power cut: the engine, its containers, the mounts and the network card are gone at once, and
-the disk stays. The same happens to all of them when this program dies, so a killed run leaves only files and empty
-cgroups behind; the next one removes those.
+Each host is a process tree in separate PID, mount, UTS and network namespaces. Sending SIGKILL to its init process
+simulates a power failure: the engine, containers, mounts and network interface disappear immediately, but the disk
+remains. All hosts are killed this way when the test process dies, so a killed run leaves only files and empty cgroups,
+which the next run removes.
 """
 
 import os
@@ -21,16 +21,16 @@ MANAGERS = ("manager1", "manager2", "manager3")
 WORKERS = ("worker1", "worker2")
 NETWORK = "192.168.213"
 REGISTRY = f"{NETWORK}.1:5000"
-"""Where images are pushed to and pulled from, as every host and this machine see it."""
+"""The address of the image registry, for both the hosts and this machine."""
 OUTSIDE = f"{NETWORK}.254"
 """This machine's own address on the hosts' network."""
 
-_LEG = "fogswarm"  # this machine's network card on the hosts' network
+_LEG = "fogswarm"  # This machine's interface on the hosts' network.
 _CGROUPS = "fogswarm"
 _SPAWN = ("setpriv", "--pdeathsig", "KILL", "unshare", "--mount", "--pid", "--fork", "--kill-child=SIGKILL")
 _SPAWN = (*_SPAWN, "--mount-proc", "--uts")
-# A /run of its own keeps the engines' sockets, locks and namespaces apart. The network card comes from outside; the
-# engine must not start before it is there, so a line on standard input is awaited.
+# A private /run separates the engines' sockets, locks and namespaces. The network interface is added from outside, so
+# the script waits for a line on standard input before it starts the engine.
 _ENGINE = """
 set -e
 name=$1
@@ -51,12 +51,13 @@ http: {{addr: ":5000"}}
 
 
 class Tree:
-    """A process tree in namespaces of its own; `pid` is its first process, as this machine numbers it."""
+    """A process tree in separate namespaces. `pid` is its init process as seen from this machine."""
 
     def __init__(self, log: Path, command: list[str], *, network: bool) -> None:
         namespaces = (*_SPAWN, "--net") if network else _SPAWN
         with log.open("ab") as output:
-            # From the main thread only: the kernel sends the death signal when the thread that spawned ends.
+            # Call this only from the main thread. The kernel sends the parent-death signal when the spawning thread
+            # exits.
             self._process = subprocess.Popen(
                 [*namespaces, "--", *command], stdin=subprocess.PIPE, stdout=output, stderr=subprocess.STDOUT
             )
@@ -79,14 +80,14 @@ class Tree:
         return self._process.poll() is None
 
     def terminate(self, timeout: float) -> None:
-        """Ask it to stop, wait, then kill. May be called twice."""
+        """Send SIGTERM, then kill the tree after `timeout` seconds. Safe to call twice."""
         self.identity.signal(signal.SIGTERM)
         with suppress(subprocess.TimeoutExpired):
             self._process.wait(timeout)
         self.kill()
 
     def kill(self) -> None:
-        """End it at once. May be called twice."""
+        """Kill the tree immediately. Safe to call twice."""
         self.identity.signal(signal.SIGKILL)
         self._process.wait(20)
         if self._process.stdin is not None:
@@ -94,7 +95,7 @@ class Tree:
 
 
 class Engine:
-    """One Docker Engine: `docker(...)` runs its client. Without a network it works in this machine's, for builds."""
+    """A Docker Engine. Without an `address`, it uses this machine's network, which is needed for builds."""
 
     def __init__(self, name: str, folder: Path, *, data: Path | None = None, address: str = "") -> None:
         self.name = name
@@ -108,11 +109,11 @@ class Engine:
         return f"unix://{self._folder}/docker.sock"
 
     def volume(self, name: str) -> Path:
-        """Where a volume's files lie, as this machine sees them."""
+        """Return the path of a volume's files on this machine."""
         return self._data / "volumes" / name / "_data"
 
     def logs(self) -> list[Path]:
-        """The files in which the engine keeps what its containers print: a line of JSON for each line."""
+        """Return the containers' log files, which contain one JSON object per line of output."""
         return sorted(self._data.glob("containers/*/*-json.log"))
 
     @property
@@ -136,7 +137,7 @@ class Engine:
         return "\n".join((self._folder / "engine.log").read_text(errors="replace").splitlines()[-20:])
 
     def spawn(self) -> None:
-        """The namespaces exist when it returns; the engine starts with `begin`."""
+        """Create the namespaces. Call `begin` to start the engine."""
         self._folder.mkdir(parents=True, exist_ok=True)
         (self._folder / "docker.sock").unlink(missing_ok=True)
         options = {
@@ -147,8 +148,8 @@ class Engine:
             "--storage-driver": "overlay2",
             "--log-level": "warn",
         }
-        # Without a network namespace it must not touch this machine's bridges and packet filter. In one, this machine's
-        # name server cannot be reached, and none answers: as at a site that has lost its line.
+        # An engine without a network namespace must not modify this machine's bridges or packet filter. An engine with
+        # one cannot reach this machine's DNS server, so its queries fail as they would at a site that is offline.
         alone = ["--bridge=none", "--iptables=false", "--ip-forward=false", "--ip-masq=false"]
         alone = ["--dns", f"{NETWORK}.1"] if self.address else alone
         words = [word for pair in options.items() for word in pair]
@@ -166,21 +167,21 @@ class Engine:
             command = (DOCKER, "--host", self.socket, "version", "--format", "{{.Server.Version}}")
             try:
                 return subprocess.run(command, capture_output=True, timeout=20, check=False).returncode == 0
-            except subprocess.TimeoutExpired:  # a manager that comes back looks for the others first
+            except subprocess.TimeoutExpired:  # A restarting manager first tries to contact the other managers.
                 return False
 
         wait_for(f"the engine of {self.name}", ready, timeout=timeout)
 
     def docker(self, *arguments: str, timeout: float = 60, stdin: str | None = None) -> str:
-        """What the client printed. Raises SwarmFailed."""
+        """Run the Docker client and return its output. Raise `SwarmFailed` if it fails."""
         return run((DOCKER, "--host", self.socket, *arguments), timeout=timeout, stdin=stdin)
 
     def inside(self, *command: str, timeout: float = 20) -> str:
-        """Run a program of this machine in the host's network, for `ip` and `iptables`."""
+        """Run a local program, such as `ip` or `iptables`, in the host's network namespace."""
         return run(("nsenter", f"--net=/proc/{self.pid}/ns/net", "--", *command), timeout=timeout)
 
     def power_cut(self) -> None:
-        """Everything on it ends this instant; its disk stays."""
+        """Kill all of the host's processes immediately, and keep its disk."""
         if self.tree is not None:
             self.tree.kill()
             remove_cgroups(f"{_CGROUPS}/{self.name}")
@@ -192,10 +193,10 @@ class Engine:
 
 
 class Hosts:
-    """Five hosts that form a Swarm (three managers), and a registry. `close` ends all of it.
+    """Five hosts that form a Swarm with three managers, and a registry. `close` stops all of them.
 
-    `folder` is for this run's files, `images` holds what the registry has and may be kept. The hosts' names are those
-    of the reference: manager1 to manager3, worker1 and worker2.
+    `folder` holds this run's files. `images` holds the registry's data and can be kept between runs. The hosts are
+    named as in the reference deployment: manager1 to manager3, worker1 and worker2.
     """
 
     def __init__(self, folder: Path, images: Path) -> None:
@@ -211,19 +212,19 @@ class Hosts:
         return self.engines[name]
 
     def start(self) -> None:
-        """The network and the registry run (`start_lan`); start the engines, all at once."""
+        """Start all engines concurrently. Call `start_lan` first."""
         for engine in self.engines.values():
             self._connect(engine)
         with ThreadPoolExecutor() as pool:
             list(pool.map(Engine.wait_ready, self.engines.values()))
 
     def identities(self) -> list[ProcessId]:
-        """The first process of each tree: when these have ended, nothing of it runs."""
+        """Return the init process of each tree. Once these have exited, no host processes remain."""
         trees = [self._lan, *(engine.tree for engine in self.engines.values())]
         return [tree.identity for tree in trees if tree is not None]
 
     def close(self) -> None:
-        """End everything at once. May be called twice."""
+        """Kill all hosts and the registry immediately. Safe to call twice."""
         trees = [self._lan, *(engine.tree for engine in self.engines.values())]
         for tree in trees:
             if tree is not None:
@@ -235,7 +236,7 @@ class Hosts:
         remove_leg()
 
     def form_swarm(self) -> None:
-        """Make three managers and two workers one Swarm, without the routing mesh: docs/failover.md says why."""
+        """Form a Swarm of three managers and two workers, without the routing mesh (see docs/swarm.md)."""
         first = self.engines[MANAGERS[0]]
         first.docker("swarm", "init", "--advertise-addr", first.address)
         first.docker("network", "rm", "ingress", stdin="y\n")
@@ -248,21 +249,21 @@ class Hosts:
             )
 
     def power_cut(self, name: str) -> None:
-        """All that runs on the host ends this instant; its disk stays."""
-        self._on_lan("ip", "link", "delete", _card(name))  # the kernel would take its time to
+        """Kill all of the host's processes immediately, and keep its disk."""
+        self._on_lan("ip", "link", "delete", _card(name))  # The kernel would remove it only after a delay.
         self.engines[name].power_cut()
 
     def power_on(self, name: str) -> None:
-        """Start a host again after a power cut, with the disk it had."""
+        """Restart a host with its existing disk after a power failure."""
         self._connect(self.engines[name])
         self.engines[name].wait_ready()
 
     def link(self, name: str, *, up: bool) -> None:
-        """Pull the network cable of a host, or put it back."""
+        """Connect or disconnect a host's network link."""
         self._on_lan("ip", "link", "set", _card(name), "up" if up else "down")
 
     def start_lan(self) -> None:
-        """The network of the hosts and the registry on it."""
+        """Create the hosts' network and start the registry on it."""
         self._folder.mkdir(parents=True)
         self._images.mkdir(parents=True, exist_ok=True)
         config = self._folder / "registry.yml"
@@ -288,7 +289,7 @@ class Hosts:
         engine.inside("ip", "addr", "add", f"{engine.address}/24", "dev", "eth0")
         engine.inside("ip", "link", "set", "eth0", "up")
         engine.inside("ip", "route", "add", "default", "via", f"{NETWORK}.1")
-        engine.inside("sh", "-c", "echo 5 >/proc/sys/net/ipv4/tcp_retries2")  # as docs/swarm.md has it
+        engine.inside("sh", "-c", "echo 5 >/proc/sys/net/ipv4/tcp_retries2")  # As recommended in docs/swarm.md.
         engine.begin()
 
     def _plug(self, card: str) -> None:
@@ -304,13 +305,13 @@ def _card(name: str) -> str:
 
 
 def remove_leg() -> None:
-    """This machine's end of the hosts' network; the kernel removes it too, some time after the namespace has ended."""
+    """Remove this machine's interface on the hosts' network, which the kernel would do only after a delay."""
     if Path("/sys/class/net", _LEG).exists():
         subprocess.run(("ip", "link", "delete", _LEG), capture_output=True, check=False, timeout=20)
 
 
 def remove_cgroups(parent: str = _CGROUPS) -> None:
-    """Remove the empty groups that killed containers left; those of a process that has not ended yet are waited for."""
+    """Remove the cgroups left by killed containers, waiting for any remaining processes to exit."""
     deadline = time.monotonic() + 10
     for root in Path("/sys/fs/cgroup").glob(f"*/{parent}"):
         for folder, _, _ in os.walk(root, topdown=False):

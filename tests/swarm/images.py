@@ -1,4 +1,4 @@
-"""The project's images on stand-in bases, and one more: the load's, made as users make theirs, FROM fogactors."""
+"""Build the project's images on stand-in bases, plus a load generator image that extends fogactors as users do."""
 
 import shutil
 import sys
@@ -14,15 +14,15 @@ LOAD_IMAGE = "fogactors-load"
 LOAD_MODULES = "tests.swarm.work"
 _BUILD_S = 1200
 _PUSH_S = 300
-# What the load needs of the tests; the image has fogactors itself.
+# The test files that the load generator needs. The base image already contains fogactors.
 _LOAD_FILES = ("tests/__init__.py", "tests/swarm/__init__.py", "tests/swarm/ledger.py")
 _LOAD_FILES = (*_LOAD_FILES, "tests/swarm/load.py", "tests/swarm/work.py")
 
 
 def build(bed: Testbed, version: str) -> str:
-    """Build all images on RabbitMQ `version` ("4.3"), push them; the tag that they have in the hosts' registry.
+    """Build and push all images for RabbitMQ `version`, such as "4.3", and return their tag in the hosts' registry.
 
-    Raises ServiceUnavailable, SwarmFailed.
+    Raise `ServiceUnavailable` if a base image cannot be created on this machine, or `SwarmFailed` if a command fails.
     """
     tag = f"on-{version}"
     builder = bed.builder
@@ -45,7 +45,7 @@ def build(bed: Testbed, version: str) -> str:
 
 
 def retag(bed: Testbed, tag: str, fresh: str) -> None:
-    """Push all images under another tag as well: what an update brings."""
+    """Push all images under a second tag to simulate a new release."""
     for name in ("fogactors", "fogactors-redis", "fogactors-rabbitmq", LOAD_IMAGE):
         bed.push(f"{REGISTRY}/{name}:{tag}", f"{name}:{fresh}")
 
@@ -62,7 +62,7 @@ def _build_load(bed: Testbed, tag: str) -> None:
 
 
 def above_base_mb(bed: Testbed, tag: str) -> float:
-    """What the image `fogactors` adds to its base, in 10**6 bytes, unpacked."""
+    """Return the unpacked size of the `fogactors` image excluding its base, in MB (10**6 bytes)."""
     names = (f"{REGISTRY}/fogactors:{tag}", ensure_base(bed.builder, "python"))
     image, base = (int(bed.builder.docker("image", "inspect", "--format", "{{.Size}}", name)) for name in names)
     return round((image - base) / 1e6, 1)

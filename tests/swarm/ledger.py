@@ -1,8 +1,9 @@
-"""The account of a load: what the broker confirmed, and what became of it.
+"""A ledger of the tasks that the broker confirmed during a load test, and their outcomes.
 
-A line is in the ledger when its task was confirmed and the disk has it: the publisher may die at any moment and the
-ledger claims nothing that was not so. Whoever checks compares it with the records of results AND with the dead letters;
-what is in neither is lost. Standard library only: it is copied into the image of the load as it is.
+An entry counts only after its task is confirmed and the line is synced to disk, so the ledger stays accurate even if
+the publisher dies. A task in the ledger is lost if it has neither a result nor a dead letter.
+
+This module uses only the standard library, because it is copied unchanged into the load generator's image.
 """
 
 from __future__ import annotations
@@ -18,8 +19,10 @@ from pathlib import Path
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One confirmed task. `number`: what its traces say; `lane`: its task queue; `sent`, `confirmed`: seconds since the
-    epoch."""
+    """A confirmed task.
+
+    `number` identifies it in traces, and `lane` is its task queue. `sent` and `confirmed` are Unix timestamps.
+    """
 
     id: str
     number: int
@@ -29,7 +32,7 @@ class Entry:
 
 
 class Ledger:
-    """Appends entries to a file from a thread of its own; those that come during one fsync share the next."""
+    """A file writer with a dedicated thread. Entries that arrive during one fsync are batched into the next."""
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("ab", buffering=0)
@@ -37,13 +40,13 @@ class Ledger:
         self._thread = threading.Thread(target=self._write, name="ledger", daemon=True)
         self._thread.start()
         self.durable = 0
-        """Entries that the disk has."""
+        """The number of entries that have been synced to disk."""
 
     def add(self, entry: Entry) -> None:
         self._waiting.put(entry)
 
     def close(self) -> None:
-        """Everything that was added is on the disk when it returns. May be called twice."""
+        """Sync all added entries to disk and close the file. Safe to call twice."""
         self._waiting.put(None)
         self._thread.join()
         self._file.close()
@@ -63,7 +66,7 @@ class Ledger:
 
 
 def read(path: Path) -> list[Entry]:
-    """What a ledger holds. A last line without an end was cut off by a crash and was never durable."""
+    """Return a ledger's entries. An unterminated last line was truncated by a crash, so it is ignored."""
     entries: list[Entry] = []
     for line in path.read_text(encoding="ascii").splitlines(keepends=True):
         if line.endswith("\n"):
@@ -74,7 +77,10 @@ def read(path: Path) -> list[Entry]:
 
 @dataclass(frozen=True, slots=True)
 class Account:
-    """`states`: how the recorded ones ended; `dead`: in the dead letters and not recorded; `lost`: in neither."""
+    """The outcomes of the confirmed tasks.
+
+    `states` counts results by state, `dead` counts tasks with only a dead letter, and `lost` lists tasks with neither.
+    """
 
     confirmed: int
     states: Mapping[str, int]
@@ -83,7 +89,7 @@ class Account:
 
 
 def balance(entries: Iterable[Entry], ends: Mapping[str, str], dead: Iterable[str]) -> Account:
-    """`ends`: the recorded state by task id; `dead`: ids of tasks with a dead letter."""
+    """Reconcile the entries with `ends` (the final state by task ID) and `dead` (the IDs of dead-lettered tasks)."""
     ids = {entry.id for entry in entries}
     letters = frozenset(dead)
     return Account(
@@ -96,8 +102,14 @@ def balance(entries: Iterable[Entry], ends: Mapping[str, str], dead: Iterable[st
 
 @dataclass(frozen=True, slots=True)
 class Runs:
-    """`runs`: how often the confirmed tasks ran together; `duplicates`: those that ran more than once; `unseen`: those
-    that left no trace; `pause_s`: the longest time in which none ran."""
+    """Execution statistics for the confirmed tasks.
+
+    Attributes:
+        runs: The total number of runs.
+        duplicates: The number of tasks that ran more than once.
+        unseen: The number of tasks that left no trace.
+        pause_s: The longest period in which no task ran.
+    """
 
     runs: int
     duplicates: int
@@ -106,7 +118,7 @@ class Runs:
 
 
 def runs_of(entries: Iterable[Entry], traces: Iterable[tuple[int, float]], since: float, until: float) -> Runs:
-    """`traces`: the number and the time of each run; the pause is looked for between two moments."""
+    """Summarize `traces`, the task number and time of each run. The pause is measured from `since` to `until`."""
     counts = dict.fromkeys((entry.number for entry in entries), 0)
     times = [since]
     for number, at in sorted(traces, key=lambda trace: trace[1]):
@@ -123,8 +135,10 @@ def runs_of(entries: Iterable[Entry], traces: Iterable[tuple[int, float]], since
 
 
 def silences(entries: Iterable[Entry], queues: Iterable[str], since: float, until: float) -> dict[str, float]:
-    """The longest time without a confirm between two moments, in seconds, for each lane: how long nobody could be sure
-    of a publish to it. A lane that got no confirm at all was silent all the time."""
+    """Return each queue's longest period without a confirm between `since` and `until`, in seconds.
+
+    For a queue with no confirms, this is the entire interval.
+    """
     times: dict[str, list[float]] = {lane: [since] for lane in queues}
     for entry in sorted(entries, key=lambda entry: entry.confirmed):
         if since <= entry.confirmed <= until and entry.lane in times:
@@ -137,7 +151,7 @@ def silences(entries: Iterable[Entry], queues: Iterable[str], since: float, unti
 
 @dataclass(slots=True)
 class Refusals:
-    """Publishes that raised, by lane and by the error's name: none of them may be in the ledger."""
+    """Counts of failed publishes by queue and error type. These tasks must not appear in the ledger."""
 
     counts: Counter[tuple[str, str]] = field(default_factory=Counter[tuple[str, str]])
 
@@ -152,6 +166,6 @@ class Refusals:
 
 
 def quantile(values: Iterable[float], share: float) -> float:
-    """The smallest value that `share` of them do not exceed; 0.0 of none."""
+    """Return the observed value at quantile `share`, or 0.0 if there are no values."""
     ordered = sorted(values)
     return ordered[min(len(ordered) - 1, int(share * len(ordered)))] if ordered else 0.0

@@ -1,8 +1,9 @@
-"""The load: tasks for every task queue at a steady rate, a ledger of what was confirmed, and the check of it.
+"""A load generator that submits tasks to every task queue at a steady rate and checks each confirmed task's outcome.
 
-`python -m tests.swarm.load FOLDER --rate 500` runs in a container of its own on the stack's network. It publishes until
-FOLDER/stop exists, then waits until each confirmed task is accounted for, or until no more were in `--settle` seconds,
-and writes FOLDER/report.json. FOLDER/ledger is the account, FOLDER/status.json says twice a second how it goes.
+`python -m tests.swarm.load FOLDER --rate 500` runs in a dedicated container on the stack's network. It publishes until
+FOLDER/stop exists. It then waits until every confirmed task is accounted for, or until there has been no progress for
+`--settle` seconds, and writes FOLDER/report.json. FOLDER/ledger lists the confirmed tasks, and FOLDER/status.json is
+updated twice a second.
 """
 
 from __future__ import annotations
@@ -31,16 +32,18 @@ from tests.swarm.ledger import Entry, Ledger, Refusals, balance, quantile, read
 from tests.swarm.work import touch
 
 IN_FLIGHT = 300
-"""Publishes of one lane that wait for their confirm: what a client keeps while a broker elects."""
+"""The maximum number of unconfirmed publishes per queue, which limits the backlog during a leader election."""
 TICK_S = 0.02
 LOOK_S = 1.0
 IN_A_ROW = 100
-"""Tasks of one lane without an end, one after the other: those behind them hardly have one yet."""
+"""Stop checking a queue after this many consecutive missing results, because later tasks are unlikely to have one."""
 
 
 class Load:
-    """One load. `tiers`: from small to large; lanes are the task queues, one for each tier and priority. `again`:
-    publish once more, with the same id, what raised."""
+    """A load on the task queues, of which there is one for each tier and priority.
+
+    `tiers` is ordered from smallest to largest. If `again` is true, a failed publish is retried once with the same ID.
+    """
 
     def __init__(
         self, folder: Path, submitter: Submitter, tiers: tuple[str, ...], rate: float, *, again: bool = False
@@ -63,7 +66,7 @@ class Load:
         }
 
     async def run(self) -> None:
-        """Publish until there is a file `stop`; all that was confirmed is in the ledger when it returns."""
+        """Publish until the `stop` file exists. On return, every confirmed task is in the ledger."""
         async with anyio.create_task_group() as beside:
             beside.start_soon(self._say)
             async with anyio.create_task_group() as publishes:
@@ -108,7 +111,7 @@ class Load:
             self._in_flight[lane] -= 1
 
     async def _submit(self, lane: str, number: int) -> Handle[int]:
-        """As the docs tell an application. Raises FogError: it, or where it is to be tried again the second try."""
+        """Submit a task as the docs recommend, retrying once if enabled. Raise `FogError` if the last attempt fails."""
         try:
             return await self._submitter.submit(self.queues[lane], self._folder.name, number)
         except BusError as error:
@@ -127,7 +130,7 @@ class Load:
 
 
 class Check:
-    """Reads what became of tasks, until each is accounted for."""
+    """A checker that reads task outcomes until every task is accounted for."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -136,7 +139,7 @@ class Check:
         self.waits: dict[str, float] = {}
 
     async def settle(self, entries: list[Entry], patience: float) -> None:
-        """Returns when all entries are accounted for, or when for `patience` seconds nothing more was."""
+        """Wait until all entries are accounted for, or until there has been no progress for `patience` seconds."""
         quiet_since = anyio.current_time()
         before, look_at_all = 0, False
         while open_entries := [e for e in entries if e.id not in self.ends and e.id not in self.dead]:
@@ -145,7 +148,7 @@ class Check:
                 async for letters in self._store.dlq.scan():
                     self.dead.update(letter.task_id for letter in letters if letter.task_id is not None)
             except* StoreError:
-                pass  # away: what is there is read when it is back
+                pass  # The store is unavailable. Retry on the next iteration.
             known = len(self.ends) + len(self.dead)
             look_at_all = known == before
             if not look_at_all:
@@ -155,7 +158,7 @@ class Check:
             await anyio.sleep(LOOK_S)
 
     async def _read_ends(self, entries: list[Entry], in_a_row: int) -> None:
-        """Lane by lane, in the order of their confirms. To ask for all of a backlog takes from those who run it."""
+        """Read each queue's results in confirm order. Stop early, because polling a backlog slows the workers."""
         queues: dict[str, list[str]] = {}
         for entry in entries:
             queues.setdefault(entry.lane, []).append(entry.id)
@@ -189,7 +192,7 @@ async def run(
     *,
     again: bool = False,
 ) -> None:
-    """The whole of it: load, check, report."""
+    """Generate the load, check the outcomes and write the report."""
     work = Load(folder, submitter, tiers, rate, again=again)
     began = time.time()
     await work.run()
@@ -217,7 +220,7 @@ async def run(
 
 
 def write_json(path: Path, value: object) -> None:
-    """Renamed into place: a reader never sees half of it."""
+    """Write a JSON file atomically, so that readers never see partial content."""
     fresh = path.with_suffix(".new")
     fresh.write_text(json.dumps(value), encoding="utf-8")
     fresh.rename(path)

@@ -1,4 +1,4 @@
-"""What all scenarios have in common: a load before, during and after, an account at the end, a row in failover.json."""
+"""Helpers that run a failover scenario under load, account for every task, and record a row in failover.json."""
 
 import os
 import random
@@ -25,14 +25,14 @@ RABBITMQ = os.environ.get("FOG_SWARM_RABBITMQ", "4.3")
 TLS = os.environ.get("FOG_SWARM_TLS", "off") == "on"
 SERVERS = f"{RABBITMQ}, TLS" if TLS else RABBITMQ
 TAKEN_BACK = ("Bootstrap", "Join", "ForgetThenJoin", "WipeThenJoin")
-"""Actions of `cluster/plan.py` that no node with data may take."""
+"""The actions in `cluster/plan.py` that a node with data must never take."""
 HIGH_WAIT = "high priority, p99 of waits, s"
 NO_RUN = "no task ran for, s"
 
 
 @dataclass
 class Scenario:
-    """What one scenario measures: `at` is the moment of its fault, `whole_at` that of the healed cluster."""
+    """A scenario's measurements. `at` is the time of the fault, and `whole_at` is the time of recovery."""
 
     stack: Stack
     load: LoadRun
@@ -45,13 +45,13 @@ class Scenario:
         self.at = time.time()
 
     def wait_whole(self, timeout: float) -> float:
-        """Seconds from the fault to three members, all replicas and consumers on every task queue."""
+        """Wait for three members, all replicas and consumers on all task queues. Return the seconds since the fault."""
         self.stack.wait_whole(timeout)
         self.whole_at = time.time()
         return self.whole_at - self.at
 
     def planned(self, *brokers: str) -> list[dict[str, Any]]:
-        """What these sentinels, or all, have planned since the fault, and why."""
+        """Return the planning events that the given sentinels (all by default) have logged since the fault."""
         found = [event for broker in brokers or BROKERS for event in self.stack.events(broker, self.at)]
         return [event for event in found if event["event"] == "ClusterPlanned"]
 
@@ -60,8 +60,11 @@ class Scenario:
 def scenario(
     stack: Stack, name: str, rate: float = RATE, *, again: bool = False, must: Mapping[str, float] | None = None
 ) -> Iterator[Scenario]:
-    """A load before, during and after; at the end nothing that was confirmed may be missing, and each figure that is in
-    `must` be less than there. `again`: a publish that raised is repeated, as an application does it."""
+    """Run a load before, during and after the block, then assert that no confirmed task was lost.
+
+    `must` gives exclusive upper limits for measurements. If `again` is true, failed publishes are retried, as an
+    application would retry them.
+    """
     stack.wait_settled(180)
     stack.wait_whole(120)
     folder = re.sub(r"[^a-z0-9]+", "-", f"{name} {stack.tag}".lower())
@@ -84,12 +87,12 @@ def scenario(
     failover.record(name, SERVERS, SEED, rate, it.figures, it.report, quiet, stack.versions, must)
     assert it.report["lost"] == []
     assert set(it.report["states"]) <= {"succeeded"}, it.report["states"]
-    assert runs.unseen == 0  # or the number of those that ran again means nothing
+    assert runs.unseen == 0  # Otherwise, the duplicate count is unreliable.
     assert failover.missed(it.figures, must or {}) == {}
 
 
 def kill(stack: Stack, *brokers: str) -> None:
-    """All of them at the same moment, as near as two cores can. Swarm starts them again after two seconds."""
+    """Kill the brokers as close to simultaneously as possible. Swarm restarts them after two seconds."""
     targets = [(stack.bed.hosts[BROKERS[name]], stack.container(name, BROKERS[name])) for name in brokers]
     with ThreadPoolExecutor() as pool:
         list(pool.map(lambda target: kill_container(*target), targets))
@@ -97,14 +100,15 @@ def kill(stack: Stack, *brokers: str) -> None:
 
 @contextmanager
 def kept_down(stack: Stack, *brokers: str) -> Iterator[None]:
-    """Killed at the same moment, and not started again before the end, unless the test does."""
+    """Kill the brokers simultaneously, and keep them down during the block unless the test starts them."""
     kill(stack, *brokers)
     stack.scale(0, *brokers)
 
     def ended() -> bool:
         left = [name for name in brokers if stack.states_of(name)]
         if left:
-            # What Swarm was about to start again may escape the order, and is started after each kill, for ever.
+            # A task that Swarm was about to restart can miss the scale command, and would then restart after every
+            # kill.
             stack.scale(0, *left)
         for name in left:
             with suppress(SwarmFailed):
@@ -112,7 +116,7 @@ def kept_down(stack: Stack, *brokers: str) -> Iterator[None]:
         return not left
 
     try:
-        # Docker's scheduler takes the ports of a task that it has not yet seen gone for taken, and does not look again.
+        # Docker's scheduler treats a task's ports as in use until it sees the task exit, and does not check again.
         wait_for(f"the end of {', '.join(brokers)}", ended, timeout=60)
         yield
     finally:
@@ -120,17 +124,17 @@ def kept_down(stack: Stack, *brokers: str) -> Iterator[None]:
 
 
 def start_in_random_order(stack: Stack, brokers: list[str], order: random.Random) -> list[str]:
-    """One after the other, with up to five seconds between them; the order."""
+    """Start the brokers in random order, up to five seconds apart, and return that order."""
     brokers = order.sample(brokers, len(brokers))
     for number, broker in enumerate(brokers):
         if number:
-            time.sleep(order.uniform(0, 5))  # part of the fault, not a wait for anything
+            time.sleep(order.uniform(0, 5))  # This delay is part of the simulated fault.
         stack.scale(1, broker)
     return brokers
 
 
 def from_redis(stack: Stack, *command: str) -> str:
-    """What it answers; nothing while it does not."""
+    """Return Redis's reply to a command, or an empty string if Redis is unavailable."""
     try:
         return stack.redis(*command)
     except SwarmFailed:
@@ -138,15 +142,18 @@ def from_redis(stack: Stack, *command: str) -> str:
 
 
 def wait_coordination(stack: Stack, beats: int, since: float, timeout: float) -> float:
-    """Until Redis answers, somebody is master, and so many brokers have beaten since then (seconds since the epoch):
-    what Redis kept from before its end does not count. The seconds that it took from now."""
+    """Wait until Redis shows a master and heartbeats from `beats` brokers, and return the elapsed seconds.
+
+    Heartbeats older than `since`, a Unix timestamp, are ignored because Redis may have persisted them before it
+    stopped.
+    """
     began = time.monotonic()
 
     keys = (*(f"rabbitmq:node:rabbit@{name}:heartbeat" for name in BROKERS), failover.MASTER)
 
     def there() -> bool:
-        found = from_redis(stack, "mget", *keys).split()  # one question, and no word for a key that is not there
-        # Whole seconds of Redis' own clock.
+        found = from_redis(stack, "mget", *keys).split()  # Missing keys produce no output.
+        # Heartbeats are timestamps in whole seconds, taken from Redis's clock.
         fresh = [at for at in found if at.isdecimal() and int(at) >= int(since)]
         return len(fresh) >= beats and any("@" in each for each in found)
 

@@ -1,4 +1,4 @@
-"""Programs of the machine: run with a deadline, installed when they are missing."""
+"""Helpers that run local programs with a timeout and install missing ones."""
 
 import os
 import subprocess
@@ -12,7 +12,7 @@ import anyio
 from tests.services import ServiceUnavailable
 from tests.services.archive import ensure_tools
 
-DOCKER = "/usr/bin/docker"  # the client of docker.io; another one may come first on PATH
+DOCKER = "/usr/bin/docker"  # The client from the docker.io package. Another one may come first on PATH.
 TOOLS = {
     "/usr/sbin/dockerd": "docker.io",
     DOCKER: "docker.io",
@@ -31,11 +31,11 @@ T = TypeVar("T")
 
 
 class SwarmFailed(Exception):
-    """Something on the test's machines did not do what it must; the message ends with what it said."""
+    """An operation on the simulated hosts failed. The message ends with its output."""
 
 
 def require() -> None:
-    """Raises ServiceUnavailable where no such Swarm can be made, with the reason."""
+    """Install the required tools. Raise `ServiceUnavailable` if this machine cannot run the simulated Swarm."""
     if os.uname().sysname != "Linux":
         raise ServiceUnavailable("a Swarm of network namespaces needs Linux")
     if os.geteuid() != 0:
@@ -46,9 +46,9 @@ def require() -> None:
 def run(
     command: Sequence[str], *, timeout: float = 60, stdin: str | None = None, env: Mapping[str, str] | None = None
 ) -> str:
-    """What a program printed on standard output.
+    """Run a program and return its standard output.
 
-    Raises SwarmFailed on another exit code than 0 and when it has not ended after `timeout` seconds.
+    Raise `SwarmFailed` if it exits with a nonzero code or is still running after `timeout` seconds.
     """
     shown = " ".join(command[:9])
     try:
@@ -71,8 +71,11 @@ def run(
 
 
 def wait_for(what: str, look: Callable[[], T | None], *, timeout: float, every: float = 1.0) -> T:
-    """Look until it returns something true, and return that. Raises SwarmFailed, naming what did not come. `every`: a
-    look mostly starts programs, whose processor time is that of what is measured."""
+    """Call `look` until it returns a truthy value, and return that value. Raise `SwarmFailed` on a timeout.
+
+    `every` is the polling interval in seconds. Most polls start processes, which take CPU time from the system under
+    test.
+    """
     deadline = time.monotonic() + timeout
     while True:
         found = look()

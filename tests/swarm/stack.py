@@ -1,6 +1,6 @@
-"""The stack on the hosts: swarm/stack.yml as it is, deployed as an operator would, and looked at from outside.
+"""Deploy the unmodified swarm/stack.yml on the simulated hosts, and observe it from outside.
 
-What is done to it is done by the targets of make, as docs/swarm.md says it; what is seen of it is not.
+Operations use the commands behind the make targets, as described in docs/swarm.md. Observations do not.
 """
 
 import base64
@@ -35,7 +35,7 @@ TASK_QUEUES = tuple(
     for priority in ("high_priority", "normal", "low_priority")
 )
 WORKERS = {name: f"worker{1 + TASK_QUEUES.index(name) // 3}" for name in TASK_QUEUES}
-"""Each task queue, and the user of the executor whose tier it is of."""
+"""The user of the executor that serves each task queue's tier."""
 VHOST = quote("/fog", safe="")
 _MANAGEMENT = {"rabbitmq1": 15672, "rabbitmq2": 15673, "rabbitmq3": 15674}
 _DEPLOY_S = 300
@@ -45,8 +45,10 @@ _ENDED = ("Failed", "Shutdown", "Complete", "Rejected", "Orphaned", "Remove")
 
 
 class Stack:
-    """The deployed stack. `tag` is that of the images; `tls`: clients, management and Redis speak TLS. What it reads
-    comes from the brokers' management API and from the engines, never from fogactors itself."""
+    """The deployed stack, observed through the management API and Docker instead of fogactors itself.
+
+    `tag` is the image tag. `tls` enables TLS for clients, the management API and Redis.
+    """
 
     def __init__(self, bed: Testbed, tag: str, *, tls: bool = False) -> None:
         self.bed = bed
@@ -60,7 +62,7 @@ class Stack:
 
     @property
     def manager(self) -> Engine:
-        """A manager that answers: any can be lost."""
+        """The first manager that is powered on. A scenario can power off any of them."""
         for name in BROKERS.values():
             engine = self.bed.hosts[name]
             if engine.is_on:
@@ -68,7 +70,7 @@ class Stack:
         raise SwarmFailed("no manager is on")
 
     def make(self, target: str, *options: str, host: str = "", tag: str = "", timeout: float = _DEPLOY_S) -> str:
-        """What `make TARGET` runs, on a manager: a command of `python -m swarm`. Raises SwarmFailed."""
+        """Run the `python -m swarm` command behind `make TARGET` on a manager. Raise `SwarmFailed` if it fails."""
         engine = self.bed.hosts[host] if host else self.manager
         environment = {
             "DOCKER": DOCKER,
@@ -83,8 +85,8 @@ class Stack:
         return run(words, timeout=timeout, env=environment)
 
     def prepare(self) -> None:
-        """Labels, passwords and, for TLS, certificates."""
-        # A task that Swarm has replaced is kept with its output, which has the traces of what it ran.
+        """Create the labels, the passwords and, if TLS is enabled, the certificates."""
+        # Keep replaced Swarm tasks, because their output contains the traces of the tasks that they ran.
         self.manager.docker("swarm", "update", "--task-history-limit", "100")
         self.make("label")
         self.make("secrets", "--env", str(self._env))
@@ -97,7 +99,7 @@ class Stack:
         self.passwords = {key.removesuffix("_password"): values[name] for name, key in PASSWORDS.items()}
 
     def pull(self, tag: str = "") -> None:
-        """Have every host's images on it, so that what is measured later is not the network."""
+        """Pull the images on every host in advance, so that measurements exclude download time."""
 
         def pull(engine: Engine) -> None:
             names = ["fogactors-rabbitmq", "fogactors-redis"] if engine.name in BROKERS.values() else []
@@ -108,26 +110,26 @@ class Stack:
             list(pool.map(pull, self.bed.hosts.engines.values()))
 
     def deploy(self, tag: str = "") -> None:
-        """Returns when docker has taken it, not when it is up. `tag`: of other images than before."""
+        """Deploy the stack without waiting for it to start. Pass `tag` to switch to different images."""
         self.tag = tag or self.tag
         self.make("deploy", "--env", str(self._env), "--certs", str(self.certs), "--wait", "0")
 
     def update(self, tag: str) -> str:
-        """Bring all services to the images with another tag; what the command said."""
+        """Update all services to the images with another tag, and return the command's output."""
         said = self.make("update", "--env", str(self._env), "--certs", str(self.certs), tag=tag, timeout=900)
         self.tag = tag
         return said
 
     def renew(self, *names: str) -> None:
-        """New passwords for these variables, and an update that brings them."""
+        """Generate new passwords for these variables, and roll them out with an update."""
         self.make("secrets", "--env", str(self._env), *(word for name in names for word in ("--renew", name)))
         self._read_passwords()
         self.update(self.tag)
 
-    # What can be seen of it.
+    # Methods that observe the stack.
 
     def api(self, path: str, broker: str | None = None, *, method: str = "GET", body: str | None = None) -> Any:
-        """The management API of one broker, or of the first that answers. Raises SwarmFailed."""
+        """Call the management API of `broker`, or of the first that responds. Raise `SwarmFailed` if none does."""
         for name in (broker,) if broker else tuple(BROKERS):
             engine = self.bed.hosts[BROKERS[name]]
             connection = self._connection(engine.address, _MANAGEMENT[name])
@@ -146,7 +148,7 @@ class Stack:
         raise SwarmFailed(f"no broker answers /api{path}")
 
     def console(self, path: str, token: str = "") -> str:
-        """Sign in to the console and return a page; empty if it refuses or does not answer."""
+        """Sign in to the console and return a page, or an empty string if the login or connection fails."""
         for host in self.hosts_of("console"):
             with closing(self._connection(self.bed.hosts[host].address, CONSOLE_PORT)) as connection, suppress(OSError):
                 form = urlencode({"password": token or self.passwords["console_token"]})
@@ -161,12 +163,15 @@ class Stack:
         if not self.tls:
             return http.client.HTTPConnection(address, port, timeout=_ASK_S)
         context = ssl.create_default_context(cafile=str(self.certs / "ca.crt"))
-        context.check_hostname = False  # it is for the names in the stack's network, and an address of a host is asked
+        context.check_hostname = False  # The certificate lists service names, but we connect by IP address.
         return http.client.HTTPSConnection(address, port, timeout=_ASK_S, context=context)
 
     def problems(self, *, consumers: bool = True) -> list[str]:
-        """What is missing for a whole cluster: three members in the view of each, all replicas, and of each task queue
-        a consumer of the executor whose tier it is of: one that only helps may hide one that did not come back."""
+        """Return the reasons why the cluster is not fully healthy.
+
+        Every broker must see three members, and all replicas must be online. Each task queue must have a consumer from
+        its own tier's executor, because an executor helping from another tier could hide one that did not recover.
+        """
         found: list[str] = []
         for broker in BROKERS:
             try:
@@ -192,7 +197,7 @@ class Stack:
         return found
 
     def wait_whole(self, timeout: float) -> None:
-        """Raises SwarmFailed with what is missing after so many seconds."""
+        """Wait until the cluster is healthy. Raise `SwarmFailed` with the remaining problems on a timeout."""
         problems = ["nobody looked"]
 
         def whole() -> bool:
@@ -208,7 +213,7 @@ class Stack:
             raise SwarmFailed(f"{error}: {'; '.join(problems[:6])}\n{self._evidence()}") from None
 
     def ask_versions(self) -> dict[str, str]:
-        """What the servers and the engines say that they are."""
+        """Return the versions that RabbitMQ, Redis and Docker report."""
         [redis] = [line.split(":")[1] for line in self.redis("info", "server").split() if line.startswith("redis_v")]
         engine = self.manager.docker("version", "--format", "{{.Server.Version}}").strip()
         return {"rabbitmq": self.api("/overview")["rabbitmq_version"], "redis": redis, "docker": engine}
@@ -217,26 +222,29 @@ class Stack:
         return {exchange["name"] for exchange in self.api(f"/exchanges/{VHOST}")}
 
     def hosts_of(self, service: str) -> list[str]:
-        """Where its tasks run, as Swarm says."""
+        """Return the hosts on which Swarm reports running tasks of the service."""
         form = "{{.Node}} {{.CurrentState}}"
         words = ("service", "ps", "--filter", "desired-state=running", "--format", form, f"{NAME}_{service}")
         lines = [line.split() for line in self.manager.docker(*words).splitlines()]
         return [host for host, state, *_ in lines if state == "Running"]
 
     def states_of(self, service: str) -> list[str]:
-        """Of those of its tasks that Swarm has not seen end: `Running 5 seconds ago`."""
+        """Return the states of the service's unfinished tasks, such as `Running 5 seconds ago`."""
         words = ("service", "ps", "--format", "{{.CurrentState}}", f"{NAME}_{service}")
         return [line for line in self.manager.docker(*words).splitlines() if not line.startswith(_ENDED)]
 
     def wait_settled(self, timeout: float) -> None:
-        """Until every task that should run does, and every other has ended. A host that was away is told what is to
-        end there once its engine has found the swarm again: a broker there serves for half a minute before."""
+        """Wait until every Swarm task has reached its desired state.
+
+        A reconnected host learns which tasks to stop only after its engine rejoins the swarm. Until then, its broker
+        keeps serving for about half a minute.
+        """
         form = "{{.DesiredState}} {{.CurrentState}} {{.Name}}"
 
         def settled() -> bool:
             try:
                 lines = self.manager.docker("stack", "ps", "--format", form, NAME).splitlines()
-            except SwarmFailed:  # it may be without a leader
+            except SwarmFailed:  # The swarm may have no leader.
                 return False
             tasks = [line.split()[:2] for line in lines]
             return all(state == wanted if wanted == "Running" else state in _ENDED for wanted, state in tasks)
@@ -247,8 +255,10 @@ class Stack:
         return self.manager.docker("stack", "services", "--format", "{{.Image}}", NAME).split()
 
     def runs(self, tag: str) -> bool:
-        """Whether every service has a task that should run and does, on an image with this tag. One that waits for the
-        old to end is not listed yet."""
+        """Return whether every service has a running task that uses an image with this tag.
+
+        Swarm does not list a new task while it is waiting for the old one to stop.
+        """
         form = "{{.Image}} {{.CurrentState}}"
         words = ("stack", "ps", "--filter", "desired-state=running", "--format", form, NAME)
         tasks = [line.split() for line in self.manager.docker(*words).splitlines()]
@@ -256,7 +266,7 @@ class Stack:
         return there and all(image.endswith(f":{tag}") and state == "Running" for image, state, *_ in tasks)
 
     def services(self) -> str:
-        """One line for each task that should run, with what it says of itself."""
+        """Return a line with the state and error of each task that should be running."""
         form = "{{.Name}} {{.Node}} {{.CurrentState}} {{.Error}}"
         return self.manager.docker("stack", "ps", "--filter", "desired-state=running", "--format", form, NAME)
 
@@ -265,7 +275,7 @@ class Stack:
         return run((DOCKER, "--host", self.manager.socket, *command), timeout=30)
 
     def _evidence(self) -> str:
-        """What the stack says of itself, for a test that failed."""
+        """Return task states and recent logs to help diagnose a failed test."""
         parts = [self.services()]
         for service in (*BROKERS, "redis", "fog-node-1", "dlq-reaper"):
             with suppress(SwarmFailed):
@@ -273,7 +283,7 @@ class Stack:
         return "\n".join(parts)
 
     def container(self, service: str, host: str) -> str:
-        """The id of the service's running container on a host. Raises SwarmFailed where there is none."""
+        """Return the ID of the service's running container on a host. Raise `SwarmFailed` if there is none."""
         label = f"label=com.docker.swarm.service.name={NAME}_{service}"
         found = self.bed.hosts[host].docker("ps", "--quiet", "--filter", label).split()
         if not found:
@@ -281,14 +291,14 @@ class Stack:
         return found[0]
 
     def wipe(self, broker: str) -> None:
-        """The files of a broker's volume are gone. It must not run, nor be started meanwhile."""
+        """Empty a broker's volume. The broker must stay stopped during this call."""
         engine = self.bed.hosts[BROKERS[broker]]
         data = engine.volume(f"{NAME}_{broker}-data")
         entries = list(data.iterdir())
         if not entries:
             raise SwarmFailed(f"{broker} has no data in {data.name}")
         for entry in entries:
-            # A tree takes a while to remove, which is no part of the fault.
+            # Rename instead of deleting, so that the time to delete the files is not measured.
             entry.rename(data.with_name(f"gone-{secrets.token_hex(4)}"))
         (data / "mnesia").mkdir()
         for folder in (data, data / "mnesia"):
@@ -299,28 +309,28 @@ class Stack:
         self.manager.docker("service", "scale", "--detach", *counts)
 
     def redis(self, *command: str) -> str:
-        """A command to Redis as its administrator. Raises SwarmFailed, also for an error as the answer: it may load."""
+        """Run a Redis command as the administrator. Raise `SwarmFailed` on failure, even for a reply like LOADING."""
         engine = self.bed.hosts["manager1"]
         login = ("--user", "redis", "--pass", self.passwords["redis"], "--no-auth-warning")
         program = ("sh", "-c", 'exec redis-cli -e ${REDIS_CLI_OPTIONS:-} "$@"', "sh", *login, *command)
         return engine.docker("exec", self.container("redis", "manager1"), *program, timeout=15).strip()
 
     def in_broker(self, *command: str) -> str:
-        """A program in the container of rabbitmq1. Raises SwarmFailed."""
+        """Run a program in the rabbitmq1 container. Raise `SwarmFailed` if it fails."""
         host = BROKERS["rabbitmq1"]
         return self.bed.hosts[host].docker("exec", self.container("rabbitmq1", host), *command, timeout=30)
 
     def said(self, service: str, since: float) -> list[str]:
-        """What a service has printed since then (seconds since the epoch)."""
+        """Return the lines that a service has printed since `since`, a Unix timestamp."""
         at = datetime.fromtimestamp(since, UTC).isoformat()
         command = ("service", "logs", "--raw", "--since", at, f"{NAME}_{service}")
-        # It fails while a task waits for its place, and waits for ever for the log of a task that was lost with its
-        # host; it has printed what there is by then.
+        # The command fails while a task is waiting to be scheduled, and hangs on the log of a task whose host was lost.
+        # In both cases, it has already printed the available output.
         program = ("sh", "-c", 'timeout 20 "$@" 2>&1 || true', "sh", DOCKER, "--host", self.manager.socket, *command)
         return run(program, timeout=30).splitlines()
 
     def events(self, service: str, since: float) -> list[dict[str, Any]]:
-        """What a role of ours has logged since then."""
+        """Return the structured events that a fogactors service has logged since `since`."""
         found: list[dict[str, Any]] = []
         for line in self.said(service, since):
             with suppress(ValueError):
@@ -328,7 +338,7 @@ class Stack:
         return [each for each in found if "event" in each]
 
     def heard_down(self, node: str, since: float) -> dict[str, float]:
-        """How the other brokers noticed that a node is down, and the seconds until the last of them did."""
+        """Return each way in which the other brokers detected the node's failure, with the longest delay in seconds."""
         pattern = re.compile(rf"(\S+ \S+) \[\w+\] \S+ node '?rabbit@{node}'? down: (\w+)")
         heard: dict[str, float] = {}
         for broker in BROKERS:
@@ -340,7 +350,7 @@ class Stack:
         return heard
 
     def traces(self, load: str) -> Iterator[tuple[int, float]]:
-        """Each run of a task of this load, number and time, from what the engines keep of the executors' output."""
+        """Yield the task number and time of each run in this load, read from the executors' container logs."""
         start = f'{{"log":"{TRACE} {load} '
         for engine in self.bed.hosts.engines.values():
             for path in engine.logs():

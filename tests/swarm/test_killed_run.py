@@ -1,4 +1,4 @@
-"""A run that is killed leaves no process behind, and the next one removes its files."""
+"""A killed run leaves no processes behind, and the next run removes its files."""
 
 import json
 import signal
@@ -26,7 +26,7 @@ time.sleep(600)
 """
 
 
-def test_a_killed_run_leaves_no_process_and_the_next_one_removes_its_files(tmp_path: Path) -> None:
+def test_killed_run_leaves_no_processes_and_sweep_removes_files(tmp_path: Path) -> None:
     try:
         require()
     except ServiceUnavailable as error:

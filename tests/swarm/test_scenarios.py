@@ -1,8 +1,12 @@
-"""The failover scenarios on the real stack, under load, with an account of every confirmed task.
+"""Failover scenarios that run on the real stack under load and account for every confirmed task.
 
-Each leaves a row in failover.json (see failover.py). FOG_SWARM_RATE: tasks per second, by default 500, which is more
-than two cores run: what is marked `overload` is for that rate too. FOG_SWARM_RABBITMQ: the brokers' version,
-FOG_SWARM_TLS=on: all of it with TLS; `make failover` runs what matters there.
+Each scenario records a row in failover.json (see failover.py). `make failover` runs the relevant combinations of these
+environment variables:
+
+- FOG_SWARM_RATE sets the tasks per second. The default of 500 is more than two cores can process. Tests marked
+  `overload` are also meant to run at that rate.
+- FOG_SWARM_RABBITMQ sets the broker version.
+- FOG_SWARM_TLS=on enables TLS throughout the stack.
 """
 
 import json
@@ -42,13 +46,13 @@ FAULT_S = 60.0
 LEASE_S = 15.0
 """[cluster] lease_s"""
 WORKER_MB = 40
-"""What a worker process takes before its task takes anything."""
+"""The memory that a worker process uses before its task allocates any."""
 SERVES_S = 10.0
-"""What serves all through a fault of a minute is silent for less, on two cores that run five hosts."""
+"""The longest allowed pause for a service that stays available during a fault, with five hosts on two cores."""
 
 
 @pytest.mark.versions
-def test_a_cold_start_is_whole_in_three_minutes(stack: Stack) -> None:
+def test_cold_start_completes_within_three_minutes(stack: Stack) -> None:
     figures = {WHOLE: round(stack.cold_start_s, 1), ABOVE_BASE: above_base_mb(stack.bed, stack.tag)}
     must = {WHOLE: 180.0, ABOVE_BASE: 150.0}
     failover.record("cold start", SERVERS, SEED, 0, figures, versions=stack.versions, must=must)
@@ -59,14 +63,14 @@ def test_a_cold_start_is_whole_in_three_minutes(stack: Stack) -> None:
     assert failover.missed(figures, must) == {}
 
 
-def test_the_console_shows_the_cluster_and_its_executors_after_a_login(stack: Stack) -> None:
+def test_console_shows_cluster_and_executors_after_login(stack: Stack) -> None:
     assert stack.console("/cluster", token="wrong") == ""
     for path, text in (("/cluster", ">leader</span>"), ("/workers", "tier-executor-heavy</a>")):
         wait_for(f"{text} on {path}", lambda: text in stack.console(path), timeout=60)  # noqa: B023
     assert "Cannot update" not in stack.console("/tasks")
 
 
-def test_two_tasks_that_fill_their_tier_run_at_once_and_the_kernel_kills_none(stack: Stack) -> None:
+def test_concurrent_tasks_can_use_all_tier_memory(stack: Stack) -> None:
     share_mb = {tier.name: tier.memory_mb // tier.slots for tier in Settings().tiers}["heavy"]
     args = json.dumps({"mb": share_mb - WORKER_MB, "folder": "/tmp/fill", "together": 2})
     submit = ("submit", "swarm.fill", "--import", LOAD_MODULES, "--args", args, "--timeout", "120")
@@ -79,11 +83,11 @@ def test_two_tasks_that_fill_their_tier_run_at_once_and_the_kernel_kills_none(st
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rate", [100.0, 200.0, 300.0, 500.0])
-def test_a_load_without_a_fault(stack: Stack, rate: float) -> None:
-    """For a minute: which rate these machines carry, so that one knows what a scenario at another rate says."""
+def test_baseline_load_has_no_publish_errors(stack: Stack, rate: float) -> None:
+    """Measure the throughput for a minute without faults, as a baseline for the other scenarios."""
     with scenario(stack, f"no fault, {rate:g} tasks/s", rate) as it:
         it.strike()
-        time.sleep(FAULT_S)  # the length of the measurement
+        time.sleep(FAULT_S)  # The duration of the measurement.
         it.wait_whole(30)
         ran = sum(it.at <= at <= it.whole_at for _, at in stack.traces(it.load.folder.name))
         it.figures["tasks run a second"] = round(ran / (it.whole_at - it.at), 1)
@@ -91,7 +95,7 @@ def test_a_load_without_a_fault(stack: Stack, rate: float) -> None:
 
 
 @pytest.mark.slow
-def test_the_main_job_runs_on_the_swarm(stack: Stack) -> None:
+def test_demo_job_runs_on_swarm(stack: Stack) -> None:
     began = time.monotonic()
     said = json.loads(run_client(stack, "demo", "--no-workers", "--no-live", "--json", timeout=600))
     figures = {name: said[name] for name in ("files", "tasks", "succeeded", "failed", "lost", "tasks_per_s")}
@@ -105,8 +109,8 @@ def test_the_main_job_runs_on_the_swarm(stack: Stack) -> None:
 @pytest.mark.slow
 @pytest.mark.versions
 @pytest.mark.parametrize("time_of_five", range(1, 6))
-def test_a_killed_node_comes_back_and_nothing_is_lost(stack: Stack, time_of_five: int) -> None:
-    """Five times: how soon the first confirm comes depends on what the node led."""
+def test_killed_node_recovers_without_losing_tasks(stack: Stack, time_of_five: int) -> None:
+    """This runs five times, because the time to the first confirm depends on which queues the node was leading."""
     broker = random.Random(SEED + time_of_five).choice(list(BROKERS))
     with scenario(stack, f"one node killed {time_of_five}", must={WHOLE: 45, FIRST_CONFIRM: 5}) as it:
         it.figures["node"] = broker
@@ -118,7 +122,7 @@ def test_a_killed_node_comes_back_and_nothing_is_lost(stack: Stack, time_of_five
 
 @pytest.mark.overload
 @pytest.mark.slow
-def test_when_the_master_is_killed_another_takes_its_lease(stack: Stack) -> None:
+def test_another_node_takes_lease_of_killed_master(stack: Stack) -> None:
     master = stack.redis("get", MASTER)
     with scenario(stack, "the master killed", must={"another master, s": LEASE_S + 10, WHOLE: 45}) as it:
         it.strike()
@@ -130,7 +134,7 @@ def test_when_the_master_is_killed_another_takes_its_lease(stack: Stack) -> None
 
 @pytest.mark.overload
 @pytest.mark.parametrize("time_of_five", [1, *(pytest.param(n, marks=pytest.mark.slow) for n in range(2, 6))])
-def test_all_three_killed_at_once_come_back_with_all_that_was_confirmed(stack: Stack, time_of_five: int) -> None:
+def test_killing_all_brokers_loses_no_confirmed_tasks(stack: Stack, time_of_five: int) -> None:
     order = random.Random(SEED + time_of_five)
     with scenario(stack, f"all three killed {time_of_five}", must={WHOLE: 120}) as it:
         it.strike()
@@ -142,13 +146,13 @@ def test_all_three_killed_at_once_come_back_with_all_that_was_confirmed(stack: S
 
 @pytest.mark.overload
 @pytest.mark.slow
-def test_with_the_majority_down_nothing_is_destroyed_and_one_that_returns_heals_it(stack: Stack) -> None:
+def test_quorum_loss_destroys_nothing_and_recovers_after_restart(stack: Stack) -> None:
     with scenario(stack, "the majority down for a minute") as it:
         it.strike()
         with kept_down(stack, "rabbitmq2", "rabbitmq3"):
             told = wait_for("quorum_lost", lambda: quorum_lost(stack, it.at), timeout=FAULT_S)
             it.figures["quorum_lost"] = told
-            time.sleep(max(0.0, it.at + FAULT_S - time.time()))  # the length of the fault
+            time.sleep(max(0.0, it.at + FAULT_S - time.time()))  # The duration of the fault.
             stack.scale(1, "rabbitmq2")
             back = time.time()
             it.load.wait_confirmed(1, timeout=120)
@@ -160,7 +164,7 @@ def test_with_the_majority_down_nothing_is_destroyed_and_one_that_returns_heals_
 
 
 def quorum_lost(stack: Stack, since: float) -> str:
-    """The nodes that a sentinel names."""
+    """Return the nodes that the sentinel reported as down when quorum was lost."""
     for event in stack.events("rabbitmq1", since):
         if event["event"] == "ClusterChanged" and event["condition"] == "quorum_lost" and event["active"]:
             return event["detail"]
@@ -171,7 +175,7 @@ def quorum_lost(stack: Stack, since: float) -> str:
 @pytest.mark.slow
 @pytest.mark.versions
 @pytest.mark.parametrize("broker", ["rabbitmq3", "rabbitmq1"])
-def test_a_node_whose_volume_is_wiped_becomes_a_member_again(stack: Stack, broker: str) -> None:
+def test_wiped_node_rejoins_cluster(stack: Stack, broker: str) -> None:
     with scenario(stack, f"volume of {broker} wiped", must={WHOLE: 90}) as it:
         it.strike()
         with kept_down(stack, broker):
@@ -181,12 +185,12 @@ def test_a_node_whose_volume_is_wiped_becomes_a_member_again(stack: Stack, broke
 
 @pytest.mark.overload
 @pytest.mark.slow
-def test_a_node_wiped_while_another_is_down_waits_for_it(stack: Stack) -> None:
-    must = {"whole after the other was started, s": 120}  # two that boot, one after the other
+def test_wiped_node_waits_for_unavailable_peer(stack: Stack) -> None:
+    must = {"whole after the other was started, s": 120}  # Two nodes boot in sequence.
     with scenario(stack, "volume of rabbitmq2 wiped while rabbitmq3 was down", must=must) as it:
         it.strike()
         with kept_down(stack, "rabbitmq3"):
-            it.load.wait_confirmed(int(5 * min(RATE, 100)), timeout=60)  # which rabbitmq3 does not have
+            it.load.wait_confirmed(int(5 * min(RATE, 100)), timeout=60)  # rabbitmq3 misses these tasks.
             with kept_down(stack, "rabbitmq2"):
                 stack.wipe("rabbitmq2")
             wait_for("the wait of the blank node", lambda: waits_for(it.planned("rabbitmq2")), timeout=90)
@@ -205,13 +209,13 @@ def waits_for(planned: list[dict[str, str]]) -> bool:
 
 @pytest.mark.overload
 @pytest.mark.slow
-def test_messages_flow_while_redis_is_away_for_a_minute(stack: Stack) -> None:
+def test_messages_flow_during_redis_outage(stack: Stack) -> None:
     must = {"heartbeats after Redis, s": 10, FIRST_CONFIRM: 5, NO_RUN: 5}
     with scenario(stack, "Redis killed, away for a minute", must=must) as it:
         it.strike()
         kill_container(stack.bed.hosts["manager1"], stack.container("redis", "manager1"))
         stack.scale(0, "redis")
-        time.sleep(FAULT_S)  # the length of the fault, not a wait for anything
+        time.sleep(FAULT_S)  # The duration of the fault.
         again = time.time()
         stack.scale(1, "redis")
         wait_for("Redis", lambda: from_redis(stack, "ping") == "PONG", timeout=60)
@@ -221,12 +225,12 @@ def test_messages_flow_while_redis_is_away_for_a_minute(stack: Stack) -> None:
 
 @pytest.mark.overload
 @pytest.mark.slow
-def test_a_node_cut_off_for_a_minute_is_in_one_cluster_again(stack: Stack) -> None:
+def test_partitioned_node_rejoins_cluster(stack: Stack) -> None:
     must = {"one cluster after healing, s": 30, FIRST_CONFIRM: SERVES_S}
     with scenario(stack, "one node's traffic cut for a minute", must=must) as it:
         it.strike()
         with overlay_cut(stack.bed.hosts, BROKERS["rabbitmq2"]):
-            time.sleep(FAULT_S)  # the length of the fault, not a wait for anything
+            time.sleep(FAULT_S)  # The duration of the fault.
         healed = time.time()
         it.wait_whole(120)
         it.figures["one cluster after healing, s"] = round(it.whole_at - healed, 1)
@@ -234,7 +238,7 @@ def test_a_node_cut_off_for_a_minute_is_in_one_cluster_again(stack: Stack) -> No
 
 @pytest.mark.overload
 @pytest.mark.slow
-def test_a_host_without_its_link_is_done_without(stack: Stack) -> None:
+def test_stack_keeps_serving_while_host_is_disconnected(stack: Stack) -> None:
     [reaper], [sink] = stack.hosts_of("dlq-reaper"), stack.hosts_of("metrics-sink")
     host = next(name for name in (reaper, sink, "manager3") if name != "manager1")
     moving = [name for name, at in (("dlq-reaper", reaper), ("metrics-sink", sink)) if at == host]
@@ -245,9 +249,9 @@ def test_a_host_without_its_link_is_done_without(stack: Stack) -> None:
         with link_down(stack.bed.hosts, host):
             for service in moving:
                 wait_for(f"{service} elsewhere", lambda: host not in stack.hosts_of(service), timeout=FAULT_S)  # noqa: B023
-            time.sleep(max(0.0, it.at + FAULT_S - time.time()))  # the length of the fault
+            time.sleep(max(0.0, it.at + FAULT_S - time.time()))  # The duration of the fault.
         back = time.time()
-        stack.wait_settled(240)  # it ends what it has given up there, the broker too, and starts it anew
+        stack.wait_settled(240)  # Swarm stops and restarts the host's old tasks, including the broker.
         it.wait_whole(240)
         it.figures["whole after the link, s"] = round(it.whole_at - back, 1)
 
@@ -255,20 +259,20 @@ def test_a_host_without_its_link_is_done_without(stack: Stack) -> None:
 @pytest.mark.overload
 @pytest.mark.slow
 @pytest.mark.parametrize("time_of_three", [1, 2, 3])
-def test_the_host_of_rabbitmq1_and_redis_is_lost_for_a_minute(stack: Stack, time_of_three: int) -> None:
-    """Three times: how soon the others find Redis depends on what the engines have told each other."""
+def test_stack_survives_outage_of_rabbitmq1_and_redis_host(stack: Stack, time_of_three: int) -> None:
+    """This runs three times, because the time to find Redis depends on what the engines have already exchanged."""
     must = {"coordination after the host, s": 10, FIRST_CONFIRM: SERVES_S, NO_RUN: SERVES_S}
     with scenario(stack, f"host of rabbitmq1 and Redis lost for a minute {time_of_three}", must=must) as it:
         it.strike()
         with powered_off(stack.bed.hosts, "manager1"):
-            time.sleep(max(0.0, it.at + FAULT_S - time.time()))  # the length of the fault
+            time.sleep(max(0.0, it.at + FAULT_S - time.time()))  # The duration of the fault.
             again = time.time()
         it.figures["coordination after the host, s"] = round(wait_coordination(stack, 2, again, 120), 1)
         it.figures[WHOLE] = round(it.wait_whole(240), 1)
 
 
 @pytest.mark.slow
-def test_a_copy_brings_back_what_redis_and_the_broker_had(stack: Stack) -> None:
+def test_backup_restores_redis_and_broker_state(stack: Stack) -> None:
     folder, exchange = stack.bed.folder / "copy", f"/exchanges/{VHOST}/kept.by.a.copy"
     stack.redis("set", "fog:kept", "before")
     stack.api(exchange, method="PUT", body='{"type":"topic","durable":true}')
@@ -284,7 +288,7 @@ def test_a_copy_brings_back_what_redis_and_the_broker_had(stack: Stack) -> None:
 
 
 @pytest.mark.slow
-def test_an_update_of_everything_fails_nothing(stack: Stack) -> None:
+def test_rolling_update_causes_no_failures(stack: Stack) -> None:
     tag = f"{stack.tag}-next"
     retag(stack.bed, stack.tag, tag)
     stack.pull(tag)
@@ -298,10 +302,11 @@ def test_an_update_of_everything_fails_nothing(stack: Stack) -> None:
 
 
 @pytest.mark.slow
-def test_a_raw_deploy_of_everything_loses_nothing(stack: Stack) -> None:
-    """`docker stack deploy`, which changes the three brokers and Redis in the same second: the brokers take turns. It
-    is no silent update: who connects anew finds none of them for half a minute, as if Swarm withdrew the name of a task
-    that is told to stop.
+def test_simultaneous_update_loses_no_tasks(stack: Stack) -> None:
+    """A plain `docker stack deploy` updates all three brokers and Redis at once, but the brokers stop in turn.
+
+    The update is disruptive: new connections find no broker for half a minute, apparently because Swarm removes a
+    task's DNS name as soon as the task is told to stop.
     """
     tag = f"{stack.tag}-raw"
     retag(stack.bed, stack.tag, tag)
@@ -317,13 +322,13 @@ def test_a_raw_deploy_of_everything_loses_nothing(stack: Stack) -> None:
 
 
 def stop_of(stack: Stack, broker: str, since: float) -> dict[str, str]:
-    """How its sentinel came to its turn to stop, and whether some queue still needed it then."""
+    """Return how the broker's sentinel acquired its turn to stop, and whether any queue still needed the broker."""
     stops = [event for event in stack.events(broker, since) if event["event"] == "ShutdownStep"]
     return {event["step"]: event["outcome"] for event in stops if event["step"] in ("turn", "quorum without us")}
 
 
 @pytest.mark.slow
-def test_new_passwords_reach_everything_and_lose_nothing(stack: Stack) -> None:
+def test_password_rotation_applies_without_losing_tasks(stack: Stack) -> None:
     with scenario(stack, "new passwords by an update", again=True) as it:
         it.strike()
         stack.renew("MQ_NODE1_PASS", "MQ_NODE3_PASS", "FOG_SENTINEL_PASS", "FOG_REAPER_PASS", "FOG_METRICS_PASS")

@@ -1,4 +1,4 @@
-"""The hosts are hosts: a Swarm spans them, they pull, they can be cut off and lose power, and nothing stays behind."""
+"""The simulated hosts form a Swarm, pull images, and support network and power failures."""
 
 import os
 from pathlib import Path
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.swarm, pytest.mark.slow]
 
 @pytest.fixture(scope="module")
 def store(bed: Testbed) -> str:
-    """A Redis on worker1, in an overlay network of the Swarm; the name of its image."""
+    """Start Redis on worker1 in an overlay network, and return its image name."""
     image = bed.push(ensure_base(bed.builder, "redis"), "stand-in/redis:test")
     manager = bed.hosts["manager1"]
     manager.docker("network", "create", "--driver", "overlay", "--attachable", "lab")
@@ -30,7 +30,7 @@ def store(bed: Testbed) -> str:
 
 
 def ping(engine: Engine, image: str) -> bool:
-    """Whether a container on the host reaches the store by its name."""
+    """Return whether a container on the host can reach the store by name."""
     command = ("sh", "-c", "timeout 4 redis-cli -h store ping")
     try:
         return "PONG" in engine.docker("run", "--rm", "--network", "lab", image, *command, timeout=90)
@@ -42,24 +42,24 @@ def state(bed: Testbed, name: str) -> str:
     return bed.hosts["manager2"].docker("node", "inspect", "--format", "{{.Status.State}}", name).strip()
 
 
-def test_the_five_are_one_swarm_of_three_managers(bed: Testbed) -> None:
+def test_five_hosts_form_swarm_with_three_managers(bed: Testbed) -> None:
     nodes = bed.hosts["manager3"].docker("node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}").splitlines()
     assert sorted(line.split()[0] for line in nodes) == ["manager1", "manager2", "manager3", "worker1", "worker2"]
     assert sum("Leader" in line or "Reachable" in line for line in nodes) == 3
 
 
-def test_each_host_answers_what_the_doctor_asks(bed: Testbed) -> None:
+def test_each_host_responds_to_doctor(bed: Testbed) -> None:
     image = bed.push(ensure_base(bed.builder, "python"), "stand-in/python:test")
     docker = Docker(DOCKER, {**os.environ, "DOCKER_HOST": bed.hosts["manager1"].socket})
     names = {"manager1", "manager2", "manager3", "worker1", "worker2"}
-    answers = ask_hosts(docker, image, names, [7946, 5672])  # the first is Swarm's own
+    answers = ask_hosts(docker, image, names, [7946, 5672])  # Swarm itself listens on the first port.
     assert answers.keys() == names
     assert {answer.taken for answer in answers.values()} == {(7946,)}
     assert all(answer.disk_free_mb > 0 for answer in answers.values())
 
 
-def test_a_service_is_reached_by_name_across_hosts_until_the_overlay_is_cut(bed: Testbed, store: str) -> None:
-    # A name that is new takes a moment to be known on every host.
+def test_service_is_reachable_across_hosts_unless_overlay_is_cut(bed: Testbed, store: str) -> None:
+    # A new name takes a moment to propagate to every host.
     wait_for("the store's name", lambda: ping(bed.hosts["manager2"], store), timeout=30)
     with overlay_cut(bed.hosts, "manager2"):
         assert not ping(bed.hosts["manager2"], store)
@@ -68,13 +68,13 @@ def test_a_service_is_reached_by_name_across_hosts_until_the_overlay_is_cut(bed:
     wait_for("the healed overlay", lambda: ping(bed.hosts["manager2"], store), timeout=30)
 
 
-def test_a_host_without_its_link_is_down_and_comes_back(bed: Testbed) -> None:
+def test_disconnected_host_goes_down_and_recovers(bed: Testbed) -> None:
     with link_down(bed.hosts, "worker2"):
         wait_for("Swarm's notice", lambda: state(bed, "worker2") == "down", timeout=60)
     wait_for("worker2", lambda: state(bed, "worker2") == "ready", timeout=60)
 
 
-def test_a_power_cut_ends_all_that_ran_and_keeps_the_disk(bed: Testbed, store: str) -> None:
+def test_power_cut_kills_processes_and_preserves_disk(bed: Testbed, store: str) -> None:
     engine = bed.hosts["worker1"]
     before = engine.docker("image", "ls", "--quiet")
     pids = container_pids(engine)
@@ -85,7 +85,7 @@ def test_a_power_cut_ends_all_that_ran_and_keeps_the_disk(bed: Testbed, store: s
 
 
 def container_pids(engine: Engine) -> list[int]:
-    """What runs in the host's containers, as this machine numbers it."""
+    """Return the PIDs of the processes in the host's containers, as seen from this machine."""
     groups = Path("/sys/fs/cgroup/pids/fogswarm", engine.name)
     pids = [int(pid) for file in groups.glob("*/cgroup.procs") for pid in file.read_text().split()]
     assert pids

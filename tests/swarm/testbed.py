@@ -1,9 +1,9 @@
-"""The one testbed of this machine: what a killed run left is removed, images are built, the hosts run, all of it ends.
+"""This machine's single testbed, which cleans up after killed runs, builds images, and starts and stops the hosts.
 
-~/.cache/fogactors/swarm/lock       held by the run that is on
-~/.cache/fogactors/swarm/run        this run's files; gone when it ends
-~/.cache/fogactors/swarm/builder    images and layers, kept so that a second run builds only what has changed
-~/.cache/fogactors/swarm/registry   what the hosts pull, kept for the same reason
+~/.cache/fogactors/swarm/lock       Held by the current run
+~/.cache/fogactors/swarm/run        The current run's files, removed when it finishes
+~/.cache/fogactors/swarm/builder    Images and layers, kept so that later runs rebuild only what has changed
+~/.cache/fogactors/swarm/registry   The images that the hosts pull, kept for the same reason
 """
 
 import fcntl
@@ -27,9 +27,9 @@ _LOCK_S = 1800
 
 
 class Testbed:
-    """`hosts` and the engine that builds images (`builder`); `push` gives an image to the hosts' registry."""
+    """The simulated `hosts` and the `builder` engine, which builds images and pushes them to the hosts' registry."""
 
-    __test__ = False  # not a class of tests
+    __test__ = False  # Prevent pytest from collecting this class.
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder / "run"
@@ -37,7 +37,7 @@ class Testbed:
         self.hosts = Hosts(self.folder, folder / "registry")
 
     def push(self, image: str, name: str) -> str:
-        """Tag a built image as REGISTRY/name and push it; the name that hosts pull. Raises SwarmFailed."""
+        """Tag an image as REGISTRY/name, push it, and return that name. Raise `SwarmFailed` if this fails."""
         target = f"{REGISTRY}/{name}"
         self.builder.docker("tag", image, target)
         self.builder.docker("push", "--quiet", target, timeout=_PUSH_S)
@@ -61,7 +61,7 @@ class Testbed:
 
 @contextmanager
 def testbed() -> Iterator[Testbed]:
-    """Engines on five hosts, not yet a Swarm. Raises ServiceUnavailable where this machine can have none."""
+    """Start five hosts that do not yet form a Swarm. Raise `ServiceUnavailable` if this machine cannot run them."""
     require()
     folder = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "fogactors" / "swarm"
     folder.mkdir(parents=True, exist_ok=True)
@@ -80,7 +80,7 @@ testbed.__test__ = False  # type: ignore[attr-defined]
 
 
 def sweep(run: Path) -> None:
-    """Remove what a killed run left. Its processes have died with it; any that has not is ended here."""
+    """Clean up after a killed run, and kill any of its processes that survived."""
     trees = run / "trees.json"
     if trees.exists():
         for pid, started in json.loads(trees.read_text(encoding="ascii")):
@@ -91,9 +91,9 @@ def sweep(run: Path) -> None:
 
 
 def _remove(folder: Path) -> None:
-    # An engine that was killed a moment ago may still be unmounting what lies below.
+    # An engine that was just killed may still be unmounting filesystems under this directory.
     def gone() -> bool:
-        # Five engines' images: half a million files, of which a program in C removes more in a second.
+        # The images of five engines contain half a million files, which `rm` deletes faster than Python does.
         subprocess.run(("rm", "-rf", str(folder)), capture_output=True, check=False, timeout=_REMOVE_S)
         return not folder.exists()
 

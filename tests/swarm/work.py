@@ -1,4 +1,4 @@
-"""The tasks that run on the stack: that of the load, and one that takes memory."""
+"""The tasks that run on the stack: one for the load generator, and one that allocates memory."""
 
 from __future__ import annotations
 
@@ -9,20 +9,22 @@ from pathlib import Path
 from fogactors import task
 
 TRACE = "ran"
-"""How a trace begins; the load's name and the task's number follow."""
+"""The prefix of a trace line, which is followed by the load's name and the task's number."""
 
 
 @task(name="swarm.touch")
 async def touch(load: str, number: int) -> int:
-    """Leave a trace of this run on standard output, where the engine of its host keeps it. One write, so that no line
-    of the log gets into it."""
+    """Write a trace of this run to standard output, where the host's Docker Engine stores it.
+
+    A single write prevents log lines from interleaving with the trace.
+    """
     os.write(1, f"{TRACE} {load} {number}\n".encode("ascii"))
     return number
 
 
 @task(name="swarm.fill", tier="heavy", process=True, time_limit=90)
 def fill(mb: int, folder: Path, together: int) -> int:
-    """Hold so many MiB until so many tasks of the same container do."""
+    """Hold `mb` MiB of memory until `together` tasks in the same container have done so."""
     held = b"x" * (mb << 20)
     folder.mkdir(exist_ok=True)
     (folder / str(os.getpid())).touch()

@@ -7,7 +7,7 @@ from tests.tasks import fog_tasks
 
 @pytest.fixture(autouse=True)
 def forget() -> Iterator[None]:
-    """Forget what the tasks of the last test did, and release its threads."""
+    """Reset the state recorded by the previous test's tasks, and unblock their threads."""
     fog_tasks.forget()
     yield
     fog_tasks.forget()

@@ -1,7 +1,7 @@
-"""Processes that crash where a schedule says, on the embedded broker and in virtual time.
+"""Simulated processes that crash according to a schedule, using the embedded broker and virtual time.
 
-A schedule is data: the tasks, and the calls to the broker or the store at which each process crashes. `str(schedule)`
-is enough to repeat a run.
+A schedule lists the tasks and the broker or store calls at which each process crashes. `str(schedule)` contains
+everything needed to reproduce a run.
 """
 
 from __future__ import annotations
@@ -40,20 +40,20 @@ ROLE_NAMES = ("tier-executor", "dlq-reaper")
 TIERS = Tiers((Tier("light", cpu=0.5, memory_mb=512, slots=2),))
 EPOCH = datetime(2030, 1, 1, tzinfo=UTC)
 MAX_BODY = 2048
-"""Of the roles' bus: small, so that a body can be too large for a dead letter."""
+"""The body size limit of the roles' bus. It is small so that a body can be too large for a dead letter."""
 DELAYS_S = (1e-6, 1e-6, 0.001, 0.02, 0.3)
-"""How long a call takes: never nothing, or two of them would be told the same time."""
+"""Possible call durations. None is zero, because two calls would then see the same timestamp."""
 MOST_CRASHES = 3
-"""Of a random schedule. With more of them the broker gives a task up, as it must."""
+"""The maximum number of crashes in a random schedule. More would make the broker dead-letter the task."""
 LATEST = 60
-"""Call of a random crash."""
+"""The upper bound on the call number at which a random crash occurs."""
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """An event loop in virtual time. It jumps to the next timer when nothing else is left to do, and a wait without an
-    end fails at once.
+    """An event loop that runs in virtual time.
 
-    This works because the schedules never wait for a socket, a thread or a process.
+    When idle, it jumps to the next timer. A wait that can never finish fails immediately. This works because
+    schedules never wait for a socket, a thread or a process.
     """
 
     def __init__(self) -> None:
@@ -83,10 +83,12 @@ def run_virtual(main: Coroutine[Any, Any, None]) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """A run with crashes.
+    """A description of one run and its crashes.
 
-    `scenes`: the tasks. `crashes`: by role, the calls at which its process crashes, each counted from the last crash.
-    `seed`: determines how long each call takes, and so the order of events; 0: almost no time.
+    Attributes:
+        scenes: The scenes whose tasks are run.
+        crashes: The calls at which each role's process crashes, each counted from the previous crash.
+        seed: Determines the duration of each call, and thus the order of events. With 0, calls take almost no time.
     """
 
     scenes: tuple[str, ...]
@@ -119,7 +121,7 @@ class Schedule:
 
 
 class RecordingKeyspace(KitKeyspace):
-    """A store that counts the results that were written. It notifies of each of them, and of no other."""
+    """A store that counts result writes by counting notifications, which are sent exactly once per write."""
 
     def __init__(self) -> None:
         super().__init__(anyio.current_time)
@@ -132,7 +134,7 @@ class RecordingKeyspace(KitKeyspace):
 
 
 class Partitioned:
-    """A store that is unavailable while `World.cut` says so."""
+    """A store that is unavailable while `World.cut` is true."""
 
     def __init__(self, store: Store, world: World) -> None:
         self._store = store
@@ -150,11 +152,11 @@ class Partitioned:
 
 
 MOST_DELIVERIES = 7
-"""Of a task, by the limit of the broker, which is lower here: where the store is away each of them is played."""
+"""The broker's delivery limit for a task. It is lowered here because each delivery runs during a store outage."""
 
 
 class World:
-    """The state that survives a crash: the broker, the store and the traces of the tasks."""
+    """The state that survives a crash: the broker, the store and the record of task runs."""
 
     def __init__(self, schedule: Schedule, *, dlq: DlqConfig | None = None) -> None:
         self.schedule = schedule
@@ -163,25 +165,25 @@ class World:
         self.attempts: dict[str, int] = {}
         self.crashes = 0
         self.setbacks = 0
-        """What else may make a task run once more: a worker process that died, a refusal, a drain."""
+        """The number of other events that can cause an extra run: worker process crashes, rejections and drains."""
         self.calls: dict[str, list[str]] = {role: [] for role in ROLE_NAMES}
-        """By role, up to a crash."""
+        """The calls that each role made before a crash."""
         self.cut = self.was_cut = False
-        """Whether the store cannot be reached, and ever could not."""
+        """Whether the store is unreachable now, and whether it has been at any point."""
         self.stop: dict[str, anyio.Event] = {}
         self.store: RecordingKeyspace
         self.broker: MemoryBroker
         self.bus: MemoryBus
         self._rng = random.Random(schedule.seed)
         self._over = False
-        """What processes still do then is not part of the schedule."""
+        """Whether the run has finished. Later calls are not part of the schedule."""
 
     def now(self) -> datetime:
         return EPOCH + timedelta(seconds=asyncio.get_running_loop().time())
 
     @asynccontextmanager
     async def open(self) -> AsyncGenerator[None]:
-        """Open the world with one process in each role."""
+        """Start the broker, the store and one process for each role."""
         self.store = RecordingKeyspace()
         async with MemoryBroker().running() as self.broker, anyio.create_task_group() as tasks:
             self.broker.declare(topology())
@@ -215,7 +217,7 @@ class World:
     # -- processes
 
     async def _host(self, role: str) -> None:
-        """Run one process after the other in this role. Each is created anew, so that only `World` survives it."""
+        """Run this role's process, and recreate it after each crash so that only `World` survives."""
         points = list(self.schedule.crashes.get(role, ()))
         calls = 0
 

@@ -1,5 +1,7 @@
-"""The scenes of crash schedules. Each takes another path from the delivery to the settle, and states what must be true
-at its end, wherever a process crashed.
+"""The scenes used in crash schedules.
+
+Each scene takes a different path from delivery to settlement, and specifies what must be true afterward, regardless
+of where a process crashed.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from tests.tasks import crash_tasks as tasks
 from tests.tasks.crash_points import EPOCH, MOST_DELIVERIES, Schedule, World, run_virtual, topology
 
 DEADLINE_S = 800.0
-"""Of a whole schedule. Virtual, so nobody waits for it; records are kept for longer."""
+"""The time limit for a whole schedule, in virtual seconds. It is shorter than the retention of records."""
 
 Act = Callable[[World, list[str]], Awaitable[None]]
 
@@ -41,10 +43,18 @@ async def _nothing(world: World, ids: list[str]) -> None: ...
 
 @dataclass(frozen=True, slots=True)
 class Scene:
-    """`count` tasks that must end in one of `ends`; with none of them the bytes are no task, and must be a dead letter.
-    `most`: runs of one of them without a setback. `setbacks`: what of the scene itself may make one run once more.
-    `generations`: how often it is replayed, and once more. `refused`: queues that refuse, `refusals` times. `during`:
-    what an operator does meanwhile, given the ids."""
+    """A group of tasks and their expected outcome.
+
+    Attributes:
+        ends: The permitted final states. If empty, the message is not a task and must be dead-lettered.
+        count: The number of tasks.
+        most: The maximum number of runs per task when there are no setbacks.
+        generations: The number of replays plus one.
+        setbacks: The number of extra runs that the scene itself can cause.
+        refused: The queues that reject publishes.
+        refusals: How many times those queues reject a publish.
+        during: The operator action to perform during the run. It receives the task IDs.
+    """
 
     task: TaskDef[..., Any] | None = None
     ends: tuple[str, ...] = ("succeeded",)
@@ -66,7 +76,7 @@ class Scene:
         return encode(TaskMessage(id=id_, args=args, max_attempts=self.most // self.generations, **fields))
 
 
-# -- what operators do
+# -- operator actions
 
 
 async def _order(world: World, command: Any, task_id: str | None = None) -> None:
@@ -75,7 +85,7 @@ async def _order(world: World, command: Any, task_id: str | None = None) -> None
 
 
 async def _cancel(world: World, ids: list[str]) -> None:
-    """Cancel as a submitter does: store it, and tell all running executors once."""
+    """Cancel as a submitter does: store the cancellation, then notify all running executors once."""
     await anyio.sleep(0.5)
     for id_ in ids:
         record = TaskResult(task_id=id_, name="", state="cancelled", finished=world.now())
@@ -84,8 +94,9 @@ async def _cancel(world: World, ids: list[str]) -> None:
 
 
 async def _cancel_by_order(world: World, ids: list[str]) -> None:
-    """Tell only the executors, so that one of them must store the result. Repeat it, because the command is lost if the
-    executor crashes.
+    """Notify only the executors, so that one of them must store the result.
+
+    The command is repeated because it is lost if the executor crashes.
     """
     while any(world.store.result(id_) is None for id_ in ids):
         await anyio.sleep(0.5)
@@ -130,7 +141,7 @@ async def _no_result(world: World, ids: list[str]) -> None:
 
 
 async def _lose_queues(world: World, ids: list[str]) -> None:
-    """Delete the empty queues. A queue with messages would lose them."""
+    """Delete the empty queues. Deleting other queues would lose their messages."""
     await anyio.sleep(0.5)
     for queue in ("tasks.low_priority", RESULTS_PENDING):
         depth = world.broker.depths()[queue]
@@ -189,7 +200,7 @@ GIVEN_UP = frozenset({"failed", "expired", "worker_lost"})
 
 
 class Play:
-    """One run of a schedule: its tasks, and the checks at the end."""
+    """One run of a schedule, including its tasks and final checks."""
 
     def __init__(self, schedule: Schedule) -> None:
         self.world = World(schedule, dlq=DLQ)
@@ -198,12 +209,12 @@ class Play:
             for n, name in enumerate(schedule.scenes)
         ]
         self.letters: Counter[str] = Counter()
-        """How often the stream has one, by the task or the bytes."""
+        """The number of dead letters in the stream, keyed by task or by message body."""
         self.unknown: set[str] = set()
-        """Letters that the index ought to show and does not."""
+        """The dead letters that are missing from the index."""
 
     def run(self) -> list[str]:
-        """Play the schedule and return the failed checks, one a line."""
+        """Run the schedule and return the failed checks, one per line."""
         faults: list[str] = []
 
         async def play() -> None:
@@ -270,7 +281,7 @@ class Play:
             lines.append(f"{id_} was recorded {written} times")
         if attempt > scene.most:
             lines.append(f"{id_} came to attempt {attempt} of {scene.most}")
-        # Without the store nobody can tell the copies of a retry apart, nor a worker that died from a connection.
+        # Without the store, duplicate retries are undetectable, and a lost connection looks like a worker crash.
         tells_copies = scene.most == 1 or not world.was_cut
         setbacks = world.setbacks + (MOST_DELIVERIES if world.was_cut and "worker_lost" in scene.ends else 0)
         if tells_copies and runs > scene.most + world.crashes + setbacks:

@@ -1,4 +1,4 @@
-"""Tasks that count their runs outside of the crashing process, and during which it may crash."""
+"""Tasks that contain crash points and count their runs outside the crashing process."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ CAP = 3
 
 @dataclass(frozen=True, slots=True)
 class Here:
-    """The process that runs the tasks. `point` is a crash point of it; `began` counts a run and returns its number."""
+    """The process that runs the tasks. `point` marks a crash point, and `began` counts a run and returns its number."""
 
     point: Callable[[str], Awaitable[None]]
     began: Callable[[str], int]

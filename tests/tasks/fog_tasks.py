@@ -1,4 +1,4 @@
-"""Tasks with a behaviour to choose, for the tests of executors."""
+"""Tasks with configurable behavior for the executor tests."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from tests.panics import PanicException
 
 registry = Registry()
 runs: Counter[str] = Counter()
-"""How often a task began, by the name that it was given."""
+"""The number of times each task started, keyed by its `name` argument."""
 order: list[str] = []
-"""The names in the order in which they began."""
+"""The `name` arguments in the order in which the tasks started."""
 gates: dict[str, asyncio.Event] = {}
 locks: dict[str, threading.Event] = {}
 
@@ -82,7 +82,7 @@ def block(name: str) -> str:
 
 @task(registry=registry)
 async def stubborn(name: str) -> str:
-    """Fail when cancelled, like code that treats every end of a wait as an error."""
+    """Fail when cancelled, like code that treats any interrupted wait as an error."""
     began(name)
     try:
         await asyncio.sleep(60)
@@ -93,7 +93,7 @@ async def stubborn(name: str) -> str:
 
 @task(registry=registry, process=True)
 def stay(folder: Path) -> str:
-    """Write the process id and stay in the first run; return in the next one."""
+    """Write the process ID and hang on the first run. Return on the next run."""
     note = folder / "pid"
     if note.exists():
         return "second"

@@ -1,4 +1,4 @@
-"""The test kit with the tasks of these tests, and stores that hang or refuse."""
+"""A test kit configured with the sample tasks, and stores that hang or reject calls."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def fog(timings=FAST, **options):
 
 
 def message(task, args=b"{}", **fields):
-    """Return the message of a task that another client might have sent."""
+    """Return a task message as an external client might send it."""
     return encode(
         TaskMessage(id="foreign-1", name=task.name, created=datetime.now(UTC), args=msgspec.Raw(args), **fields)
     )
@@ -47,7 +47,7 @@ async def nothing_in_hand(system):
 
 
 class Hanging:
-    """A store whose named methods never answer while `hangs` is true."""
+    """A store whose named methods hang while `hangs` is true."""
 
     def __init__(self, store, *names):
         self._store = store
@@ -70,7 +70,7 @@ class Hanging:
 
 
 class Refusing:
-    """A store that refuses the named methods while `refuses` is true."""
+    """A store that rejects calls to the named methods while `refuses` is true."""
 
     def __init__(self, store, *names):
         self._store = store

@@ -18,7 +18,7 @@ EATER = "import time; eaten = bytearray(b'x') * ({mb} << 20); time.sleep(60)"
 
 
 def take(mb: int) -> bytearray:
-    return bytearray(b"x") * (mb << 20)  # written to, so that it is memory and not only addresses
+    return bytearray(b"x") * (mb << 20)  # Write to the pages so that they become resident.
 
 
 @task(registry=registry, process=True, retry=RetryPolicy(attempts=2))
@@ -30,7 +30,7 @@ def eat(mb: int, hold_s: float = 0.0) -> int:
 
 @task(registry=registry, process=True)
 def leave(mb: int) -> int:
-    """Keep the memory in use after the end of the task."""
+    """Keep the memory allocated after the task finishes."""
     kept.append(take(mb))
     return os.getpid()
 
@@ -69,7 +69,7 @@ def share(mb: int, n: int, hold_s: float) -> int:
 
 @task(registry=registry, process=True)
 def willing_to_die() -> list[int]:
-    """Return the out-of-memory scores of this process and of a program that it starts."""
+    """Return the OOM scores of this process and of a subprocess."""
     place = "/proc/self/oom_score_adj"
     program = subprocess.run(["cat", place], capture_output=True, check=True)
     return [int(Path(place).read_text()), int(program.stdout)]

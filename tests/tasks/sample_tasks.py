@@ -1,4 +1,4 @@
-"""Tasks for the tests of worker processes."""
+"""Tasks for the worker process tests."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def noisy() -> str:
 
 @task(process=True)
 def fork_and_die() -> None:
-    """Crash, and leave a forked process that holds every descriptor. The parent must notice the crash nevertheless."""
+    """Crash, leaving a forked process that holds every descriptor. The parent must still detect the crash."""
     if os.fork() == 0:
         time.sleep(60)
         os._exit(0)
@@ -63,7 +63,7 @@ def fork_and_die() -> None:
 
 @task(process=True)
 def fork_and_return() -> int:
-    """Return from the task in a forked process too, which must not answer."""
+    """Return from the task in both this process and a forked process. The fork must not send a reply."""
     os.fork()
     return os.getpid()
 
@@ -122,7 +122,7 @@ def die(how: str) -> None:
 
 @task(process=True)
 def stay(note: Path, program: bool = False) -> None:
-    """Write the ids of this process and of a program that it has started, then stay."""
+    """Write the IDs of this process and of a subprocess, then hang."""
     pids = [os.getpid()]
     if program:
         pids.append(subprocess.Popen(["sleep", "60"]).pid)
@@ -133,7 +133,7 @@ def stay(note: Path, program: bool = False) -> None:
 
 @task(process=True)
 def meet(folder: Path, n: int) -> int:
-    """Wait for a moment until `n` processes are here, and return how many there were."""
+    """Wait briefly for `n` processes to reach this point, and return how many did."""
     mine = folder / str(os.getpid())
     mine.touch()
     deadline = time.monotonic() + 2

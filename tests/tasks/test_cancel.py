@@ -1,4 +1,4 @@
-"""Cancelling a task and querying its status, wherever it is."""
+"""Tests for cancelling a task and querying its status at every stage."""
 
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
@@ -32,7 +32,7 @@ WORKER = "node/light"
 
 @asynccontextmanager
 async def listening(**config):
-    """Start a system whose executor receives commands, and a tracker that waits for answers for a minute."""
+    """Start a system whose executor receives commands, and a tracker that waits up to a minute for replies."""
     async with fog(roles=("tier-executor",), **config) as system:
         await system.recorder.wait_for(ActorStarted, path="fogactors/tier-executor-light/control")
         await eventually(
@@ -75,11 +75,11 @@ class alone:  # noqa: N801
 
 
 @pytest.mark.parametrize(("kind", "note"), [(tasks.hold, ""), (tasks.block, THREAD)], ids=["loop", "thread"])
-async def test_a_running_task_is_cancelled_and_a_thread_is_reported(kind, note):
+async def test_cancel_stops_running_task_or_reports_running_thread(kind, note):
     async with listening() as system:
         handle = await system.submit(kind, "a")
         await system.recorder.wait_for(TaskStarted, task_id=handle.id)
-        with anyio.fail_after(0.9):  # as soon as the executor says so, and not after the second for which it is asked
+        with anyio.fail_after(0.9):  # Cancel returns on the executor's reply, before the one-second timeout.
             answer = await handle.cancel()
         assert answer == Cancellation(task_id=handle.id, state="cancelled", found="running", worker=WORKER, note=note)
         with raises(TaskCancelled, kind.name, handle.id):
@@ -89,7 +89,7 @@ async def test_a_running_task_is_cancelled_and_a_thread_is_reported(kind, note):
         assert await (await system.submit(tasks.note, "next")).result(5) == "next"
 
 
-async def test_a_cancelled_worker_process_is_killed(tmp_path):
+async def test_cancel_kills_worker_process(tmp_path):
     async with listening() as system:
         handle = await system.submit(tasks.stay, tmp_path)
         await eventually((tmp_path / "pid").exists, "it runs", timeout=15)
@@ -100,23 +100,23 @@ async def test_a_cancelled_worker_process_is_killed(tmp_path):
             await handle.result(5)
 
 
-async def test_a_task_cancelled_during_its_delay_never_runs():
+async def test_task_cancelled_during_delay_never_runs():
     async with listening() as system:
-        handle = await system.submit(tasks.note.options(delay_s=1), "a")  # a tenth of it: the delay queue is a fast one
+        handle = await system.submit(tasks.note.options(delay_s=1), "a")  # The test delay queue takes only 0.1 s.
         assert (await handle.cancel()).state == "cancelled"
         await system.recorder.wait_for(TaskFinished, task_id=handle.id, state="cancelled")
         await settled(system)
         assert tasks.runs["a"] == 0
 
 
-async def test_a_closed_submitter_stops_listening():
+async def test_closed_submitter_stops_listening():
     async with listening() as system:
         async with Submitter(system.bus, local_store(system.store), system.tiers) as submitter:
             await submitter.where("a-1")
         assert [d.consumers for name, d in system.broker.depths().items() if name.startswith("ctl.guest.order.")] == [0]
 
 
-async def test_a_second_cancel_returns_the_same_answer():
+async def test_second_cancel_returns_same_response():
     async with alone() as it:
         answers = [await it.tracker.cancel("a-1", wait_s=0.01) for _ in range(2)]
         assert answers[0] == answers[1]
@@ -124,14 +124,14 @@ async def test_a_second_cancel_returns_the_same_answer():
         assert await it.store_client.cancelled() == {"a-1": 0}
 
 
-async def test_a_cancelled_task_without_a_name_has_a_readable_error():
+async def test_cancelled_unnamed_task_has_readable_error():
     async with listening() as system:
         await system.submitter._tracker.cancel("a-1", wait_s=0.01)
         with raises(TaskCancelled, "a-1"):
             await system.submitter.handle("a-1").result(1)
 
 
-async def test_cancelling_a_replay_cancels_its_generation():
+async def test_cancelling_replay_cancels_its_generation():
     async with alone() as it:
         await it.record("failed")
         assert (await it.tracker.cancel("a-1", wait_s=0.01)).note == Mentions("failed")
@@ -142,7 +142,7 @@ async def test_cancelling_a_replay_cancels_its_generation():
 
 
 @pytest.mark.parametrize("ended", ["failed", "cancelled"])
-async def test_a_replay_is_cancelled_after_the_earlier_result_has_expired(ended):
+async def test_replay_can_be_cancelled_after_earlier_result_expires(ended):
     async with alone() as it:
         await it.record(ended)
         await it.replay()
@@ -152,7 +152,7 @@ async def test_a_replay_is_cancelled_after_the_earlier_result_has_expired(ended)
 
 
 @pytest.mark.parametrize("kept", [True, False], ids=["with its record", "without"])
-async def test_a_second_replay_is_found_and_cancelled(kept):
+async def test_second_replay_is_found_and_cancelled(kept):
     async with alone() as it:
         await it.replay()
         await it.record("succeeded", generation=1)
@@ -164,7 +164,7 @@ async def test_a_second_replay_is_found_and_cancelled(kept):
         assert await it.store_client.cancelled() == {"a-1": 2}
 
 
-async def test_cancelling_an_ended_replay_keeps_its_result():
+async def test_cancelling_finished_replay_keeps_its_result():
     async with alone() as it:
         await it.replay()
         await it.record("succeeded", generation=1)
@@ -172,7 +172,7 @@ async def test_cancelling_an_ended_replay_keeps_its_result():
         assert await it.store_client.cancelled() == {}
 
 
-async def test_executors_are_told_although_the_store_refuses():
+async def test_executors_are_notified_even_if_store_rejects_cancel():
     async with listening() as system:
         handle = await system.submit(tasks.hold, "a")
         started = await system.recorder.wait_for(TaskStarted, task_id=handle.id)
@@ -187,7 +187,7 @@ async def test_executors_are_told_although_the_store_refuses():
         await tracker.close()
 
 
-async def test_without_the_store_a_cancel_tells_the_executors_and_raises():
+async def test_cancel_during_store_outage_notifies_executors_and_raises():
     async with listening() as system:
         handle = await system.submit(tasks.hold, "a")
         await system.recorder.wait_for(TaskStarted, task_id=handle.id)
@@ -198,7 +198,7 @@ async def test_without_the_store_a_cancel_tells_the_executors_and_raises():
         await system.wait_idle()
 
 
-async def test_without_the_broker_a_cancel_is_stored_and_raises():
+async def test_cancel_during_broker_outage_is_stored_and_raises():
     async with alone() as it:
         await it.bus.close()
         with anyio.fail_after(4), raises(BusUnavailable, "a-1"):
@@ -206,7 +206,7 @@ async def test_without_the_broker_a_cancel_is_stored_and_raises():
         assert (await it.store_client.result("a-1")).state == "cancelled"
 
 
-async def test_without_store_and_broker_a_cancel_says_that_nothing_was_done():
+async def test_cancel_without_store_or_broker_reports_no_effect():
     async with alone() as it:
         await it.bus.close()
         it.store.unavailable = True
@@ -214,10 +214,10 @@ async def test_without_store_and_broker_a_cancel_says_that_nothing_was_done():
             await it.tracker.cancel("a-1")
 
 
-# -- where
+# -- status
 
 
-async def test_the_status_names_the_worker_the_start_and_the_attempt():
+async def test_status_includes_worker_start_time_and_attempt():
     async with listening() as system:
         handle = await system.submit(tasks.hold, "a")
         started = await system.recorder.wait_for(TaskStarted, task_id=handle.id)
@@ -236,7 +236,7 @@ async def test_the_status_names_the_worker_the_start_and_the_attempt():
         )
 
 
-async def test_the_status_finds_a_task_in_the_run_queue():
+async def test_status_finds_task_in_run_queue():
     async with listening() as system:
         for name in "abcd":
             await system.submit(tasks.hold, name, "gate")
@@ -248,12 +248,12 @@ async def test_the_status_finds_a_task_in_the_run_queue():
         await settled(system)
 
 
-async def test_a_task_that_no_worker_has_is_queued_or_unknown():
+async def test_task_held_by_no_worker_is_queued_or_unknown():
     async with alone() as it:
         assert await it.tracker.where("a-1", wait_s=0.01) == TaskStatus(task_id="a-1", state="queued or unknown")
 
 
-async def test_a_queued_replay_is_not_reported_as_failed():
+async def test_queued_replay_is_not_reported_as_failed():
     async with alone() as it:
         await it.record("failed")
         assert (await it.tracker.where("a-1", wait_s=0.01)).state == "failed"
@@ -263,7 +263,7 @@ async def test_a_queued_replay_is_not_reported_as_failed():
         assert (await it.tracker.where("a-1", wait_s=0.01)).state == "succeeded"
 
 
-async def test_without_the_store_the_status_comes_from_the_executors():
+async def test_status_comes_from_executors_during_store_outage():
     async with listening() as system:
         handle = await system.submit(tasks.hold, "a")
         await system.recorder.wait_for(TaskStarted, task_id=handle.id)
@@ -276,7 +276,7 @@ async def test_without_the_store_the_status_comes_from_the_executors():
         await handle.result(5)
 
 
-async def test_without_the_broker_the_status_comes_from_the_result():
+async def test_status_comes_from_result_during_broker_outage():
     async with alone() as it:
         await it.record("expired")
         await it.bus.close()

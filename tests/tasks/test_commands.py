@@ -1,4 +1,4 @@
-"""Commands and their answers: one reply queue for each client, also after a lost connection."""
+"""Tests for commands and replies. Each client uses one reply queue, even after a lost connection."""
 
 from datetime import UTC, datetime
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.asyncio
 
 
 class Roles:
-    """Roles with these names. Each answers every command once `answering` is set."""
+    """Roles with the given names. Each replies to every command once `answering` is set."""
 
     def __init__(self, broker, *names):
         self.broker, self.names = broker, names
@@ -74,7 +74,7 @@ def reply_queues(broker):
     return [name for name in broker.depths() if name.startswith("ctl.guest.order.")]
 
 
-async def test_answers_are_collected_and_sorted():
+async def test_replies_are_collected_and_sorted():
     async with operator("b", "a") as (_, _, client, roles):
         replies = await client.ask("ping", node="node", role="a", task_id="t-1", wait_s=0.05)
         assert [reply.role for reply in replies] == ["a", "b"]
@@ -82,7 +82,7 @@ async def test_answers_are_collected_and_sorted():
         assert (command.command, command.node, command.role, command.task_id) == ("ping", "node", "a", "t-1")
 
 
-async def test_enough_answers_end_the_wait_early():
+async def test_wait_returns_early_after_enough_replies():
     async with operator("a") as (_, _, client, _):
         with anyio.fail_after(5):
             [reply] = await client.ask("ping", wait_s=60, enough=lambda replies: len(replies) == 1)
@@ -109,19 +109,19 @@ async def test_commands_share_one_reply_queue_and_leave_it_empty():
         await eventually(lambda: broker.depths()[queue].unsettled == 0, "all were acked")
 
 
-async def test_the_next_command_after_a_lost_connection_opens_a_new_queue():
+async def test_command_after_connection_loss_opens_new_queue():
     async with operator("a") as (broker, bus, client, _):
         assert await client.ask("ping", wait_s=0.05)
         broker.kill_connection("operator")
         await bus.open()
         assert await client.ask("ping", wait_s=0.05)
-        await bus.close()  # by its owner: then nobody is told that the consumer is lost
+        await bus.close()  # An explicit close does not report the consumer as lost.
         await bus.open()
         assert await client.ask("ping", wait_s=0.05)
         assert len(reply_queues(broker)) == 1
 
 
-async def test_a_connection_lost_during_a_command_raises():
+async def test_connection_loss_during_command_raises():
     async with operator("a") as (broker, _, client, roles):
         roles.answering = False
         async with anyio.create_task_group() as tasks:
@@ -135,22 +135,22 @@ async def test_a_connection_lost_during_a_command_raises():
                 await client.ask("ping", wait_s=60)
 
 
-async def test_an_unavailable_broker_raises_within_seconds():
+async def test_unavailable_broker_raises_within_seconds():
     async with operator("a") as (broker, _, client, _):
         broker.faults.down()
         with anyio.fail_after(4), pytest.raises(BusUnavailable):
             await client.ask("ping", wait_s=60)
 
 
-async def test_closing_ends_the_subscription():
+async def test_close_cancels_subscription():
     async with operator("a") as (broker, _, client, _):
         await client.ask("ping", wait_s=0)
         await client.close()
         assert [broker.depths()[queue].consumers for queue in reply_queues(broker)] == [0]
-        assert await client.ask("ping", wait_s=0.05)  # it may be used again
+        assert await client.ask("ping", wait_s=0.05)  # The client can be reused.
 
 
-async def test_invalid_answers_are_ignored():
+async def test_invalid_replies_are_ignored():
     async with operator("a") as (_, bus, client, roles):
         answer = roles.answer
 

@@ -1,6 +1,6 @@
-"""Every process crashes at every call between the delivery and the settle: no task is lost, and none ends twice.
+"""Crash every process at every call between delivery and settlement. No task may be lost or finish twice.
 
-A failing schedule is printed as text. To play it again: FOGACTORS_TEST_SCHEDULE='<text>' pytest <this file>.
+A failing schedule is printed as text. To reproduce it, run: FOGACTORS_TEST_SCHEDULE='<text>' pytest <this file>.
 """
 
 import os
@@ -19,13 +19,13 @@ from tests.tasks.crash_scenes import SCENES, Play
 pytestmark = pytest.mark.system
 
 SETUP = {"bus.open", "bus.open_exclusive", "bus.consume", "bus.inspect", "store.cancelled", "dlq.position"}
-"""The same in every scene, so that to die there in one of them is enough."""
+"""Calls that are the same in every scene, so crashing at them in one scene is sufficient."""
 MIXED = tuple(name for name in SCENES if name != "broker_gives_up")
-"""What is played with others. That one's refusals would meet their letters too."""
+"""Scenes that can be combined. The rejections in `broker_gives_up` would also affect other scenes' dead letters."""
 SEEDS = 120
 BATCH = 30
 LONG_RUN = 5_000
-"""Seeds of the long run."""
+"""The number of seeds in the long run."""
 
 
 def explain(schedule: Schedule, faults: list[str]) -> str:
@@ -44,8 +44,8 @@ def failures(schedules: list[Schedule]) -> list[str]:
 
 
 @pytest.mark.parametrize("scene", SCENES)
-def test_a_crash_at_any_call_loses_no_task_and_records_none_twice(scene):
-    """Play the scene without a crash, then with one before each call of each process, and after its last call."""
+def test_crash_at_any_call_records_each_task_exactly_once(scene):
+    """Run the scene without a crash, then with a crash before each call of each process and after its last call."""
     undisturbed = Play(Schedule((scene,)))
     faults = undisturbed.run()
     assert not faults, explain(undisturbed.world.schedule, faults)
@@ -60,30 +60,30 @@ def test_a_crash_at_any_call_loses_no_task_and_records_none_twice(scene):
 
 
 @pytest.mark.parametrize("first", range(1, SEEDS, BATCH))
-def test_crashes_at_random_calls_of_several_tasks_at_once(first):
+def test_concurrent_tasks_survive_random_crashes(first):
     failed = failures([Schedule.random(seed, MIXED) for seed in range(first, first + BATCH)])
     assert not failed, "\n".join(failed)
 
 
 @pytest.mark.slow
-def test_thousands_of_crashes_at_random_calls():
+def test_tasks_survive_thousands_of_random_crashes():
     failed = failures([Schedule.random(seed, MIXED) for seed in range(SEEDS + 1, SEEDS + LONG_RUN)])
     assert not failed, "\n".join(failed)
 
 
 @pytest.mark.skipif("FOGACTORS_TEST_SCHEDULE" not in os.environ, reason="no FOGACTORS_TEST_SCHEDULE to play again")
-def test_a_schedule_from_the_environment_is_played():
+def test_schedule_from_environment_is_replayed():
     schedule = Schedule.read(os.environ["FOGACTORS_TEST_SCHEDULE"])
     assert not (faults := Play(schedule).run()), explain(schedule, faults)
 
 
-def test_a_schedule_can_be_restored_from_its_text():
+def test_schedule_round_trips_through_text():
     for seed in range(1, 20):
         schedule = Schedule.random(seed, MIXED)
         assert Schedule.read(str(schedule)) == schedule
 
 
-def test_a_schedule_is_reproducible():
+def test_schedule_is_reproducible():
     crashes = {"tier-executor": ((9, "after"), (12, "before")), "dlq-reaper": ((8, "before"),)}
     first, second = (Play(Schedule(("works", "gives_up", "children_die"), crashes, seed=7)) for _ in range(2))
     assert (first.run(), second.run()) == ([], [])
@@ -92,13 +92,13 @@ def test_a_schedule_is_reproducible():
     assert first.world.runs == second.world.runs
 
 
-# -- what is shipped
+# -- the public test kit
 
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize(("when", "redelivered"), [("before", 1), ("after", 0)])
 @pytest.mark.parametrize("number", [1, 2])
-async def test_a_process_of_the_kit_crashes_at_a_call_and_restarts(number, when, redelivered):
+async def test_kit_process_crashes_at_given_call_and_restarts(number, when, redelivered):
     process = Mortal(crash_at(number, when, name="delivery.ack"), kill=lambda: system.kill("tier-executor-light"))
     options = {"wrap_bus": process.bus, "wrap_store": process.store, "roles": ("tier-executor",)}
     async with fog(registry=fog_tasks.registry, **options) as system:

@@ -22,7 +22,7 @@ TASK = TaskMessage(
 
 
 RUNS = TASK_DELIVERY_LIMIT + 1
-"""Of what the broker gives up."""
+"""The number of times a task runs before the broker dead-letters it."""
 
 
 def delivery(body=None, **fields):
@@ -41,7 +41,7 @@ def delivery(body=None, **fields):
     )
 
 
-def test_a_task_over_the_delivery_limit_is_a_lost_worker():
+def test_exceeding_delivery_limit_is_reported_as_worker_lost():
     letter = from_delivery(delivery(death=Death("tasks.normal", "delivery_limit")), NOW)
     assert (letter.reason, letter.origin, letter.task_id, letter.generation) == (
         "worker_lost",
@@ -59,22 +59,22 @@ def test_a_task_over_the_delivery_limit_is_a_lost_worker():
     )
 
 
-def test_the_attempts_of_a_lost_task_include_its_deliveries():
+def test_lost_task_attempts_include_deliveries():
     """Two attempts failed. The third crashed its worker once before the last republish, and at each later delivery."""
     body = encode(replace(TASK, attempt=3, crashes=1))
-    # In `dlq` the broker counts on: for each reaper that died, and that is none of the task's runs.
+    # In `dlq`, the delivery count also increases with each reaper crash. Those deliveries are not task runs.
     letter = from_delivery(delivery(body, death=Death("tasks.normal", "delivery_limit"), delivery_count=25), NOW)
     assert letter.attempts == 2 + 1 + RUNS
 
 
 @pytest.mark.parametrize(("reason", "runs"), [("rejected", 2), ("expired", 1), ("maxlen", 1)])
-def test_a_task_that_was_never_delivered_has_no_attempts(reason, runs):
+def test_undelivered_task_has_no_attempts(reason, runs):
     assert from_delivery(delivery(death=Death("tasks.normal", reason)), NOW).attempts == runs
 
 
 @pytest.mark.parametrize("body", [b"\xff", encode(TASK)])
 @pytest.mark.parametrize("message_id", ["", "m-1"])
-def test_a_redelivered_message_gives_a_letter_with_the_same_id(body, message_id):
+def test_redelivered_message_keeps_dead_letter_id(body, message_id):
     later = NOW + timedelta(seconds=5)
     again = from_delivery(delivery(body, message_id=message_id, delivery_count=1), later)
     assert again.id == from_delivery(delivery(body, message_id=message_id), NOW).id
@@ -82,7 +82,7 @@ def test_a_redelivered_message_gives_a_letter_with_the_same_id(body, message_id)
     assert again.id != other.id
 
 
-def test_a_new_letter_names_its_reader():
+def test_new_dead_letter_records_reader_as_worker():
     death = Death("tasks.normal", "delivery_limit")
     for body, kind in ((b"\xff", ""), (b"\xff", DEAD_LETTER_TYPE), (encode(TASK), "task")):
         assert from_delivery(delivery(body, type=kind, death=death), NOW, "node/dlq-reaper").worker == "node/dlq-reaper"
@@ -90,40 +90,40 @@ def test_a_new_letter_names_its_reader():
     assert from_delivery(delivery(encode(written), type=DEAD_LETTER_TYPE), NOW, "node/dlq-reaper").worker == "edge-1"
 
 
-def test_a_delay_queue_is_not_the_origin():
+def test_delay_queue_is_not_recorded_as_origin():
     delayed = Death("retry.1", "expired")
     assert from_delivery(delivery(b"\xff", queue="tasks.normal", death=delayed), NOW).origin == "tasks.normal"
     assert from_delivery(delivery(b"\xff", death=Death("tasks.normal", "rejected")), NOW).origin == "tasks.normal"
-    assert from_delivery(delivery(b"\xff"), NOW).origin is None  # written to the exchange of dead letters itself
+    assert from_delivery(delivery(b"\xff"), NOW).origin is None  # Published directly to the dead-letter exchange.
     assert from_delivery(delivery(encode(replace(TASK, origin="tasks.normal"))), NOW).origin == "tasks.normal"
 
 
-def test_a_task_that_expired_in_its_queue_ends_as_expired():
+def test_task_expired_in_queue_is_marked_expired():
     letter = from_delivery(delivery(death=Death("tasks.normal", "expired")), NOW)
     assert (letter.reason, letter.error.type, result_of(letter).state) == ("expired", "TaskExpired", "expired")
 
 
 @pytest.mark.parametrize("reason", ["rejected", "maxlen"])
-def test_other_reasons_of_the_broker_mean_rejected(reason):
+def test_other_broker_reasons_map_to_rejected(reason):
     letter = from_delivery(delivery(death=Death("tasks.normal", reason)), NOW)
     assert (letter.reason, result_of(letter).state) == ("rejected", "failed")
     assert reason in letter.error.message
 
 
-def test_a_published_letter_is_read_unchanged():
+def test_published_dead_letter_is_read_unchanged():
     letter = from_delivery(delivery(death=Death("tasks.normal", "delivery_limit")), NOW)
     assert from_delivery(delivery(encode(letter), type=DEAD_LETTER_TYPE), NOW) == letter
 
 
 @pytest.mark.parametrize("kind", ["task", DEAD_LETTER_TYPE, ""])
-def test_an_invalid_message_has_a_letter_and_no_result(kind):
+def test_invalid_message_has_dead_letter_but_no_result(kind):
     letter = from_delivery(delivery(b"\xff", type=kind, queue="tasks.low_priority"), NOW)
     assert (letter.reason, letter.body, letter.id, letter.origin) == ("malformed", b"\xff", "m-1", "tasks.low_priority")
     assert letter.error.message
     assert result_of(letter) is None
 
 
-def test_each_reason_gives_its_task_state():
+def test_each_reason_maps_to_task_state():
     for reason, state in (("expired", "expired"), ("worker_lost", "worker_lost"), ("time_limit", "failed")):
         letter = DeadLetter(id="a", reason=reason, body=b"", task_id="a", first=NOW, last=NOW)
         assert result_of(letter).state == state
@@ -140,7 +140,7 @@ class Bus:
 
 
 @pytest.mark.asyncio
-async def test_a_too_large_letter_is_published_without_its_body():
+async def test_oversized_dead_letter_is_published_without_body():
     bus = Bus(1000)
     letter = DeadLetter(id="a", reason="failed", body=b"x" * 1000, first=NOW, last=NOW)
     await publish_dead_letter(bus, "dlx", letter, timeout=1)
@@ -172,10 +172,10 @@ def test_every_failure_can_be_encoded_within_its_limit():
     encode(error)
 
 
-def test_errors_of_fogactors_have_no_traceback():
+def test_fogactors_errors_have_no_traceback():
     assert error_info(BusUnavailable()).traceback is None
     assert "ValueError" in error_info(ValueError("x")).traceback
 
 
-def test_brief():
+def test_brief_formats_error_type_and_message():
     assert [brief(None), brief(ErrorInfo(type="A")), brief(ErrorInfo(type="A", message="b"))] == ["", "A", "A: b"]

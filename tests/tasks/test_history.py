@@ -34,7 +34,7 @@ def add(writer, id_, args=b"{}"):
     writer.add(TaskMessage(id=id_, name="t", args=Raw(args), created=AT), "q", "queued", AT)
 
 
-async def test_each_attempt_has_a_record_with_its_worker_and_traceback():
+async def test_each_attempt_is_recorded_with_worker_and_traceback():
     async with fog(history=True) as system:
         system.fail_next(fog_tasks.flaky, ChildCrashed("killed"))
         async with Submitter(system.bus, local_store(system.store), system.tiers, history=True) as submitter:
@@ -52,7 +52,7 @@ async def test_each_attempt_has_a_record_with_its_worker_and_traceback():
     assert end.value == b"2"
 
 
-async def test_a_long_task_is_in_the_history_while_it_runs():
+async def test_long_task_appears_in_history_while_running():
     async with fog(history=True, drain_s=0.01) as system:
         await system.submit(fog_tasks.hold, "a")
 
@@ -63,7 +63,7 @@ async def test_a_long_task_is_in_the_history_while_it_runs():
     assert [each.state for each in await records(system.store)] == ["running", "handed_back"]
 
 
-async def test_the_newest_records_wait_for_an_unavailable_store():
+async def test_newest_records_are_buffered_during_store_outage():
     store = Keyspace()
     writer, count = HistoryWriter(local_store(store)), 2 * UNWRITTEN_BYTES // JSON_BYTES
     for number in range(count):
@@ -78,7 +78,7 @@ async def test_the_newest_records_wait_for_an_unavailable_store():
     assert (found[-1].id, len(found[-1].args)) == (str(count - 1), JSON_BYTES)
 
 
-async def test_a_record_that_cannot_be_encoded_does_not_affect_others():
+async def test_unencodable_record_does_not_affect_others():
     store = Keyspace()
     writer = HistoryWriter(local_store(store))
     for id_ in ("a", "\ud800", "b"):
@@ -87,7 +87,7 @@ async def test_a_record_that_cannot_be_encoded_does_not_affect_others():
     assert [each.id for each in await records(store)] == ["a", "b"]
 
 
-async def test_the_journal_keeps_the_history_within_its_limit_over_a_restart(tmp_path):
+async def test_journal_preserves_bounded_history_across_restart(tmp_path):
     for chunk, kept in ((b"a", [b"a"]), (b"b", [b"a", b"b"]), (b"c", [b"b", b"c"])):
         async with Journal.open(tmp_path, sync="normal") as journal:
             keyspace = Keyspace()
@@ -98,7 +98,7 @@ async def test_the_journal_keeps_the_history_within_its_limit_over_a_restart(tmp
             assert await chunks_in(store) == kept
 
 
-async def test_the_reaper_sets_the_limits():
+async def test_reaper_sets_history_limits():
     async with Program.start(Settings(history=HistoryConfig(max_mb=1)), ("dlq-reaper",), is_shared=True) as program:
         for _ in range(10):
             await program.context.store.history.append(bytes(200_000))
@@ -109,7 +109,7 @@ async def test_the_reaper_sets_the_limits():
         await eventually(is_trimmed, "a history of 1 MiB")
 
 
-async def test_the_reaper_records_the_end_of_a_task_that_the_broker_gave_up():
+async def test_reaper_records_outcome_of_task_dead_lettered_by_broker():
     async with Program.start(Settings(), ("dlq-reaper",), is_shared=True) as program:
         bus = program.context.create_bus("test")
         await bus.open()

@@ -35,7 +35,7 @@ def letter(body=None, **fields):
 
 
 @pytest.mark.parametrize("content_type", [JSON, MSGPACK])
-def test_a_replayed_task_is_published_to_its_exchange_as_a_new_generation(content_type):
+def test_replay_publishes_new_generation_to_original_exchange(content_type):
     replay = replay_of(letter(encode(TASK, content_type), content_type=content_type))
     assert (replay.exchange, replay.key, replay.is_task) == ("tasks.direct", "high_priority", True)
     message = replay.message
@@ -48,7 +48,7 @@ def test_a_replayed_task_is_published_to_its_exchange_as_a_new_generation(conten
 
 
 @pytest.mark.parametrize("codec", [msgspec.json, msgspec.msgpack])
-def test_a_replay_keeps_fields_of_a_newer_version(codec):
+def test_replay_preserves_fields_from_newer_version(codec):
     fields = {"schema": "task/2", "id": "a", "name": "t", "created": NOW, "tenant": {"weights": [1, 2.5, None]}}
     content_type = JSON if codec is msgspec.json else MSGPACK
     again = codec.decode(replay_of(letter(codec.encode(fields), content_type=content_type)).message.body)
@@ -59,18 +59,18 @@ def test_a_replay_keeps_fields_of_a_newer_version(codec):
     ("origin", "key"),
     [("tasks.normal.heavy", "normal.heavy"), ("tasks.low_priority", "low_priority")],
 )
-def test_a_replay_uses_the_routing_key_of_the_queue(origin, key):
+def test_replay_uses_queue_routing_key(origin, key):
     assert replay_of(letter(origin=origin)).key == key
 
 
-def test_a_task_of_another_queue_is_replayed_through_a_delay_queue():
+def test_task_from_other_queue_is_replayed_through_delay_queue():
     replay = replay_of(letter(origin="elsewhere"))
     assert (replay.exchange, replay.key) == ("retry.1", "elsewhere")
     assert decode(replay.message.body, TaskMessage).generation == 2
 
 
 @pytest.mark.parametrize("origin", ["work.research.tasks.high", "research.tasks"])
-def test_a_task_of_a_task_queue_is_replayed_through_its_own_delay_queue(origin):
+def test_task_queue_replay_uses_dedicated_delay_queue(origin):
     body = encode(msgspec.structs.replace(TASK, level=9))
     replay = replay_of(letter(body, origin=origin))
     assert (replay.exchange, replay.key, replay.is_task) == ("retry.1", f"due.{origin}", True)
@@ -78,7 +78,7 @@ def test_a_task_of_a_task_queue_is_replayed_through_its_own_delay_queue(origin):
 
 
 @pytest.mark.parametrize(("delay_s", "step"), [(0.5, 1), (5, 4), (300, 256), (1e6, 65536)])
-def test_a_replay_for_later_waits_in_the_delay_queues(delay_s, step):
+def test_delayed_replay_waits_in_delay_queues(delay_s, step):
     due = NOW + timedelta(seconds=delay_s)
     replay = replay_of(letter(), not_before=due, now=NOW)
     assert (replay.exchange, replay.key) == (f"retry.{step}", "due.tasks.high_priority")
@@ -89,13 +89,13 @@ def test_a_replay_for_later_waits_in_the_delay_queues(delay_s, step):
 @pytest.mark.parametrize(
     ("origin", "key"), [("tasks.normal", "due.tasks.normal"), ("results.pending", "results.pending")]
 )
-def test_a_message_that_is_no_task_is_replayed_unchanged(origin, key):
+def test_non_task_message_is_replayed_unchanged(origin, key):
     replay = replay_of(letter(b"\x00\xff", origin=origin, content_type="text/xml", reason="malformed"))
     assert (replay.exchange, replay.key, replay.is_task) == ("retry.1", key, False)
     assert (replay.message.body, replay.message.content_type) == (b"\x00\xff", "text/xml")
 
 
-def test_the_origin_in_the_task_is_used_if_the_letter_has_none():
+def test_replay_falls_back_to_origin_in_task():
     body = encode(msgspec.structs.replace(TASK, origin="tasks.low_priority"))
     assert replay_of(letter(body, origin=None)).key == "low_priority"
 
@@ -107,7 +107,7 @@ def test_the_origin_in_the_task_is_used_if_the_letter_has_none():
         ({"body": b""}, ("a-1", "body")),
     ],
 )
-def test_a_replay_without_body_or_origin_is_refused(fields, why):
+def test_replay_without_body_or_origin_is_rejected(fields, why):
     with pytest.raises(FogError) as raised:
         replay_of(letter(**fields))
     assert str(raised.value) == Mentions(why)
@@ -116,20 +116,20 @@ def test_a_replay_without_body_or_origin_is_refused(fields, why):
 # -- policies
 
 
-def test_a_policy_limits_the_number_of_replays():
+def test_policy_limits_replay_count():
     policy = DlqPolicy(replay_after_s=1, max_replays=2)
     assert [policy.replays(letter(generation=n)) for n in range(4)] == [True, True, False, False]
     assert not DlqPolicy(replay_after_s=0, max_replays=2).replays(letter(generation=0))
 
 
-def test_a_policy_purges_old_letters():
+def test_policy_purges_old_dead_letters():
     entry = entry_of(letter(), 7)
     policy = DlqPolicy(retention_s=60)
     assert [policy.purges(entry, NOW + timedelta(seconds=s)) for s in (59.9, 60)] == [False, True]
     assert not DlqPolicy().purges(entry, NOW + timedelta(days=365))
 
 
-def test_a_reason_without_a_policy_is_neither_replayed_nor_purged():
+def test_reason_without_policy_is_neither_replayed_nor_purged():
     config = DlqConfig(failed=DlqPolicy(replay_after_s=1))
     assert [reason for reason in get_args(Reason) if config.policy(reason).replays(letter(generation=0))] == ["failed"]
 
@@ -137,7 +137,7 @@ def test_a_reason_without_a_policy_is_neither_replayed_nor_purged():
 # -- the index
 
 
-def test_an_index_entry_has_the_fields_of_its_letter():
+def test_index_entry_copies_dead_letter_fields():
     error = ErrorInfo(type="ValueError", message="first\nsecond " + "x" * 1000)
     entry = entry_of(letter(b"abc", error=error, task_id="a-1", name="t", revision=3, attempts=4, worker="w"), 7)
     assert (entry.id, entry.offset, entry.state, entry.reason, entry.queue) == (

@@ -1,4 +1,4 @@
-"""Retry delays, and how long delays are made of delay queues."""
+"""Tests for retry delays and for composing long delays from delay queues."""
 
 from __future__ import annotations
 
@@ -47,17 +47,17 @@ def decide(policy: RetryPolicy, attempt: int, error: BaseException, rng: Random)
     ],
     ids=str,
 )
-def test_an_invalid_policy_is_refused(wrong: dict[str, object]) -> None:
+def test_invalid_policy_is_rejected(wrong: dict[str, object]) -> None:
     with pytest.raises(TaskDefinitionError, match=next(iter(wrong))):
         RetryPolicy(**wrong)
 
 
-def test_without_jitter_the_delay_doubles_up_to_its_limit() -> None:
+def test_delay_without_jitter_doubles_up_to_limit() -> None:
     policy = RetryPolicy(attempts=9, first_s=1, factor=2, max_s=10, jitter=False)
     assert [delay(policy, n, Random(0)) for n in range(1, 7)] == pytest.approx([1, 2, 4, 8, 10, 10])
 
 
-def test_a_factor_of_one_gives_equal_delays() -> None:
+def test_factor_of_one_gives_constant_delay() -> None:
     policy = RetryPolicy(attempts=9, first_s=3, factor=1, jitter=False)
     assert [delay(policy, n, Random(0)) for n in (1, 2, 100)] == [3, 3, 3]
 
@@ -71,7 +71,7 @@ def test_jitter_stays_within_its_limits(attempt: int, seed: int, first: float, f
     assert MIN_DELAY_S <= drawn <= fixed <= policy.max_s * 1.000001
 
 
-def test_full_jitter_uses_the_whole_range() -> None:
+def test_full_jitter_uses_whole_range() -> None:
     policy, rng = RetryPolicy(attempts=2, first_s=100), Random(7)
     drawn = sorted(delay(policy, 1, rng) for _ in range(1_000))
     assert drawn[100] < 15
@@ -79,7 +79,7 @@ def test_full_jitter_uses_the_whole_range() -> None:
     assert drawn[900] > 85
 
 
-def test_attempts_include_the_first_run() -> None:
+def test_attempts_include_first_run() -> None:
     policy, rng = RetryPolicy(attempts=3, jitter=False), Random(0)
     waits = [decide(policy, n, ValueError(), rng) for n in (1, 2, 3, 4)]
     assert waits == [1, 2, None, None]
@@ -97,20 +97,20 @@ def test_attempts_include_the_first_run() -> None:
     ],
     ids=repr,
 )
-def test_only_errors_of_the_policy_are_retried(error: BaseException, again: bool) -> None:
+def test_only_errors_listed_in_policy_are_retried(error: BaseException, again: bool) -> None:
     policy = RetryPolicy(
         attempts=2, retry_on=(ConnectionError, TaskArgumentError), never_on=(ConnectionRefusedError, Retry)
     )
     assert (decide(policy, 1, error, Random(0)) is not None) is again
 
 
-def test_a_rust_panic_is_retried_and_an_exit_is_not() -> None:
+def test_rust_panic_is_retried_but_exit_is_not() -> None:
     assert RetryPolicy().retries(PanicException())
     assert not RetryPolicy(never_on=(PanicException,)).retries(PanicException())
     assert not RetryPolicy().retries(SystemExit())
 
 
-def test_retry_overrides_the_delay_but_not_the_number_of_attempts() -> None:
+def test_retry_overrides_delay_but_not_attempt_limit() -> None:
     policy, rng = RetryPolicy(attempts=2, jitter=False), Random(0)
     assert decide(policy, 1, Retry(30), rng) == 30
     assert decide(policy, 1, Retry(), rng) == 1
@@ -118,7 +118,7 @@ def test_retry_overrides_the_delay_but_not_the_number_of_attempts() -> None:
     assert decide(policy, 2, Retry(30), rng) is None
 
 
-def test_a_failure_in_a_worker_process_follows_the_same_policy() -> None:
+def test_worker_process_failure_follows_same_policy() -> None:
     policy, rng = RetryPolicy(attempts=2, jitter=False), Random(0)
     assert next_delay(policy, 1, rng, retryable=True, requested_s=30) == 30
     assert next_delay(policy, 1, rng, retryable=True) == 1
@@ -126,30 +126,30 @@ def test_a_failure_in_a_worker_process_follows_the_same_policy() -> None:
     assert next_delay(policy, 2, rng, retryable=True, requested_s=30) is None
 
 
-def test_retry_and_skip_are_no_fog_errors() -> None:
+def test_retry_and_skip_are_not_fog_errors() -> None:
     assert not issubclass(Retry, FogError)
     assert not issubclass(Skip, FogError)
 
 
 @pytest.mark.parametrize("delay", [-1, MAX_DELAY_S + 1, float("inf"), float("nan")])
-def test_retry_refuses_an_invalid_delay(delay: float) -> None:
+def test_retry_rejects_invalid_delay(delay: float) -> None:
     with pytest.raises(ValueError, match="delay"):
         Retry(delay)
 
 
-def test_the_longest_delay_is_within_the_range_of_datetime() -> None:
+def test_maximum_delay_fits_in_datetime_range() -> None:
     assert datetime.now(UTC) + timedelta(seconds=MAX_DELAY_S) < datetime.max.replace(tzinfo=UTC)
 
 
 @pytest.mark.parametrize(
     ("rest", "step"), [(0, 1), (0.5, 1), (1, 1), (3.9, 1), (4, 4), (63, 16), (86_400, 65_536), (1e9, 65_536)]
 )
-def test_a_delay_uses_the_longest_queue_that_is_not_too_long(rest: float, step: int) -> None:
+def test_delay_uses_longest_queue_that_fits(rest: float, step: int) -> None:
     assert step_for(rest, STEPS) == step
 
 
 @pytest.mark.parametrize(("rest", "ok"), [(1, True), (1.01, False), (-5, True), (6_553, False)])
-def test_a_task_may_start_a_second_early(rest: float, ok: bool) -> None:
+def test_task_may_start_one_second_early(rest: float, ok: bool) -> None:
     assert close_enough(rest) is ok
 
 
@@ -161,12 +161,12 @@ def _hops(planned_s: float) -> list[int]:
     return hops
 
 
-def test_a_day_takes_six_delay_queues() -> None:
+def test_one_day_delay_takes_six_delay_queues() -> None:
     assert _hops(86_400) == [65_536, 16_384, 4_096, 256, 64, 64]
 
 
 @given(st.floats(1.1, 86_400))
-def test_delays_are_accurate_to_a_second_and_take_few_queues(planned_s: float) -> None:
+def test_delays_use_few_queues_and_have_one_second_accuracy(planned_s: float) -> None:
     hops = _hops(planned_s)
     assert 1 <= len(hops) <= 3 * len(STEPS)
     assert sum(hops) <= planned_s <= sum(hops) + 1

@@ -76,13 +76,13 @@ async def outcome_of(body):
 
 
 @pytest.mark.parametrize("task", [pay, pay_blocking])
-async def test_a_retry_continues_behind_finished_steps(task):
+async def test_retry_resumes_after_completed_steps(task):
     async with shop.testing():
         assert await (await task.submit(3)).result(timeout=10) == 7
     assert charged == [7, 0]
 
 
-async def test_a_replay_continues_behind_finished_steps():
+async def test_replay_resumes_after_completed_steps():
     async with shop.testing() as fog:
         await publish(fog, message(pay, b'{"good_attempt": 9}'))
         await fog.recorder.wait_for(TaskDeadLettered)
@@ -91,12 +91,12 @@ async def test_a_replay_continues_behind_finished_steps():
     assert charged == [7, 0]
 
 
-async def test_a_direct_call_runs_every_step():
+async def test_direct_call_runs_every_step():
     assert [await pay(1), await pay(1), pay_blocking(1)] == [7] * 3
     assert charged == [7, 0] * 3
 
 
-async def test_steps_expire_with_the_result_only_after_a_success():
+async def test_steps_expire_with_result_only_after_success():
     async with shop.testing() as fog:
         handles = [await pay.submit(good_attempt) for good_attempt in (1, 2, 9)]
         for handle in handles:
@@ -110,7 +110,7 @@ async def test_steps_expire_with_the_result_only_after_a_success():
         await eventually(lambda: long_lived() == kept, "the expiry")
 
 
-async def test_a_failed_step_can_be_tried_again():
+async def test_failed_step_can_be_retried():
     async def body(ctx, _):
         with pytest.raises(ZeroDivisionError):
             await ctx.step("a", divmod, 1, 0)
@@ -119,7 +119,7 @@ async def test_a_failed_step_can_be_tried_again():
     assert (await outcome_of(body)).state == "succeeded"
 
 
-async def test_a_step_waits_for_the_store_and_does_not_run_again():
+async def test_step_waits_for_store_without_rerunning():
     async def body(ctx, fog):
         async def recover() -> None:
             await anyio.sleep(0.1)
@@ -137,7 +137,7 @@ async def test_a_step_waits_for_the_store_and_does_not_run_again():
     assert charged == [7]
 
 
-async def test_without_the_store_a_step_does_not_run_and_the_attempt_fails():
+async def test_store_outage_fails_attempt_before_step_runs():
     async with shop.testing(timings=fast(step_wait_s=0.05)) as fog:
         fog.store.unavailable = True
         await pay.submit(1)
@@ -146,7 +146,7 @@ async def test_without_the_store_a_step_does_not_run_and_the_attempt_fails():
     assert not charged
 
 
-async def test_a_thread_stores_its_step_after_its_time_limit():
+async def test_thread_stores_step_after_time_limit():
     service, go = Service("other"), threading.Event()
 
     @service.task(time_limit=0.5)
@@ -159,7 +159,7 @@ async def test_a_thread_stores_its_step_after_its_time_limit():
         await eventually(lambda: fog.store.keys("fog:steps:*"), "the stored step")
 
 
-async def test_a_worker_process_has_no_steps():
+async def test_steps_are_unavailable_in_worker_process():
     async with shop.testing():
         with raises(TaskFailed, "process=True"):
             await (await in_process.submit()).result(timeout=30)
@@ -187,14 +187,14 @@ async def twice(ctx, _):
         (lambda ctx, _: ctx.step("a", mistyped), "annotation"),
     ],
 )
-async def test_a_mistake_fails_the_task_in_one_line_without_a_retry(body, text):
+async def test_misuse_fails_task_permanently_with_one_line_error(body, text):
     result = await outcome_of(body)
     assert result.error is not None
     assert result.error.message == Mentions(text)
     assert (result.attempts, result.error.message.count("\n")) == (1, 0)
 
 
-async def test_a_task_that_a_step_has_submitted_is_not_submitted_by_the_retry():
+async def test_retry_does_not_resubmit_task_submitted_by_step():
     shop, sent = Service("shop"), []
 
     @shop.task
@@ -237,7 +237,7 @@ async def values_of_two_attempts(use_steps):
     ],
     ids=["task", "options", "service", "flow"],
 )
-async def test_submit_step_returns_a_typed_handle_in_every_attempt(call, expected):
+async def test_submit_step_returns_typed_handle_in_every_attempt(call, expected):
     async def use_steps(ctx, service, task, _):
         return await (await ctx.step("a", *call(service, task))).result(timeout=10)
 
@@ -245,7 +245,7 @@ async def test_submit_step_returns_a_typed_handle_in_every_attempt(call, expecte
     assert charged == [7]
 
 
-async def test_blocking_submit_step_returns_a_blocking_handle():
+async def test_blocking_submit_step_returns_blocking_handle():
     def use_steps(ctx, service, task, _):
         return anyio.to_thread.run_sync(lambda: ctx.blocking_step("a", service.blocking.submit, task, 7).result(10))
 
@@ -262,11 +262,11 @@ async def test_submit_many_step_returns_handles():
     assert charged == [7]
 
 
-async def test_publish_step_returns_the_same_event():
+async def test_publish_step_returns_same_event():
     first, second = await values_of_two_attempts(lambda ctx, service, *_: ctx.step("a", service.publish, "paid"))
     assert first.event_id == second.event_id
 
 
-async def test_call_step_returns_a_typed_reply():
+async def test_call_step_returns_typed_reply():
     assert await values_of_two_attempts(lambda ctx, _, __, remote: ctx.step("a", remote.call, 7)) == [Receipt(7)] * 2
     assert charged == [7]

@@ -79,7 +79,7 @@ def call(definition: TaskDef[..., Any], *args: Any, **kwargs: Any) -> Any:
 # -- definition
 
 
-def test_a_task_can_be_called_like_its_function() -> None:
+def test_task_can_be_called_like_its_function() -> None:
     assert add(1) == 3
     assert resize.__doc__ == "Make it smaller."
     assert str(inspect.signature(add)) == "(a: 'int', b: 'int' = 2) -> 'int'"
@@ -87,11 +87,11 @@ def test_a_task_can_be_called_like_its_function() -> None:
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
-async def test_an_async_task_can_be_awaited() -> None:
+async def test_async_task_can_be_awaited() -> None:
     assert await resize(Path("a.png"), keep=True) == Path("a.640True")
 
 
-def test_settings() -> None:
+def test_decorator_stores_settings() -> None:
     assert (resize.name, resize.mode, resize.module) == ("resize", "async", __name__)
     assert resize.settings == TaskOptions(
         priority="high", cpu=2.0, memory_mb=256, time_limit=30, deadline_s=60, retry=RetryPolicy(attempts=4)
@@ -123,7 +123,7 @@ def module_level(n: int) -> int:
     ],
     ids=str,
 )
-def test_cpu_true_means_a_process_and_a_number_means_cores(
+def test_cpu_true_selects_process_mode_and_number_sets_cores(
     settings: dict[str, Any], mode: str, cpu: float | None
 ) -> None:
     definition = define(module_level, **settings)
@@ -146,7 +146,7 @@ def test_cpu_true_means_a_process_and_a_number_means_cores(
     ],
     ids=str,
 )
-def test_an_invalid_setting_names_the_task_and_the_setting(wrong: dict[str, Any]) -> None:
+def test_invalid_setting_error_names_task_and_setting(wrong: dict[str, Any]) -> None:
     setting = "attempts" if "retry" in wrong else next(iter(wrong))
     with raises(TaskDefinitionError, "resize", setting):
         resize.options(**wrong)
@@ -164,7 +164,7 @@ def test_options_rejects_unknown_and_definition_only_options(options: dict[str, 
         resize.options(**options)
 
 
-def test_options_return_a_copy() -> None:
+def test_options_returns_copy() -> None:
     start = dt.datetime(2030, 1, 1, tzinfo=dt.UTC)
     changed = resize.options(priority="low", tier="heavy", time_limit=None, retry=None, not_before=start)
     assert (changed.settings.priority, changed.settings.tier, changed.settings.cpu) == ("low", "heavy", 2.0)
@@ -229,13 +229,13 @@ def two_ways(where: Path | str) -> None: ...
         (two_ways, False, "parameter 'where': Type unions"),
     ],
 )
-def test_a_function_that_cannot_be_a_task_is_refused(fn: Callable[..., Any], process: bool, why: str) -> None:
+def test_unsupported_function_is_rejected(fn: Callable[..., Any], process: bool, why: str) -> None:
     with raises(TaskDefinitionError, why):
         define(fn, process=process)
 
 
 @pytest.mark.parametrize("name", ["two words", "x" * 201, "é" * 101])
-def test_a_name_that_does_not_fit_a_routing_key_is_refused(name: str) -> None:
+def test_name_unsuitable_for_routing_key_is_rejected(name: str) -> None:
     with raises(TaskDefinitionError, 200):
         define(module_level, name=name)
 
@@ -258,7 +258,7 @@ print(greet.name)
     ],
     ids=["file", "folder on the path", "module", "typed in"],
 )
-def test_a_script_and_its_importers_use_the_same_task_names(command: list[str], name: str, tmp_path: Path) -> None:
+def test_script_and_its_importers_use_same_task_names(command: list[str], name: str, tmp_path: Path) -> None:
     (tmp_path / "shop").mkdir()
     (tmp_path / "shop/jobs.py").write_text(SCRIPT)
     env = os.environ | {"PYTHONPATH": str(tmp_path)}
@@ -269,7 +269,7 @@ def test_a_script_and_its_importers_use_the_same_task_names(command: list[str], 
 # -- arguments
 
 
-def test_arguments_are_json_by_parameter_name_without_defaults() -> None:
+def test_arguments_are_encoded_by_name_without_defaults() -> None:
     assert json.loads(bytes(resize.encode_args(Path("a/b"), keep=True))) == {"source": "a/b", "keep": True}
     assert json.loads(bytes(add.encode_args(1, b=3))) == {"a": 1, "b": 3}
 
@@ -283,17 +283,19 @@ def test_arguments_are_decoded_by_their_annotations() -> None:
     ("args", "kwargs", "result"),
     [((1,), {}, [1, 5, 6]), ((1, 2), {"c": 3}, [1, 2, 3]), ((1,), {"c": 3}, [1, 5, 3])],
 )
-def test_positional_only_parameters(args: tuple[int, ...], kwargs: dict[str, int], result: list[int]) -> None:
+def test_positional_only_parameters_are_supported(
+    args: tuple[int, ...], kwargs: dict[str, int], result: list[int]
+) -> None:
     assert call(first, *args, **kwargs) == result
 
 
-def test_annotations_may_name_later_definitions() -> None:
+def test_annotations_may_use_forward_references() -> None:
     assert call(total, Later(4)) == 4
     with raises(TaskArgumentError, "later", "n", "Expected `int`, got `str`"):
         total.decode_args(b'{"later": {"n": "x"}}')
 
 
-def test_an_undefined_annotation_is_reported_at_the_first_use() -> None:
+def test_undefined_annotation_is_reported_at_first_use() -> None:
     def broken(x: Nowhere) -> None: ...  # noqa: F821
 
     with raises(TaskDefinitionError, "Nowhere"):
@@ -341,7 +343,7 @@ def test_arguments_without_annotations_are_not_checked() -> None:
         ((object(),), {}, ("object", "JSON")),
     ],
 )
-def test_invalid_arguments_are_refused_at_submit(args: Any, kwargs: Any, why: str) -> None:
+def test_invalid_arguments_are_rejected_on_submit(args: Any, kwargs: Any, why: str) -> None:
     with raises(TaskArgumentError, why) as caught:
         add.encode_args(*args, **kwargs)
     assert str(caught.value).startswith(f"task {add.name}: ")
@@ -359,19 +361,19 @@ def test_invalid_arguments_are_refused_at_submit(args: Any, kwargs: Any, why: st
         (b"", "not JSON"),
     ],
 )
-def test_invalid_arguments_are_refused_at_the_executor(raw: bytes, why: str) -> None:
+def test_invalid_arguments_are_rejected_by_executor(raw: bytes, why: str) -> None:
     with raises(TaskArgumentError, why) as caught:
         add.decode_args(raw)
     assert str(caught.value).startswith(f"task {add.name}: ")
 
 
 @pytest.mark.parametrize("raw", [b'{"source": 5}', b'{"source": null}'])
-def test_a_path_must_be_text(raw: bytes) -> None:
+def test_path_must_be_text(raw: bytes) -> None:
     with raises(TaskArgumentError, "source", "Expected"):
         resize.decode_args(raw)
 
 
-def test_recursive_arguments_are_refused() -> None:
+def test_recursive_arguments_are_rejected() -> None:
     def take(value: Any) -> None: ...
 
     endless: list[Any] = []
@@ -382,14 +384,14 @@ def test_recursive_arguments_are_refused() -> None:
         define(take).decode_args(b'{"value": ' + b"[" * 100_000)
 
 
-def test_a_result_of_another_type_is_refused() -> None:
+def test_result_of_wrong_type_is_rejected() -> None:
     with raises(TaskResultError, "socket", "JSON"):
         add.encode_result(socket.socket.__new__(socket.socket))
     with pytest.raises(WireError, match="Expected `int`, got `str`"):
         add.decode_result(b'"three"')
 
 
-def test_a_long_error_text_is_shortened() -> None:
+def test_long_error_message_is_truncated() -> None:
     class Model:
         model_validate_json = None
 
@@ -404,7 +406,7 @@ def test_a_long_error_text_is_shortened() -> None:
 # -- the registry
 
 
-def test_a_second_function_with_the_same_name_is_refused() -> None:
+def test_duplicate_task_name_is_rejected() -> None:
     registry = Registry()
     one = task_module.task(name="n", registry=registry)(module_level)
     again = task_module.task(name="n", registry=registry)(module_level)
@@ -421,7 +423,7 @@ def test_a_second_function_with_the_same_name_is_refused() -> None:
     ("asked", "hint"),
     [("app.shrnik", "app.shrink"), ("shrink", "app.shrink"), ("zzz", "zzz")],
 )
-def test_an_unknown_task_suggests_similar_names(asked: str, hint: str) -> None:
+def test_unknown_task_error_suggests_similar_names(asked: str, hint: str) -> None:
     registry = Registry()
     task_module.task(name="app.shrink", registry=registry)(module_level)
     with pytest.raises(UnknownTask, match="--import") as caught:
@@ -438,7 +440,7 @@ def test_an_unknown_task_suggests_similar_names(asked: str, hint: str) -> None:
         ("def", "SyntaxError"),
     ],
 )
-def test_a_broken_task_module_names_its_error(
+def test_broken_task_module_reports_its_error(
     source: str, why: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "broken_module.py").write_text(source)

@@ -1,4 +1,4 @@
-"""The threads of tasks that are plain functions."""
+"""Tests for the threads that run synchronous tasks."""
 
 import asyncio
 import gc
@@ -29,22 +29,22 @@ async def call(pool, function):
     return thread.result()
 
 
-async def test_a_thread_takes_one_call_after_the_other(pool):
+async def test_sequential_calls_reuse_thread(pool):
     assert len({await call(pool, threading.get_ident) for _ in range(20)}) == 1
 
 
-async def test_calls_at_the_same_time_have_threads_of_their_own(pool):
+async def test_concurrent_calls_use_separate_threads(pool):
     together = threading.Barrier(5)
     async with asyncio.TaskGroup() as group:
         for _ in range(5):
             group.create_task(call(pool, lambda: together.wait(5)))
 
 
-async def test_a_task_may_run_an_event_loop_of_its_own(pool):
+async def test_task_can_run_its_own_event_loop(pool):
     assert await call(pool, lambda: anyio.run(anyio.sleep, 0)) is None
 
 
-async def test_what_waits_in_the_event_loop_is_cancelled_with_its_call(pool):
+async def test_cancelling_call_cancels_coroutine_it_is_waiting_for(pool):
     begun, cancelled = asyncio.Event(), asyncio.Event()
 
     async def wait() -> None:
@@ -64,7 +64,7 @@ async def test_what_waits_in_the_event_loop_is_cancelled_with_its_call(pool):
     assert await call(pool, lambda: "the next") == "the next"
 
 
-async def test_without_a_further_thread_the_call_fails_at_once(pool, monkeypatch):
+async def test_call_fails_immediately_when_no_thread_can_start(pool, monkeypatch):
     def refuse(_: object) -> None:
         raise RuntimeError("can't start new thread")
 
@@ -75,7 +75,7 @@ async def test_without_a_further_thread_the_call_fails_at_once(pool, monkeypatch
     assert await call(pool, lambda: "it works again") == "it works again"
 
 
-async def test_an_idle_thread_keeps_nothing_of_its_last_call(pool):
+async def test_idle_thread_holds_no_references_to_last_call(pool):
     class Data: ...
 
     data = Data()

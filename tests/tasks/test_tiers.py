@@ -18,21 +18,21 @@ TIERS = Tiers((Tier("light", 0.5, 512, 4), Tier("medium", 0.75, 768, 2), Tier("h
         (1.0, 1, "heavy"),
     ],
 )
-def test_the_smallest_tier_that_fits_is_chosen(cpu, memory_mb, tier):
+def test_smallest_fitting_tier_is_chosen(cpu, memory_mb, tier):
     assert TIERS.smallest_for(cpu, memory_mb).name == tier
 
 
-def test_a_task_that_fits_no_tier_is_refused():
+def test_task_that_fits_no_tier_is_rejected():
     with raises(NoTierFits, 2, 0, "heavy", 1, 1024):
         TIERS.smallest_for(2, None)
 
 
-def test_a_task_without_stated_needs_uses_the_share_of_its_tier():
+def test_task_without_requirements_uses_default_tier_share():
     assert TIERS.amount("light", None, None) == Amount(0.125, 128)
     assert TIERS.amount("heavy", None, 1024) == Amount(0.5, 1024)
 
 
-def test_all_slots_together_fit_into_their_tier():
+def test_all_slots_fit_within_tier_capacity():
     odd = Tiers((Tier("odd", 0.7, 1000, 7),))
     free = odd.lightest.size
     for _ in range(7):
@@ -42,17 +42,17 @@ def test_all_slots_together_fit_into_their_tier():
 
 
 @pytest.mark.parametrize(("cpu", "memory_mb"), [(0.6, None), (None, 513), (-0.1, None), (None, -1), (float("nan"), 1)])
-def test_too_large_and_negative_needs_are_refused(cpu, memory_mb):
+def test_excessive_and_negative_requirements_are_rejected(cpu, memory_mb):
     with pytest.raises(NoTierFits):
         TIERS.amount("light", cpu, memory_mb)
 
 
-def test_an_unknown_tier_names_the_known_ones():
+def test_unknown_tier_error_lists_known_tiers():
     with raises(NoTierFits, "huge", "light", "medium", "heavy"):
         TIERS.get("huge")
 
 
-def test_a_tier_helps_smaller_ones_the_largest_first():
+def test_tier_helps_smaller_tiers_largest_first():
     assert [tier.name for tier in TIERS.smaller_than("heavy")] == ["medium", "light"]
     assert TIERS.smaller_than("light") == ()
 

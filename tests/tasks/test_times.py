@@ -31,26 +31,26 @@ def early_s(task: TaskMessage, clock: Clock, came_from: str = "") -> float:
     ("fields", "came_from", "shared_s", "unknown_s"),
     [
         ({}, "", 0, 0),
-        ({"not_before": NOW + HOUR, "wait_s": 30.0}, "retry.16", 3600, 14),  # the machine's own clock would say 3600
+        ({"not_before": NOW + HOUR, "wait_s": 30.0}, "retry.16", 3600, 14),  # The local clock would give 3600.
         ({"not_before": NOW - HOUR, "wait_s": 30.0}, "retry.16", 0, 14),
         ({"not_before": NOW + HOUR, "wait_s": 0.0}, "", 3600, 0),
         ({"wait_s": 5.0}, "retry.4", 0, 0),
-        ({"wait_s": 60.0}, "", 60, 60),  # another client's, straight into the queue
-        ({"not_before": NOW + HOUR}, "", 3600, 3600),  # another client's: there is nothing else to go by
+        ({"wait_s": 60.0}, "", 60, 60),  # published directly to the queue by an external client
+        ({"not_before": NOW + HOUR}, "", 3600, 3600),  # external client: only the local clock is available
     ],
 )
-def test_an_early_task_waits_for_the_rest_of_its_delay(fields, came_from, shared_s, unknown_s):
+def test_early_task_waits_for_remaining_delay(fields, came_from, shared_s, unknown_s):
     assert early_s(task(**fields), SHARED, came_from) == shared_s
     assert early_s(task(**fields), UNKNOWN, came_from) == unknown_s
 
 
-def test_only_the_stores_clock_decides_about_a_deadline():
+def test_deadline_is_checked_only_against_store_clock():
     late = task(deadline=NOW - HOUR)
     assert expired_outcome(late, NOW, SHARED).reason == "expired"
     assert expired_outcome(late, NOW, UNKNOWN) is None
 
 
-def test_an_expired_task_reports_a_wrong_local_clock():
+def test_expired_task_reports_local_clock_skew():
     clock = Clock()
     clock.measured(datetime.now(UTC).timestamp() - 3600, Clock.steady())
     text = expired_outcome(task(deadline=NOW - HOUR), NOW, clock).error.message

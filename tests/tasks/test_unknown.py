@@ -17,7 +17,7 @@ pytestmark = pytest.mark.asyncio
 ARGS = Raw(b"{}")
 
 
-async def test_an_unknown_task_waits_for_an_executor_that_knows_it():
+async def test_unknown_task_waits_for_executor_that_defines_it():
     registry = Registry()
     async with fog(registry=registry, unknown_for_s=3600.0, skip_delays=False) as system:
         handle = await system.submitter.submit_raw("deployed.later", ARGS)
@@ -32,7 +32,7 @@ async def test_an_unknown_task_waits_for_an_executor_that_knows_it():
         assert (await handle.outcome(1)).attempts == 1
 
 
-async def test_an_unknown_task_is_a_dead_letter_after_an_hour():
+async def test_unknown_task_is_dead_lettered_after_one_hour():
     async with fog(registry=Registry(), unknown_for_s=3600.0) as system:
         began = system.now()
         handles = [await system.submitter.submit_raw("mistyped", ARGS) for _ in range(3)]
@@ -44,7 +44,7 @@ async def test_an_unknown_task_is_a_dead_letter_after_an_hour():
         assert len(system.recorder.of(TaskUnknown)) == 1
 
 
-async def test_the_status_of_an_unknown_task_says_that_it_is_offered_again():
+async def test_unknown_task_status_reports_redelivery():
     async with fog(registry=Registry(), unknown_for_s=3600.0, skip_delays=False) as system:
         handle = await system.submitter.submit_raw("mistyped", ARGS)
         await eventually(lambda: system.ready("retry.1") == 1, "put aside")

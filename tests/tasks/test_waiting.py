@@ -1,4 +1,4 @@
-"""Tasks that wait for other tasks release their place meanwhile, so that the others can run."""
+"""A task releases its slot while it waits for other tasks, so that they can run."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ system: Fog
 
 @task(registry=registry)
 async def depth(below: int) -> int:
-    """Wait for a chain of this many tasks."""
+    """Wait for a chain of tasks of the given length."""
     return 1 + await (await system.submit(depth, below - 1)).result(timeout=20) if below else 0
 
 
@@ -41,7 +41,7 @@ def depth_in_threads(below: int) -> int:
 
 
 @pytest.mark.parametrize("nested", [depth, depth_in_threads], ids=["loop", "threads"])
-async def test_more_tasks_than_places_can_wait_for_each_other(nested):
+async def test_tasks_waiting_for_each_other_can_exceed_slot_count(nested):
     global system
     async with any_fog(registry=registry) as system:
         assert system.tiers.lightest.slots == 4
@@ -50,7 +50,7 @@ async def test_more_tasks_than_places_can_wait_for_each_other(nested):
         await system.wait_idle()
 
 
-async def test_a_task_continues_after_a_wait_when_it_has_a_place():
+async def test_waiting_task_resumes_when_slot_is_free():
     at_work = Counter[str]()
 
     async def work(name: str) -> None:
@@ -77,7 +77,7 @@ async def test_a_task_continues_after_a_wait_when_it_has_a_place():
             await handle.result(timeout=20)
 
 
-async def test_a_timeout_is_raised_without_waiting_for_a_place():
+async def test_timeout_is_raised_without_waiting_for_slot():
     async with TaskQueue("memory://slow", "t") as queue:
 
         @queue.handler("part")
@@ -95,7 +95,7 @@ async def test_a_timeout_is_raised_without_waiting_for_a_place():
         assert await (await queue.submit("whole", max_retries=0)).result(timeout=5) == "cancelled"
 
 
-async def test_a_task_may_wait_again_before_it_has_its_place_back():
+async def test_task_can_wait_again_before_reacquiring_slot():
     registry, may_end, ended = Registry(), anyio.Event(), [anyio.Event(), anyio.Event()]
 
     @task(registry=registry)
@@ -124,7 +124,7 @@ async def test_a_task_may_wait_again_before_it_has_its_place_back():
         await system.wait_idle()
 
 
-async def test_an_isolated_task_and_suspended_tasks_do_not_block_each_other():
+async def test_isolated_and_suspended_tasks_do_not_block_each_other():
     registry, may_wait = Registry(), anyio.Event()
 
     @task(registry=registry)
@@ -146,7 +146,7 @@ async def test_an_isolated_task_and_suspended_tasks_do_not_block_each_other():
         await system.wait_idle()
 
 
-async def test_a_place_stays_released_until_the_last_wait_has_ended():
+async def test_slot_stays_released_until_last_wait_finishes():
     told: list[str] = []
 
     def take(_: object) -> anyio.Event:

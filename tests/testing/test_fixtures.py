@@ -32,7 +32,7 @@ async def system() -> AsyncIterator[Fog]:
 
 
 @pytest.mark.asyncio
-async def test_fog_works_as_a_fixture_of_pytest_asyncio(system: Fog):
+async def test_fog_works_as_pytest_asyncio_fixture(system: Fog):
     assert await (await system.submit(add, 1, 2)).result(timeout=5) == 3
 
 
@@ -48,7 +48,7 @@ async def system_of_anyio(anyio_backend: str) -> AsyncIterator[Fog]:
 
 
 @pytest.mark.anyio
-async def test_fog_works_as_a_fixture_of_anyio(system_of_anyio: Fog):
+async def test_fog_works_as_anyio_fixture(system_of_anyio: Fog):
     assert await (await system_of_anyio.submit(add, 1, 2)).result(timeout=5) == 3
 
 
@@ -79,9 +79,9 @@ class WithUnittest(unittest.IsolatedAsyncioTestCase):
         lambda: RPCClient("memory://"),
     ],
 )
-async def test_an_open_client_cannot_be_opened_again(make: Callable[[], Any]):
+async def test_open_client_cannot_be_opened_again(make: Callable[[], Any]):
     client = make()
-    for _ in range(2):  # once closed it can be opened anew
+    for _ in range(2):  # A closed client can be reopened.
         async with client:
             with raises(ConfigError, code="duplicate"):
                 await client.__aenter__()

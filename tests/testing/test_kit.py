@@ -1,4 +1,4 @@
-"""Test the kit for users: failures on command, skipped delays, dead letters."""
+"""Tests for the public test kit: injected failures, skipped delays and dead letters."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.asyncio
 
 DAY_S = 86_400.0
 SILENCE_S = 0.05
-"""Seconds of silence after which we assume that nothing comes."""
+"""How long to wait, in seconds, before assuming that nothing will arrive."""
 
 calls: list[int] = []
 gates: list[anyio.Event] = []
@@ -59,17 +59,17 @@ async def hold() -> None:
     await gates[-1].wait()
 
 
-# -- the test that everybody writes first
+# -- basic usage
 
 
-async def test_fails_twice_then_works():
+async def test_task_fails_twice_then_succeeds():
     async with fog() as system:
         system.fail_next(charge, ConnectionError("reset"), times=2)
         handle = await system.submit(charge, 7)
         assert await handle.result(timeout=5) == "ok"
 
 
-# -- failing on command
+# -- injected failures
 
 
 @pytest.mark.parametrize("kind", [charge, charge_in_a_thread, charge_in_a_process], ids=lambda each: each.mode)
@@ -83,14 +83,14 @@ async def test_fail_next_works_in_every_mode(kind):
         assert [event.attempt for event in system.recorder.of(TaskStarted)] == [1, 2]
 
 
-async def test_a_failing_attempt_does_not_call_the_function():
+async def test_injected_failure_does_not_call_function():
     async with fog() as system:
-        system.fail_next(charge, ConnectionError, times=2)  # a class will do
+        system.fail_next(charge, ConnectionError, times=2)  # An exception class is also accepted.
         await (await system.submit(charge, 7)).result(timeout=5)
         assert calls == [7]
 
 
-async def test_the_tasks_retry_policy_applies_to_the_error():
+async def test_retry_policy_applies_to_injected_error():
     async with fog() as system:
         system.fail_next(choosy, ValueError("no such account"))
         with pytest.raises(TaskFailed, match="no such account"):
@@ -100,7 +100,7 @@ async def test_the_tasks_retry_policy_applies_to_the_error():
         assert [event.delay_s for event in system.recorder.of(TaskRetried)] == [5]
 
 
-async def test_a_crash_of_a_worker_process_can_be_simulated():
+async def test_worker_process_crash_can_be_simulated():
     async with fog() as system:
         system.fail_next(charge, ChildCrashed("killed by the test"), times=4)
         with pytest.raises(WorkerLost):
@@ -109,7 +109,7 @@ async def test_a_crash_of_a_worker_process_can_be_simulated():
         assert (letter.attempts, calls) == (4, [])
 
 
-async def test_only_the_given_number_of_attempts_fail():
+async def test_only_requested_number_of_attempts_fail():
     async with fog() as system:
         system.fail_next(charge, ConnectionError("reset"), times=2)
         handles = [await system.submit(charge, amount) for amount in range(5)]
@@ -117,15 +117,15 @@ async def test_only_the_given_number_of_attempts_fail():
         assert len(system.recorder.of(TaskRetried)) == 2
 
 
-async def test_a_delivery_that_never_runs_uses_no_failure():
+async def test_delivery_that_never_runs_consumes_no_injected_failure():
     async with fog(skip_delays=False) as system:
         for _ in range(4):
-            await system.submit(hold)  # the executor is full
+            await system.submit(hold)  # The executor is now at capacity.
         await eventually(lambda: len(gates) == 4, "four run")
         system.fail_next(charge, ConnectionError("reset"))
         handle = await system.submit(charge, 7)
         await eventually(lambda: system.ready("tasks.normal") == 0, "it waits in the executor")
-        system.executor().stop()  # which hands it back; the next one takes it
+        system.executor().stop()  # This requeues the task for the next executor.
         await system.recorder.wait_for(TaskRequeued, task_id=handle.id)
         for gate in gates:
             gate.set()
@@ -135,7 +135,7 @@ async def test_a_delivery_that_never_runs_uses_no_failure():
         assert await handle.result(timeout=5) == "ok"
 
 
-async def test_a_delivery_at_a_crashed_worker_uses_no_failure():
+async def test_delivery_to_crashed_worker_consumes_no_injected_failure():
     async with fog() as system:
         for _ in range(4):
             await system.submit(hold)
@@ -151,7 +151,7 @@ async def test_a_delivery_at_a_crashed_worker_uses_no_failure():
         assert [event.task_id for event in system.recorder.of(TaskRetried)] == [handle.id]
 
 
-async def test_a_task_that_waits_in_an_executor_can_still_fail():
+async def test_failure_can_be_injected_into_prefetched_task():
     async with fog() as system:
         for _ in range(4):
             await system.submit(hold)
@@ -164,7 +164,7 @@ async def test_a_task_that_waits_in_an_executor_can_still_fail():
         assert (await handle.outcome(timeout=5)).attempts == 2
 
 
-async def test_an_unused_failure_fails_the_test():
+async def test_unused_injected_failure_fails_test():
     async def test() -> None:
         async with fog() as system:
             system.fail_next(charge, ConnectionError("reset"), times=2)
@@ -175,7 +175,7 @@ async def test_an_unused_failure_fails_the_test():
         await test()
 
 
-async def test_an_error_of_the_test_precedes_unused_failures():
+async def test_test_error_takes_precedence_over_unused_failures():
     async def test() -> None:
         async with fog() as system:
             system.fail_next(charge, ConnectionError("reset"))
@@ -185,7 +185,7 @@ async def test_an_error_of_the_test_precedes_unused_failures():
         await test()
 
 
-async def test_fail_next_refuses_unknown_tasks_and_wrong_numbers():
+async def test_fail_next_rejects_unknown_tasks_and_invalid_counts():
     async with fog(registry=Registry()) as system:
         with pytest.raises(UnknownTask):
             system.fail_next(charge, ConnectionError("reset"))
@@ -197,25 +197,25 @@ async def test_fail_next_refuses_unknown_tasks_and_wrong_numbers():
 # -- time
 
 
-async def test_a_task_for_tomorrow_runs_at_once():
+async def test_task_scheduled_for_tomorrow_runs_immediately():
     async with fog() as system:
         tomorrow = (system.now() + timedelta(days=1)).replace(hour=8, minute=0)
         handle = await system.submit(charge.options(not_before=tomorrow), 7)
         assert await handle.result(timeout=5) == "ok"
         started = system.recorder.of(TaskStarted)[0].at
-        assert abs(started - tomorrow) < timedelta(seconds=60)  # never earlier than by a second, that is how delays are
+        assert abs(started - tomorrow) < timedelta(seconds=60)  # A delayed task can start up to a second early.
         assert tomorrow - started < timedelta(seconds=1.1)
         assert system.now() >= started
 
 
-async def test_a_long_delay_counts_each_attempt_once():
+async def test_long_delay_counts_each_attempt_once():
     async with fog() as system:
         handle = await system.submit(charge.options(delay_s=DAY_S), 7)
         assert (await handle.outcome(timeout=5)).attempts == 1
         assert DAY_S - 2 < system.clock.skew_s <= DAY_S
 
 
-async def test_the_shorter_delay_ends_first():
+async def test_shorter_delay_expires_first():
     async with fog() as system:
         handles = [await system.submit(charge.options(delay_s=delay_s), int(delay_s)) for delay_s in (3600, 60, 5)]
         for handle in handles:
@@ -223,7 +223,7 @@ async def test_the_shorter_delay_ends_first():
         assert calls == [5, 60, 3600]
 
 
-async def test_a_deadline_passes_on_the_same_clock():
+async def test_deadline_uses_same_clock_as_delays():
     async with fog() as system:
         handle = await system.submit(charge.options(delay_s=120, deadline_s=60), 7)
         with pytest.raises(TaskExpired):
@@ -243,7 +243,7 @@ async def test_no_delay_is_skipped_while_a_task_runs():
         assert await later.result(timeout=5) == "ok"
 
 
-async def test_the_clock_can_be_moved_while_a_task_runs():
+async def test_clock_can_be_advanced_while_task_runs():
     async with fog() as system:
         running = await system.submit(hold)
         await eventually(lambda: len(gates) == 1, "it runs")
@@ -254,7 +254,7 @@ async def test_the_clock_can_be_moved_while_a_task_runs():
         await running.result(timeout=5)
 
 
-async def test_without_skip_delays_the_test_ends_a_delay():
+async def test_delays_are_advanced_manually_without_skip_delays():
     async with fog(skip_delays=False) as system:
         handle = await system.submit(charge.options(delay_s=16), 7)
         await anyio.sleep(SILENCE_S)
@@ -274,7 +274,7 @@ async def test_no_delay_is_skipped_while_a_worker_reconnects():
         assert calls == [1, 2]
 
 
-async def test_a_delay_survives_an_outage_of_the_broker():
+async def test_delay_survives_broker_outage():
     async with fog() as system:
         await system.submit(hold)
         await eventually(lambda: len(gates) == 1, "it runs, so that time stands")
@@ -287,14 +287,14 @@ async def test_a_delay_survives_an_outage_of_the_broker():
         assert await handle.result(timeout=5) == "ok"
 
 
-async def test_a_skipped_delay_expires_no_result():
+async def test_skipped_delay_does_not_expire_results():
     async with fog() as system:
         first = await system.submit(charge, 1)
         await (await system.submit(charge.options(delay_s=DAY_S), 2)).result(timeout=5)
         assert await first.result(timeout=1) == "ok"
 
 
-async def test_all_times_are_from_one_clock():
+async def test_all_timestamps_use_one_clock():
     async with fog() as system:
         before = system.now()
         await (await system.submit(charge.options(delay_s=DAY_S), 1)).result(timeout=5)
@@ -319,7 +319,7 @@ async def test_wait_for_returns_a_dead_letter():
         assert repr(system.dead_letters) == f"<dead letters: {charge.name} failed (ConnectionError: reset)>"
 
 
-async def test_a_failed_wait_lists_the_dead_letters():
+async def test_failed_wait_lists_dead_letters():
     async with fog() as system:
         system.fail_next(choosy, ValueError("no such account"))
         await system.submit(choosy)
@@ -330,7 +330,7 @@ async def test_a_failed_wait_lists_the_dead_letters():
             await system.dead_letters.wait_for(count=2, timeout=0.01)
 
 
-async def test_an_edited_dead_letter_appears_once():
+async def test_edited_dead_letter_appears_once():
     async with fog(roles=("tier-executor",)) as system:
         letter = await dead_letter(system, attempts=1)
         edited = await dead_letter(system, revision=1, attempts=2)

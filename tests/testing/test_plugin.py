@@ -1,4 +1,4 @@
-"""The test kit under the runners that people use for `async` tests."""
+"""Tests for the test kit under the common async test runners."""
 
 from __future__ import annotations
 
@@ -79,13 +79,13 @@ def test_charge():
 
 
 @pytest.mark.parametrize("runner", RUNNERS)
-def test_a_service_is_tested_with(runner: str, tmp_path: Path):
+def test_service_can_be_tested_with_each_runner(runner: str, tmp_path: Path):
     done = run(SHOP + RUNNERS[runner], tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_the_fixture_ends_the_system_with_the_test(tmp_path: Path):
-    """Only a system that is stopped says that a failure has not happened."""
+def test_fixture_stops_system_after_test(tmp_path: Path):
+    """Unused injected failures are reported only when the system stops, so the report proves that it stopped."""
     test = """
 @pytest.mark.asyncio
 async def test_nothing(fogactors):
@@ -109,7 +109,7 @@ def run(tests: str, tmp_path: Path) -> subprocess.CompletedProcess[str]:
         "-q",
         *(word for each in plugins for word in ("-p", each)),
     ]
-    # Loaded by name, so that it does not matter whether the package is installed anew since it has a plugin.
+    # Plugins are loaded by name, so the test works even if the installed package lacks the plugin's entry point.
     environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": str(Path.cwd())}
     return subprocess.run(
         command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=60, check=False

@@ -1,4 +1,4 @@
-"""Let the TCP proxy fail between plain sockets."""
+"""Tests for the TCP proxy's fault injection, using plain sockets."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.asyncio
 
 DEADLINE_S = 5.0
 SILENCE_S = 0.15
-"""Seconds of silence after which we assume that nothing comes."""
+"""How long to wait, in seconds, before assuming that nothing will arrive."""
 
 
 class Echo:
@@ -74,7 +74,7 @@ async def hears_nothing(stream: SocketStream) -> bool:
     return True
 
 
-async def test_the_proxy_passes_data_and_ends_in_both_directions():
+async def test_proxy_forwards_data_and_eof_in_both_directions():
     async with world() as (echo, proxy), await dial(proxy) as client:
         assert await ask(client, b"one") == b"one"
         body = b"x" * 1_000_000
@@ -91,7 +91,7 @@ async def test_the_proxy_passes_data_and_ends_in_both_directions():
         await eventually(lambda: echo.ended == 1 and proxy.connections == 0)
 
 
-async def test_a_connection_closed_by_the_server_is_closed():
+async def test_server_close_closes_client_connection():
     async with world() as (echo, proxy), await dial(proxy) as client:
         assert await ask(client, b"one") == b"one"
         echo.bye.set()
@@ -115,7 +115,7 @@ async def test_cut_resets_every_connection():
         assert proxy.accepted == 3
 
 
-async def test_stall_delays_data_and_hides_the_end():
+async def test_stall_delays_data_and_hides_eof():
     async with world() as (echo, proxy), await dial(proxy) as client:
         assert await ask(client, b"one") == b"one"
         proxy.stall()
@@ -135,7 +135,7 @@ async def test_stall_delays_data_and_hides_the_end():
             await client.receive()
 
 
-async def test_a_stalled_connection_can_be_cut():
+async def test_stalled_connection_can_be_cut():
     async with world() as (_, proxy), await dial(proxy) as client:
         assert await ask(client, b"one") == b"one"
         proxy.stall()
@@ -145,7 +145,7 @@ async def test_a_stalled_connection_can_be_cut():
             await client.receive()
 
 
-async def test_half_open_discards_the_servers_data_and_end():
+async def test_half_open_discards_server_data_and_eof():
     async with world() as (echo, proxy), await dial(proxy) as client:
         assert await ask(client, b"one") == b"one"
         proxy.half_open()
@@ -177,7 +177,7 @@ async def test_delay_s_delays_both_directions():
 
 
 @pytest.mark.parametrize("how", ["refusing", "nobody listens"])
-async def test_a_refused_connection_is_reset_at_once(how):
+async def test_refused_connection_is_reset_immediately(how):
     async with world() as (echo, proxy):
         if how == "refusing":
             proxy.refusing = True

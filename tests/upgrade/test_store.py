@@ -191,7 +191,7 @@ asyncio.run(main())
 """
 
 
-async def test_kill_during_the_upgrade_leaves_the_journal_unchanged(data):
+async def test_kill_during_upgrade_leaves_journal_unchanged(data):
     before = contents(data)
     process = await anyio.run_process([sys.executable, "-c", KILLED, data], check=False, stderr=None)
     assert process.returncode == -signal.SIGKILL

@@ -1,4 +1,4 @@
-"""A console in a process of its own, and two ways to use it: plain HTTP, and Chromium."""
+"""Helpers that run a console subprocess and access it with plain HTTP or Chromium."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def start_console(fog, **settings) -> str:
 
 
 def install_shop(folder: Path) -> None:
-    """Make the shop the module `app` of a folder. Its tracebacks, which screenshots show, have no absolute path."""
+    """Install the shop as the module `app`, so that tracebacks in screenshots contain no absolute paths."""
     shutil.copy(Path(__file__).with_name("shop.py"), folder)
     (folder / "app.py").write_text('exec(compile(open("shop.py").read(), "shop.py", "exec"))\n')
 
@@ -73,7 +73,7 @@ class Visitor(httpx2.AsyncClient):
         return await self.post("/login", data={"name": name, "password": password})
 
     async def sees(self, path, text: str) -> str:
-        """Wait until a page has a text, and return all of its text."""
+        """Wait until a page contains `text`, and return the page's full text."""
         page = ""
 
         async def look():
@@ -98,7 +98,7 @@ class Visitor(httpx2.AsyncClient):
 
 @asynccontextmanager
 async def browsing(url: str):
-    """Provide a tab of Chromium. It must see no error of a script or of the CSP, and ask no other server."""
+    """Provide a Chromium tab. Script errors, CSP violations and requests to other servers fail the test."""
     try:
         await ensure_tools(chromium="chromium")
     except ServiceUnavailable as error:

@@ -113,7 +113,7 @@ async def operator(up):
 # -- actions
 
 
-async def test_an_action_on_all_that_match_touches_only_those_of_its_preview(up, operator):
+async def test_bulk_action_affects_only_previewed_tasks(up, operator):
     await up.submit(shop.refund, *(f"many-{number}" for number in range(120)), "other-1")
     await operator.sees("/letters?q=many-", "120 found")
     preview = await operator.post("/preview", data={"action": "purge", "scope": "all", "filter": "q=many-&page=2"})
@@ -126,7 +126,7 @@ async def test_an_action_on_all_that_match_touches_only_those_of_its_preview(up,
     assert '"token"' in await up.process.line("purge dead letter")
 
 
-async def test_failed_tasks_are_replayed_by_their_argument(up, operator):
+async def test_failed_tasks_can_be_replayed_by_argument(up, operator):
     id_, _ = await up.submit(shop.refund, "again-1", "again-10")
     await operator.sees("/tasks?q=again-", "failed 2")
     await operator.sees("/letters?q=again-", "2 found")
@@ -134,12 +134,12 @@ async def test_failed_tasks_are_replayed_by_their_argument(up, operator):
     await operator.sees(f"/task?id={id_}", "Attempt 1 of replay 1")
 
 
-async def test_a_task_in_a_paused_queue_is_found_and_cancelled(up, operator):
+async def test_task_in_paused_queue_can_be_found_and_cancelled(up, operator):
     await operator.sees("/queues", "work.shop")
     await operator.act("pause-queues", id="work.shop.heavy")
     await operator.sees("/queues", "paused")
     first, second = await up.submit(shop.invoice, "waits-1", "waits-2")
-    await operator.sees("/", "work.shop.heavy is paused, and 2 tasks wait")
+    await operator.sees("/", "work.shop.heavy is paused with 2 tasks queued")
     await operator.sees("/tasks?q=waits-", "queued 2")
     await operator.act("cancel", id=first)
     await operator.act("resume-queues", scope="all")
@@ -147,7 +147,7 @@ async def test_a_task_in_a_paused_queue_is_found_and_cancelled(up, operator):
     assert "State cancelled" in await operator.sees(f"/task?id={first}", "No attempt")
 
 
-async def test_a_replay_can_be_cancelled_while_it_waits(up, operator):
+async def test_queued_replay_can_be_cancelled(up, operator):
     (id_,) = await up.submit(shop.refund, "mistake")
     await operator.sees("/letters?q=mistake", " 1 found")
     await operator.sees("/queues", "work.shop")
@@ -166,7 +166,7 @@ async def test_executors_are_paused_and_resumed(operator):
     assert "Done: 3 of 3." in await operator.act("resume", scope="all")
 
 
-async def test_a_schedule_is_paused_run_by_hand_and_resumed(operator):
+async def test_schedule_can_be_paused_triggered_and_resumed(operator):
     await operator.sees("/schedules", "-02-29 01:30:00")
     await operator.act("pause-schedules", id="shop/report")
     await operator.act("run-schedules", scope="all")
@@ -175,14 +175,14 @@ async def test_a_schedule_is_paused_run_by_hand_and_resumed(operator):
     await operator.sees("/schedules", "-02-29 01:30:00")
 
 
-async def test_an_edit_that_does_not_fit_is_refused_and_keeps_the_typed_text(up, operator):
+async def test_invalid_edit_is_rejected_and_keeps_typed_text(up, operator):
     (id_,) = await up.submit(shop.refund, "edit-1")
     await operator.sees(f"/letter?id={id_}", "edit-1")
     for args, version, error in (
         ("[1234]", "0.0", "Expected `object`"),
         ('{"order": 1234}', "0.0", ("order", "str")),
         ('{"odrer": "1234"}', "0.0", "odrer"),
-        ('{"order": "1234"}', "0.7", "edited meanwhile"),
+        ('{"order": "1234"}', "0.7", "edited concurrently"),
     ):
         page = text_of(await operator.post("/letter", data={"id": id_, "version": version, "args": args}))
         assert page == Mentions(error)
@@ -190,7 +190,7 @@ async def test_an_edit_that_does_not_fit_is_refused_and_keeps_the_typed_text(up,
     await operator.sees(f"/letter?id={id_}", '"order": "edit-1"')
 
 
-async def test_an_event_of_a_sentinel_is_on_the_page_of_the_cluster(up, operator):
+async def test_sentinel_event_appears_on_cluster_page(up, operator):
     await operator.sees("/cluster", "the broker is available")
     change = ClusterChange(what="node_down", on=True, node="rabbit@a", seen_by="rabbit@b", at=datetime.now(UTC))
     async with open_store(up.services) as store:
@@ -198,7 +198,7 @@ async def test_an_event_of_a_sentinel_is_on_the_page_of_the_cluster(up, operator
     await operator.sees("/cluster", "rabbit@a: node down began, seen by rabbit@b")
 
 
-async def test_the_history_survives_a_kill(tmp_path):
+async def test_history_survives_kill(tmp_path):
     own = Up(tmp_path)
     try:
         await own.start()
@@ -218,7 +218,7 @@ async def test_the_history_survives_a_kill(tmp_path):
         own.fog.clean_up()
 
 
-async def test_the_role_starts_without_its_servers_and_says_so(up):
+async def test_console_starts_without_servers_and_reports_outage(up):
     nowhere = Services(f"amqp://127.0.0.1:{free_port()}", "", f"redis://127.0.0.1:{free_port()}")
     async with Visitor(await start_console(up.fog, services=nowhere)) as visitor:
         await visitor.sign_in()
@@ -230,7 +230,7 @@ async def test_the_role_starts_without_its_servers_and_says_so(up):
 
 
 @pytest.mark.parametrize("login", [None, ("vera", f"{TOKEN}!"), ("vera", TOKEN), ("nobody", "")])
-async def test_only_an_operator_may_act(up, login):
+async def test_only_operators_can_perform_actions(up, login):
     async with Visitor(up.url) as visitor:
         if login:
             assert (await visitor.sign_in(*login)).is_success == login[1].endswith("!")
@@ -248,12 +248,12 @@ async def test_only_an_operator_may_act(up, login):
         {"sec-fetch-site": "same-site"},
     ],
 )
-async def test_a_forged_request_is_refused_in_spite_of_its_cookie(operator, headers):
+async def test_forged_request_is_rejected_despite_valid_cookie(operator, headers):
     del operator.headers["origin"]
     assert {(await operator.post(path, headers=headers)).status_code for path in (*POSTS, "/logout")} == {403}
 
 
-async def test_a_cookie_is_worthless_after_signing_out(operator):
+async def test_signing_out_invalidates_cookie(operator):
     assert (await operator.post("/preview", data={"action": "purge"})).status_code == 200
     await operator.post("/logout")
     assert (await operator.post("/preview", data={"action": "purge"})).status_code == 403
@@ -320,7 +320,7 @@ async def test_console_serves_https(up, tmp_path):
         assert (await visitor.post("/preview", data={"action": "purge", "unused": "a" * 900_000})).url.path == "/job"
 
 
-async def test_behind_a_proxy_all_links_have_the_prefix(up):
+async def test_links_include_prefix_behind_proxy(up):
     settings = {"CONSOLE__URL": "http://ops.example/fog/"}
     async with Visitor(await start_console(up.fog, services=up.services, **settings)) as visitor:
         visitor.headers["origin"] = "http://ops.example"
@@ -331,7 +331,7 @@ async def test_behind_a_proxy_all_links_have_the_prefix(up):
         assert {link[:5] for link in re.findall(r'(?:href|src|action)="([^"]*)"', page.text)} == {"/fog/", "#main"}
 
 
-async def test_guessing_of_passwords_is_slowed_down(up):
+async def test_password_guessing_is_throttled(up):
     async with Visitor(await start_console(up.fog, services=up.services)) as visitor:
         assert [(await visitor.sign_in("", "wrong")).status_code for _ in range(11)] == [403] * 10 + [429]
 
@@ -379,7 +379,7 @@ async def test_hostile_names_and_arguments_are_shown_as_text(up, operator):
     [EVIL, "\0", "-1", "9" * 5000, "[", b"\xff\xed\xa0\x80", "0001-01-01", "//evil.example"],
     ids=lambda value: ascii(value)[:20],
 )
-async def test_hostile_queries_and_forms_cause_no_error_of_the_server(operator, value):
+async def test_hostile_queries_and_forms_cause_no_server_error(operator, value):
     everything = dict.fromkeys((*KEYS, "args", "version", "filter", "arg.order", "arg.cents", "arg.items"), value)
     for page in (*PAGES, "/login"):
         assert_harmless(
@@ -410,10 +410,10 @@ async def test_hostile_queries_and_forms_cause_no_error_of_the_server(operator, 
         "/%ff",
     ],
 )
-async def test_path_tricks_find_nothing(up, operator, path):
+async def test_path_traversal_is_blocked(up, operator, path):
     headers = "Host: {host}\r\nCookie: {cookie}".format_map(operator.build_request("GET", "/").headers)
 
-    def ask():  # by hand, because an HTTP client would repair the path
+    def ask():  # uses a raw socket, because an HTTP client would normalize the path
         with socket.create_connection(("127.0.0.1", urlsplit(up.url).port), timeout=30) as raw:
             raw.sendall(f"GET {path} HTTP/1.1\r\n{headers}\r\n\r\n".encode())
             return raw.recv(12)
@@ -421,5 +421,5 @@ async def test_path_tricks_find_nothing(up, operator, path):
     assert await anyio.to_thread.run_sync(ask) == b"HTTP/1.1 404"
 
 
-async def test_an_oversized_body_is_refused(operator):
+async def test_oversized_body_is_rejected(operator):
     assert {(await operator.post(path, content=b"a" * (2**20 + 1))).status_code for path in (*POSTS, "/login")} == {413}

@@ -1,4 +1,4 @@
-"""The search in the history, and the values that it hides."""
+"""Test history search and the redaction of sensitive values."""
 
 import subprocess
 import sys
@@ -61,7 +61,7 @@ async def states(index, **wanted):
         ({"sort": "longest"}, "bca"),
     ],
 )
-async def test_a_filter_finds_its_tasks(index, wanted, ids):
+async def test_filter_finds_matching_tasks(index, wanted, ids):
     await add(
         index,
         record("a", args=b'{"n": 7, "password": "hunter"}'),
@@ -72,21 +72,21 @@ async def test_a_filter_finds_its_tasks(index, wanted, ids):
 
 
 @pytest.mark.asyncio
-async def test_late_records_do_not_undo_an_end_but_a_replay_does(index):
+async def test_outcome_is_reset_by_replay_but_not_by_late_records(index):
     await add(index, record("a", "failed", 5), record("b", "failed", 5))
     await add(index, record("a", "queued"), record("a", "running"), record("b", "running", generation=1))
     assert await states(index) == {"a": "failed", "b": "running"}
 
 
 @pytest.mark.asyncio
-async def test_a_repeated_chunk_counts_once(index):
+async def test_repeated_chunk_counts_once(index):
     for _ in range(2):
         await add(index, record("a"))
     assert [row["succeeded"] for row in await index.totals(0)] == [1]
 
 
 @pytest.mark.asyncio
-async def test_old_totals_get_coarser_and_keep_their_sum(index):
+async def test_old_totals_are_downsampled_and_keep_their_sum(index):
     await add(index, *(record(str(ago_s), ago_s=ago_s) for ago_s in (0, 10, 7180, 7190, 7200)))
     assert [row["succeeded"] for row in await index.totals(0, step_s=5)] == [3, 1, 1]
 
@@ -99,7 +99,7 @@ async def test_tasks_leave_the_index_when_the_log_drops_them(index):
 
 
 @pytest.mark.asyncio
-async def test_a_task_with_a_lost_record_does_not_run_or_wait_for_ever(index):
+async def test_task_with_lost_record_does_not_stay_active_forever(index):
     await add(index, record("runs", "running", 60), record("killed", "running", 60), record("new", "running"))
     await add(index, record("waits", "queued", 60, queue="long"), record("left", "queued", 60))
     await index.compare(NOW, running=["runs"], crowded=[], empty=["q"])
@@ -107,7 +107,7 @@ async def test_a_task_with_a_lost_record_does_not_run_or_wait_for_ever(index):
 
 
 @pytest.mark.asyncio
-async def test_a_flow_runs_as_long_as_its_steps_go_on(index):
+async def test_flow_stays_running_while_its_steps_progress(index):
     for flow, state, ago_s in (("a.flow", "queued", 60), ("b.flow", "succeeded", 1), ("lost.flow", "succeeded", 60)):
         await add(index, record(flow, "running", 90), record(f"{flow}.1", state, ago_s, parent=flow))
     await index.compare(NOW, running=[], crowded=[], empty=[])
@@ -115,7 +115,7 @@ async def test_a_flow_runs_as_long_as_its_steps_go_on(index):
 
 
 @pytest.mark.asyncio
-async def test_totals_count_the_steps_of_a_flow_and_not_the_flow(index):
+async def test_totals_count_flow_steps_but_not_flows(index):
     await add(index, record("a.flow", run_s=3600), record("a.flow.1", run_s=1))
     assert [(row["succeeded"], row["run_s"]) for row in await index.totals(0)] == [(1, 1)]
 
@@ -136,14 +136,14 @@ def test_values_are_hidden_by_key_and_by_task(task, raw, shown):
     assert HIDER.shown(task, raw) == shown
 
 
-def test_an_edit_keeps_a_hidden_value_and_cannot_move_it_into_view():
+def test_edit_preserves_hidden_value_and_cannot_reveal_it():
     old = b'{"n":1,"user":{"password":"x"}}'
     assert HIDER.restored("t", b'{"n":2,"user":{"password":"(hidden)"}}', old) == old.replace(b"1", b"2")
     with raises(ValueError, "'n'"):
         HIDER.restored("t", b'{"n":"(hidden)"}', old)
 
 
-def test_an_edit_cannot_give_an_item_of_a_list_the_hidden_value_of_another():
+def test_edit_cannot_move_hidden_value_between_list_items():
     old = b'[{"user":"ann","password":"a"},{"user":"bob","password":"b"}]'
     ann, bob = (b'{"user":"%b","password":"(hidden)"}' % name for name in (b"ann", b"bob"))
     for edited in (b"[%b]" % bob, b"[%b,%b]" % (bob, ann)):
@@ -151,7 +151,7 @@ def test_an_edit_cannot_give_an_item_of_a_list_the_hidden_value_of_another():
             HIDER.restored("t", edited, old)
 
 
-def test_deep_json_does_not_grow_on_its_way_to_a_page():
+def test_deeply_nested_json_does_not_grow_when_rendered():
     deep = b'{"a":%b1%b,"password":"x"}' % (b"[" * 300, b"]" * 300)
     assert indented(deep.decode()) == deep.decode()
     assert HIDER.shown("t", deep).endswith('"password":"(hidden)"')

@@ -1,4 +1,4 @@
-"""An operator's night, in Chromium, on RabbitMQ, Redis and Prometheus. `make screenshots` keeps its pictures."""
+"""Test an operator's workflow in Chromium with RabbitMQ, Redis and Prometheus. `make screenshots` saves the images."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ pytestmark = [pytest.mark.system, pytest.mark.services, pytest.mark.asyncio]
 
 PICTURES = os.environ.get("FOG_SCREENSHOTS")
 TRAFFIC_S = 200 if PICTURES else 0
-"""Charts are worth a picture only after some minutes."""
+"""Charts need a few minutes of traffic before they make useful screenshots."""
 
 
 @asynccontextmanager
 async def installation(folder: Path, metrics_port: int):
-    """Provide commands on servers of their own, and the settings with which one has only the role `operator`."""
+    """Provide a command runner on dedicated servers, and settings that limit a command to the `operator` role."""
     users = {"operator": User("operator", ("operator",), password="the-operators-own")}
     settings = {
         "prometheus.tcp.ip": "127.0.0.1",
@@ -59,7 +59,7 @@ async def installation(folder: Path, metrics_port: int):
 
 @asynccontextmanager
 async def prometheus(folder: Path, metrics_port: int):
-    """Run Prometheus with our rules, which fire without their minutes of patience. Provides a wait for an alert."""
+    """Run Prometheus with our rules, minus their `for` delays. Provide a function that waits for an alert."""
     rules, (config,) = yaml.safe_load(RULES.read_text()), map(yaml.safe_load, YAML.findall(PAGE.read_text()))
     for rule in (rule for group in rules["groups"] for rule in group["rules"]):
         rule.pop("for", None)
@@ -74,7 +74,7 @@ async def prometheus(folder: Path, metrics_port: int):
 
     async def fires(name: str, queues: list[str]) -> None:
         async def look() -> bool:
-            with suppress(httpx2.HTTPError):  # it is starting
+            with suppress(httpx2.HTTPError):  # Prometheus is still starting
                 alerts = (await http.get(f"http://{address}/api/v1/alerts")).raise_for_status().json()["data"]["alerts"]
                 return [it["labels"]["queue"] for it in alerts if it["labels"]["alertname"] == name] == queues
             return False
@@ -92,7 +92,7 @@ async def prometheus(folder: Path, metrics_port: int):
 
 
 async def inspect(page, name: str) -> None:
-    """Check a page with axe: dark and narrow, then light and wide. Take its picture."""
+    """Run axe on a page and take screenshots, first in a narrow dark layout and then in a wide light one."""
     for scheme, width, file in (("dark", 400, f"{name}-phone.png"), ("light", 1280, f"{name}.png")):
         await page.emulate_media(color_scheme=scheme)
         await page.set_viewport_size({"width": width, "height": 500})
@@ -107,7 +107,7 @@ async def click(page, name: str, role: str = "link") -> None:
     await page.get_by_role(role, name=name, exact=True).first.click()
 
 
-async def test_an_operator_cures_a_backlog_and_replays_a_failed_task(tmp_path):
+async def test_operator_clears_backlog_and_replays_failed_task(tmp_path):
     metrics_port = free_port()
     async with installation(tmp_path, metrics_port) as (fog, as_operator), prometheus(tmp_path, metrics_port) as fires:
         await fog.role("dlq-reaper", NODE__NAME="gateway")
@@ -118,7 +118,7 @@ async def test_an_operator_cures_a_backlog_and_replays_a_failed_task(tmp_path):
             await inspect(page, "login")
             await page.get_by_label("Password or token").fill(TOKEN)
             await page.keyboard.press("Enter")
-            await expect(page.get_by_text("All is well.")).to_be_visible()
+            await expect(page.get_by_text("No problems found.")).to_be_visible()
             await see_the_queue_grow(page, submitter)
             await fires("FogactorsNoConsumer", ["work.shop.heavy"])
             await ask_for_the_cause(page, fog)
@@ -136,7 +136,7 @@ async def see_the_queue_grow(page, submitter):
         if number >= 80:
             await submitter.submit(shop.invoice, f"order-{number}")
         await anyio.sleep(TRAFFIC_S / 200 * (0.5 + number % 37 / 37))
-    chart = page.get_by_role("figure", name="Waiting in queues")
+    chart = page.get_by_role("figure", name="Queue length")
     await expect(chart).to_contain_text("work.shop.heavy up to 120")
     await expect(chart.locator("canvas")).to_be_visible()
     await expect(page.locator(".problem", has_text="1 dead letter")).to_be_visible()
@@ -162,7 +162,7 @@ async def find_the_failed_task(page):
     await expect(page.locator("tbody tr")).to_have_count(3)
     await inspect(page, "tasks")
     await click(page, "shop.checkout")
-    await click(page, "shop.charge")  # among its children
+    await click(page, "shop.charge")  # in the list of child tasks
     await expect(page.locator(".timeline pre")).to_contain_text(['raise ValueError(f"cannot charge'] * 2)
     await expect(page.locator(".timeline")).to_contain_text("Attempt 2 on edge-1/light")
     await inspect(page, "task")
@@ -171,7 +171,7 @@ async def find_the_failed_task(page):
 async def edit_and_replay(page):
     await click(page, "Dead letters")
     await page.get_by_role("checkbox").press("Space")
-    await expect(page.get_by_role("status")).to_have_text("Held while you select")
+    await expect(page.get_by_role("status")).to_have_text("Updates paused while selecting")
     await inspect(page, "letters")
     await click(page, "Purge …", "button")
     await inspect(page, "preview")
@@ -196,7 +196,7 @@ async def look_around(page, submitter):
         return "reading 2030-02" in await (await page.request.get("/workers")).text()
 
     await eventually(server_knows, "the progress of the export")
-    await expect(page.get_by_text("No task runs.")).to_be_visible()
+    await expect(page.get_by_text("No tasks are running.")).to_be_visible()
     await click(page, "Unfreeze page", "button")
     await expect(page.get_by_role("row", name="tier-executor-heavy-shop full")).to_be_visible()
     await inspect(page, "workers")

@@ -32,7 +32,7 @@ def user(*roles, tiers=(), name="worker-1", password="secret"):
 
 
 def matched(pattern: str, names: list[str] = NAMES) -> set[str]:
-    """Return whether RabbitMQ would allow the name. It searches for the pattern without anchoring it."""
+    """Return whether RabbitMQ would allow the name. RabbitMQ does not anchor the pattern."""
     return {name for name in names if re.search(pattern, name)}
 
 
@@ -46,13 +46,13 @@ def matched(pattern: str, names: list[str] = NAMES) -> set[str]:
         ((), {"", ".medium", ".heavy"}),
     ],
 )
-def test_an_executor_reads_the_queues_of_its_own_and_smaller_tiers(tiers, ends):
+def test_executor_can_read_own_and_smaller_tier_queues(tiers, ends):
     read = permissions(user("tier-executor", tiers=tiers), TIERS).read
     levels = ("tasks.high_priority", "tasks.normal", "tasks.low_priority")
     assert matched(read) == {level + end for level in levels for end in ends} | {"system.fanout", "tasks.fanout"}
 
 
-def test_an_executor_writes_results_steps_metrics_delays_and_dead_letters_and_configures_its_own_queues():
+def test_executor_has_expected_write_and_configure_permissions():
     may = permissions(user("tier-executor", tiers=("light",)), TIERS)
     delays = {f"retry.{4**n}" for n in range(9)}
     assert matched(may.write) == {"results.topic", "replies.topic", "metrics.topic", "dlx", "tasks.direct"} | delays
@@ -66,7 +66,7 @@ def test_an_executor_writes_results_steps_metrics_delays_and_dead_letters_and_co
 
 
 @pytest.mark.parametrize("role", ACCESS_ROLES)
-def test_patterns_are_anchored_and_a_dot_is_a_dot(role):
+def test_patterns_are_anchored_and_dots_are_escaped(role):
     may = permissions(user(role), TIERS)
     if may.write != "^.*$":
         for pattern in (may.configure, may.write, may.read):
@@ -77,17 +77,17 @@ def test_patterns_are_anchored_and_a_dot_is_a_dot(role):
             assert role == "operator" or matched(pattern, others) == set()
 
 
-def test_only_the_admin_may_write_to_the_default_exchange_or_create_system_queues():
+def test_only_admin_can_use_default_exchange_or_create_system_queues():
     for role in ACCESS_ROLES:
         may = permissions(user(role), TIERS)
         if role == "admin":
             assert matched(may.configure) == set(NAMES)
         else:
-            assert matched(may.write, ["amq.default"]) == set()  # as RabbitMQ calls it when it looks
+            assert matched(may.write, ["amq.default"]) == set()  # RabbitMQ's name for the default exchange
             assert matched(may.configure) == set()
 
 
-def test_a_subscriber_may_create_event_queues_but_not_the_exchange():
+def test_subscriber_can_create_event_queues_but_not_exchange():
     may = permissions(user("event-subscriber"), TIERS)
     queues = {"events.audit.shop.#", "live.events.12ab"}
     names = [*queues, "events.topic", "events.", "xevents.a", "live.x"]
@@ -96,7 +96,7 @@ def test_a_subscriber_may_create_event_queues_but_not_the_exchange():
     assert matched(may.read, names) == queues | {"events.topic"}
 
 
-def test_a_worker_may_create_task_queues_and_a_submitter_only_check_them():
+def test_worker_can_create_task_queues_but_submitter_only_checks():
     queues = ["work.research.tasks", "due.work.research.tasks", "work.", "xwork.a", "due.tasks.normal", "workxa"]
     worker, asker = permissions(user("task-worker"), TIERS), permissions(user("task-submitter"), TIERS)
     for kind in (worker.configure, worker.write, worker.read):
@@ -108,7 +108,7 @@ def test_a_worker_may_create_task_queues_and_a_submitter_only_check_them():
     assert asker.may_inspect("work.research.tasks")
 
 
-def test_a_server_may_create_call_queues_and_a_caller_only_check_them():
+def test_server_can_create_call_queues_but_caller_only_checks():
     queues = ["rpc.math", "rpc.math.fast", "rpc.", "xrpc.math", "rpcxmath", "calls.topic"]
     server, caller = permissions(user("rpc-server"), TIERS), permissions(user("rpc-caller"), TIERS)
     assert matched(server.configure, queues) == {"rpc.math", "rpc.math.fast"}
@@ -118,7 +118,7 @@ def test_a_server_may_create_call_queues_and_a_caller_only_check_them():
     assert caller.may_inspect("rpc.math")
 
 
-def test_a_user_may_bind_only_its_own_reply_keys_and_services():
+def test_user_can_bind_only_own_reply_keys_and_services():
     def may_bind(exchange: str, keys: list[str], *roles: str, **fields: Any) -> set[str]:
         who = User("shop", roles, services=("math", "a.b"), **fields)
         return matched(permissions(who, TIERS).binds[exchange], keys)
@@ -133,7 +133,7 @@ def test_a_user_may_bind_only_its_own_reply_keys_and_services():
     assert may_bind("taskqueues.topic", work, "task-worker") == set(work[:2])
 
 
-def test_a_user_of_one_service_may_use_only_its_queues():
+def test_service_user_is_restricted_to_service_queues():
     roles = ("rpc-server", "task-worker", "event-subscriber")
     may = permissions(User("shop", roles, services=("shop",)), TIERS)
     mine = {"rpc.shop", "rpc.shop.x", "work.shop.high", "due.work.shop", "events.shop.order.#", "live.events.1f"}
@@ -141,7 +141,7 @@ def test_a_user_of_one_service_may_use_only_its_queues():
         assert matched(kind, [*mine, "rpc.bank", "work.bank", "due.work.bank", "events.bank.#", "rpc.shops"]) == mine
 
 
-def test_a_user_has_the_broker_permissions_of_all_its_roles():
+def test_user_has_broker_permissions_of_all_its_roles():
     one, other = permissions(user("dlq-reaper"), TIERS), permissions(user("metrics-sink"), TIERS)
     both = permissions(user("dlq-reaper", "metrics-sink"), TIERS)
     for kind in ("configure", "write", "read"):
@@ -157,20 +157,20 @@ def test_only_operators_and_admins_have_management_tags():
 
 
 @pytest.mark.parametrize("role", ACCESS_ROLES)
-def test_a_role_checks_only_what_it_may_see(role):
+def test_role_checks_only_accessible_resources(role):
     part = topology_for_roles(TOPOLOGY, (role,), TIERS, ("light",))
     may = permissions(user(role, tiers=("light",)), TIERS)
     assert {each.name for each in (*part.exchanges, *part.queues)} == {name for name in NAMES if may.may_inspect(name)}
 
 
-def test_an_executor_does_not_check_queues_of_larger_tiers():
+def test_executor_does_not_check_larger_tier_queues():
     part = topology_for_roles(TOPOLOGY, ("tier-executor",), TIERS, ("light",))
     names = {queue.name for queue in part.queues}
     assert "tasks.normal" in names
     assert names.isdisjoint({"tasks.normal.heavy", "dlq", "results.pending", "metrics.node"})
 
 
-# -- the broker's users
+# -- broker users
 
 
 def test_definitions_contain_users_with_hashed_passwords():
@@ -195,12 +195,12 @@ def test_definitions_contain_users_with_hashed_passwords():
 # -- Redis
 
 
-def test_the_acl_file_contains_users_with_a_password_and_disables_default():
+def test_acl_file_lists_users_with_passwords_and_disables_default():
     text = redis_acl([user("tier-executor", name="w"), user("operator", name="nobody", password="")])
     off, mine, end = text.split("\n")
     assert off.startswith("user default off ")
     assert "nopass" not in off
-    assert off.endswith(" ~* &* +@all")  # Redis reads its own file back as this user
+    assert off.endswith(" ~* &* +@all")  # Redis loads its own data file as this user.
     assert mine.startswith(
         f"user w on #{hashlib.sha256(b'secret').hexdigest()} clearselectors resetkeys resetchannels "
     )

@@ -1,4 +1,4 @@
-"""Check the errors of the codec, and its conversions beyond msgspec."""
+"""Tests for codec errors and for the conversions that the codec adds to msgspec."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def task(**more) -> TaskMessage:
         (TASK.replace(b'"n"', b'"n","priority":"' + b"x" * 20_000 + b'"'), "Invalid enum value"),
     ],
 )
-def test_an_invalid_body_raises_a_short_wire_error(body, says):
+def test_invalid_body_raises_short_wire_error(body, says):
     with pytest.raises(WireError) as caught:
         decode(body, TaskMessage)
     assert str(caught.value) == Mentions(says)
@@ -52,12 +52,12 @@ def test_an_invalid_body_raises_a_short_wire_error(body, says):
 
 
 @pytest.mark.parametrize("body", [b"", b"\xc1", msgspec.msgpack.encode({"schema": "event/1"})])
-def test_invalid_messagepack_raises_a_wire_error(body):
+def test_invalid_messagepack_raises_wire_error(body):
     with pytest.raises(WireError, match="Task: "):
         decode(body, TaskMessage, MSGPACK)
 
 
-def test_messagepack_without_a_json_form_names_the_field():
+def test_messagepack_without_json_equivalent_error_names_field():
     body = msgspec.msgpack.encode({"id": "a", "name": "n", "created": AT, "args": msgspec.msgpack.Ext(5, b"x")})
     with raises(WireError, "$.args"):
         decode(body, TaskMessage, MSGPACK)
@@ -68,12 +68,12 @@ def test_later_schema_versions_are_accepted(version):
     assert decode(TASK.replace(b"task/1", version.encode()), TaskMessage).schema == version
 
 
-def test_a_body_without_a_schema_is_accepted():
+def test_body_without_schema_is_accepted():
     assert decode(TASK.replace(b'"schema":"task/1",', b""), TaskMessage).id == "a-1"
 
 
 @pytest.mark.parametrize("content_type", [JSON, "", "Application/JSON; charset=utf-8"])
-def test_content_types_that_mean_json(content_type):
+def test_json_content_types_are_recognized(content_type):
     assert decode(TASK, TaskMessage, content_type).id == "a-1"
 
 
@@ -85,7 +85,7 @@ def test_unknown_content_types(content_type):
         encode(task(), content_type)
 
 
-def test_raw_fields_are_json_in_memory_whatever_the_wire():
+def test_raw_fields_decode_to_json_for_every_wire_format():
     args = Raw(b'{"path":"/x","n":[1,2.5,null,true]}')
     sent = task(args=args)
     body = encode(sent, MSGPACK)
@@ -100,7 +100,7 @@ def test_raw_defaults_are_omitted_from_messagepack():
     assert bytes(decode(body, TaskMessage, MSGPACK).args) == b"{}"
 
 
-def test_an_absent_value_stays_absent():
+def test_absent_value_stays_absent():
     result = TaskResult(task_id="a-1", name="n", state="failed", finished=AT)
     for content_type in (JSON, MSGPACK):
         assert decode(encode(result, content_type), TaskResult, content_type).value is None
@@ -114,14 +114,14 @@ def test_times_are_written_in_utc():
 
 
 @pytest.mark.parametrize("content_type", [JSON, MSGPACK])
-def test_encoding_a_time_without_an_offset_fails(content_type):
+def test_encoding_naive_datetime_fails(content_type):
     bad = EventMessage(event_id="e", event_type="a.b.c", timestamp=datetime(2026, 1, 2), source="s")
     with raises(WireError, "$.timestamp"):
         encode(bad, content_type)
 
 
 @pytest.mark.parametrize("args", [b"{", b"123456789012345678901234567890"])
-def test_encoding_json_without_a_messagepack_form_fails(args):
+def test_encoding_json_without_messagepack_equivalent_fails(args):
     with raises(WireError, "application/msgpack"):
         encode(task(args=Raw(args)), MSGPACK)
 
@@ -132,6 +132,6 @@ def test_encoding_invalid_unicode_fails():
 
 
 @pytest.mark.parametrize("content_type", [JSON, MSGPACK])
-def test_null_differs_from_an_absent_value(content_type):
+def test_null_differs_from_absent_value(content_type):
     result = TaskResult(task_id="a-1", name="n", state="succeeded", value=Raw(b"null"), finished=AT)
     assert bytes(decode(encode(result, content_type), TaskResult, content_type).value) == b"null"

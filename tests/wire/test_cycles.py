@@ -1,4 +1,4 @@
-"""Find dead-letter cycles, and nothing else."""
+"""Tests that dead-letter cycles are detected without false positives."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def cycles_of(
     )
 
 
-def test_the_systems_own_topology_has_no_cycle():
+def test_builtin_topology_has_no_cycle():
     assert dead_letter_cycles(fog_topology()) == []
 
 
@@ -38,16 +38,16 @@ def test_the_systems_own_topology_has_no_cycle():
         Policy(dead_letter_exchange="x", max_length=5, overflow="drop-head"),
     ],
 )
-def test_automatic_dead_lettering_makes_a_cycle(policy):
+def test_automatic_dead_lettering_creates_cycle(policy):
     assert ("work", "wait", "work") in cycles_of(policy)
 
 
-def test_rejections_through_a_delay_make_no_cycle():
+def test_rejections_through_delay_queue_create_no_cycle():
     assert cycles_of(BY_HAND) == []
     assert cycles_of(Policy(dead_letter_exchange="x", max_length=5, overflow="reject-publish")) == []
 
 
-def test_a_queue_without_dead_letters_ends_the_path():
+def test_path_stops_at_queue_without_dead_lettering():
     assert cycles_of(LIMITED, Policy()) == []
 
 
@@ -68,11 +68,11 @@ def test_a_queue_without_dead_letters_ends_the_path():
         ("work", "a.b", True),  # after a delay the routing key is the queue's name
     ],
 )
-def test_a_topic_exchange_connects_overlapping_keys_only(key, arrives, found):
+def test_topic_exchange_connects_only_overlapping_keys(key, arrives, found):
     assert bool(cycles_of(LIMITED, key=key, arrives=arrives)) is found
 
 
-def test_the_dead_letter_routing_key_replaces_the_original():
+def test_dead_letter_routing_key_replaces_original():
     assert cycles_of(Policy(dead_letter_exchange="x", dead_letter_routing_key="a.c", delivery_limit=1), key="a.b") == []
     assert cycles_of(Policy(dead_letter_exchange="x", dead_letter_routing_key="a.b", delivery_limit=1), key="a.b")
 
@@ -83,12 +83,12 @@ def test_direct_and_fanout_exchanges_are_followed():
     assert cycles_of(LIMITED, key="", kind="fanout")
 
 
-def test_a_queue_that_dead_letters_to_itself_is_a_cycle():
+def test_queue_dead_lettering_to_itself_is_cycle():
     itself = Queue("q", policy=BY_HAND)
     assert dead_letter_cycles(Topology((DLX,), (itself,), (Binding("x", "#", "q"),))) == [("q", "q")]
 
 
-def test_a_cycle_may_have_several_queues():
+def test_cycle_can_span_multiple_queues():
     hop = {
         name: Policy(message_ttl_ms=1, dead_letter_exchange="", dead_letter_routing_key=to)
         for name, to in ("ab", "bc", "ca")

@@ -1,6 +1,6 @@
-"""The bytes of every message, frozen: a change here is a change of the protocol.
+"""The frozen encoding of every message type. Changing these bytes changes the protocol.
 
-Each has its JSON and its MessagePack (as hex). `minimal` sets only what has no default.
+Each message is given as JSON and as hex-encoded MessagePack. The `minimal` variants set only required fields.
 """
 
 from __future__ import annotations
@@ -563,7 +563,7 @@ def test_messagepack_bytes_are_frozen(name):
 
 
 def as_data(message):
-    """A message with its raw fields decoded: two `Raw` compare by identity."""
+    """Return the message with its raw fields decoded, because `Raw` objects compare by identity."""
     return {
         name: msgspec.json.decode(value) if isinstance(value, Raw) else value
         for name, value in msgspec.structs.asdict(message).items()
@@ -579,7 +579,7 @@ def test_every_message_type_has_golden_bytes():
 
 
 @pytest.mark.parametrize("name", MESSAGES)
-def test_version_1_reads_a_later_version_with_unknown_fields(name):
+def test_version_1_reads_later_version_with_unknown_fields(name):
     body = msgspec.json.decode(GOLDEN_JSON[name]) | {"added_later": {"deep": [1]}}
     if "schema" in body:
         body["schema"] = body["schema"].replace("/1", "/2")
@@ -590,7 +590,7 @@ def test_version_1_reads_a_later_version_with_unknown_fields(name):
 
 @pytest.mark.parametrize("name", MESSAGES)
 @pytest.mark.parametrize("content_type", [JSON, MSGPACK])
-def test_a_later_version_with_a_new_defaulted_field_reads_version_1(name, content_type):
+def test_later_version_with_new_optional_field_reads_version_1(name, content_type):
     old = type(MESSAGES[name])
     later = msgspec.defstruct(old.__name__, [("added_later", int, 7)], bases=(old,), kw_only=True)
     message = decode(encode(MESSAGES[name], content_type), later, content_type)

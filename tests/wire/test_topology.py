@@ -1,4 +1,4 @@
-"""Compare the topology with the tables of the design."""
+"""Compare the topology with the tables in the design document."""
 
 from __future__ import annotations
 
@@ -121,17 +121,17 @@ def test_event_queues_drop_their_oldest_messages():
     assert not any(each.name.startswith(events.prefix) for each in fog_topology().queues)
 
 
-def test_call_queues_expire_without_servers_and_refuse_overflow():
+def test_call_queues_expire_without_servers_and_reject_overflow():
     *_, requests = fog_topology().families
     policy = Policy(max_length=10_000, overflow="reject-publish", expires_ms=60_000)
     assert (requests.prefix, requests.policy) == ("rpc.", policy)
 
 
-def test_task_queue_families_refuse_overflow_and_lose_nothing():
+def test_task_queue_families_reject_overflow_and_lose_nothing():
     _, queues, rooms, _ = fog_topology().families
     assert (queues.prefix, queues.policy) == ("work.", TASK_POLICY)
     assert rooms.prefix == "due.work."
-    # Its policy can name no queue, so what leaves a room goes to `taskqueues.topic` with the key that it came with.
+    # A shared policy cannot name a queue, so expired messages go to `taskqueues.topic` with their original routing key.
     assert rooms.policy == Policy(
         overflow="reject-publish",
         message_ttl_ms=0,
@@ -141,7 +141,7 @@ def test_task_queue_families_refuse_overflow_and_lose_nothing():
 
 
 @pytest.mark.parametrize("exchange", ["taskqueues.topic", "kitty.tasks"])
-def test_a_task_queue_has_three_queues_with_a_delay_queue_each(exchange):
+def test_task_queue_has_three_queues_each_with_delay_queue(exchange):
     topology = work_topology("research.tasks", exchange)
     names = ["work.research.tasks.high", "work.research.tasks", "work.research.tasks.low"]
     assert {each.name for each in topology.queues} == {*names, *(f"due.{name}" for name in names)}
@@ -154,7 +154,7 @@ def test_a_task_queue_has_three_queues_with_a_delay_queue_each(exchange):
     assert [each.name for each in one.queues] == ["work.research.tasks", "due.work.research.tasks"]
 
 
-def test_a_declared_task_queue_has_its_plain_name_and_its_own_policies():
+def test_declared_task_queue_has_plain_name_and_dedicated_policies():
     topology = declared_work("research.tasks", "kitty.tasks", max_length=5)
     queues = {each.name: each.policy for each in topology.queues}
     for name in ("research.tasks.high", "research.tasks", "research.tasks.low"):
@@ -192,7 +192,7 @@ def test_task_routing_keys_and_queue_names(priority, tier, key):
     assert task_queue(priority, tier) == f"tasks.{key}"
 
 
-def test_the_first_tier_is_the_light_one():
+def test_first_tier_is_light_tier():
     topology = fog_topology(tiers=("nano", "giant"))
     assert task_queue("normal", "nano", light="nano") == "tasks.normal"
     tasks = {each.name for each in topology.queues if each.name.startswith("tasks.normal")}
@@ -200,12 +200,12 @@ def test_the_first_tier_is_the_light_one():
 
 
 @pytest.mark.parametrize("tiers", [(), ("light", "light")])
-def test_tiers_must_be_named_once(tiers):
+def test_tier_names_must_be_unique(tiers):
     with pytest.raises(SpecError, match="tiers"):
         fog_topology(tiers=tiers)
 
 
-def test_retry_exchange_refuses_unknown_steps():
+def test_retry_exchange_rejects_unknown_steps():
     assert [retry_exchange(step) for step in RETRY_STEPS_S][:3] == ["retry.1", "retry.4", "retry.16"]
     with raises(SpecError, 2):
         retry_exchange(2)
@@ -218,7 +218,7 @@ def test_only_task_queues_have_delay_queues():
     assert {due_queue(f"tasks.{key}") for key in KEYS} == {q.name for q in topology.queues if is_delay_queue(q.name)}
 
 
-def test_adding_topologies_keeps_equal_parts_once():
+def test_adding_topologies_deduplicates_equal_parts():
     mine = Topology(
         exchanges=(Exchange("events.topic", "topic"),),
         queues=(Queue("mine"),),

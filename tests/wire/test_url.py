@@ -1,4 +1,4 @@
-"""Accept any password in a URL."""
+"""Tests that a URL can contain any password."""
 
 from __future__ import annotations
 
@@ -21,6 +21,6 @@ from fogactors.wire.url import with_quoted_login
         ("nonsense", "nonsense"),
     ],
 )
-def test_a_login_is_quoted_once(url, quoted):
+def test_credentials_are_quoted_once(url, quoted):
     assert with_quoted_login(url) == quoted
     assert with_quoted_login(quoted) == quoted

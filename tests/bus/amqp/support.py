@@ -1,4 +1,4 @@
-"""What the fault tests of the real bus share: a bus behind a proxy, and a loop that nobody complains in."""
+"""Helpers for the AMQP fault tests: a bus behind a proxy, and a check for unhandled event loop errors."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.proxy import TcpProxy
 
 @dataclass
 class Far:
-    """A bus, and the way to its broker."""
+    """A bus and the proxy that connects it to the broker."""
 
     bus: AmqpBus
     proxy: TcpProxy
@@ -39,7 +39,7 @@ def through(proxy: TcpProxy, url: str) -> str:
 
 @asynccontextmanager
 async def far(rabbit: RabbitMQ, n: Names | None = None, **options) -> AsyncIterator[Far]:
-    """Closed and silent at the end. With names: open, and the queue `q` is declared."""
+    """Yield a bus behind a proxy, and close it on exit. If `n` is given, open the bus and declare the queue `q`."""
     async with quiet(), TcpProxy.to("127.0.0.1", rabbit.port) as proxy:
         bus = AmqpBus(through(proxy, rabbit.amqp_url), **options)
         if n is not None:
@@ -54,7 +54,7 @@ async def far(rabbit: RabbitMQ, n: Names | None = None, **options) -> AsyncItera
 
 @asynccontextmanager
 async def quiet() -> AsyncIterator[None]:
-    """Fails when the loop was told of an exception that nobody retrieved, or of a task that was forgotten."""
+    """Fail if the event loop reports an unretrieved exception or an abandoned task."""
     complaints: list[str] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: complaints.append(str(context)))
     yield
@@ -65,7 +65,7 @@ async def quiet() -> AsyncIterator[None]:
 
 
 async def failing(operation: Awaitable[object]) -> tuple[BusUnavailable, float]:
-    """The error, and how long it took to come."""
+    """Return the error that the operation raises and the elapsed time in seconds."""
     began = anyio.current_time()
     with pytest.raises(BusUnavailable) as caught:
         await operation
@@ -73,7 +73,7 @@ async def failing(operation: Awaitable[object]) -> tuple[BusUnavailable, float]:
 
 
 async def each_fails(bus: AmqpBus, n: Names, count: int, *, size: int = 100, timeout: float) -> list[tuple]:
-    """So many publishes at once, that all raise `BusUnavailable`: for each its error, and after how many seconds."""
+    """Run `count` concurrent publishes that must raise `BusUnavailable`. Return each error and its elapsed time."""
     outcomes: list[tuple] = []
 
     async def one(number: int) -> None:

@@ -1,4 +1,4 @@
-"""What is told to the broker of a channel's acks, against what it may know."""
+"""Check a channel's batched ack frames against a model of the broker."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -20,7 +20,7 @@ class Broker:
 @given(
     st.permutations(range(1, 13)), st.lists(st.sampled_from(["ack", "ack", "reject", "keep"]), min_size=12), st.data()
 )
-def test_what_is_acked_is_told_and_nothing_else_is(order, ends, data):
+def test_frames_acknowledge_exactly_the_acked_tags(order, ends, data):
     acks, broker = Acks(), Broker(12)
     in_hand = set(broker.unsettled)
     for tag, end in zip(order, ends, strict=False):
@@ -38,7 +38,7 @@ def test_what_is_acked_is_told_and_nothing_else_is(order, ends, data):
             assert broker.unsettled == in_hand
 
 
-def test_neighbours_go_in_one_frame_and_one_alone_as_itself():
+def test_consecutive_acks_share_frame_and_isolated_acks_do_not():
     acks = Acks()
     for tag in (2, 1, 3, 5):
         acks.add(tag)

@@ -1,4 +1,4 @@
-"""An event loop that was blocked for longer than a publish may take: the confirm that came meanwhile counts."""
+"""A confirm that arrives while the event loop is blocked counts, even if the publish timeout has passed."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ TIMEOUT_S = 0.2
 
 async def publish_and_block(bus: AmqpBus, n: Names) -> None:
     publishing = asyncio.create_task(bus.publish(n("x"), "k", Message(b"1"), timeout=TIMEOUT_S))
-    for _ in range(3):  # it is written, and not yet confirmed
+    for _ in range(3):  # Let the message be written but not confirmed.
         await asyncio.sleep(0)
-    time.sleep(1.5)  # noqa: ASYNC251 - the loop is blocked, that is what is tested
+    time.sleep(1.5)  # noqa: ASYNC251 - the test blocks the loop on purpose
     await publishing
 
 
 @pytest.fixture(params=[asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 def run(request: pytest.FixtureRequest) -> Callable[[Coroutine[Any, Any, None]], None]:
-    """One loop looks at its sockets first, the other at its timers."""
+    """Run with both event loops, because one polls sockets first and the other runs timers first."""
 
     def run(main: Coroutine[Any, Any, None]) -> None:
         with asyncio.Runner(loop_factory=request.param) as runner:
@@ -42,7 +42,7 @@ def run(request: pytest.FixtureRequest) -> Callable[[Coroutine[Any, Any, None]],
     return run
 
 
-def test_what_came_while_the_loop_was_blocked_was_in_time(run, rabbit: RabbitMQ, n: Names):
+def test_confirm_received_during_blocked_loop_prevents_timeout(run, rabbit: RabbitMQ, n: Names):
     async def main() -> None:
         async with quiet():
             bus = AmqpBus(rabbit.amqp_url)
@@ -56,7 +56,7 @@ def test_what_came_while_the_loop_was_blocked_was_in_time(run, rabbit: RabbitMQ,
     run(main())
 
 
-def test_what_never_came_is_given_up_all_the_same(run, rabbit: RabbitMQ, n: Names):
+def test_missing_confirm_times_out_after_blocked_loop(run, rabbit: RabbitMQ, n: Names):
     async def main() -> None:
         async with far(rabbit, n) as it:
             await send(it.bus, n, b"before")

@@ -1,4 +1,4 @@
-"""The bus when the broker itself has a bad day: alarms, consumer timeouts, kill -9. Slow, because brokers are."""
+"""Broker failures: alarms, consumer timeouts and kill -9. These tests are slow because they wait for RabbitMQ."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.polling import eventually
 pytestmark = [pytest.mark.system, pytest.mark.services, pytest.mark.asyncio]
 
 
-async def test_under_a_memory_alarm_publishing_waits_and_everything_else_goes_on(rabbit: RabbitMQ, n: Names):
+async def test_memory_alarm_blocks_only_publishing(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n) as it:
         inbox, events = Inbox(), []
         system = ActorSystem()
@@ -32,12 +32,12 @@ async def test_under_a_memory_alarm_publishing_waits_and_everything_else_goes_on
             await system.start(link_spec(it.bus, Backoff()))
             await rabbit.ctl("set_vm_memory_high_watermark", "absolute", "1MB")
             try:
-                assert not it.bus.is_blocked  # nobody is told before the first publish
+                assert not it.bus.is_blocked  # The broker reports the alarm only after a publish.
                 outcomes = await each_fails(it.bus, n, 3, timeout=1)
                 assert it.bus.is_blocked
                 assert all(text == Mentions("alarm", 1) for text, _ in outcomes)
                 outcomes = await each_fails(it.bus, n, 50, timeout=1)
-                assert all(1 <= took < 10 for _, took in outcomes)  # one after the other it would be 50 s
+                assert all(1 <= took < 10 for _, took in outcomes)  # Sequential timeouts would take 50 s.
                 assert not any(text == Mentions("arrive") for text, _ in outcomes)  # they were not sent
                 for _ in range(5):
                     await (await inbox.one()).ack()
@@ -56,11 +56,11 @@ async def test_under_a_memory_alarm_publishing_waits_and_everything_else_goes_on
                 delivery = await inbox.one()
                 arrived.append(delivery.body)
                 await delivery.ack()
-            assert len(set(arrived)) == 4  # those that had been sent, and the patient one
+            assert len(set(arrived)) == 4  # Three were sent before the block, and one waited for it to end.
             assert arrived[-1] == b"patient"
 
 
-async def test_a_connection_that_is_cut_under_an_alarm_is_told_of(rabbit: RabbitMQ, n: Names):
+async def test_connection_loss_during_alarm_is_reported(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n) as it:
         await send(it.bus, n, b"1")
         await rabbit.ctl("set_vm_memory_high_watermark", "absolute", "1MB")
@@ -72,14 +72,12 @@ async def test_a_connection_that_is_cut_under_an_alarm_is_told_of(rabbit: Rabbit
                 await anyio.wait_all_tasks_blocked()
                 began = anyio.current_time()
                 it.proxy.cut()
-            assert anyio.current_time() - began < 3  # of 9 s
+            assert anyio.current_time() - began < 3  # The timeout is 9 s.
         finally:
             await rabbit.ctl("set_vm_memory_high_watermark", "absolute", "1GiB")
 
 
-async def test_a_consumer_that_holds_a_delivery_too_long_is_lost_and_consumes_again_elsewhere(
-    rabbit: RabbitMQ, n: Names
-):
+async def test_consumer_timeout_cancels_consumer_and_redelivers_message(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n) as it:
         policy = {"pattern": f"^{n('q')}$", "definition": {"consumer-timeout": 2000}, "apply-to": "queues"}
         await rabbit.api("PUT", f"/api/policies/%2Ffog/{n('late')}", policy)
@@ -104,7 +102,7 @@ async def test_a_consumer_that_holds_a_delivery_too_long_is_lost_and_consumes_ag
 
 
 async def outlive(broker: RabbitMQ, n: Names) -> None:
-    """Every confirmed publish is there after kill -9 and restart, every other raised, and everybody is told fast."""
+    """Check that confirmed messages survive kill -9, other publishes raise, and the loss is reported promptly."""
     bus, inbox, reasons = AmqpBus(broker.amqp_url), Inbox(), list[str]()
     confirmed: set[bytes] = set()
     raised: set[bytes] = set()
@@ -134,12 +132,12 @@ async def outlive(broker: RabbitMQ, n: Names) -> None:
             await broker.kill9()
             with anyio.fail_after(10):
                 await bus.wait_lost()
-        assert max(told_at) - killed_at < 10  # of 30 s
+        assert max(told_at) - killed_at < 10  # The timeout is 30 s.
         assert (len(reasons), len(raised)) == (1, 20)
         inbox.deliveries.clear()
         error, took = await failing(bus.open())
         assert "Connection refused" in str(error)
-        assert took < 8  # of 10 s
+        assert took < 8  # The timeout is 10 s.
         await broker.restart()
         with anyio.fail_after(DEADLINE_S):
             await bus.open()
@@ -153,17 +151,17 @@ async def outlive(broker: RabbitMQ, n: Names) -> None:
         await bus.close()
 
 
-async def test_what_was_confirmed_outlives_kill_9_of_the_broker(rabbit: RabbitMQ, n: Names):
+async def test_confirmed_messages_survive_broker_kill(rabbit: RabbitMQ, n: Names):
     await outlive(rabbit, n)
 
 
 @pytest.mark.slow
-async def test_what_was_confirmed_outlives_kill_9_of_an_older_broker(rabbit40: RabbitMQ, n: Names):
+async def test_confirmed_messages_survive_kill_of_older_broker(rabbit40: RabbitMQ, n: Names):
     await outlive(rabbit40, n)
 
 
 @pytest.mark.slow
-async def test_an_older_broker_refuses_in_the_same_words(rabbit40: RabbitMQ, n: Names):
+async def test_older_broker_produces_same_errors(rabbit40: RabbitMQ, n: Names):
     from .test_refusals import everybody, refused
 
     assert await refused(rabbit40.amqp_url_for("nobody", "secret")) == Mentions("nobody", "password")

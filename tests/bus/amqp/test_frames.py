@@ -1,4 +1,4 @@
-"""What goes over the socket, beside what pamqp makes of it."""
+"""Compare frame encoding and decoding with pamqp."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ def rng() -> random.Random:
 
 
 def text(rng: random.Random, longest: int = 255) -> str:
-    """Some text that has room in so many bytes."""
+    """Return random text that fits in `longest` bytes."""
     return "".join(rng.choices(string.printable + "üß€😀", k=rng.choice([0, 1, 9, longest // 4])))
 
 
 def properties(rng: random.Random) -> Basic.Properties:
-    """Each property is there or not."""
+    """Return a random subset of the message properties."""
     every = {
         "content_type": text(rng),
         "headers": {text(rng, 40): rng.choice([text(rng), rng.getrandbits(40), True, None, [1, {"a": "b"}]])},
@@ -71,7 +71,7 @@ def some_frame(rng: random.Random):
 
 
 def pieces(rng: random.Random, data: bytes) -> list[bytes]:
-    """The data cut at random, so that frames end, begin and break off anywhere."""
+    """Split the data at random offsets, regardless of frame boundaries."""
     longest = rng.choice([1, 7, 8, 100, 10_000])
     found = []
     while data:
@@ -81,7 +81,7 @@ def pieces(rng: random.Random, data: bytes) -> list[bytes]:
     return found
 
 
-def test_frames_are_found_as_pamqp_finds_them_however_the_stream_is_cut(rng: random.Random):
+def test_frame_parsing_matches_pamqp_for_any_chunking(rng: random.Random):
     for _ in range(300):
         frames = [(rng.randrange(2048), some_frame(rng)) for _ in range(rng.randrange(12))]
         wire = [frame.marshal(each, 0 if isinstance(each, heartbeat.Heartbeat) else number) for number, each in frames]
@@ -103,7 +103,7 @@ def test_frames_are_found_as_pamqp_finds_them_however_the_stream_is_cut(rng: ran
                 assert isinstance(expected, heartbeat.Heartbeat)
 
 
-def test_pamqp_reads_from_a_publish_what_was_published(rng: random.Random):
+def test_pamqp_decodes_published_message(rng: random.Random):
     for _ in range(300):
         message = Message(
             rng.randbytes(rng.choice([0, 1, 8184, 8185, 30_000])),
@@ -146,7 +146,7 @@ def test_pamqp_reads_from_a_publish_what_was_published(rng: random.Random):
 
 
 @pytest.mark.parametrize("multiple", [False, True])
-def test_pamqp_reads_an_ack(multiple: bool):
+def test_pamqp_decodes_ack(multiple: bool):
     _, channel, ack = frame.unmarshal(ack_frame(7, 1 << 40, multiple=multiple))
     assert (channel, ack.delivery_tag, ack.multiple) == (7, 1 << 40, multiple)
 
@@ -156,7 +156,7 @@ def test_pamqp_reads_an_ack(multiple: bool):
     [b"HTTP/1.1 400 Bad Request", b"AMQP\x00\x01\x00\x00", b"\x15\x03\x03\x00\x02\x02\x46", b"\x08\0\0\0\0\0\0x"],
     ids=["http", "other AMQP", "a TLS alert", "a frame without an end"],
 )
-def test_what_is_no_amqp_is_refused(data: bytes):
+def test_non_amqp_data_is_rejected(data: bytes):
     with pytest.raises(FrameError):
         list(FrameReader().feed(data))
 
@@ -177,5 +177,5 @@ TASK = b"\x04task"
     ],
     ids=["a timestamp in microseconds", "text that is no UTF-8", "a header of no known type", "all can be decoded"],
 )
-def test_a_property_that_cannot_be_decoded_is_left_out(flags: int, written: bytes, kept: dict[str, str]):
+def test_undecodable_property_is_omitted(flags: int, written: bytes, kept: dict[str, str]):
     assert read_properties(struct.pack(">HHQH", 60, 0, 7, flags) + written) == kept

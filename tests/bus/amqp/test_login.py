@@ -1,4 +1,4 @@
-"""Logging in over TLS, with a password and with a certificate, at a broker that allows few channels."""
+"""Password and certificate logins over TLS, on a broker with a low channel limit."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ CHANNELS = 8
 
 
 class CertifiedRabbitMQ(TlsRabbitMQ):
-    """Asks for a certificate, whose common name is a user."""
+    """A broker that requests a client certificate and uses its common name as the username."""
 
     def write_configuration(self) -> None:
         super().write_configuration()
@@ -60,7 +60,7 @@ def certified(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Certified]:
     anyio.run(broker.stop, 0)
 
 
-async def test_a_certificate_is_the_login_where_there_is_no_password(certified: Certified, n: Names):
+async def test_certificate_authenticates_client_without_password(certified: Certified, n: Names):
     await certified.broker.add_user("robot", configure=".*", write=".*", read=".*")
     url = certified.broker.amqp_url_for("robot", "").replace(":@", "@")
     async with quiet():
@@ -90,13 +90,13 @@ async def test_admin_rejects_an_untrusted_certificate(certified: Certified):
             pass
 
 
-async def test_a_certificate_that_cannot_be_read_is_told(certified: Certified):
+async def test_unreadable_certificate_is_reported(certified: Certified):
     async with quiet():
         with raises(AccessRefused, "TLS", "URL"):
             await AmqpBus(f"{certified.broker.amqp_url}&certfile=/none").open()
 
 
-async def test_channels_are_used_again_and_their_number_is_bounded(certified: Certified, n: Names):
+async def test_channels_are_reused_and_limited(certified: Certified, n: Names):
     async with quiet():
         bus, inbox = AmqpBus(certified.broker.amqp_url), Inbox()
         await bus.open()
@@ -111,7 +111,7 @@ async def test_channels_are_used_again_and_their_number_is_bounded(certified: Ce
 
         with raises(BusUnavailable, CHANNELS):
             await consume_for_ever()
-        assert len(consumers) > CHANNELS // 2  # the broker may still be closing one or two from before
+        assert len(consumers) > CHANNELS // 2  # The broker may still be closing one or two earlier channels.
         await consumers[0].close()
         await bus.inspect(n("q"))
         await bus.close()

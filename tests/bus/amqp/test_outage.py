@@ -1,4 +1,4 @@
-"""The bus on RabbitMQ when the network has a bad day: nothing hangs, and everybody is told."""
+"""Network failures between the bus and RabbitMQ: no operation hangs, and every caller is notified."""
 
 from __future__ import annotations
 
@@ -28,16 +28,16 @@ from tests.support.proxy import TcpProxy
 pytestmark = [pytest.mark.system, pytest.mark.services, pytest.mark.asyncio]
 
 
-# -- publishing to a broker that cannot be reached (behaviour 4)
+# -- publishing to an unreachable broker
 
 
 def in_time(outcomes: list[tuple], count: int, text: Mentions) -> None:
     assert len(outcomes) == count
-    assert all(1.99 <= took < 10 for _, took in outcomes)  # one after the other it would be minutes
+    assert all(1.99 <= took < 10 for _, took in outcomes)  # Sequential timeouts would take minutes.
     assert all(error == text for error, _ in outcomes), outcomes[0]
 
 
-async def test_a_publish_to_a_closed_port_raises_in_time(n: Names):
+async def test_publish_to_closed_port_times_out(n: Names):
     async with quiet():
         bus = AmqpBus("amqp://guest:guest@127.0.0.1:1/")
         with anyio.fail_after(5), pytest.raises(BusUnavailable, match="Connection refused"):
@@ -45,7 +45,7 @@ async def test_a_publish_to_a_closed_port_raises_in_time(n: Names):
         in_time(await each_fails(bus, n, 200, timeout=2), 200, Mentions("connection", 2))
 
 
-async def test_a_publish_to_a_host_that_says_nothing_raises_in_time(rabbit: RabbitMQ, n: Names):
+async def test_publish_to_unresponsive_host_times_out(rabbit: RabbitMQ, n: Names):
     async with far(rabbit) as it:
         it.proxy.stall()
         reopened = 0
@@ -67,9 +67,7 @@ async def test_a_publish_to_a_host_that_says_nothing_raises_in_time(rabbit: Rabb
 
 
 @pytest.mark.parametrize("how", ["stall", "half_open"])
-async def test_a_publish_on_a_line_that_died_in_mid_life_raises_in_time_and_memory_stays_flat(
-    rabbit: RabbitMQ, n: Names, how: str
-):
+async def test_publish_on_dead_connection_times_out_without_leaking_memory(rabbit: RabbitMQ, n: Names, how: str):
     async with far(rabbit, n) as it:
         await send(it.bus, n, b"before")
         getattr(it.proxy, how)()
@@ -81,7 +79,7 @@ async def test_a_publish_on_a_line_that_died_in_mid_life_raises_in_time_and_memo
         gc.collect()
         held, _ = tracemalloc.get_traced_memory()
         tracemalloc.stop()
-        assert held < 3_000_000  # of 13 MB
+        assert held < 3_000_000  # The message bodies total 13 MB.
         assert it.bus.is_open
         it.proxy.cut()
         with anyio.fail_after(5):
@@ -91,7 +89,7 @@ async def test_a_publish_on_a_line_that_died_in_mid_life_raises_in_time_and_memo
         await send(it.bus, n, b"after")
 
 
-async def test_more_messages_than_may_be_in_flight_are_all_confirmed(rabbit: RabbitMQ, n: Names):
+async def test_messages_beyond_in_flight_limit_are_all_confirmed(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n) as it:
         async with anyio.create_task_group() as tasks:
             for _ in range(UNCONFIRMED_MAX + 500):
@@ -99,10 +97,10 @@ async def test_more_messages_than_may_be_in_flight_are_all_confirmed(rabbit: Rab
         assert (await it.bus.inspect(n("q"))).ready == UNCONFIRMED_MAX + 500
 
 
-# -- a connection that is cut
+# -- lost connections
 
 
-async def test_everybody_is_told_at_once_and_once_when_the_connection_is_cut(rabbit: RabbitMQ, n: Names):
+async def test_connection_loss_notifies_all_waiters_once_and_immediately(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n) as it:
         reasons, told = list[str](), list[tuple[str, float]]()
         ticks = 0
@@ -131,7 +129,7 @@ async def test_everybody_is_told_at_once_and_once_when_the_connection_is_cut(rab
                             waiting.start_soon(pending, it.bus.publish(n("x"), "k", Message(bytes(size)), timeout=9))
                     waiting.start_soon(pending, it.bus.inspect(n("q")))
                     waiting.start_soon(pending, it.bus.consume(n("q"), Inbox(), prefetch=1, on_lost=reasons.append))
-                    await anyio.wait_all_tasks_blocked()  # all are on their way
+                    await anyio.wait_all_tasks_blocked()  # All operations are in flight.
                     assert told == []
                     cut_at = anyio.current_time()
                     assert it.proxy.cut() == 2
@@ -152,7 +150,7 @@ async def test_everybody_is_told_at_once_and_once_when_the_connection_is_cut(rab
         assert it.bus.stats.connections == 2
 
 
-async def test_a_line_that_is_cut_while_everything_is_busy_is_told_of_and_reopens(rabbit: RabbitMQ, n: Names):
+async def test_connection_lost_under_load_is_reported_and_reopens(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n) as it:
         confirmed, inbox = 0, Inbox()
 
@@ -176,10 +174,10 @@ async def test_a_line_that_is_cut_while_everything_is_busy_is_told_of_and_reopen
         assert it.bus.stats.connections == 5
 
 
-# -- lines that die without a word
+# -- connections that fail silently
 
 
-async def test_a_broker_that_is_silent_is_noticed_by_its_missing_heartbeats(rabbit: RabbitMQ, n: Names):
+async def test_missed_heartbeats_detect_unresponsive_broker(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n, heartbeat_s=1) as it:
         reasons = list[str]()
         await it.bus.consume(n("q"), Inbox(), prefetch=1, on_lost=reasons.append)
@@ -188,14 +186,14 @@ async def test_a_broker_that_is_silent_is_noticed_by_its_missing_heartbeats(rabb
         with anyio.fail_after(7):  # three heartbeats
             reason = await it.bus.wait_lost()
         assert anyio.current_time() - stalled_at > 2
-        assert reasons == [reason] == ["nothing came from the broker for too long"]
+        assert reasons == [reason] == ["the broker missed too many heartbeats"]
         with anyio.fail_after(5):
             await it.bus.close()
         it.proxy.resume()
         await it.left_nothing_behind()
 
 
-async def test_a_broker_that_only_has_nothing_to_say_is_kept(rabbit: RabbitMQ, n: Names):
+async def test_idle_connection_stays_open(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n, heartbeat_s=1) as it:
         with anyio.move_on_after(6):
             await it.bus.wait_lost()
@@ -203,7 +201,7 @@ async def test_a_broker_that_only_has_nothing_to_say_is_kept(rabbit: RabbitMQ, n
         await send(it.bus, n, b"still here")
 
 
-async def test_the_kernel_is_asked_to_notice_a_host_that_vanishes(rabbit: RabbitMQ, n: Names):
+async def test_socket_options_detect_unreachable_host(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n) as it:
         ours = [each for each in psutil.Process().net_connections("tcp") if each.raddr[1:] == (it.proxy.port,)]
         assert len(ours) == 2
@@ -217,8 +215,8 @@ async def test_the_kernel_is_asked_to_notice_a_host_that_vanishes(rabbit: Rabbit
 # -- several hosts
 
 
-async def test_a_host_whose_connection_was_lost_is_tried_last(rabbit: RabbitMQ):
-    """It may have vanished, and then it costs two seconds to get no answer from it."""
+async def test_host_whose_connection_was_lost_is_tried_last(rabbit: RabbitMQ):
+    """The host may be down, in which case trying it first would waste two seconds."""
     async with quiet(), TcpProxy.to("127.0.0.1", rabbit.port) as one, TcpProxy.to("127.0.0.1", rabbit.port) as two:
         url = through(one, rabbit.amqp_url).replace(f":{one.port}", f":{one.port},127.0.0.1:{two.port}")
         bus = AmqpBus(url)
@@ -229,13 +227,13 @@ async def test_a_host_whose_connection_was_lost_is_tried_last(rabbit: RabbitMQ):
         gone.stall()
         began = anyio.current_time()
         await bus.open()
-        assert anyio.current_time() - began < 1.9  # a silent host costs 2 s
+        assert anyio.current_time() - began < 1.9  # An unresponsive host would add 2 s.
         assert other.connections == 2
         await bus.close()
 
 
 async def reopened_onto(rabbit: RabbitMQ, bus: AmqpBus, one: TcpProxy, two: TcpProxy) -> TcpProxy:
-    """Let it lose its host; returns the one that it is on then."""
+    """Drop the current connection, and return the proxy of the host that the bus reconnects to."""
     gone = one if one.connections else two
     gone.cut()
     await bus.wait_lost()
@@ -243,7 +241,7 @@ async def reopened_onto(rabbit: RabbitMQ, bus: AmqpBus, one: TcpProxy, two: TcpP
     return one if one.connections else two
 
 
-async def test_a_host_that_takes_the_connection_and_then_confirms_nothing_is_left_once(rabbit: RabbitMQ, n: Names):
+async def test_host_that_never_confirms_triggers_only_one_failover(rabbit: RabbitMQ, n: Names):
     async with quiet(), TcpProxy.to("127.0.0.1", rabbit.port) as one, TcpProxy.to("127.0.0.1", rabbit.port) as two:
         url = through(one, rabbit.amqp_url).replace(f":{one.port}", f":{one.port},127.0.0.1:{two.port}")
         bus = AmqpBus(url)
@@ -262,7 +260,7 @@ async def test_a_host_that_takes_the_connection_and_then_confirms_nothing_is_lef
                 assert (one if silent is two else two).connections == 2
                 silent.resume()
                 await eventually(lambda it=silent: it.connections == 0)
-            else:  # the next is silent too
+            else:  # The next host is unresponsive too.
                 assert str(error) == Mentions(6)
                 assert bus.is_open
                 silent.resume()
@@ -272,7 +270,7 @@ async def test_a_host_that_takes_the_connection_and_then_confirms_nothing_is_lef
 
 
 @pytest.mark.parametrize("answer", ["a confirm", "a return"])
-async def test_a_host_that_answers_the_first_message_is_kept(rabbit: RabbitMQ, n: Names, answer: str):
+async def test_host_that_responds_to_first_message_is_kept(rabbit: RabbitMQ, n: Names, answer: str):
     async with quiet(), TcpProxy.to("127.0.0.1", rabbit.port) as one, TcpProxy.to("127.0.0.1", rabbit.port) as two:
         url = through(one, rabbit.amqp_url).replace(f":{one.port}", f":{one.port},127.0.0.1:{two.port}")
         bus = AmqpBus(url)
@@ -289,7 +287,7 @@ async def test_a_host_that_answers_the_first_message_is_kept(rabbit: RabbitMQ, n
         await bus.close()
 
 
-async def test_the_host_that_worked_last_is_first_and_the_next_takes_over(rabbit: RabbitMQ):
+async def test_last_working_host_is_tried_first_with_failover(rabbit: RabbitMQ):
     async with quiet(), TcpProxy.to("127.0.0.1", rabbit.port) as one, TcpProxy.to("127.0.0.1", rabbit.port) as two:
         url = through(one, rabbit.amqp_url).replace(f":{one.port}", f":{one.port},127.0.0.1:{two.port}")
         bus = AmqpBus(url)
@@ -305,7 +303,7 @@ async def test_the_host_that_worked_last_is_first_and_the_next_takes_over(rabbit
         await bus.wait_lost()
         began = anyio.current_time()
         await bus.open()
-        assert anyio.current_time() - began < 1.9  # a silent host costs 2 s
+        assert anyio.current_time() - began < 1.9  # An unresponsive host would add 2 s.
         assert second.connections == 2
         first.refusing = False
         await bus.close()
@@ -314,7 +312,7 @@ async def test_the_host_that_worked_last_is_first_and_the_next_takes_over(rabbit
         await bus.close()
 
 
-async def test_hosts_that_are_silent_cost_two_seconds_each_of_the_time_to_open(rabbit: RabbitMQ):
+async def test_each_unresponsive_host_delays_open_by_two_seconds(rabbit: RabbitMQ):
     async with quiet(), TcpProxy.to("127.0.0.1", rabbit.port) as silent:
         silent.stall()
         good = f"127.0.0.1:{rabbit.port}"
@@ -326,7 +324,7 @@ async def test_hosts_that_are_silent_cost_two_seconds_each_of_the_time_to_open(r
         await bus.close()
 
 
-async def test_when_all_hosts_are_dead_one_line_names_each(rabbit: RabbitMQ):
+async def test_error_lists_every_host_when_all_are_down(rabbit: RabbitMQ):
     async with quiet(), TcpProxy.to("127.0.0.1", rabbit.port) as silent, TcpProxy.to("127.0.0.1", 1) as resetting:
         silent.stall()
         hosts = ["127.0.0.1:1", f"127.0.0.1:{silent.port}", f"127.0.0.1:{resetting.port}"]
@@ -337,10 +335,10 @@ async def test_when_all_hosts_are_dead_one_line_names_each(rabbit: RabbitMQ):
         assert "secret" not in str(error)
 
 
-# -- opening and closing at the wrong moment
+# -- races between opening and closing
 
 
-async def test_an_open_that_is_cancelled_at_any_stage_leaves_no_connection_behind(rabbit: RabbitMQ):
+async def test_cancelled_open_leaks_no_connection(rabbit: RabbitMQ):
     async with far(rabbit) as it:
         it.proxy.delay_s = 0.02
         began = anyio.current_time()
@@ -357,7 +355,7 @@ async def test_an_open_that_is_cancelled_at_any_stage_leaves_no_connection_behin
         assert it.bus.stats.connections == finished < 20
 
 
-async def test_an_open_that_times_out_at_any_stage_leaves_no_connection_behind(rabbit: RabbitMQ):
+async def test_timed_out_open_leaks_no_connection(rabbit: RabbitMQ):
     async with far(rabbit) as it:
         it.proxy.delay_s = 0.02
         for step in range(1, 12):
@@ -370,7 +368,7 @@ async def test_an_open_that_times_out_at_any_stage_leaves_no_connection_behind(r
             await it.left_nothing_behind()
 
 
-async def test_opened_by_many_at_once_it_connects_once(rabbit: RabbitMQ):
+async def test_concurrent_opens_connect_once(rabbit: RabbitMQ):
     async with far(rabbit) as it:
         async with anyio.create_task_group() as tasks:
             for _ in range(5):
@@ -378,7 +376,7 @@ async def test_opened_by_many_at_once_it_connects_once(rabbit: RabbitMQ):
         assert (it.proxy.accepted, it.bus.stats.connections) == (2, 1)
 
 
-async def test_closed_while_it_opens_it_stays_closed(rabbit: RabbitMQ):
+async def test_bus_closed_during_open_stays_closed(rabbit: RabbitMQ):
     async with far(rabbit) as it:
         it.proxy.delay_s = 0.02
         for step in range(8):
@@ -390,20 +388,20 @@ async def test_closed_while_it_opens_it_stays_closed(rabbit: RabbitMQ):
             await it.left_nothing_behind()
 
 
-async def test_publishes_that_wait_for_a_confirm_are_told_that_the_bus_was_closed(rabbit: RabbitMQ, n: Names):
+async def test_close_fails_publishes_awaiting_confirm(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n) as it:
         it.proxy.half_open()
         async with anyio.create_task_group() as tasks:
             for _ in range(5):
                 tasks.start_soon(failing, it.bus.publish(n("x"), "k", Message(b"1"), timeout=9))
-            await anyio.wait_all_tasks_blocked()  # they are on their way
+            await anyio.wait_all_tasks_blocked()  # The publishes are in flight.
             began = anyio.current_time()
             await it.bus.close()
-        assert anyio.current_time() - began < 5  # of 9 s; a second of it for the goodbye that nobody answers
+        assert anyio.current_time() - began < 5  # The timeout is 9 s. The unanswered close takes 1 s.
         assert await it.bus.wait_lost() == Mentions("client")
 
 
-async def test_a_close_that_is_cancelled_closes_all_the_same(rabbit: RabbitMQ, n: Names):
+async def test_cancelled_close_still_closes_connection(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n) as it:
         it.proxy.stall()
         with anyio.move_on_after(0.05) as scope:
@@ -414,7 +412,7 @@ async def test_a_close_that_is_cancelled_closes_all_the_same(rabbit: RabbitMQ, n
         await it.left_nothing_behind()
 
 
-async def test_who_waits_for_the_connection_is_woken_each_time(rabbit: RabbitMQ, n: Names):
+async def test_every_reconnect_wakes_waiters(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n) as it:
         for _ in range(3):
             await it.bus.close()

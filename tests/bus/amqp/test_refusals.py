@@ -1,4 +1,4 @@
-"""What the broker refuses: one line that says what to do, quickly, and only to the one whose fault it is."""
+"""A rejection by the broker promptly raises an actionable one-line error, only in the caller that caused it."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def refused(url: str) -> str:
         return str(caught.value)
 
 
-async def test_a_wrong_password_a_missing_virtual_host_and_no_permission_in_it(rabbit: RabbitMQ):
+async def test_bad_password_missing_vhost_and_denied_access_are_reported(rabbit: RabbitMQ):
     assert await refused(rabbit.amqp_url_for("nobody", "secret")) == Mentions("nobody", "password")
     text = await refused(rabbit.amqp_url.replace("%2Ffog", "%2Fnone"))
     assert text == Mentions("/none")
@@ -45,17 +45,17 @@ async def test_a_wrong_password_a_missing_virtual_host_and_no_permission_in_it(r
     assert "access to vhost '/other' refused" in text
 
 
-async def test_a_full_broker_is_weather_and_no_mistake_of_ours(rabbit: RabbitMQ):
+async def test_broker_connection_limit_raises_bus_unavailable(rabbit: RabbitMQ):
     await rabbit.api("PUT", "/api/vhosts/%2Ffull")
     url = await rabbit.add_user("crowd", vhost="/full")
     await rabbit.api("PUT", "/api/vhost-limits/%2Ffull/max-connections", {"value": 0})
     async with quiet():
         error, took = await failing(AmqpBus(url).open())
     assert "limit" in str(error)
-    assert took < 8  # of 10 s: it is told, and does not wait
+    assert took < 8  # The broker rejects the connection before the 10 s timeout.
 
 
-async def test_tls_to_a_plain_port(rabbit: RabbitMQ):
+async def test_tls_to_plaintext_port_is_reported(rabbit: RabbitMQ):
     assert await refused(rabbit.amqp_url.replace("amqp:", "amqps:")) == Mentions("TLS")
 
 
@@ -68,7 +68,7 @@ async def test_tls_to_a_plain_port(rabbit: RabbitMQ):
     ],
     ids=["http", "other AMQP", "TLS alert"],
 )
-async def test_plain_amqp_to_something_else(answer: bytes):
+async def test_non_amqp_server_is_reported(answer: bytes):
     async def serve(stream: SocketStream) -> None:
         async with stream:
             await stream.receive()
@@ -82,7 +82,7 @@ async def test_plain_amqp_to_something_else(answer: bytes):
     assert text == Mentions("AMQP", "0-9-1")
 
 
-async def test_one_host_that_refuses_among_others_does_not_decide_for_them(rabbit: RabbitMQ):
+async def test_access_refused_is_raised_only_if_all_hosts_refuse(rabbit: RabbitMQ):
     async with quiet():
         wrong = rabbit.amqp_url_for("nobody", "secret")
         good = f"127.0.0.1:{rabbit.port}"
@@ -93,11 +93,11 @@ async def test_one_host_that_refuses_among_others_does_not_decide_for_them(rabbi
             await AmqpBus(wrong.replace(good, f"{good},{good}")).open()
 
 
-# -- publishing on a channel that others share
+# -- publishing on a shared channel
 
 
 async def everybody(bus: AmqpBus, n: Names, culprits: dict[str, tuple[str, str, Message]]) -> dict[str, list]:
-    """Three rounds of twenty innocent publishes, with the culprits in the middle; how each ended."""
+    """Run three rounds of twenty valid publishes with `culprits` in the middle, and return the outcomes."""
     outcomes: dict[str, list] = {name: [] for name in ("innocent", *culprits)}
 
     async def one(name: str, exchange: str, key: str, message: Message) -> None:
@@ -118,7 +118,7 @@ async def everybody(bus: AmqpBus, n: Names, culprits: dict[str, tuple[str, str, 
     return outcomes
 
 
-async def test_a_channel_error_is_told_to_the_one_who_caused_it(rabbit: RabbitMQ, n: Names):
+async def test_channel_error_fails_only_offending_publish(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n, max_body=20 << 20) as it:
         large = Message(bytes(17 << 20))
         outcomes = await everybody(
@@ -131,11 +131,11 @@ async def test_a_channel_error_is_told_to_the_one_who_caused_it(rabbit: RabbitMQ
         assert outcomes["innocent"] == [None] * 60
         assert it.bus.stats.connections == 1
         assert it.bus.is_open
-        # Those that the error found unconfirmed were published again: more than once is possible, never is not.
+        # Messages that were unconfirmed at the error were republished. They may be duplicated but not lost.
         assert (await it.bus.inspect(n("q"))).ready >= 60
 
 
-async def test_messages_that_wait_for_the_socket_outlive_a_channel_error(rabbit: RabbitMQ, n: Names):
+async def test_buffered_messages_survive_channel_error(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n) as it:
         body, failed = bytes(100_000), list[FogError]()
 
@@ -152,7 +152,7 @@ async def test_messages_that_wait_for_the_socket_outlive_a_channel_error(rabbit:
         assert (len(failed), it.bus.stats.published, it.bus.stats.connections, it.bus.is_open) == (10, 300, 1, True)
 
 
-async def test_publishes_at_the_very_moment_the_channel_closes_do_not_cost_the_connection(rabbit: RabbitMQ, n: Names):
+async def test_publishing_during_channel_close_keeps_connection_open(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n) as it:
         failed = []
 
@@ -167,13 +167,13 @@ async def test_publishes_at_the_very_moment_the_channel_closes_do_not_cost_the_c
                 async with anyio.create_task_group() as tasks:
                     tasks.start_soon(culprit)
                     told = len(failed)
-                    while len(failed) == told:  # one in every turn of the loop
+                    while len(failed) == told:  # Publish once per event loop iteration.
                         tasks.start_soon(send, it.bus, n, b"fine")
                         await anyio.lowlevel.checkpoint()
         assert (len(failed), it.bus.stats.connections, it.bus.is_open) == (10, 1, True)
 
 
-async def test_a_missing_permission_is_told_to_the_one_who_lacks_it(rabbit: RabbitMQ, n: Names):
+async def test_missing_permission_fails_only_offending_caller(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n) as it, quiet():
         url = await rabbit.add_user(n("user"), write=f"^{n.prefix}\\.x$", read=f"^{n.prefix}\\.q$")
         bus = AmqpBus(url)
@@ -194,7 +194,7 @@ async def test_a_missing_permission_is_told_to_the_one_who_lacks_it(rabbit: Rabb
         await bus.close()
 
 
-async def test_what_amqp_has_no_room_for_is_refused_and_harms_nobody(rabbit: RabbitMQ, n: Names):
+async def test_values_over_amqp_limits_are_rejected_without_side_effects(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n) as it:
         long = "x" * 256
         for key, message in ((long, Message(b"")), ("k", Message(b"", type=long))):
@@ -204,7 +204,7 @@ async def test_what_amqp_has_no_room_for_is_refused_and_harms_nobody(rabbit: Rab
         assert it.bus.stats.connections == 1
 
 
-async def test_a_correlation_id_that_amqp_has_no_room_for_is_left_to_the_body(rabbit: RabbitMQ, n: Names):
+async def test_oversized_correlation_id_is_omitted_from_properties(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n) as it:
         inbox = Inbox()
         await it.bus.consume(n("q"), inbox, prefetch=1)
@@ -214,7 +214,7 @@ async def test_a_correlation_id_that_amqp_has_no_room_for_is_left_to_the_body(ra
         assert (delivery.body, delivery.correlation_id) == (b"conversation", None)
 
 
-async def test_a_handler_that_raises_costs_nobody_the_connection(rabbit: RabbitMQ, n: Names):
+async def test_handler_exception_keeps_connection_open(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n) as it:
         complaints, inbox = list[str](), Inbox()
 
@@ -230,7 +230,7 @@ async def test_a_handler_that_raises_costs_nobody_the_connection(rabbit: RabbitM
         assert it.bus.is_open
 
 
-async def test_an_error_on_one_consumers_channel_is_nobody_elses(rabbit: RabbitMQ, n: Names):
+async def test_consumer_channel_error_does_not_affect_others(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n) as it:
         reasons, other, inbox, heir = list[str](), list[str](), Inbox(), Inbox()
         consumer = await it.bus.consume(n("q"), inbox, prefetch=5, priority=1, on_lost=reasons.append)
@@ -239,7 +239,7 @@ async def test_an_error_on_one_consumers_channel_is_nobody_elses(rabbit: RabbitM
             await it.bus.consume(n("none"), Inbox(), prefetch=1, on_lost=other.append)
         await send(it.bus, n, b"1")
         held = await inbox.one()
-        consumer.ack(999)  # 406, as a consumer timeout of 4.0
+        consumer.ack(999)  # This causes error 406, like a consumer timeout on RabbitMQ 4.0.
         await eventually(lambda: len(reasons) == 1)
         assert "unknown delivery tag 999" in reasons[0]
         await held.ack()
@@ -252,7 +252,7 @@ async def test_an_error_on_one_consumers_channel_is_nobody_elses(rabbit: RabbitM
         assert (len(reasons), other, it.bus.is_open) == (1, [], True)
 
 
-async def test_a_broker_that_stops_answering_ends_every_question_in_time(rabbit: RabbitMQ, n: Names):
+async def test_every_request_to_unresponsive_broker_times_out(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n) as it:
         it.proxy.stall()
         with anyio.fail_after(13):

@@ -1,4 +1,4 @@
-"""Check behaviour of the embedded broker that the contract suite does not cover."""
+"""Check behavior of the embedded broker that the contract suite does not cover."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from fogactors.wire.topology import due_queue
 from tests.bus.support import Inbox, bodies, client, queue
 from tests.support.errors import Mentions, raises
 
-# -- exact limits and orders
+# -- exact limits and ordering
 
 
 @pytest.mark.asyncio
-async def test_priorities_are_strict_and_first_in_first_out_within():
+async def test_priorities_are_strict_and_fifo_within_each_level():
     async with client(queue()) as (_, bus):
         for body, priority in [(b"none", None), (b"low", 0), (b"high", 31), (b"four", 4), (b"over", 200)]:
             await bus.publish("x", "k", Message(body, priority=priority))
@@ -41,7 +41,7 @@ async def test_priorities_are_strict_and_first_in_first_out_within():
 
 
 @pytest.mark.asyncio
-async def test_a_returned_message_precedes_every_priority():
+async def test_requeued_message_precedes_all_priorities():
     async with client(queue()) as (_, bus):
         inbox = Inbox()
         await bus.consume("q", inbox, prefetch=1)
@@ -52,7 +52,7 @@ async def test_a_returned_message_precedes_every_priority():
 
 
 @pytest.mark.asyncio
-async def test_a_full_queue_accepts_messages_again_at_four_fifths():
+async def test_full_queue_accepts_messages_again_at_80_percent():
     async with client(queue(Policy(max_length=10, overflow="reject-publish"))) as (_, bus):
         for _ in range(11):
             await bus.publish("x", "k", Message(b"1"))
@@ -66,7 +66,7 @@ async def test_a_full_queue_accepts_messages_again_at_four_fifths():
 
 
 @pytest.mark.asyncio
-async def test_drop_head_drops_the_oldest_whatever_its_priority():
+async def test_drop_head_drops_oldest_regardless_of_priority():
     async with client(queue(Policy(max_length=2, overflow="drop-head"))) as (_, bus):
         for priority in (0, 31, 15):
             await bus.publish("x", "k", Message(b"%d" % priority, priority=priority))
@@ -104,7 +104,7 @@ async def test_at_most_once_dead_letters_are_forced_into_a_full_queue():
 
 
 @pytest.mark.asyncio
-async def test_only_a_cycle_without_a_rejection_is_dropped():
+async def test_only_cycles_without_rejection_are_dropped():
     policy = Policy(delivery_limit=0, dead_letter_exchange="x")
     async with client(queue(policy)) as (broker, bus):
         inbox = Inbox()
@@ -120,7 +120,7 @@ async def test_only_a_cycle_without_a_rejection_is_dropped():
 
 
 @pytest.mark.asyncio
-async def test_a_full_queue_refuses_although_the_others_take_the_message():
+async def test_full_queue_rejects_message_that_other_queues_accept():
     topology = queue() + Topology(
         queues=(Queue("full", policy=Policy(max_length=0, overflow="reject-publish")),),
         bindings=(Binding("x", "k", "full"),),
@@ -137,29 +137,29 @@ def test_topic_patterns(pattern, key, fits):
     assert topic_matches(pattern, key) is fits
 
 
-def test_a_hostile_topic_key_takes_no_exponential_time():
+def test_hostile_topic_key_does_not_take_exponential_time():
     assert not topic_matches(".".join(["#", "a"] * 30) + ".b", ".".join(["a"] * 100))
 
 
-# -- what is refused
+# -- rejected operations
 
 
 @pytest.mark.asyncio
-async def test_publishing_to_the_default_exchange_is_refused():
+async def test_publishing_to_default_exchange_is_rejected():
     async with client(queue()) as (_, bus):
         with pytest.raises(AccessRefused):
             await bus.publish("", "q", Message(b"1"))
 
 
 @pytest.mark.asyncio
-async def test_a_missing_exchange_is_named():
+async def test_error_names_missing_exchange():
     async with client(queue()) as (_, bus):
         with raises(Unroutable, "'y'"):
             await bus.publish("y", "k", Message(b"1"), mandatory=False)
 
 
 @pytest.mark.asyncio
-async def test_another_connections_exclusive_queue_is_refused():
+async def test_exclusive_queue_rejects_other_connections():
     async with client(queue()) as (broker, bus):
         other = MemoryBus(broker)
         await other.open()
@@ -174,7 +174,7 @@ async def test_another_connections_exclusive_queue_is_refused():
 
 
 @pytest.mark.asyncio
-async def test_a_client_of_the_same_name_cannot_use_an_exclusive_queue():
+async def test_client_with_same_name_cannot_use_exclusive_queue():
     async with client(queue()) as (broker, bus):
         name = await bus.open_exclusive("mine", (("x", "mine"),))
         twin = MemoryBus(broker, name=bus.name)
@@ -184,7 +184,7 @@ async def test_a_client_of_the_same_name_cannot_use_an_exclusive_queue():
 
 
 @pytest.mark.asyncio
-async def test_declaring_another_type_under_the_same_name_is_refused():
+async def test_redeclaring_with_different_type_is_rejected():
     async with client(queue()) as (broker, _):
         for other in (
             Topology(exchanges=(Exchange("x", "fanout"),)),
@@ -197,7 +197,7 @@ async def test_declaring_another_type_under_the_same_name_is_refused():
 
 
 @pytest.mark.asyncio
-async def test_impossible_subscriptions_are_programming_errors():
+async def test_invalid_subscriptions_are_programming_errors():
     async with client(queue()) as (_, bus):
         with pytest.raises(ValueError, match="prefetch"):
             await bus.consume("q", Inbox(), prefetch=0)
@@ -206,31 +206,31 @@ async def test_impossible_subscriptions_are_programming_errors():
 
 
 @pytest.mark.asyncio
-async def test_a_stream_cannot_be_purged():
+async def test_stream_cannot_be_purged():
     async with client(queue(kind="stream")) as (_, bus):
         with pytest.raises(BusError, match="stream"):
             await bus.purge("q")
 
 
 @pytest.mark.asyncio
-async def test_a_broker_that_is_not_entered_is_unavailable():
+async def test_broker_is_unavailable_outside_its_context():
     bus = MemoryBus(MemoryBroker())
     with pytest.raises(BusUnavailable, match="async with"):
         await bus.open()
 
 
-# -- the broker's own life
+# -- broker lifecycle
 
 
 @pytest.mark.asyncio
-async def test_an_error_in_the_body_is_raised_unchanged():
+async def test_error_in_context_body_propagates_unchanged():
     with pytest.raises(KeyError, match="mine"):
         async with MemoryBroker().running():
             raise KeyError("mine")
 
 
 @pytest.mark.asyncio
-async def test_leaving_the_broker_ends_every_connection():
+async def test_exiting_broker_context_closes_all_connections():
     async with client(queue()) as (_, bus):
         reasons: list[str] = []
         await bus.consume("q", Inbox(), prefetch=1, on_lost=reasons.append)
@@ -238,7 +238,7 @@ async def test_leaving_the_broker_ends_every_connection():
 
 
 @pytest.mark.asyncio
-async def test_a_flood_of_publishes_lets_other_tasks_run():
+async def test_flood_of_publishes_lets_other_tasks_run():
     async with client(queue()) as (_, bus):
         turns = 0
 
@@ -257,7 +257,7 @@ async def test_a_flood_of_publishes_lets_other_tasks_run():
 
 
 @pytest.mark.asyncio
-async def test_a_handler_that_causes_deliveries_does_not_recurse():
+async def test_handler_that_causes_deliveries_does_not_recurse():
     async with client(queue()) as (broker, bus):
         depth, deepest, seen = 0, 0, 0
 
@@ -289,7 +289,7 @@ async def test_depths_count_ready_unsettled_and_stalled_messages():
 
 
 @pytest.mark.asyncio
-async def test_a_queue_whose_dead_letters_cannot_leave_waits_without_work():
+async def test_queue_with_undeliverable_dead_letters_does_not_spin():
     policy = Policy(
         message_ttl_ms=1, overflow="reject-publish", dead_letter_exchange="gone", dead_letter_strategy="at-least-once"
     )
@@ -306,7 +306,7 @@ async def test_a_queue_whose_dead_letters_cannot_leave_waits_without_work():
 
 
 @pytest.mark.asyncio
-async def test_the_history_of_a_delivery_omits_the_delay_queue():
+async def test_delivery_history_omits_delay_queue():
     leads_on = Policy(message_ttl_ms=1, dead_letter_exchange="")
     topology = Topology(
         exchanges=(Exchange("retry.1", "fanout"),),
@@ -325,7 +325,7 @@ async def test_the_history_of_a_delivery_omits_the_delay_queue():
 
 
 @pytest.mark.asyncio
-async def test_a_new_binding_applies_to_known_keys():
+async def test_new_binding_applies_to_known_keys():
     async with client(queue()) as (broker, bus):
         await bus.publish("x", "k", Message(b"1"))
         broker.declare(Topology(queues=(Queue("late"),), bindings=(Binding("x", "k", "late"),)))
@@ -334,7 +334,7 @@ async def test_a_new_binding_applies_to_known_keys():
 
 
 @pytest.mark.asyncio
-async def test_a_cancelled_consumer_is_not_notified_of_a_lost_connection():
+async def test_cancelled_consumer_is_not_notified_of_lost_connection():
     async with client(queue()) as (broker, bus):
         reasons: list[str] = []
         await (await bus.consume("q", Inbox(), prefetch=1, on_lost=reasons.append)).cancel()

@@ -1,4 +1,4 @@
-"""Run the embedded broker in virtual time, and let it fail on command."""
+"""Run the embedded broker in virtual time and with injected faults."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.errors import raises
 # -- virtual time
 
 
-def test_a_day_of_delay_takes_no_time():
+def test_one_day_delay_passes_instantly_in_virtual_time():
     async def main() -> None:
         async with client(fog_topology()) as (_, bus):
             inbox = Inbox()
@@ -34,7 +34,7 @@ def test_a_day_of_delay_takes_no_time():
     virtually(main)
 
 
-def test_a_message_behind_a_longer_one_expires_with_it():
+def test_message_expires_only_at_head_of_queue():
     async def main() -> None:
         policy = Policy(dead_letter_exchange="x", dead_letter_routing_key="dead")
         dead = Topology(queues=(Queue("dead"),), bindings=(Binding("x", "dead", "dead"),))
@@ -49,7 +49,7 @@ def test_a_message_behind_a_longer_one_expires_with_it():
     virtually(main)
 
 
-def test_an_earlier_deadline_shortens_the_wait():
+def test_earlier_deadline_shortens_wait():
     async def main() -> None:
         topology = queue(Policy(message_ttl_ms=1_000)) + Topology(
             queues=(Queue("slow", policy=Policy(message_ttl_ms=100_000)),), bindings=(Binding("x", "s", "slow"),)
@@ -64,7 +64,7 @@ def test_an_earlier_deadline_shortens_the_wait():
     virtually(main)
 
 
-def test_refused_dead_letters_are_retried_after_a_pause():
+def test_rejected_dead_letters_are_retried_after_pause():
     async def main() -> None:
         async with client(fog_topology(), dead_letter_retry_s=5.0) as (broker, bus):
             for _ in range(10_001):
@@ -82,7 +82,7 @@ def test_refused_dead_letters_are_retried_after_a_pause():
     virtually(main)
 
 
-def test_a_stream_removes_old_messages():
+def test_stream_removes_old_messages():
     async def main() -> None:
         async with client(queue(Policy(max_age_s=60), kind="stream")) as (_, bus):
             await bus.publish("x", "k", Message(b"0"))
@@ -96,7 +96,7 @@ def test_a_stream_removes_old_messages():
     virtually(main)
 
 
-def test_a_message_that_overtakes_expires_at_its_own_time():
+def test_higher_priority_message_expires_independently():
     async def main() -> None:
         async with client(queue()) as (broker, bus):
             await bus.publish("x", "k", Message(b"slow", priority=0, expiration=10))
@@ -107,7 +107,7 @@ def test_a_message_that_overtakes_expires_at_its_own_time():
     virtually(main)
 
 
-def test_a_retried_dead_letter_reaches_each_target_once():
+def test_retried_dead_letter_reaches_each_target_once():
     async def main() -> None:
         policy = Policy(overflow="reject-publish", dead_letter_exchange="dead", dead_letter_strategy="at-least-once")
         topology = queue(policy) + Topology(
@@ -126,7 +126,7 @@ def test_a_retried_dead_letter_reaches_each_target_once():
     virtually(main)
 
 
-def test_a_slow_stream_reader_continues_at_the_first_remaining_message():
+def test_slow_stream_reader_continues_at_first_remaining_message():
     async def main() -> None:
         async with client(queue(Policy(max_age_s=60), kind="stream")) as (_, bus):
             inbox = Inbox()
@@ -146,7 +146,7 @@ def test_a_slow_stream_reader_continues_at_the_first_remaining_message():
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("name", ["x", "q"])
-async def test_refuse_counts_down(name):
+async def test_reject_fault_applies_given_number_of_times(name):
     async with client(queue()) as (broker, bus):
         assert isinstance(broker.faults, Faults)
         broker.faults.reject(name, times=2)
@@ -160,7 +160,7 @@ async def test_refuse_counts_down(name):
 
 
 @pytest.mark.asyncio
-async def test_a_lost_confirm_raises_although_the_message_is_there():
+async def test_lost_confirm_raises_although_message_is_queued():
     async with client(queue()) as (broker, bus):
         broker.faults.lose_confirms()
         with raises(BusUnavailable, sent=True):
@@ -169,7 +169,7 @@ async def test_a_lost_confirm_raises_although_the_message_is_there():
         await bus.publish("x", "k", Message(b"2"))
 
 
-def test_confirms_can_be_slow_and_too_slow():
+def test_confirms_can_be_delayed_or_time_out():
     async def main() -> None:
         async with client(queue()) as (broker, bus):
             broker.faults.confirm_delay_s = 3.0
@@ -184,7 +184,7 @@ def test_confirms_can_be_slow_and_too_slow():
 
 
 @pytest.mark.asyncio
-async def test_a_connection_lost_before_the_confirm():
+async def test_connection_loss_before_confirm_fails_publish():
     async with client(queue()) as (broker, bus):
         broker.faults.confirm_delay_s = 60.0
         with anyio.fail_after(DEADLINE_S):
@@ -213,7 +213,7 @@ async def test_redeliver_delivers_an_acked_message_again():
         assert not inbox.deliveries
 
 
-def test_down_until_up():
+def test_broker_is_unavailable_between_down_and_up():
     async def main() -> None:
         async with client(queue()) as (broker, bus):
             await bus.publish("x", "k", Message(b"1"))

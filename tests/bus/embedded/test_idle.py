@@ -22,7 +22,7 @@ pytestmark = pytest.mark.asyncio
 
 HOUR_S = 3600.0
 SILENCE_S = 30 * IDLE_S
-"""Seconds of silence after which we assume that nothing comes."""
+"""Seconds to wait before concluding that no message will arrive."""
 
 DELAY = Policy(
     overflow="reject-publish",
@@ -43,7 +43,7 @@ class World:
     bus: MemoryBus
     skips: list[float]
     later: Inbox
-    """The messages that leave the delay."""
+    """The messages delivered after the delay."""
 
     async def delay(self) -> None:
         await self.bus.publish("delay", "later", Message(b"delayed"))
@@ -76,7 +76,7 @@ async def world() -> AsyncGenerator[World]:
         yield World(broker, bus, skips, later)
 
 
-async def test_a_delay_is_skipped_and_passes_on_the_clock():
+async def test_skipping_delay_advances_clock():
     async with world() as it:
         await it.delay()
         await it.comes()
@@ -102,7 +102,7 @@ async def test_unsettled_messages_prevent_a_skip():
         await it.comes()
 
 
-async def test_messages_whose_consumer_lost_its_connection_prevent_a_skip():
+async def test_messages_of_disconnected_consumer_prevent_skip():
     async with world() as it:
         worker = MemoryBus(it.broker, name="worker")
         await worker.open()
@@ -116,7 +116,7 @@ async def test_messages_whose_consumer_lost_its_connection_prevent_a_skip():
         await worker.consume("q", inbox, prefetch=1)
         await (await inbox.one()).ack()
         await it.comes()
-        # It leaves in good order this time, so nobody waits for it.
+        # This time the worker closes cleanly, so the broker does not wait for it to reconnect.
         await worker.close()
         await it.bus.publish("x", "k", Message(b"nobody's"))
         it.skips.clear()
@@ -134,7 +134,7 @@ async def test_continuous_publishes_prevent_a_skip():
         await it.comes()
 
 
-async def test_messages_without_a_consumer_do_not_prevent_a_skip():
+async def test_messages_without_consumer_do_not_prevent_skip():
     async with world() as it:
         consumer = await it.bus.consume("q", Inbox(), prefetch=1)
         await consumer.close()
@@ -145,7 +145,7 @@ async def test_messages_without_a_consumer_do_not_prevent_a_skip():
         await it.comes()
 
 
-async def test_a_publish_waiting_for_its_connection_prevents_a_skip():
+async def test_publish_waiting_for_its_connection_prevents_skip():
     async with world() as it:
         other = MemoryBus(it.broker)
         async with anyio.create_task_group() as tasks:
@@ -157,7 +157,7 @@ async def test_a_publish_waiting_for_its_connection_prevents_a_skip():
         await it.comes()
 
 
-async def test_a_publish_waiting_for_its_confirm_prevents_a_skip():
+async def test_publish_waiting_for_its_confirm_prevents_skip():
     async with world() as it:
         it.broker.faults.confirm_delay_s = 2 * SILENCE_S
         async with anyio.create_task_group() as tasks:
@@ -166,7 +166,7 @@ async def test_a_publish_waiting_for_its_confirm_prevents_a_skip():
         await it.comes()
 
 
-async def test_the_expiration_of_a_message_is_not_skipped():
+async def test_message_expiration_is_not_skipped():
     async with world() as it:
         await it.bus.publish("x", "k", Message(b"short-lived", expiration=HOUR_S))
         await it.stays_where_it_is()
@@ -209,7 +209,7 @@ async def test_each_kind_of_change_sets_the_event():
             assert stirred.is_set(), what
 
 
-async def test_the_broker_reads_streams_but_not_queues():
+async def test_broker_reads_streams_but_not_queues():
     async with world() as it:
         for body in (b"1", b"2"):
             await it.bus.publish("log", "", Message(body))

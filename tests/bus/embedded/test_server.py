@@ -1,4 +1,4 @@
-"""The embedded broker as other clients see it: pika, and peers that mean harm."""
+"""The embedded broker's AMQP server, tested with pika and with malicious peers."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ KEY = "x"
 
 @asynccontextmanager
 async def served(folder: Path | None = None) -> AsyncIterator[int]:
-    """Run a server, with a journal if there is a folder for it."""
+    """Run a server, with a journal in `folder` if it is given."""
     async with AsyncExitStack() as stack:
         broker = await stack.enter_async_context(MemoryBroker(dead_letter_retry_s=0.05).running())
         if folder is not None:
@@ -45,7 +45,7 @@ async def served(folder: Path | None = None) -> AsyncIterator[int]:
 
 
 async def by_pika(port: int, work: Callable[[Any], Any], password: str = KEY) -> Any:
-    """Run a function with a channel of pika, in a thread."""
+    """Call `work` with a pika channel in a thread."""
 
     def run() -> Any:
         login = pika.PlainCredentials("anybody", password)
@@ -80,7 +80,7 @@ async def test_pika_publishes_and_gets_with_all_properties():
         assert await by_pika(port, work) == (b"x" * 300_000, None)
 
 
-async def test_pika_consumes_with_a_prefetch_and_acks_several_messages_at_once():
+async def test_pika_consumes_with_prefetch_and_acks_multiple_messages():
     def work(channel: Any) -> list[bytes]:
         channel.exchange_declare("news", "topic", durable=True)
         queue = channel.queue_declare("", exclusive=True).method.queue
@@ -102,7 +102,7 @@ async def test_pika_consumes_with_a_prefetch_and_acks_several_messages_at_once()
         assert await by_pika(port, work) == [b"%d" % number for number in range(10)]
 
 
-async def test_a_consumer_without_a_prefetch_gets_all_of_a_queue_that_is_larger_than_the_sockets_buffers():
+async def test_consumer_without_prefetch_drains_queue_larger_than_socket_buffers():
     def work(channel: Any) -> int:
         channel.queue_declare("jobs")
         for _ in range(300):
@@ -121,7 +121,7 @@ async def test_a_consumer_without_a_prefetch_gets_all_of_a_queue_that_is_larger_
         assert await by_pika(port, work) == 300
 
 
-async def test_mistakes_are_refused_as_by_rabbitmq():
+async def test_client_errors_are_rejected_as_on_rabbitmq():
     def unroutable(channel: Any) -> None:
         channel.confirm_delivery()
         with pytest.raises(UnroutableError):
@@ -138,13 +138,13 @@ async def test_mistakes_are_refused_as_by_rabbitmq():
             await by_pika(port, missing, password="guessed")
 
 
-async def test_an_auto_delete_queue_and_its_exchange_end_with_the_last_consumer():
+async def test_auto_delete_queue_and_exchange_vanish_with_last_consumer():
     def work(channel: Any) -> None:
         queue = channel.queue_declare("", auto_delete=True).method.queue
         channel.exchange_declare("news", "fanout", auto_delete=True)
         channel.queue_bind(queue, "news")
         channel.basic_publish("news", "", b"one")
-        assert channel.basic_get(queue, auto_ack=True)[2] == b"one"  # which is no consumer
+        assert channel.basic_get(queue, auto_ack=True)[2] == b"one"  # A get does not count as a consumer.
         first, second = (channel.basic_consume(queue, print) for _ in range(2))
         channel.basic_cancel(first)
         channel.queue_declare(queue, passive=True)
@@ -158,7 +158,7 @@ async def test_an_auto_delete_queue_and_its_exchange_end_with_the_last_consumer(
         await by_pika(port, work)
 
 
-async def test_an_exclusive_consumer_allows_no_other():
+async def test_exclusive_consumer_blocks_other_consumers():
     def work(channel: Any) -> None:
         channel.queue_declare("jobs")
         alone = channel.basic_consume("jobs", print, exclusive=True)
@@ -174,7 +174,7 @@ async def test_an_exclusive_consumer_allows_no_other():
         await by_pika(port, work)
 
 
-async def test_a_transaction_publishes_and_settles_all_or_nothing():
+async def test_transaction_publishes_and_settles_atomically():
     def work(channel: Any) -> None:
         channel.queue_declare("jobs")
         channel.basic_publish("", "jobs", b"old")
@@ -185,7 +185,7 @@ async def test_a_transaction_publishes_and_settles_all_or_nothing():
             channel.basic_ack(old)
             assert channel.basic_get("jobs")[0] is None
             end()
-        channel.close()  # which returns what is not settled
+        channel.close()  # Closing requeues the unsettled messages.
         other = channel.connection.channel()
         assert [other.basic_get("jobs")[2] for _ in range(2)] == [b"new", None]
 
@@ -193,7 +193,7 @@ async def test_a_transaction_publishes_and_settles_all_or_nothing():
         await by_pika(port, work)
 
 
-async def test_exchanges_route_by_headers_and_to_each_other():
+async def test_exchanges_route_by_headers_and_to_other_exchanges():
     def work(channel: Any) -> list[bytes]:
         channel.queue_declare("any")
         channel.queue_declare("all")
@@ -216,7 +216,7 @@ async def test_exchanges_route_by_headers_and_to_each_other():
         assert await by_pika(port, work) == [b"a.1", b"a.2", None, b"a.1", None]
 
 
-async def test_a_dead_letter_says_where_it_was():
+async def test_dead_letter_records_its_origin():
     def work(channel: Any) -> None:
         channel.exchange_declare("x", "direct")
         channel.queue_declare("dead")
@@ -238,7 +238,7 @@ async def test_a_dead_letter_says_where_it_was():
         await by_pika(port, work)
 
 
-async def test_names_may_have_any_letters_and_limits_must_be_numbers():
+async def test_names_allow_any_characters_and_limits_must_be_numeric():
     def names(channel: Any) -> Any:
         channel.exchange_declare("aufträge", "fanout")
         channel.queue_declare("größe [1]", arguments={"x-max-length": 10})
@@ -255,10 +255,10 @@ async def test_names_may_have_any_letters_and_limits_must_be_numbers():
         await by_pika(port, limits)
 
 
-async def test_a_channel_that_both_sides_close_takes_no_other_with_it():
+async def test_simultaneous_channel_close_does_not_affect_other_channels():
     def work(channel: Any) -> None:
         other = channel.connection.channel()
-        other._impl._send_method(pika.spec.Basic.Ack(99))  # a mistake, and the close before its answer has come
+        other._impl._send_method(pika.spec.Basic.Ack(99))  # Send an invalid ack, then close before the reply.
         with raises(ChannelClosedByBroker, "delivery tag", reply_code=406):
             other.close()
         channel.connection.process_data_events(0.2)
@@ -268,7 +268,7 @@ async def test_a_channel_that_both_sides_close_takes_no_other_with_it():
         await by_pika(port, work)
 
 
-async def test_a_client_that_ends_takes_only_its_own_queues_with_it():
+async def test_disconnect_deletes_only_that_clients_queues():
     def declare_and_delete(channel: Any) -> None:
         channel.queue_declare("mine", exclusive=True)
         channel.queue_delete("mine")
@@ -283,7 +283,7 @@ async def test_a_client_that_ends_takes_only_its_own_queues_with_it():
 
 
 def login() -> list[bytes]:
-    """The frames of a client that opens channel 1."""
+    """Return the frames that log in and open channel 1."""
     return [
         b"AMQP\x00\x00\x09\x01",
         frame.marshal(commands.Connection.StartOk({}, "PLAIN", f"\0u\0{KEY}"), 0),
@@ -294,7 +294,7 @@ def login() -> list[bytes]:
     ]
 
 
-async def test_a_consumer_that_does_not_read_fills_no_memory():
+async def test_stalled_consumer_uses_bounded_memory():
     async with served() as port:
         bus = AmqpBus(f"amqp://user:{KEY}@127.0.0.1:{port}")
         await bus.open()
@@ -308,7 +308,7 @@ async def test_a_consumer_that_does_not_read_fills_no_memory():
         await bus.close()
 
 
-async def test_a_consumer_that_joins_a_long_queue_and_does_not_read_fills_no_memory():
+async def test_stalled_consumer_joining_long_queue_uses_bounded_memory():
     async with served() as port:
         bus = AmqpBus(f"amqp://user:{KEY}@127.0.0.1:{port}")
         await bus.open()
@@ -330,7 +330,7 @@ async def _has_consumer(bus: AmqpBus) -> bool:
 
 
 def frames(rng: random.Random) -> list[bytes]:
-    """A login and some work, of which one frame is damaged or out of place."""
+    """Return the frames of a login and some operations, with one frame corrupted or out of order."""
     publish = frame.marshal(commands.Basic.Publish(exchange="", routing_key="jobs"), 1)
     header = struct.pack(">BHI", 2, 1, 14) + struct.pack(">HHQH", 60, 0, 3, 0) + b"\xce"
     whole = [
@@ -356,7 +356,7 @@ def frames(rng: random.Random) -> list[bytes]:
     return whole
 
 
-async def test_whatever_a_peer_sends_ends_its_own_connection_at_worst():
+async def test_malformed_input_affects_only_senders_connection():
     seed = random.SystemRandom().getrandbits(32)
     print(f"random.Random({seed})")  # noqa: T201 - pytest shows it when the test fails
     rng = random.Random(seed)
@@ -382,7 +382,7 @@ async def test_whatever_a_peer_sends_ends_its_own_connection_at_worst():
     assert not faults
 
 
-async def test_a_refused_message_is_refused_once(tmp_path):
+async def test_rejected_message_is_nacked_once(tmp_path):
     def work(channel: Any) -> tuple[int, int]:
         channel.queue_declare("full", durable=True, arguments={"x-max-length": 1, "x-overflow": "reject-publish"})
         channel.confirm_delivery()
@@ -398,7 +398,7 @@ async def test_a_refused_message_is_refused_once(tmp_path):
         assert taken == there < 10
 
 
-async def test_a_channel_can_be_closed_behind_a_mistake_and_opened_again(tmp_path):
+async def test_channel_can_be_closed_and_reopened_after_error(tmp_path):
     def work(channel: Any) -> str:
         channel.queue_declare("q", durable=True)
         for _ in range(5):
@@ -413,7 +413,7 @@ async def test_a_channel_can_be_closed_behind_a_mistake_and_opened_again(tmp_pat
         assert await by_pika(port, work) == "q"
 
 
-async def test_a_transaction_settles_only_what_had_come_when_it_was_acked():
+async def test_transaction_settles_only_messages_delivered_before_ack():
     def work(channel: Any) -> bytes:
         channel.queue_declare("q", durable=True)
         for body in (b"one", b"two"):
@@ -430,7 +430,7 @@ async def test_a_transaction_settles_only_what_had_come_when_it_was_acked():
         assert await by_pika(port, work) == b"two"
 
 
-async def test_a_get_waits_for_a_message_that_is_read_from_disk(tmp_path):
+async def test_get_waits_for_message_to_load_from_disk(tmp_path):
     def work(channel: Any) -> int:
         channel.queue_declare("q", durable=True)
         for _ in range(10):

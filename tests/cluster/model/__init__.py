@@ -1,4 +1,4 @@
-"""A model checker for the cluster's plan: every order of looks, actions and faults of three nodes.
+"""A model checker that runs the cluster planner through every ordering of observations, actions and faults.
 
-`cluster.py` holds the state and what can happen next, `search.py` visits every state that can be reached.
+`cluster.py` defines the state of three nodes and its transitions. `search.py` visits every reachable state.
 """

@@ -1,17 +1,17 @@
-"""Three RabbitMQ nodes with their sentinels, as states and steps.
+"""A state machine model of three RabbitMQ nodes and their sentinels.
 
-The sentinels decide with the real `plan()`, on views that are built as `Former._view` builds them. A sentinel's look
-and its action are two steps, so anything may happen in between. One queue and one message stand for all of them.
+The sentinels call the real `plan()` with views built the same way as in `ClusterBuilder._view`. Observing and acting
+are separate steps, so any event can occur between them. One queue and one message represent all queues and messages.
 
-What the model assumes of RabbitMQ:
+The model makes these assumptions about RabbitMQ:
 
-- A node that was to join and finds nobody comes up alone: after 30 tries (98 s), and at once when the peer's Erlang
-  machine is younger than its own and both are clusters of one. Seen on 4.3.
-- On Mnesia (`pauses`) a node without a majority pauses, and then does not answer `cluster_status`. Seen on 4.0.
-- Without a majority a member can neither be added nor removed. Not tried.
-- A replica that its queue names and that has no log starts as an empty one. Read in RabbitMQ's source, not tried.
+- A joining node that finds no peer starts as a standalone cluster. This happens after 30 attempts (98 s), or
+  immediately if both nodes are single-node clusters and the peer's Erlang VM started more recently. Observed on 4.3.
+- With Mnesia (`pauses`), a node without a majority pauses and stops responding to `cluster_status`. Observed on 4.0.
+- Members cannot be added or removed without a majority. Not tested.
+- A replica that is listed as a member of its queue but has no log starts empty. Based on RabbitMQ's source; not tested.
 
-There is no time here: a lease runs out whenever nobody renews it, and a replica may lag for as long as it likes.
+The model has no clock: a lease can expire whenever it is not being renewed, and a replica can lag indefinitely.
 """
 
 from __future__ import annotations
@@ -27,14 +27,17 @@ __all__ = ["BLANK", "FAULTS", "Cluster", "Metadata", "Node", "Queue", "State", "
 NODES: Final = (0, 1, 2)
 NAMES: Final = ("a", "b", "c")
 SETS: Final = tuple(frozenset(NAMES[i] for i in NODES if mask >> i & 1) for mask in range(8))
-"""A set of nodes is a bit mask everywhere in the state."""
+"""The node names for each bitmask. The state represents every set of nodes as a bitmask."""
 MAJORITY: Final = tuple(majority(mask.bit_count()) for mask in range(8))
 DESTRUCTIVE: Final = ("Bootstrap", "Join", "ForgetThenJoin", "WipeThenJoin")
 FAULTS: Final = ("crash", "wipe", "move", "move with Redis", "cut", "cut from peers", "power", "redis", "stall")
 
 
 class Metadata(NamedTuple):
-    """A node's copy of the metadata store. `users`: clients can log in. `incarnations`: of each member's data."""
+    """A node's copy of the metadata store.
+
+    `users` is true if clients can log in. `incarnations` holds the incarnation number of each member's data.
+    """
 
     cluster: int
     members: int
@@ -44,7 +47,7 @@ class Metadata(NamedTuple):
 
 
 class Queue(NamedTuple):
-    """A replica of the queue. `holds`: it has the message."""
+    """A replica of the queue. `holds` is true if the replica has the message."""
 
     replicas: int
     version: int
@@ -52,7 +55,7 @@ class Queue(NamedTuple):
 
 
 class Volume(NamedTuple):
-    """What is on a disk. `joining`: the node to be joined, where the join has not been seen to end; -1: none."""
+    """The contents of a node's disk. `joining` is the target node of an unfinished join, or -1 if there is none."""
 
     joining: int = -1
     growing: bool = False
@@ -65,8 +68,15 @@ BLANK: Final = Volume()
 
 
 class Node(NamedTuple):
-    """`alive`: its container runs. `server`: 0 stopped, 1 boots, 2 up. `joins`: the node that its broker looks for.
-    `planned`: the action and the peer that its sentinel has decided on. `left`: the volume on the host that it left."""
+    """A broker node and its sentinel.
+
+    Attributes:
+        alive: Whether the container is running.
+        server: The broker's state: 0 for stopped, 1 for booting and 2 for up.
+        joins: The node that the broker is trying to join.
+        planned: The action and peer that the sentinel has chosen.
+        left: The volume that the node left on its previous host.
+    """
 
     alive: bool = True
     server: int = 0
@@ -79,9 +89,14 @@ class Node(NamedTuple):
 
 
 class State(NamedTuple):
-    """`cut`: the node that hears nobody; plus 3: nobody but Redis. `master`, `says`, `incarnations`: what is in Redis.
-    `says`: of each node, itself where it is blank, the node that it joins, or -1.
-    `confirmed`: who had the message when it was confirmed, and on whom a fault has destroyed it since."""
+    """The state of the cluster. `master`, `says` and `incarnations` are the values stored in Redis.
+
+    Attributes:
+        cut: The index of the isolated node. The index plus 3 means that the node can still reach Redis.
+        says: Each node's announcement: its own index if it is blank, the index of the node that it is joining, or -1.
+        confirmed: The nodes that had the message when it was confirmed, and the nodes on which a fault has since
+            destroyed it.
+    """
 
     nodes: tuple[Node, Node, Node] = (Node(), Node(), Node())
     cut: int = -1
@@ -97,14 +112,14 @@ Step = tuple[str, "Cluster"]
 
 
 def healthy() -> State:
-    """Return three members that run, with a queue on each."""
+    """Return a state with three running members, each with a replica of the queue."""
     volume = Volume(incarnation=1, metadata=Metadata(1, 7, 1, True, (1, 1, 1)), queue=Queue(7, 1, False))
     a, b, c = (Node(server=2, has_started=True, volume=volume) for i in NODES)
     return State((a, b, c), master=0, incarnations=(1, 1, 1), declared=True)
 
 
 class _Mutable:
-    """A node that is being changed: the fields of `Node`."""
+    """A mutable version of `Node`."""
 
     __slots__ = Node._fields
 
@@ -131,8 +146,10 @@ class _Mutable:
 
 
 class Cluster:
-    """A state that can be changed; `state()` returns its normal form. `pauses`: RabbitMQ with Mnesia. `harm`: what the
-    last action destroyed that somebody may need."""
+    """A mutable state, whose normal form is returned by `state()`.
+
+    `pauses` selects RabbitMQ with Mnesia. `harm` describes any needed data that the last action destroyed.
+    """
 
     __slots__ = ("confirmed", "cut", "declared", "harm", "incarnations", "master", "nodes", "pauses", "redis", "says")
 
@@ -160,7 +177,7 @@ class Cluster:
         return found
 
     def same_store(self, i: int) -> list[int]:
-        """The nodes that `i` reaches whose metadata store runs and is of the same cluster."""
+        """Return the nodes reachable from `i` that run a metadata store of the same cluster."""
         cluster = self.metadata(i).cluster
         return [
             j
@@ -189,11 +206,14 @@ class Cluster:
                 self.nodes[j].write(metadata=fresh)
 
     def answers(self, i: int) -> bool:
-        """Return whether the node answers `cluster_status`."""
+        """Return whether the node responds to `cluster_status`."""
         return self.nodes[i].server == 2 and (not self.pauses or self.has_majority(i))
 
     def running(self, i: int) -> int:
-        """Khepri asks each member whether its broker runs, whatever cluster that is in; Mnesia knows its own."""
+        """Return the bitmask of the members that node `i` reports as running.
+
+        Khepri counts any member whose broker is running, even in another cluster. Mnesia counts only its own cluster.
+        """
         cluster, members = self.metadata(i)[:2]
         mask = 0
         for j in NODES:
@@ -204,7 +224,7 @@ class Cluster:
     # -- the queue
 
     def replicas(self, i: int) -> list[int]:
-        """The nodes that `i` reaches on which a replica runs."""
+        """Return the nodes reachable from `i` that run a replica."""
         cluster = self.metadata(i).cluster
         return [
             j
@@ -214,7 +234,7 @@ class Cluster:
         ]
 
     def queue(self, i: int) -> Queue | None:
-        """The queue as the latest of the replicas has it that `i` reaches."""
+        """Return the most recent replica that is reachable from `i`."""
         found = [queue for j in self.replicas(i) if (queue := self.nodes[j].volume.queue)]
         return max(found, key=lambda queue: queue.version, default=None)
 
@@ -233,7 +253,7 @@ class Cluster:
     # -- the normal form
 
     def state(self) -> State:
-        """Let the brokers settle, and number versions and incarnations by their order only."""
+        """Let the brokers settle, then return the state with versions and incarnations replaced by their ranks."""
         for n in self.nodes:
             if not n.alive:
                 n.stop()
@@ -288,7 +308,7 @@ class Cluster:
         return State((a, b, c), self.cut, self.redis, self.master, says, (x, y, z), self.confirmed, self.declared)
 
     def _settle(self) -> None:
-        """Let brokers do what they do by themselves at once: boot to the end, and learn who the members are."""
+        """Apply the steps that brokers take immediately: finish booting and learn the current membership."""
         again = True
         while again:
             again = False
@@ -304,11 +324,13 @@ class Cluster:
                 if queue and queue.replicas >> i & 1:
                     n.write(queue=Queue(queue.replicas, queue.version, holds=False))
 
-    # -- what a sentinel sees
+    # -- sentinel observations
 
     def look(self, i: int) -> View | None:
-        """Return what `Former._view(fresh=True)` returns, with its effects on Redis. None: the node was to join, came
-        up alone, and is stopped."""
+        """Model `ClusterBuilder._view(fresh=True)`, including its effects on Redis.
+
+        Return `None` if the node was stopped because it started as a standalone cluster instead of joining.
+        """
         n, redis = self.nodes[i], self.has_redis(i)
         members = running = 0
         server: Any = ("stopped", "starting", "starting")[n.server]
@@ -353,10 +375,10 @@ class Cluster:
                 store = (self.master, 0)
         return _view(i, data, server, failed, members, running, tuple(peers), store, n.volume.incarnation)
 
-    # -- what a sentinel does
+    # -- sentinel actions
 
     def settle(self, i: int, view: View) -> bool:
-        """`Former._settle`, for a node that is up with a majority; False: its peers do not agree yet."""
+        """Model `ClusterBuilder._settle` for a running node with a majority. Return `False` if peers disagree."""
         n = self.nodes[i]
         other = next((j for j in NODES if j != i and NAMES[j] in view.running), None)
         if other is not None and not (
@@ -385,7 +407,7 @@ class Cluster:
         if queue is None:
             cluster = self.metadata(i).cluster
             if any(o.volume.queue and o.volume.metadata and o.volume.metadata.cluster == cluster for o in self.nodes):
-                return  # there is one, and its replicas do not answer
+                return  # The queue exists, but its replicas are unreachable.
         elif not queue.replicas >> i & 1:
             if not self.has_leader(i):
                 return
@@ -396,7 +418,7 @@ class Cluster:
         n.write(growing=False)
 
     def act(self, i: int) -> str:
-        """Do what was planned, in the state as it is now; return what is said of it."""
+        """Apply the planned action to the current state, and return a label for the trace."""
         n = self.nodes[i]
         assert n.planned is not None
         (kind, peer), n.planned = n.planned, None
@@ -484,13 +506,13 @@ def _decide(view: View) -> Action:
 
 
 def decisions(state: State, *, pauses: bool) -> list[Action | None]:
-    """Return what each sentinel would decide now; None: it stops a server that has joined nobody."""
+    """Return each sentinel's next action, or `None` for a sentinel that stops a server whose join failed."""
     views = [Cluster(state, pauses=pauses).look(i) for i in NODES]
     return [view and _decide(view) for view in views]
 
 
 def steps(state: State, *, pauses: bool) -> Iterator[Step]:
-    """Everything that can happen next and is no fault."""
+    """Yield every possible next step that is not a fault."""
     for i, n in enumerate(state.nodes):
         s = Cluster(state, pauses=pauses)
         if not n.alive:
@@ -502,7 +524,7 @@ def steps(state: State, *, pauses: bool) -> Iterator[Step]:
             yield label, s
             if n.failed and label.endswith("starts with its data"):
                 s = Cluster(state, pauses=pauses)
-                s.look(i)  # it tells others of what it saw, and rests for a moment before it tries again
+                s.look(i)  # The sentinel publishes its observation, then pauses before it retries.
                 yield f"{NAMES[i]} is about to start again", s
     yield from _broker_steps(state, pauses)
     yield from _client_steps(state, pauses)
@@ -559,7 +581,7 @@ def _broker_steps(state: State, pauses: bool) -> Iterator[Step]:
 
 
 def _client_steps(state: State, pauses: bool) -> Iterator[Step]:
-    """A queue is declared once, and one message is published to it; replicas that lag receive it at any time."""
+    """Yield the client steps: declare the queue, publish one message, and copy it to lagging replicas at any time."""
     seen = Cluster(state, pauses=pauses)
     serving = [i for i, n in enumerate(state.nodes) if n.has_started and seen.answers(i) and seen.has_majority(i)]
     if not state.declared:
@@ -592,7 +614,7 @@ def _client_steps(state: State, pauses: bool) -> Iterator[Step]:
 
 
 def _surroundings(state: State, pauses: bool) -> Iterator[Step]:
-    """The end of a cut, of an outage of Redis, and of what nobody renews in Redis."""
+    """Yield the steps in which a partition heals, Redis recovers, or a Redis key expires."""
     if state.cut >= 0:
         yield "the network is whole again", Cluster(state._replace(cut=-1), pauses=pauses)
     if not state.redis:
@@ -614,7 +636,7 @@ def _surroundings(state: State, pauses: bool) -> Iterator[Step]:
 
 
 def faults(state: State, kinds: frozenset[str], *, pauses: bool) -> Iterator[Step]:
-    """Every fault of `kinds`, of `FAULTS`, that can happen now."""
+    """Yield every fault that can happen now. `kinds` is a subset of `FAULTS`."""
 
     def loses(s: Cluster, i: int, volume: Volume) -> None:
         lost = s.nodes[i].volume.queue
@@ -664,7 +686,7 @@ def faults(state: State, kinds: frozenset[str], *, pauses: bool) -> Iterator[Ste
 
 
 def violation(state: State, *, pauses: bool) -> str | None:
-    """Return what must never be, and is."""
+    """Return a description of the invariant that the state violates, or `None`."""
     s = Cluster(state, pauses=pauses)
     answering = [i for i in NODES if s.answers(i) and s.has_majority(i)]
     serving = [i for i in answering if s.metadata(i).users]
@@ -683,7 +705,7 @@ def violation(state: State, *, pauses: bool) -> str | None:
             continue
         empty = sum(j not in s.holders() for j in s.replicas(i) if queue.replicas >> j & 1)
         if empty < MAJORITY[queue.replicas]:
-            continue  # whoever leads has the message
+            continue  # Any replica that can be elected leader has the message.
         kept = (held & ~lost).bit_count()
         if kept * 2 > held.bit_count() or (kept and s.holders()) or lost.bit_count() < held.bit_count():
             return "a confirmed message is lost although a copy was kept"
@@ -691,7 +713,7 @@ def violation(state: State, *, pauses: bool) -> str | None:
 
 
 def is_complete(state: State) -> bool:
-    """Return whether all three are settled in one cluster, and nothing is wrong around them."""
+    """Return whether all three nodes have settled in one cluster, with no partition or Redis outage."""
     return (
         state.cut < 0
         and state.redis

@@ -1,4 +1,4 @@
-"""Visits every state that can be reached with a number of faults, and keeps the shortest way to each."""
+"""Visit every state that is reachable with a given number of faults, and record the shortest trace to each."""
 
 from __future__ import annotations
 
@@ -27,9 +27,13 @@ __all__ = ["Found", "explore"]
 
 @dataclass
 class Found:
-    """What a search has found, with the shortest trace to each. `violations`: what must never be. `stuck`: states from
-    which the cluster never becomes whole, and no sentinel ever asks for a person. `people`: the reasons that sentinels
-    give where only a person can help."""
+    """The findings of a search, each with its shortest trace.
+
+    Attributes:
+        violations: The violated invariants.
+        stuck: States from which the cluster never recovers and no sentinel ever asks for an operator.
+        people: The reasons that sentinels report when only an operator can fix the cluster.
+    """
 
     states: int = 0
     violations: dict[str, list[str]] = field(default_factory=dict)
@@ -38,9 +42,9 @@ class Found:
 
 
 def explore(start: State, kinds: tuple[str, ...], count: int, *, pauses: bool = False) -> Found:
-    """Visit all states with at most `count` faults of `kinds`, fewest faults first. `pauses`: RabbitMQ 4.0."""
+    """Visit all states with at most `count` faults of `kinds`, fewest faults first. `pauses` models RabbitMQ 4.0."""
     ids = {_canonical(start): 0}
-    states, parents, labels = [start], [-1], [""]  # as they were reached, or a trace would change the nodes' names
+    states, parents, labels = [start], [-1], [""]  # Not canonicalized, so node names stay stable in a trace.
     back: dict[int, list[int]] = defaultdict(list)
     found = Found()
 
@@ -111,7 +115,7 @@ def _can_reach(goals: list[int], back: dict[int, list[int]], count: int) -> byte
     return reached
 
 
-# -- which node is which does not matter: of states that differ only in that, one is kept
+# -- symmetry reduction: keep only one of the states that differ by a permutation of the nodes
 
 _MASKS: Final = {
     order: tuple(sum(1 << new for new, old in enumerate(order) if mask >> old & 1) for mask in range(8))
@@ -127,7 +131,7 @@ def _canonical(state: State) -> State:
 
 
 def _signature(state: State, i: int) -> int:
-    """A number that does not depend on the order of the nodes."""
+    """Return a hash of node `i` that does not depend on the order of the nodes."""
 
     def volume(it: Volume | None) -> Any:
         if it is None:

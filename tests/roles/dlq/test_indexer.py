@@ -64,7 +64,7 @@ async def indexed(system, offset):
     )
 
 
-async def test_a_stored_letter_appears_in_the_index_with_its_details():
+async def test_stored_dead_letter_is_indexed_with_details():
     async with reaper() as system:
         await park(system, letter(name="t", origin="tasks.normal", attempts=3, worker="w"), exchange=DLX)
         await indexed(system, 0)
@@ -79,7 +79,7 @@ async def test_a_stored_letter_appears_in_the_index_with_its_details():
         assert (entry.attempts, entry.worker, entry.size, entry.last) == (3, "w", 1, NOW)
 
 
-async def test_the_fates_of_letters_are_applied_to_the_index():
+async def test_dead_letter_updates_are_applied_to_index():
     async with reaper() as system:
         replayed = DeadLetterUpdate(id="a-1", state="replayed", at=NOW, by="fogactors dlq")
         await park(system, letter(), letter("b-1"), replayed, DeadLetterUpdate(id="b-1", state="purged", at=NOW))
@@ -89,7 +89,7 @@ async def test_the_fates_of_letters_are_applied_to_the_index():
         }
 
 
-async def test_a_wiped_index_is_rebuilt_from_the_stream():
+async def test_wiped_index_is_rebuilt_from_stream():
     async with reaper() as system:
         count = 3 * PREFETCH
         await park(
@@ -106,7 +106,7 @@ async def test_a_wiped_index_is_rebuilt_from_the_stream():
         assert not system.recorder.of(ActorExited)
 
 
-async def test_a_wiped_index_is_also_noticed_at_the_next_letter():
+async def test_wiped_index_is_also_detected_at_next_dead_letter():
     async with reaper(timings=timings(index_poll_s=60)) as system:
         await park(system, letter("a-1"), letter("a-2"))
         await indexed(system, 1)
@@ -116,7 +116,7 @@ async def test_a_wiped_index_is_also_noticed_at_the_next_letter():
         assert list(await table(system)) == ["a-1", "a-2", "a-3"]
 
 
-async def test_indexing_resumes_at_the_position_of_the_index():
+async def test_indexing_resumes_at_index_position():
     async with reaper() as system:
         await park(system, letter("a-1"), letter("a-2"))
         await indexed(system, 1)
@@ -126,11 +126,11 @@ async def test_indexing_resumes_at_the_position_of_the_index():
         assert list(await table(system)) == ["a-2"]
 
 
-async def test_an_indexer_continues_behind_another_that_is_ahead():
+async def test_indexer_resumes_from_position_of_faster_indexer():
     async with reaper(timings=timings(index_poll_s=60)) as system:
         await park(system, letter("a-1"))
         await indexed(system, 0)
-        # The other has read what comes next before we have.
+        # Another indexer has already processed the next records.
         await local_store(system.store).dlq.apply(0, [entry_of(letter("a-2"), 1), entry_of(letter("a-3"), 2)], 2)
         await park(system, letter("a-2"), letter("a-3"), letter("a-4"))
         await indexed(system, 3)
@@ -138,7 +138,7 @@ async def test_an_indexer_continues_behind_another_that_is_ahead():
         assert not system.recorder.of(DeadLetterIndexReset)
 
 
-async def test_a_redeclared_stream_is_read_from_its_start():
+async def test_redeclared_stream_is_read_from_its_start():
     """The index has the position of the old stream, which the new one may not reach for years."""
     async with reaper() as system:
         await park(system, letter("a-1"))
@@ -155,7 +155,7 @@ async def test_a_redeclared_stream_is_read_from_its_start():
 
 
 @pytest.mark.parametrize("how", ["away", "hangs"])
-async def test_without_the_store_letters_are_stored_and_indexed_later(how):
+async def test_dead_letters_are_stored_during_store_outage_and_indexed_later(how):
     switch = {"hangs": how == "hangs"}
 
     class Letters(Hanging):
@@ -182,7 +182,7 @@ async def test_without_the_store_letters_are_stored_and_indexed_later(how):
         assert not system.recorder.of(ActorExited)
 
 
-async def test_no_more_records_are_read_while_a_batch_cannot_be_applied():
+async def test_reading_pauses_while_batch_cannot_be_applied():
     async with reaper() as system:
         await park(system, letter())
         await indexed(system, 0)
@@ -196,7 +196,7 @@ async def test_no_more_records_are_read_while_a_batch_cannot_be_applied():
 
 
 @pytest.mark.parametrize("kind", ["dead_letter", "dead_letter_fate", "", "something"])
-async def test_an_unreadable_record_is_skipped_and_counted(kind):
+async def test_unreadable_record_is_skipped_and_counted(kind):
     async with reaper() as system:
         for _ in range(2):
             await system.bus.publish(DLQ_STREAM, DEAD_LETTER_KEY, Message(b"garbage", kind))
@@ -210,10 +210,10 @@ async def test_an_unreadable_record_is_skipped_and_counted(kind):
         assert not system.recorder.of(ActorExited)
 
 
-# -- forgetting
+# -- retention
 
 
-async def test_letters_are_purged_after_the_retention_of_their_reason():
+async def test_dead_letters_are_purged_after_per_reason_retention():
     config = DlqConfig(expired=DlqPolicy(retention_s=60))
     async with reaper(skip_delays=False, dlq=config, timings=timings(index_sweep_s=0.02)) as system:
         now = system.now()
@@ -230,10 +230,10 @@ async def test_letters_are_purged_after_the_retention_of_their_reason():
         assert set(await table(system)) == {"kept"}
         system.store.delete("fog:dlq:*")
         await indexed(system, 4)
-        assert set(await table(system)) == {"kept"}  # the stream says so too
+        assert set(await table(system)) == {"kept"}  # The rebuilt index matches.
 
 
-async def test_letters_older_than_the_stream_leave_the_index():
+async def test_dead_letters_older_than_stream_are_removed_from_index():
     async with reaper(skip_delays=False, timings=timings(index_sweep_s=0.02)) as system:
         await park(system, letter("a-1", last=system.now()), letter("a-2", last=system.now() + timedelta(days=1)))
         await indexed(system, 1)

@@ -1,4 +1,4 @@
-"""Dead letters get a result and their place in the stream, also if the reaper crashes or the store is unavailable."""
+"""Dead letters get a result and are stored in the stream, even if the reaper crashes or the store is unavailable."""
 
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -51,7 +51,7 @@ async def all_done(system):
     assert (system.ready("dlq"), system.ready(RESULTS_PENDING)) == (0, 0)
 
 
-async def test_a_task_whose_workers_crashed_ends_as_worker_lost_and_is_stored():
+async def test_task_whose_workers_crashed_is_stored_as_worker_lost():
     async with reaper_alone() as system:
         handle = await lost_task(system)
         with pytest.raises(WorkerLost):
@@ -64,7 +64,7 @@ async def test_a_task_whose_workers_crashed_ends_as_worker_lost_and_is_stored():
         await all_done(system)
 
 
-async def test_an_existing_result_is_kept():
+async def test_existing_result_is_kept():
     async with reaper_alone() as system:
         handle = await system.submit(tasks.add, 1, 2)
         done = TaskResult(task_id=handle.id, name="t", state="succeeded", finished=NOW)
@@ -79,7 +79,7 @@ async def test_an_existing_result_is_kept():
         assert system.ready("results.failed") == 0
 
 
-async def test_a_letter_of_an_executor_is_stored_without_a_result():
+async def test_dead_letter_from_executor_is_stored_without_result():
     async with reaper_alone() as system:
         letter = DeadLetter(id="a-1", task_id="a-1", reason="failed", body=b"x", first=NOW, last=NOW)
         await publish_dead_letter(system.bus, DLX, letter, timeout=1)
@@ -91,7 +91,7 @@ async def test_a_letter_of_an_executor_is_stored_without_a_result():
 
 
 @pytest.mark.parametrize("wrong", [timedelta(days=-20_000), timedelta(days=5_000)])
-async def test_a_letter_with_a_wrong_time_gets_the_time_of_its_arrival(wrong):
+async def test_invalid_dead_letter_time_is_replaced_with_arrival_time(wrong):
     async with reaper_alone() as system:
         letter = DeadLetter(id="a-1", reason="failed", body=b"x", first=NOW + wrong, last=NOW + wrong)
         await publish_dead_letter(system.bus, DLX, letter, timeout=1)
@@ -100,7 +100,7 @@ async def test_a_letter_with_a_wrong_time_gets_the_time_of_its_arrival(wrong):
 
 
 async def dies(_reaper, _held, error):
-    """Replace the handler of unforeseen errors, so that the error ends the actor as a crash of its process would."""
+    """Replace the handler for unexpected errors, so that an error stops the actor as a process crash would."""
     raise error
 
 
@@ -113,11 +113,11 @@ async def dies(_reaper, _held, error):
     ],
 )
 @pytest.mark.parametrize("when", ["before", "after"])
-async def test_a_crash_at_any_step_loses_neither_the_result_nor_the_letter(monkeypatch, owner, step, when):
+async def test_crash_at_any_step_loses_neither_result_nor_dead_letter(monkeypatch, owner, step, when):
     real, failed = getattr(owner, step), []
 
     async def fails_once(*args, **kwargs):
-        if failed or getattr(args[0], "queue", "dlq") != "dlq":  # an ack of the indexer's
+        if failed or getattr(args[0], "queue", "dlq") != "dlq":  # Ignore the indexer's acks.
             return await real(*args, **kwargs)
         failed.append(step)
         if when == "after":
@@ -139,7 +139,7 @@ async def test_a_crash_at_any_step_loses_neither_the_result_nor_the_letter(monke
         assert system.ready("results.failed") <= 1
 
 
-async def test_a_reaper_that_is_killed_while_it_records_a_result_repeats_it():
+async def test_reaper_killed_while_recording_result_retries_it():
     hanging = []
 
     def wrap(store):
@@ -156,7 +156,7 @@ async def test_a_reaper_that_is_killed_while_it_records_a_result_repeats_it():
         await all_done(system)
 
 
-async def test_a_second_result_is_reported_as_a_duplicate():
+async def test_second_result_is_reported_as_duplicate():
     async with reaper_alone() as system:
         done = TaskResult(task_id="b-1", name="t", state="succeeded", finished=NOW, attempts=1, worker="edge-1")
         await local_store(system.store).record(done)
@@ -168,7 +168,7 @@ async def test_a_second_result_is_reported_as_a_duplicate():
         await all_done(system)
 
 
-async def test_a_refused_letter_is_published_again_after_a_pause():
+async def test_rejected_dead_letter_is_republished_after_pause():
     async with reaper_alone() as system:
         system.broker.faults.reject("dlq.parked", 3)
         began = anyio.current_time()
@@ -179,7 +179,7 @@ async def test_a_refused_letter_is_published_again_after_a_pause():
         assert anyio.current_time() - began > 2.5 * FAST.retry_s
 
 
-async def test_a_letter_too_large_to_publish_is_stored_without_its_body():
+async def test_oversized_dead_letter_is_stored_without_body():
     async with reaper_alone(max_body=2_000) as system:
         body = b"x" * 3_000
         await system.bus.publish(DLX, "task.failed", Message(body, message_id="m-1"))
@@ -189,7 +189,7 @@ async def test_a_letter_too_large_to_publish_is_stored_without_its_body():
         await all_done(system)
 
 
-async def test_an_unreadable_pending_result_becomes_a_dead_letter():
+async def test_unreadable_pending_result_becomes_dead_letter():
     async with reaper_alone() as system:
         await system.bus.publish(RESULTS, RESULTS_PENDING, Message(b"garbage", type="result"))
         await eventually(lambda: system.ready("dlq.parked") == 1, "parked")
@@ -198,7 +198,7 @@ async def test_an_unreadable_pending_result_becomes_a_dead_letter():
         await all_done(system)
 
 
-async def test_a_lost_connection_only_restarts_the_reaper():
+async def test_lost_connection_only_restarts_reaper():
     async with fog(roles=("dlq-reaper", "tier-executor")) as system:
         system.kill("dlq-reaper")
         handle = await system.submit(tasks.bad, "raise")
@@ -230,7 +230,7 @@ def on_the_ladder(system):
 
 
 async def abandoned(system, **fields):
-    """Publish a letter as an executor does, and return it."""
+    """Publish a dead letter as an executor does, and return it."""
     task = TaskMessage(id="a-1", name="t", created=NOW, origin="tasks.normal")
     known = {"task_id": "a-1", "reason": "failed", "origin": "tasks.normal", "first": NOW, "last": NOW}
     letter = DeadLetter(id="a-1", **{"body": encode(task)} | known | fields)
@@ -238,7 +238,7 @@ async def abandoned(system, **fields):
     return letter
 
 
-async def test_a_policy_replays_as_often_as_it_says():
+async def test_policy_limits_number_of_replays():
     async with fog(**policy(failed=DlqPolicy(replay_after_s=3600, max_replays=2))) as system:
         began = system.now()
         handle = await system.submit(tasks.bad, "raise")
@@ -256,7 +256,7 @@ async def test_a_policy_replays_as_often_as_it_says():
         await all_done(system)
 
 
-async def test_a_letter_without_a_policy_is_only_stored():
+async def test_dead_letter_without_policy_is_only_stored():
     async with reaper_alone(skip_delays=False, **policy(expired=DlqPolicy(replay_after_s=60))) as system:
         await abandoned(system)
         await system.dead_letters.wait_for(task_id="a-1")
@@ -265,8 +265,8 @@ async def test_a_letter_without_a_policy_is_only_stored():
 
 
 @pytest.mark.parametrize("fields", [{"body": b"\xff", "task_id": None}, {"body": b""}, {"origin": None}])
-async def test_a_letter_that_cannot_be_replayed_is_only_stored(fields):
-    """Bytes that are no task do not count their replays, so they would be replayed for ever."""
+async def test_unreplayable_dead_letter_is_only_stored(fields):
+    """A malformed task has no replay counter, so it would be replayed forever."""
     async with reaper_alone(skip_delays=False, **policy(failed=DlqPolicy(replay_after_s=60, max_replays=5))) as system:
         if fields.get("origin", "") is None:
             fields = {"body": encode(TaskMessage(id="a-1", name="t", created=NOW)), **fields}
@@ -290,11 +290,11 @@ STEPS = [
 
 @pytest.mark.parametrize(("owner", "step"), STEPS)
 @pytest.mark.parametrize("when", ["before", "after"])
-async def test_a_crash_at_any_step_of_a_replay_neither_loses_nor_multiplies_it(monkeypatch, owner, step, when):
+async def test_crash_at_any_step_neither_loses_nor_duplicates_replay(monkeypatch, owner, step, when):
     real, failed = getattr(owner, step), []
 
     async def fails_once(*args, **kwargs):
-        is_other = getattr(args[0], "queue", "dlq") != "dlq"  # an ack of the indexer's
+        is_other = getattr(args[0], "queue", "dlq") != "dlq"  # Ignore the indexer's acks.
         if failed or is_other or (step == "publish" and not args[1].startswith("retry.")):
             return await real(*args, **kwargs)
         failed.append(step)
@@ -318,8 +318,8 @@ async def test_a_crash_at_any_step_of_a_replay_neither_loses_nor_multiplies_it(m
         assert (entry.state, entry.by) == ("replayed", "node/dlq-reaper")
 
 
-async def test_a_letter_that_is_delivered_twice_is_replayed_once():
-    """An executor that crashes between its publish and its ack publishes the letter twice."""
+async def test_dead_letter_delivered_twice_is_replayed_once():
+    """An executor that crashes between its publish and its ack publishes the dead letter twice."""
     async with reaper_alone(skip_delays=False, **policy(failed=DlqPolicy(replay_after_s=60))) as system:
         await abandoned(system)
         await abandoned(system)
@@ -331,9 +331,12 @@ async def test_a_letter_that_is_delivered_twice_is_replayed_once():
 @pytest.mark.parametrize(
     ("state", "generation", "marks", "replays"), [("succeeded", 0, 0, 0), ("succeeded", 1, 1, 0), ("failed", 0, 1, 1)]
 )
-async def test_a_task_that_has_succeeded_meanwhile_is_not_replayed(state, generation, marks, replays):
-    """Another worker may have run the task after its executor crashed between letter and record. Or a reaper crashed
-    between replay and mark, and the replay has ended."""
+async def test_task_that_has_since_succeeded_is_not_replayed(state, generation, marks, replays):
+    """A dead letter can belong to a task that has already succeeded.
+
+    An executor may crash after publishing the dead letter but before recording the result, so that another worker runs
+    the task. A reaper may also crash after replaying the task but before marking the dead letter as replayed.
+    """
     async with reaper_alone(skip_delays=False, **policy(failed=DlqPolicy(replay_after_s=60))) as system:
         done = TaskResult(task_id="a-1", name="t", state=state, generation=generation, finished=NOW)
         await local_store(system.store).record(done)
@@ -343,7 +346,7 @@ async def test_a_task_that_has_succeeded_meanwhile_is_not_replayed(state, genera
         assert (len(fates(system)), on_the_ladder(system)) == (marks, replays)
 
 
-async def test_a_result_of_an_earlier_generation_does_not_block_a_replay():
+async def test_result_from_earlier_generation_does_not_block_replay():
     async with reaper_alone(skip_delays=False, **policy(failed=DlqPolicy(replay_after_s=60, max_replays=3))) as system:
         done = TaskResult(task_id="a-1", name="t", state="succeeded", generation=0, finished=NOW)
         await local_store(system.store).record(done)
@@ -353,7 +356,7 @@ async def test_a_result_of_an_earlier_generation_does_not_block_a_replay():
 
 
 @pytest.mark.parametrize("how", ["away", "hangs"])
-async def test_a_replay_does_not_need_the_store(how):
+async def test_replay_does_not_need_store(how):
 
     class Letters(Hanging):
         def __init__(self, store):
@@ -380,13 +383,13 @@ async def all_done_but_the_index(system):
     await eventually(lambda: system.broker.depths()["dlq"].unsettled == 0, "acked")
 
 
-async def test_a_refused_replay_is_repeated_without_a_second_letter():
+async def test_rejected_replay_is_retried_without_second_dead_letter():
     async with reaper_alone(skip_delays=False, **policy(failed=DlqPolicy(replay_after_s=60))) as system:
         system.broker.faults.reject("retry.16", 2)
         await abandoned(system)
         await eventually(lambda: len(fates(system)) == 1, "its fate is in the stream")
         await all_done(system)
-        assert (system.ready("dlq.parked"), on_the_ladder(system)) == (2, 1)  # the letter and its fate
+        assert (system.ready("dlq.parked"), on_the_ladder(system)) == (2, 1)  # the dead letter and its update
 
 
 # -- without the store
@@ -398,7 +401,7 @@ async def broker_gave_up(system, task_id):
 
 
 @pytest.mark.parametrize("how", ["away", "hangs"])
-async def test_without_the_store_letters_are_stored_and_their_results_recorded_later(how):
+async def test_store_outage_defers_results_but_not_dead_letters(how):
     hanging = []
 
     def wrap(store):
@@ -427,14 +430,14 @@ async def test_without_the_store_letters_are_stored_and_their_results_recorded_l
         assert not system.recorder.of(ActorExited)
 
 
-async def test_a_silent_store_delays_the_reaper_once_and_not_for_each_letter():
+async def test_unresponsive_store_delays_reaper_only_once():
     async with reaper_alone(wrap_store=lambda store: Hanging(store, "record")) as system:
         for n in range(20):
             await broker_gave_up(system, f"lost-{n}")
         await eventually(lambda: system.ready("dlq.parked") == 20, "all are parked", timeout=10)
 
 
-async def test_a_result_that_neither_store_nor_broker_takes_is_repeated():
+async def test_result_rejected_by_store_and_broker_is_retried():
     async with reaper_alone() as system:
         system.store.unavailable = True
         system.broker.faults.reject(RESULTS_PENDING, 1)
@@ -445,7 +448,7 @@ async def test_a_result_that_neither_store_nor_broker_takes_is_repeated():
         assert (await system.submitter.handle("lost-1").outcome(5)).state == "failed"
 
 
-async def test_a_letter_that_the_stream_refuses_has_one_result():
+async def test_dead_letter_rejected_by_stream_has_one_result():
     async with reaper_alone(timings=fast(retry_s=0.01)) as system:
         system.store.unavailable = True
         system.broker.faults.reject("dlq.parked", 5)
@@ -455,7 +458,7 @@ async def test_a_letter_that_the_stream_refuses_has_one_result():
         assert waiting.ready + waiting.unsettled == 1
 
 
-async def test_a_result_is_announced_only_after_it_is_recorded():
+async def test_result_is_announced_only_after_it_is_recorded():
     async with reaper_alone() as system:
         done = TaskResult(task_id="lost-1", name="t", state="succeeded", finished=NOW)
         await local_store(system.store).record(done)
@@ -470,7 +473,7 @@ async def test_a_result_is_announced_only_after_it_is_recorded():
         assert [event.task_id for event in system.recorder.of(DuplicateResult)] == ["lost-1"]
 
 
-async def test_the_submitter_gets_its_reply_when_the_result_is_recorded():
+async def test_submitter_gets_its_reply_when_result_is_recorded():
     async with reaper_alone() as system:
         queue, got = await system.bus.open_exclusive("", (("replies.topic", "reply.me"),)), []
         await system.bus.consume(queue, got.append, prefetch=10)
@@ -484,7 +487,7 @@ async def test_the_submitter_gets_its_reply_when_the_result_is_recorded():
         assert decode(got[0].body, TaskResult).state == "failed"
 
 
-async def test_a_silent_store_does_not_delay_replays():
+async def test_unresponsive_store_does_not_delay_replays():
     hangs = ("record", "result")
     async with reaper_alone(
         wrap_store=lambda store: Hanging(store, *hangs), **policy(failed=DlqPolicy(replay_after_s=60))
@@ -495,7 +498,7 @@ async def test_a_silent_store_does_not_delay_replays():
 
 
 async def test_pending_results_are_recorded_together():
-    """One by one, each would wait for a write to the store's disk."""
+    """If results were recorded one at a time, each would wait for the store to write to disk."""
     running = peak = 0
 
     def wrap(store):

@@ -1,4 +1,4 @@
-"""Reports and the sink, from an executor's work to what Prometheus reads, on the embedded bus."""
+"""Metrics reports and the sink, from executor to Prometheus endpoint, on the embedded bus."""
 
 import socket
 import urllib.error
@@ -60,7 +60,7 @@ def fog(roles=("dlq-reaper", "tier-executor"), *, interval_s=0.05, port=0, **opt
 
 
 async def fresh(system):
-    """A report that was made from now on."""
+    """Return a report that was created after this call."""
     now, found = datetime.now(UTC), []
     bus = MemoryBus(system.broker, name="reader")
     await bus.open()
@@ -71,7 +71,7 @@ async def fresh(system):
 
 
 async def last_of(system):
-    """What it says when it stops."""
+    """Stop the system and return its final report."""
     await system.stop()
     return [decode(delivery.body, NodeMetrics) for delivery in await system.peek("metrics.node")][-1]
 
@@ -80,12 +80,12 @@ def totals(report, tier="light", priority="normal"):
     return next((lane for lane in report.process.queue_totals if (lane.tier, lane.priority) == (tier, priority)), None)
 
 
-async def test_a_report_says_what_the_node_and_its_process_do():
+async def test_report_describes_node_and_process_activity():
     async with fog(serve=("light", "heavy"), interval_s=3600) as system:
         gates["a"] = anyio.Event()
         handle = await system.submit(hold, "a")
         await eventually(lambda: system.broker.depths()["tasks.normal"].unsettled == 1, "it runs")
-        report = await fresh(system)  # the first comes after a second, whatever the interval
+        report = await fresh(system)  # The first report is sent after one second, regardless of the interval.
         gates["a"].set()
         await handle.result(5)
     assert (report.node, report.role, report.process.id) == ("node", "up", psutil.Process().pid)
@@ -102,7 +102,7 @@ async def test_a_report_says_what_the_node_and_its_process_do():
     assert not report.process.stopped
 
 
-async def test_the_last_report_has_all_that_happened():
+async def test_final_report_includes_all_activity():
     async with fog(interval_s=3600) as system:
         for n in range(3):
             await (await system.submit(add, n)).result(5)
@@ -116,14 +116,14 @@ async def test_the_last_report_has_all_that_happened():
     assert last.process.stopped
 
 
-async def test_the_first_report_has_every_tier_whose_tasks_may_come():
+async def test_first_report_includes_every_served_tier():
     async with fog(("tier-executor",), serve=("medium",)) as system:
         report = await fresh(system)
     queue_totals = {(lane.tier, lane.priority, lane.started) for lane in report.process.queue_totals}
     assert queue_totals == {(tier, priority, 0) for tier in ("light", "medium") for priority in PRIORITIES}
 
 
-async def test_a_process_without_tasks_reports_that_redis_is_away():
+async def test_process_without_tasks_reports_redis_unavailable():
     heartbeat = HeartbeatConfig(interval_s=0.05, ttl_s=1.0)
     async with fog(("heartbeat", "dlq-reaper"), heartbeat=heartbeat) as system:
         system.store.unavailable = True
@@ -134,7 +134,7 @@ async def test_a_process_without_tasks_reports_that_redis_is_away():
         assert not (await fresh(system)).process.store_unavailable
 
 
-async def test_a_broker_that_is_away_is_told_of_once_and_costs_no_count():
+async def test_broker_outage_is_reported_once_and_loses_no_counts():
     async with fog(("tier-executor",)) as system:
         await (await system.submit(add, 1)).result(5)
         system.broker.faults.down("closed on Sundays")
@@ -148,7 +148,7 @@ async def test_a_broker_that_is_away_is_told_of_once_and_costs_no_count():
     assert totals(last).finished == {"succeeded": 1}
 
 
-async def test_a_reporter_that_is_started_anew_has_forgotten_nothing():
+async def test_restarted_reporter_keeps_its_counts():
     async with fog(("tier-executor",)) as system:
         await (await system.submit(add, 1)).result(5)
         system.actors.ref("fogactors/metrics/reporter").kill()
@@ -158,7 +158,7 @@ async def test_a_reporter_that_is_started_anew_has_forgotten_nothing():
     assert totals(last).finished == {"succeeded": 2}
 
 
-async def test_that_redis_is_away_is_a_figure():
+async def test_report_shows_redis_availability():
     async with fog(("tier-executor",)) as system:
         system.store.unavailable = True
         await system.submit(add, 1)
@@ -169,15 +169,15 @@ async def test_that_redis_is_away_is_a_figure():
         assert not (await fresh(system)).process.store_unavailable
 
 
-async def test_an_executor_that_does_not_answer_keeps_no_report_from_being_sent():
+async def test_unresponsive_executor_does_not_block_reports():
     async with fog(("tier-executor",), serve=("light", "heavy")) as system:
         await system.actors.ref("fogactors").ask(StopChild("tier-executor-heavy"), timeout=5)
         last = await fresh(system)
     assert [load.tier for load in last.tiers] == ["light"]
 
 
-async def test_what_nobody_takes_runs_out():
-    """Or a sink that comes back after an hour would show who is long gone."""
+async def test_unconsumed_reports_expire():
+    """Otherwise, a sink that restarts after an hour would show processes that exited long ago."""
     async with fog(("tier-executor",)) as system:
         await system.stop()
         assert system.ready("metrics.node") > 0
@@ -197,7 +197,7 @@ class Page:
             return answer.read().decode()
 
     async def until(self, *lines, without=()):
-        """Until it has lines that begin with these, and none that begins with those."""
+        """Wait until the page has a line starting with each of `lines`, and none starting with any of `without`."""
         text = ""
         with anyio.move_on_after(10):
             while True:
@@ -221,7 +221,7 @@ def lane(name, value, priority="normal", **more):
     return series(name, value, tier="light", priority=priority, **more)
 
 
-async def test_what_executors_do_is_on_the_page():
+async def test_metrics_page_shows_executor_activity():
     port = free_port()
     async with fog(("dlq-reaper", "metrics-sink", "tier-executor"), port=port) as system:
         page = Page(port)
@@ -243,7 +243,7 @@ async def test_what_executors_do_is_on_the_page():
         await page.until(series("fogactors_store_unavailable", 0.0))
 
 
-async def test_what_is_no_report_is_refused_and_the_sink_goes_on():
+async def test_sink_rejects_malformed_report_and_continues():
     port = free_port()
     async with fog(("metrics-sink",), port=port) as system:
         publish = partial(system.bus.publish, METRICS, "metrics.node.x.y")
@@ -258,7 +258,7 @@ async def test_what_is_no_report_is_refused_and_the_sink_goes_on():
         await eventually(lambda: not system.broker.depths()["metrics.node"].unsettled, "both are settled")
 
 
-async def test_the_page_stays_when_the_broker_is_away_and_who_is_silent_vanishes():
+async def test_page_survives_broker_outage_and_drops_silent_processes():
     port = free_port()
     async with fog(("metrics-sink", "tier-executor"), port=port, interval_s=0.1) as system:
         page = Page(port)
@@ -270,7 +270,7 @@ async def test_the_page_stays_when_the_broker_is_away_and_who_is_silent_vanishes
         assert not [e for e in system.recorder.of(ActorExited) if "metrics-endpoint" in e.path]
 
 
-async def test_a_sink_that_dies_knows_all_again():
+async def test_restarted_sink_recovers_all_metrics():
     port = free_port()
     async with fog(("metrics-sink", "tier-executor"), port=port) as system:
         await (await system.submit(add, 1)).result(5)
@@ -286,7 +286,7 @@ async def test_a_sink_that_dies_knows_all_again():
         await anyio.to_thread.run_sync(Page(port).get)
 
 
-async def test_a_port_that_is_taken_keeps_the_sink_from_starting():
+async def test_sink_fails_to_start_if_port_is_in_use():
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()

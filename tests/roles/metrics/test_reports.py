@@ -1,4 +1,4 @@
-"""What a sink keeps of what comes from the wire, as a table."""
+"""The table in which a sink keeps the reports that it receives."""
 
 from datetime import UTC, datetime
 
@@ -45,7 +45,7 @@ def kept(clock):
     return Reports(("light", "heavy"), ("dlq",), silent_s=30.0, clock=clock)
 
 
-def test_the_last_report_of_each_process_is_kept(kept):
+def test_latest_report_of_each_process_is_kept(kept):
     for each in (report(), report(seq=2), report(node="edge-2"), report(role="dlq-reaper"), report(id=8)):
         assert kept.take(each) == "accepted"
     assert [(seen.labels, seen.process.seq) for seen in kept.alive()] == [
@@ -56,18 +56,18 @@ def test_the_last_report_of_each_process_is_kept(kept):
     ]
 
 
-def test_an_older_report_does_not_turn_counters_back(kept):
+def test_older_report_does_not_decrease_counters(kept):
     assert kept.take(report(seq=5)) == "accepted"
     assert kept.take(report(seq=5)) == "stale"
     assert kept.take(report(seq=4)) == "stale"
     assert kept.alive()[0].process.seq == 5
-    assert kept.take(report(seq=1, incarnation="b")) == "accepted"  # the next process of the same id
+    assert kept.take(report(seq=1, incarnation="b")) == "accepted"  # a new process with the same ID
     assert kept.alive()[0].process.incarnation == "b"
     assert kept.counts == {"accepted": 2, "stale": 2, "rejected": 0}
 
 
-def test_an_update_that_lets_the_old_process_run_a_while_makes_no_counter_jump(kept, clock):
-    """In containers both have the same process id. The new one's counters are the process' from its first report."""
+def test_overlapping_processes_during_update_cause_no_counter_jumps(kept, clock):
+    """In containers, both processes have the same ID. The sink uses the new one's counters from its first report."""
     old, new = "a", "b"
     for now, incarnation, seq, taken in (
         (0.0, old, 100, "accepted"),
@@ -79,13 +79,13 @@ def test_an_update_that_lets_the_old_process_run_a_while_makes_no_counter_jump(k
         clock.now = now
         assert kept.take(report(incarnation=incarnation, seq=seq)) == taken
     assert [(seen.process.incarnation, seen.process.seq) for seen in kept.alive()] == [(new, 2)]
-    assert kept.take(report(incarnation="c", seq=1)) == "accepted"  # the new one crashed, and has another in its place
+    assert kept.take(report(incarnation="c", seq=1)) == "accepted"  # The new process crashed and was replaced.
     assert kept.take(report(incarnation=old, seq=103)) == "stale"
-    clock.now = 50.0  # that did not last, and the old one is what there is
+    clock.now = 50.0  # The replacement has gone silent too, and only the old process remains.
     assert kept.take(report(incarnation=old, seq=105)) == "accepted"
 
 
-def test_who_is_silent_is_gone_and_comes_back(kept, clock):
+def test_silent_process_expires_and_can_return(kept, clock):
     kept.take(report())
     clock.now = 20.0
     kept.take(report(node="edge-2"))
@@ -94,7 +94,7 @@ def test_who_is_silent_is_gone_and_comes_back(kept, clock):
     assert kept.age_s(kept.alive()[0]) == pytest.approx(29.9)
     clock.now = 30.0
     assert [seen.report.node for seen in kept.alive()] == ["edge-2"]
-    assert kept.take(report(seq=1)) == "accepted"  # also with a number that was seen: nobody remembers
+    assert kept.take(report(seq=1)) == "accepted"  # A repeated sequence number is accepted after expiry.
 
 
 @pytest.mark.parametrize(
@@ -118,19 +118,19 @@ def test_who_is_silent_is_gone_and_comes_back(kept, clock):
         NodeMetrics(node="edge-1", role="up", at=AT, window_s=1.0),
     ],
 )
-def test_what_would_make_labels_without_end_or_does_not_fit_together_is_refused(kept, bad):
+def test_reports_with_unbounded_labels_or_inconsistent_data_are_rejected(kept, bad):
     assert kept.take(bad) == "rejected"
     assert (kept.alive(), kept.counts["rejected"]) == ([], 1)
 
 
-def test_what_fits_is_taken(kept):
+def test_valid_report_is_accepted(kept):
     assert (
         kept.take(report(tiers=("light", "heavy"), queue_totals=[lane()], bounds_s=[1.0], queues={"dlq": 1}))
         == "accepted"
     )
 
 
-def test_there_is_a_bound_to_how_many_there_can_be(kept, clock):
+def test_number_of_kept_reports_is_limited(kept, clock):
     assert all(kept.take(report(id=n)) == "accepted" for n in range(reports.MAX_PROCESSES))
     assert kept.take(report(id=reports.MAX_PROCESSES)) == "rejected"
     assert kept.take(report(id=1, seq=2)) == "accepted"

@@ -1,4 +1,4 @@
-"""What events become as counts."""
+"""The aggregation of telemetry events into counters."""
 
 import itertools
 from datetime import UTC, datetime
@@ -58,7 +58,7 @@ def test_tasks_are_counted_by_tier_and_priority():
     assert (normal.retried, normal.requeued, normal.crashed) == (1, 1, 1)
     assert (high.tier, high.priority, high.started, high.finished) == ("heavy", "high", 1, {})
     assert made.duplicates == 1
-    # Up to and with the bound; what is longer than all stands at the end; clocks that differ make no negative sum.
+    # Bounds are inclusive, the last bucket holds larger values, and clock skew cannot make the sum negative.
     assert [normal.wait.counts[3], normal.wait.counts[-1], sum(normal.wait.counts)] == [1, 1, 2]
     assert [normal.run.counts[3], normal.run.counts[4]] == [1, 1]
     assert normal.run.sum_s == pytest.approx(0.55)
@@ -84,13 +84,13 @@ def recovered(worker):
     return ResultStoreRecovered(at=AT, worker=worker)
 
 
-def test_the_store_is_away_while_it_is_for_any_executor():
+def test_store_is_unavailable_if_any_executor_reports_it():
     assert counted(unavailable("n/light")).store_unavailable
     assert counted(unavailable("n/light"), unavailable("n/heavy"), recovered("n/light")).store_unavailable
     assert not counted(unavailable("n/light"), recovered("n/light")).store_unavailable
 
 
-def test_an_executor_that_ends_takes_what_it_said_of_the_store_with_it():
+def test_executor_exit_clears_its_store_status():
     ended = ActorExited(path="fogactors/tier-executor-light/executor", at=0.0, incarnation=1, exit=Exit("killed"))
     assert not counted(unavailable("n/light"), ended).store_unavailable
     assert counted(unavailable("n/heavy"), ended).store_unavailable
@@ -99,7 +99,7 @@ def test_an_executor_that_ends_takes_what_it_said_of_the_store_with_it():
 HEARTBEAT_LOST = HeartbeatLost(at=AT, node="n", error="timeout")
 
 
-def test_the_store_is_away_while_heartbeats_cannot_be_written():
+def test_store_is_unavailable_while_heartbeats_fail():
     assert counted(HEARTBEAT_LOST).store_unavailable
     assert counted(HEARTBEAT_LOST, unavailable("n/light"), recovered("n/light")).store_unavailable
     assert not counted(HEARTBEAT_LOST, HeartbeatRecovered(at=AT, node="n")).store_unavailable
@@ -107,11 +107,11 @@ def test_the_store_is_away_while_heartbeats_cannot_be_written():
     assert not counted(HEARTBEAT_LOST, ended).store_unavailable
 
 
-def test_blocks_of_the_event_loop_are_counted():
+def test_event_loop_blocks_are_counted():
     assert counted(LoopBlocked(at=AT, node="n", blocked_s=31.0, task_name="t", location="f:1")).loop_blocks == 1
 
 
-def test_counts_of_known_tiers_are_there_before_the_first_task():
+def test_known_tiers_have_counters_before_first_task():
     queue_totals = Totals(("light", "heavy")).next().queue_totals
     assert {(lane.tier, lane.priority) for lane in queue_totals} == set(
         itertools.product(("light", "heavy"), PRIORITIES)
@@ -119,12 +119,12 @@ def test_counts_of_known_tiers_are_there_before_the_first_task():
     assert {(lane.started, sum(lane.wait.counts)) for lane in queue_totals} == {(0, 0)}
 
 
-def test_restarts_are_incarnations_after_the_first():
+def test_incarnations_after_first_count_as_restarts():
     started = [ActorStarted(path="a", at=0.0, incarnation=n, duration_s=0.0) for n in (1, 2, 3)]
     assert counted(*started).restarts == 2
 
 
-def test_each_report_has_a_number_and_what_is_no_event_of_ours_counts_nothing():
+def test_reports_are_numbered_and_unrelated_events_are_ignored():
     totals = Totals()
     totals.count(TaskResult(task_id="a", name="t", state="failed", finished=AT))
     first, second = totals.next(), totals.next()
@@ -137,7 +137,7 @@ def change(what, on, about="rabbit@b", detail=""):
     return ClusterChanged(at=AT, broker="rabbit@a", condition=what, active=on, member=about, detail=detail)
 
 
-def test_facts_of_the_cluster_are_those_that_hold_now():
+def test_only_active_cluster_conditions_are_counted():
     seen = (
         change("node_down", True),
         change("node_down", True, "rabbit@c"),
@@ -151,5 +151,5 @@ def test_facts_of_the_cluster_are_those_that_hold_now():
     assert counted(*seen, ended).cluster == {}
 
 
-def test_servers_that_ended_by_themselves_are_counted():
+def test_unexpected_server_exits_are_counted():
     assert counted(BrokerExited(at=AT, broker="rabbit@a", code=-9)).broker_exits == 1

@@ -1,4 +1,4 @@
-"""A sentinel for tests. Its tools and its server are scripts: real processes that answer as the test has written."""
+"""A sentinel for tests. Scripts replace its tools and server, and return the responses that the test specifies."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ esac
 
 @dataclass
 class Stage:
-    """The sentinel of node `A` and the answers of its tools. `registered`: the nodes that the port mapper knows."""
+    """The sentinel of node `A` and its tools' responses. `registered` holds the nodes known to the port mapper."""
 
     folder: Path
     store: Any = None
@@ -97,7 +97,7 @@ async def stage(
     timings: Timings = DEFAULT_TIMINGS,
     **settings: Any,
 ) -> AsyncIterator[Stage]:
-    """Prepare a sentinel. It starts with `running`."""
+    """Prepare a sentinel. Use `running` to start it."""
     here = Stage(folder)
     tool = folder / "tool"
     tool.write_text(_TOOL.format(folder=folder, node=A))

@@ -26,14 +26,14 @@ async def known(here: Stage) -> frozenset[str]:
 
 async def until_known(here: Stage, *numbers: int) -> None:
     with anyio.fail_after(10):
-        while await known(here) != {str(number) for number in numbers}:  # noqa: ASYNC110 - nobody tells of it
+        while await known(here) != {str(number) for number in numbers}:  # noqa: ASYNC110 - no event to wait for
             await anyio.sleep(0.02)
 
 
-async def test_a_new_cluster_gives_its_node_a_new_incarnation(tmp_path):
+async def test_new_cluster_gives_its_node_new_incarnation(tmp_path):
     async with stage(tmp_path, A, watch_interval_s=0.1) as here:
         here.says(A, A, A)
-        late = 4_102_444_800_000  # of a host whose clock was wrong: ours must be later all the same
+        late = 4_102_444_800_000  # This came from a host with a wrong clock. The new value must still be greater.
         await here.sentinel.store.join(incarnation_key(A), str(late))
         async with running(here) as recorder:
             await recorder.wait_for(ClusterSettled)
@@ -42,7 +42,7 @@ async def test_a_new_cluster_gives_its_node_a_new_incarnation(tmp_path):
         assert not here.recorder.of(StaleData)
 
 
-async def test_a_join_becomes_the_latest_incarnation_once_the_node_is_a_member(tmp_path):
+async def test_incarnation_becomes_latest_once_node_has_joined(tmp_path):
     async with stage(tmp_path, A, B, C, watch_interval_s=0.1) as here:
         here.registered = {"other", "third"}
         for peer in (B, C):
@@ -52,14 +52,14 @@ async def test_a_join_becomes_the_latest_incarnation_once_the_node_is_a_member(t
             await recorder.wait_for(BrokerStarted)
             mine = here.sentinel.data.incarnation()
             assert mine > 5
-            assert await known(here) == {"5"}  # until then the older may still come back
+            assert await known(here) == {"5"}  # The older volume is valid until the join completes.
             for node in (A, B, C):
                 here.says(node, f"{A} {B} {C}", f"{A} {B} {C}")
             await recorder.wait_for(ClusterSettled)
             await until_known(here, mine)
 
 
-async def test_a_redis_that_refuses_the_incarnation_key_does_not_block_a_new_cluster(tmp_path):
+async def test_rejected_incarnation_key_does_not_block_new_cluster(tmp_path):
     """Brokers are updated before Redis, which then still has the access rules of the earlier version."""
     async with stage(tmp_path, A) as here:
         here.says(A, A, A)
@@ -76,7 +76,7 @@ async def test_a_redis_that_refuses_the_incarnation_key_does_not_block_a_new_clu
         assert here.sentinel.data.incarnation() > 0
 
 
-async def test_a_volume_of_an_earlier_incarnation_is_refused_and_kept(tmp_path):
+async def test_volume_from_earlier_incarnation_is_rejected_and_preserved(tmp_path):
     async with stage(tmp_path, A, B, C) as here:
         here.data.mkdir(parents=True)
         (here.data / "kept").touch()
@@ -88,14 +88,14 @@ async def test_a_volume_of_an_earlier_incarnation_is_refused_and_kept(tmp_path):
         async with running(here) as recorder:
             refused = await recorder.wait_for(ClusterBlocked)
             assert refused.reason == Mentions(A)
-            assert here.sentinel.reason == refused.reason  # what a probe is told
+            assert here.sentinel.reason == refused.reason  # Probes report this reason.
             assert not any("rabbitmq-server" in call for call in here.calls)
             assert (here.data / "kept").exists()
-            await here.sentinel.store.leave(incarnation_key(A), "5")  # people know better
+            await here.sentinel.store.leave(incarnation_key(A), "5")  # An operator overrides the check.
             await recorder.wait_for(BrokerStarted)
 
 
-async def test_data_without_an_incarnation_gets_one_when_the_node_settles(tmp_path):
+async def test_data_without_incarnation_gets_one_when_node_settles(tmp_path):
     async with stage(tmp_path, A, watch_interval_s=0.1) as here:
         here.data.mkdir(parents=True)
         (here.data / "kept").touch()
@@ -105,11 +105,11 @@ async def test_data_without_an_incarnation_gets_one_when_the_node_settles(tmp_pa
             await eventually(lambda: here.sentinel.data.incarnation() > 0, "it has an incarnation")
             await until_known(here, here.sentinel.data.incarnation())
             await here.sentinel.store.leave(incarnation_key(A), str(here.sentinel.data.incarnation()))
-            await until_known(here, here.sentinel.data.incarnation())  # a Redis that lost it is told again
+            await until_known(here, here.sentinel.data.incarnation())  # The value is rewritten if Redis loses it.
 
 
 @pytest.mark.parametrize("fault", [StoreUnavailable("away"), StoreRejected("another password")])
-async def test_an_unavailable_redis_does_not_keep_a_node_with_data_from_starting(tmp_path, fault):
+async def test_node_with_data_starts_while_redis_is_unavailable(tmp_path, fault):
     async with stage(tmp_path, A, watch_interval_s=0.1) as here:
         here.data.mkdir(parents=True)
         (here.data / "kept").touch()
@@ -128,7 +128,7 @@ async def test_an_unavailable_redis_does_not_keep_a_node_with_data_from_starting
             await recorder.wait_for(ClusterSettled)
             assert here.sentinel.data.incarnation() == 4
             fault = None
-            # It runs in its cluster now, so whatever else there is of it is older from here on.
+            # The node has settled in its cluster, so its data now supersedes any other incarnation.
             stale = await recorder.wait_for(StaleData, own=4, known=5)
             assert stale.broker == A
             await until_known(here, here.sentinel.data.incarnation())

@@ -37,7 +37,7 @@ from tests.support.errors import Mentions
 pytestmark = pytest.mark.asyncio
 
 
-async def test_a_blank_node_begins_a_cluster_and_configures_it(tmp_path):
+async def test_blank_node_creates_and_configures_cluster(tmp_path):
     async with stage(tmp_path, A) as here:
         here.says(A, A, A)
         async with running(here) as recorder:
@@ -48,10 +48,10 @@ async def test_a_blank_node_begins_a_cluster_and_configures_it(tmp_path):
         steps = ("import_definitions", "delete_user", "enable_feature_flag")
         order = [step for call in here.calls for step in steps if step in call]
         assert order == ["import_definitions", "delete_user", "import_definitions", "enable_feature_flag"]
-        assert not (tmp_path / "data/.fog-definitions.json").exists()  # hashes of passwords do not lie around
+        assert not (tmp_path / "data/.fog-definitions.json").exists()  # Password hashes must not remain on disk.
 
 
-async def test_only_our_own_users_that_left_the_settings_are_removed(tmp_path):
+async def test_only_managed_users_missing_from_settings_are_removed(tmp_path):
     users = {
         "guest": ["administrator"],
         "worker1": [TAG],
@@ -70,10 +70,10 @@ async def test_only_our_own_users_that_left_the_settings_are_removed(tmp_path):
         removed = [call.rpartition(" ")[2] for call in here.calls if "delete_user" in call]
         assert removed == ["gone", "guest", "was-admin"]
         first = next(step for call in here.calls for step in ("import_definitions", "delete_user") if step in call)
-        assert first == "import_definitions"  # a login that was renamed has its new name before the old one is gone
+        assert first == "import_definitions"  # A renamed user is created before the old name is deleted.
 
 
-async def test_settings_without_users_remove_nobody(tmp_path):
+async def test_settings_without_users_remove_no_users(tmp_path):
     (tmp_path / "users").write_text(json.dumps([{"user": "worker1", "tags": [TAG]}]))
     async with stage(tmp_path, A, users=DEFAULT_USERS) as here:
         here.says(A, A, A)
@@ -83,7 +83,7 @@ async def test_settings_without_users_remove_nobody(tmp_path):
         assert not any("delete_user" in call for call in here.calls)
 
 
-async def test_a_server_that_ends_by_itself_is_reported_and_restarted(tmp_path):
+async def test_unexpected_server_exit_is_reported_and_server_restarts(tmp_path):
     async with stage(tmp_path, A) as here:
         here.says(A, A, A)
         async with running(here) as recorder:
@@ -97,7 +97,7 @@ async def test_a_server_that_ends_by_itself_is_reported_and_restarted(tmp_path):
             await recorder.wait_for(ClusterSettled)
 
 
-async def test_a_node_with_a_lost_volume_is_forgotten_and_joins_again(tmp_path):
+async def test_node_with_lost_volume_is_forgotten_and_rejoins(tmp_path):
     async with stage(tmp_path, A, B, C) as here:
         here.registered = {"other", "third"}
         for peer in (B, C):
@@ -112,20 +112,20 @@ async def test_a_node_with_a_lost_volume_is_forgotten_and_joins_again(tmp_path):
             for node in (A, B, C):
                 here.says(node, f"{A} {B} {C}", f"{A} {B} {C}")
             await recorder.wait_for(ClusterSettled, missing=())
-            # Without it, its queues would have no replica here.
+            # Without the grow command, the queues would have no replica on this node.
             await eventually(lambda: any(f"grow {A} all" in call for call in here.calls), "its queues grow")
             await eventually(lambda: not list((tmp_path / "data").glob("fog-*")), "no mark is left")
-            assert await here.sentinel.store.holder(blank_lease(A)) is None  # others must take it for one with data
+            assert await here.sentinel.store.holder(blank_lease(A)) is None  # The node no longer counts as blank.
         assert f"rabbitmqctl -n {forget.peer} -q forget_cluster_node {A}" in here.calls
         assert f"-rabbit cluster_nodes {{['{B}','{A}'],disc}}" in (tmp_path / "arguments").read_text()
 
 
-async def test_a_join_that_ends_in_a_cluster_of_its_own_is_repeated(tmp_path):
+async def test_join_that_creates_separate_cluster_is_retried(tmp_path):
     async with stage(tmp_path, A, B, C) as here:
         here.registered = {"other"}
         here.says(B, B, B)
         here.says(A, A, A)
-        await here.sentinel.store.acquire(blank_lease(C), B, 60)  # it joins the same node
+        await here.sentinel.store.acquire(blank_lease(C), B, 60)  # Node C is joining the same peer.
         async with running(here) as recorder:
             await recorder.wait_for(ClusterPlanned, action="Join")
             await recorder.wait_for(BrokerStarted, start=2, timeout=10)
@@ -134,8 +134,8 @@ async def test_a_join_that_ends_in_a_cluster_of_its_own_is_repeated(tmp_path):
             assert not recorder.of(ClusterSettled)
 
 
-async def test_the_rest_of_an_interrupted_join_does_not_block_a_new_cluster(tmp_path):
-    """At the first boot of a cluster, the node that began it loses its volume while this one joins it."""
+async def test_leftovers_from_interrupted_join_do_not_block_new_cluster(tmp_path):
+    """During a cluster's first boot, the founding node loses its volume while this node is joining."""
     async with stage(tmp_path, A, B, C) as here:
         here.data.mkdir(parents=True)
         (here.data / "half-joined").touch()
@@ -147,12 +147,13 @@ async def test_the_rest_of_an_interrupted_join_does_not_block_a_new_cluster(tmp_
         async with running(here) as recorder:
             await recorder.wait_for(ClusterPlanned, action="Bootstrap")
             await recorder.wait_for(ClusterSettled, members=(A,), timeout=10)
-            assert [each.start for each in recorder.of(BrokerStarted)] == [1, 2]  # first with what the join has left
+            # The first start uses the leftover data.
+            assert [each.start for each in recorder.of(BrokerStarted)] == [1, 2]
         assert [each.name for each in here.data.iterdir()] == ["something"]
         assert not list((tmp_path / "data").glob("fog-*"))
 
 
-async def test_a_long_first_boot_does_not_ask_for_a_person(tmp_path):
+async def test_slow_first_boot_does_not_request_operator_action(tmp_path):
     """The other nodes are blank, as they are after a majority has lost its volumes."""
     async with stage(tmp_path, A, B, C, timings=Timings(slow_boot_s=0.001)) as here:
         for peer in (B, C):
@@ -164,8 +165,8 @@ async def test_a_long_first_boot_does_not_ask_for_a_person(tmp_path):
 
 
 @pytest.mark.system
-async def test_a_node_settles_only_after_a_peer_confirms_it(tmp_path):
-    """A blank node with a known name is listed as running by the others, even if it is no member any more."""
+async def test_node_settles_only_after_peer_confirms_it(tmp_path):
+    """Peers list a blank node with a known name as running, even if it is no longer a member."""
     async with stage(tmp_path, A, B) as here:
         here.data.mkdir(parents=True)
         (here.data / "kept").touch()
@@ -181,14 +182,14 @@ async def test_a_node_settles_only_after_a_peer_confirms_it(tmp_path):
             await recorder.wait_for(ClusterSettled, timeout=10)
 
 
-async def test_a_wait_ends_after_its_limit_and_names_the_reason(tmp_path):
+async def test_wait_times_out_and_reports_reason(tmp_path):
     async with stage(tmp_path, A, B, C, timings=Timings(cluster_wait_s=0.3)) as here, running(here) as recorder:
         ended = await recorder.wait_for(ActorExited, path="node-sentinel/builder")
         assert str(ended.exit.error) == Mentions(A, 0.3, B)
         assert not any("rabbitmq-server" in call for call in here.calls)
 
 
-async def test_a_wrong_erlang_cookie_is_reported(tmp_path):
+async def test_wrong_erlang_cookie_is_reported(tmp_path):
     async with stage(tmp_path, A, B) as here:
         here.registered = {"other"}
         refusing = tmp_path / "tool"
@@ -198,10 +199,10 @@ async def test_a_wrong_erlang_cookie_is_reported(tmp_path):
         async with running(here) as recorder:
             refused = await recorder.wait_for(ClusterBlocked)
             assert refused.reason == Mentions(B, "cookie")
-            assert here.sentinel.reason == refused.reason  # what a probe is told
+            assert here.sentinel.reason == refused.reason  # Probes report this reason.
 
 
-async def test_a_waiting_blank_node_announces_that_it_is_blank(tmp_path):
+async def test_waiting_blank_node_announces_that_it_is_blank(tmp_path):
     async with stage(tmp_path, A, B) as here, running(here) as recorder:
         await recorder.wait_for(ClusterPlanned, action="Wait")
         assert await here.sentinel.store.holder(blank_lease(A)) == A

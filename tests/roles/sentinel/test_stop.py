@@ -1,4 +1,4 @@
-"""An orderly stop waits for its turn, drains the node, and takes bounded time."""
+"""A graceful stop waits for its turn, drains the node, and finishes within a time limit."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.errors import Mentions
 pytestmark = pytest.mark.asyncio
 
 
-async def test_a_stop_waits_for_its_turn_then_drains_and_ends_the_server(tmp_path):
+async def test_stop_waits_its_turn_then_drains_and_stops_server(tmp_path):
     async with stage(tmp_path, A) as here:
         here.says(A, A, A)
         other = await here.sentinel.store.acquire("fog:cluster:stopping", B, 60)
@@ -37,8 +37,8 @@ async def test_a_stop_waits_for_its_turn_then_drains_and_ends_the_server(tmp_pat
         assert not here.sentinel.server.running
 
 
-async def test_a_stop_waits_while_redis_restarts(tmp_path):
-    """A deploy of a whole stack restarts Redis at the same time, and three brokers must not stop at once."""
+async def test_stop_waits_while_redis_restarts(tmp_path):
+    """Deploying the whole stack also restarts Redis, and the three brokers must not stop simultaneously."""
     async with stage(tmp_path, A, stop_wait_s=20.0) as here:
         here.says(A, A, A)
         acquire = here.sentinel.store.acquire
@@ -58,7 +58,7 @@ async def test_a_stop_waits_while_redis_restarts(tmp_path):
         assert here.recorder.of(ShutdownStep)[0].outcome == "ours"
 
 
-async def test_a_stop_goes_on_without_redis_after_a_deadline(tmp_path):
+async def test_stop_continues_without_redis_after_deadline(tmp_path):
     async with stage(tmp_path, A, stop_wait_s=20.0, timings=Timings(stop_lease_wait_s=0.5)) as here:
         here.says(A, A, A)
         async with running(here) as recorder:
@@ -70,7 +70,7 @@ async def test_a_stop_goes_on_without_redis_after_a_deadline(tmp_path):
         assert turns[1:] == [("quorum without us", "done"), ("drain", "done"), ("server stopped", "in order")]
 
 
-async def test_a_stop_repeats_the_quorum_check_while_a_queue_does_not_answer(tmp_path):
+async def test_stop_retries_quorum_check_while_queue_is_unresponsive(tmp_path):
     async with stage(tmp_path, A, stop_wait_s=20.0) as here:
         here.says(A, A, A)
         async with running(here) as recorder:
@@ -81,7 +81,7 @@ async def test_a_stop_repeats_the_quorum_check_while_a_queue_does_not_answer(tmp
         assert sum("await_online_quorum_plus_one" in call for call in here.calls) == 2
 
 
-async def test_a_broker_without_a_current_status_is_drained_all_the_same(tmp_path):
+async def test_broker_without_current_status_is_still_drained(tmp_path):
     async with stage(tmp_path, A, stop_wait_s=20.0) as here:
         here.says(A, A, A)
         async with running(here) as recorder:

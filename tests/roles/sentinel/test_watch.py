@@ -21,7 +21,7 @@ from tests.support.errors import Mentions
 pytestmark = pytest.mark.asyncio
 
 
-async def test_a_booting_node_without_peers_reports_a_lost_quorum(tmp_path):
+async def test_booting_node_without_peers_reports_lost_quorum(tmp_path):
     """After a power cut a server waits for the other hosts, which may stay off."""
     async with stage(tmp_path, A, B, C, timings=Timings(slow_boot_s=0.5)) as here:
         here.data.mkdir(parents=True)
@@ -35,7 +35,7 @@ async def test_a_booting_node_without_peers_reports_a_lost_quorum(tmp_path):
             await recorder.wait_for(ClusterChanged, condition="quorum_lost", active=False, timeout=20)
 
 
-async def test_a_condition_whose_detail_changes_is_reported_last_as_valid(tmp_path):
+async def test_condition_with_changed_detail_is_last_reported_as_active(tmp_path):
     async with stage(tmp_path, A, B, C, watch_interval_s=0.1) as here:
         here.data.mkdir(parents=True)
         (here.data / "kept").touch()
@@ -54,7 +54,7 @@ async def test_a_condition_whose_detail_changes_is_reported_last_as_valid(tmp_pa
         assert lost == [(True, f"{B}, {C}"), (False, f"{B}, {C}"), (True, f"{B}, {A}, {C}")]
 
 
-async def test_a_critical_queue_is_reported_although_the_tool_failed_at_first(tmp_path):
+async def test_critical_queue_is_reported_after_initial_tool_failure(tmp_path):
     async with stage(tmp_path, A, B, C, watch_interval_s=0.1, timings=Timings(quorum_retry_s=0.2)) as here:
         here.data.mkdir(parents=True)
         (here.data / "kept").touch()
@@ -70,7 +70,7 @@ async def test_a_critical_queue_is_reported_although_the_tool_failed_at_first(tm
         assert sum("check_if_node_is_quorum_critical" in call for call in here.calls) == 2
 
 
-async def test_a_silent_broker_is_no_longer_settled_but_keeps_running(tmp_path):
+async def test_unresponsive_broker_becomes_unsettled_but_keeps_running(tmp_path):
     async with stage(
         tmp_path, A, watch_interval_s=0.1, timings=Timings(cluster_status_s=0.5, cluster_poll_s=0.1)
     ) as here:
@@ -80,7 +80,7 @@ async def test_a_silent_broker_is_no_longer_settled_but_keeps_running(tmp_path):
             recorder.clear()
             (tmp_path / "hangs").touch()
             await eventually(lambda: not here.sentinel.settled, "it is not taken to be up", timeout=20)
-            assert here.sentinel.reason == Mentions(0.5)  # what a probe is told
+            assert here.sentinel.reason == Mentions(0.5)  # Probes report this reason.
             assert sum("cluster_status" in call for call in here.calls) >= builder.MAX_UNRESPONSIVE
             assert sum("list_vhosts" in call for call in here.calls) == 1
             assert here.sentinel.server.running
@@ -89,8 +89,8 @@ async def test_a_silent_broker_is_no_longer_settled_but_keeps_running(tmp_path):
             assert here.sentinel.server.starts == 1
 
 
-async def test_a_silent_peer_does_not_unsettle_our_node(tmp_path):
-    """A status call asks every running node, so a node that hangs blocks it for all of them."""
+async def test_unresponsive_peer_does_not_unsettle_local_node(tmp_path):
+    """A status call queries every running node, so one hung node blocks the call on all nodes."""
     async with stage(
         tmp_path, A, watch_interval_s=0.1, timings=Timings(cluster_status_s=0.5, cluster_poll_s=0.1)
     ) as here:
@@ -105,7 +105,7 @@ async def test_a_silent_peer_does_not_unsettle_our_node(tmp_path):
 
 
 @pytest.mark.parametrize("says", ["that it is alone", "nothing, because it pauses"])
-async def test_a_node_without_a_majority_gives_up_the_master_lease(tmp_path, says):
+async def test_node_without_majority_releases_master_lease(tmp_path, says):
     async with stage(tmp_path, A, B, C, watch_interval_s=0.1) as here:
         here.data.mkdir(parents=True)
         (here.data / "kept").touch()
@@ -116,7 +116,7 @@ async def test_a_node_without_a_majority_gives_up_the_master_lease(tmp_path, say
 
         async def held_by(node: str | None) -> None:
             with anyio.fail_after(10):
-                while await master("rabbitmq:cluster:master") != node:  # noqa: ASYNC110 - nobody tells of it
+                while await master("rabbitmq:cluster:master") != node:  # noqa: ASYNC110 - there is no event to wait for
                     await anyio.sleep(0.02)
 
         async with running(here):
@@ -132,13 +132,13 @@ async def test_a_node_without_a_majority_gives_up_the_master_lease(tmp_path, say
             await held_by(A)
 
 
-async def test_a_recovered_store_soon_has_a_master_again(tmp_path):
-    async with stage(tmp_path, A, lease_s=60.0) as here:  # a turn takes 20 s
+async def test_master_lease_is_reacquired_soon_after_store_recovers(tmp_path):
+    async with stage(tmp_path, A, lease_s=60.0) as here:  # Each lease cycle takes 20 s.
         here.says(A, A, A)
         async with running(here) as recorder:
             await recorder.wait_for(SetupDone, step=Mentions("topology", "feature flags", "leaders"))
             here.store.unavailable = True
-            here.sentinel.notify_changed()  # or it would notice 20 s later
+            here.sentinel.notify_changed()  # Otherwise the sentinel would notice only after 20 s.
             await recorder.wait_for(StoreLost)
             assert here.store.execute("DEL", "rabbitmq:cluster:master") == 1
             here.store.unavailable = False
@@ -146,7 +146,7 @@ async def test_a_recovered_store_soon_has_a_master_again(tmp_path):
             assert await here.sentinel.store.holder("rabbitmq:cluster:master") == A
 
 
-async def test_pauses_between_looks_grow_with_the_duration_of_a_status_call(tmp_path):
+async def test_polling_interval_grows_with_status_call_duration(tmp_path):
     async with stage(tmp_path, A) as here:
         here.says(A, A, A)
         slow = (tmp_path / "tool").read_text().replace("*cluster_status*)", "*cluster_status*) sleep 0.3")

@@ -95,7 +95,7 @@ async def test_listener_outlives_an_outage(keyspace, store):
 
 
 @pytest.mark.parametrize("name", STORING)
-async def test_a_full_store_refuses_writes_that_need_memory(keyspace, store, name):
+async def test_full_store_rejects_writes_that_need_memory(keyspace, store, name):
     keyspace.full = True
     with pytest.raises(StoreUnavailable, match="full"):
         await STORING[name](store)
@@ -110,13 +110,13 @@ async def test_a_full_store_refuses_writes_that_need_memory(keyspace, store, nam
 
 
 @pytest.mark.parametrize("name", THE_REST)
-async def test_a_full_store_serves_all_other_methods(keyspace, store, name):
+async def test_full_store_serves_all_other_methods(keyspace, store, name):
     assert await store.acquire("master", "n1", 30.0) == LEASE
     keyspace.full = True
     await THE_REST[name](store)
 
 
-async def test_dropped_notices_lose_the_notice_not_the_result(keyspace, store):
+async def test_dropping_notification_does_not_lose_result(keyspace, store):
     async with store.listen(done_channel("me-1")) as notices:
         keyspace.drop_notifications = True
         assert await store.record(RESULT) == "recorded"
@@ -127,7 +127,7 @@ async def test_dropped_notices_lose_the_notice_not_the_result(keyspace, store):
     assert await store.result("me-1") == RESULT
 
 
-async def test_notices_of_a_listener_that_does_not_read_are_dropped(keyspace, store):
+async def test_notifications_to_stalled_listener_are_dropped(keyspace, store):
     async with store.listen("c") as notices:
         for n in range(MAX_UNREAD + 3):
             keyspace.publish("c", str(n))
@@ -186,7 +186,7 @@ async def test_setting_the_system_clock_moves_timestamps_but_not_leases(store, m
     assert await store.limits.acquire(Permit("k", "c", "2", "2", 1, 0, 60)) is not None
 
 
-async def test_expired_results_leave_the_memory():
+async def test_expired_results_are_freed():
     now = 0.0
     keyspace = Keyspace(lambda: now)
     store = local_store(keyspace)

@@ -1,4 +1,4 @@
-"""One idempotency key makes one task, also when a submitter crashes."""
+"""An idempotency key creates only one task, even if a submitter crashes."""
 
 import anyio
 import pytest
@@ -62,7 +62,7 @@ class Shops:
         return [decode(delivery.body, TaskMessage) for delivery in got]
 
 
-async def test_a_second_submit_with_a_key_publishes_nothing():
+async def test_second_submit_with_same_key_publishes_nothing():
     async with Shops() as shops:
         one, other = await shops.shop(), await shops.shop()
         first = await one.submit(ORDER_7, "a")
@@ -72,7 +72,7 @@ async def test_a_second_submit_with_a_key_publishes_nothing():
         assert (task.id, task.idempotency_key, task.hops) == (first.id, "order-7", 0)
 
 
-async def test_an_expired_key_makes_another_task():
+async def test_expired_key_creates_new_task():
     async with Shops() as shops:
         shop = await shops.shop()
         first = await shop.submit(ORDER_7, "a")
@@ -82,7 +82,7 @@ async def test_an_expired_key_makes_another_task():
         assert (await shop.submit(ORDER_7, "a")).id != first.id
 
 
-async def test_concurrent_submits_make_one_task():
+async def test_concurrent_submits_create_one_task():
     async with Shops() as shops:
         got = []
 
@@ -98,10 +98,10 @@ async def test_concurrent_submits_make_one_task():
         assert len(set(got)) == 1
 
 
-async def test_after_a_crash_before_the_publish_the_next_submit_uses_the_same_id():
+async def test_submit_reuses_id_after_crash_before_publish():
     async with Shops() as shops:
         dying = await shops.shop()
-        dying._bus.publish = lambda *args, **more: anyio.sleep_forever()  # it claims, and not a byte leaves
+        dying._bus.publish = lambda *args, **more: anyio.sleep_forever()  # Claim the key, but never publish.
         with anyio.move_on_after(0.05):
             await dying.submit(ORDER_7, "a")
         assert await shops.published() == []
@@ -109,10 +109,10 @@ async def test_after_a_crash_before_the_publish_the_next_submit_uses_the_same_id
         [task] = await shops.published()
         assert task.id == handle.id
         assert handle.id.startswith(dying.id)
-        assert task.hops == 1  # looked up before it is run: nobody knows how far the first one came
+        assert task.hops == 1  # The first submit may have published it, so the worker checks for a result.
 
 
-async def test_after_a_crash_before_the_confirm_a_task_may_run_twice_and_is_recorded_once():
+async def test_crash_before_confirm_may_run_twice_but_records_once():
     async with fog(timings=TIMINGS) as system:
         store = Hanging(local_store(system.store), "confirm")
         async with Submitter(system.bus, store, system.tiers) as dying:
@@ -129,7 +129,7 @@ async def test_after_a_crash_before_the_confirm_a_task_may_run_twice_and_is_reco
         assert (ended.task_id, duplicate.task_id) == (handle.id, handle.id)
 
 
-async def test_an_ended_task_with_an_unconfirmed_key_is_not_published_again():
+async def test_finished_task_with_unconfirmed_key_is_not_republished():
     async with fog(timings=TIMINGS) as system:
         store = Hanging(local_store(system.store), "confirm")
         async with Submitter(system.bus, store, system.tiers) as dying:
@@ -137,11 +137,11 @@ async def test_an_ended_task_with_an_unconfirmed_key_is_not_published_again():
                 await dying.submit(ORDER_7, "a")
         await eventually(lambda: system.store.keys("fog:result:*"), "it has ended")
         assert await (await system.submit(ORDER_7, "b")).result(5) == "a"
-        assert system.bus.stats.published == 1  # by the submitter that died: both are on one bus
+        assert system.bus.stats.published == 1  # Published by the crashed submitter, which shares this bus.
         assert tasks.runs == {"a": 1}
 
 
-async def test_a_key_is_confirmed_after_the_store_has_recovered():
+async def test_key_is_confirmed_after_store_recovers():
     async with Shops() as shops:
         lost = []
 
@@ -165,7 +165,7 @@ async def test_a_key_is_confirmed_after_the_store_has_recovered():
         assert len(await shops.published()) == 1
 
 
-async def test_a_refused_confirm_is_repeated_until_it_is_permitted():
+async def test_rejected_confirm_is_retried_until_permitted():
     async with Shops() as shops:
         refusing = []
 
@@ -174,7 +174,7 @@ async def test_a_refused_confirm_is_repeated_until_it_is_permitted():
             return refusing[0]
 
         shop = await shops.shop(wrap)
-        first = await shop.submit(ORDER_7, "a")  # published, so it is no error
+        first = await shop.submit(ORDER_7, "a")  # The task was published, so the submit succeeds.
         await eventually(lambda: refusing[0].asked >= 3, "it is tried again")
         refusing[0].pause_reason = False
         await eventually(
@@ -184,10 +184,8 @@ async def test_a_refused_confirm_is_repeated_until_it_is_permitted():
         assert len(await shops.published()) == 1
 
 
-async def test_an_unconfirmed_key_runs_its_task_again_after_the_result_has_expired():
-    """The key was never confirmed, so the next submit publishes the task again. The ended attempts must not suppress
-    it.
-    """
+async def test_unconfirmed_key_reruns_task_after_result_expires():
+    """The next submit republishes the task, and the earlier attempts must not prevent it from running."""
     async with fog(timings=TIMINGS) as system:
         store = Hanging(local_store(system.store), "confirm")
         system.fail_next(tasks.note, ValueError("no"))
@@ -202,18 +200,18 @@ async def test_an_unconfirmed_key_runs_its_task_again_after_the_result_has_expir
 
 
 @pytest.mark.parametrize("condition", ["unavailable", "full"])
-async def test_without_the_store_nothing_is_published(condition):
+async def test_nothing_is_published_during_store_outage(condition):
     async with Shops() as shops:
         shop = await shops.shop()
         setattr(shops.store, condition, True)
         with pytest.raises(StoreUnavailable):
             await shop.submit(ORDER_7, "a")
-        await shop.submit(tasks.note, "b")  # without a key it needs no store
+        await shop.submit(tasks.note, "b")  # A submit without a key does not need the store.
         setattr(shops.store, condition, False)
         assert [task.idempotency_key for task in await shops.published()] == [None]
 
 
-async def test_a_refused_task_is_published_by_the_next_submit_with_its_id():
+async def test_next_submit_publishes_rejected_task_with_same_id():
     async with Shops() as shops:
         shop = await shops.shop()
         shops.broker.faults.reject("tasks.normal")
@@ -221,11 +219,11 @@ async def test_a_refused_task_is_published_by_the_next_submit_with_its_id():
             await shop.submit(ORDER_7, "a")
         unsent = decode(refused.value.unsent.body, TaskMessage)
         assert (await (await shops.shop()).submit(ORDER_7, "a")).id == unsent.id
-        assert (await shop.resubmit(refused.value.unsent)).id == unsent.id  # and now it is there
+        assert (await shop.resubmit(refused.value.unsent)).id == unsent.id  # The task is now published.
         assert len(await shops.published()) == 1
 
 
-async def test_a_resubmitted_task_keeps_its_id_and_is_checked_for_a_result():
+async def test_resubmitted_task_keeps_id_and_is_checked_for_result():
     async with Shops() as shops:
         shop = await shops.shop()
         shops.broker.faults.lose_confirms()
@@ -236,7 +234,7 @@ async def test_a_resubmitted_task_keeps_its_id_and_is_checked_for_a_result():
 
 
 @pytest.mark.parametrize("key", ["", "x" * 201, 7])
-async def test_an_invalid_key_is_refused(key):
+async def test_invalid_key_is_rejected(key):
     async with Shops() as shops:
         shop = await shops.shop()
         with raises(TaskDefinitionError, "idempotency_key", 1, 200):

@@ -1,4 +1,4 @@
-"""Submitting tasks and waiting for their results, also without notifications."""
+"""Tests for submitting tasks and waiting for their results, with and without notifications."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -79,7 +79,7 @@ class alone:  # noqa: N801
 # -- submitting
 
 
-async def test_a_message_has_the_settings_of_definition_and_submit():
+async def test_message_combines_definition_and_submit_options():
     async with alone() as it:
         heavy = tasks.flaky.options(priority="low", cpu=0.9, memory_mb=100, time_limit=5, deadline_s=60)
         handle = await it.submitter.submit(heavy, "x", failures=2)
@@ -98,13 +98,13 @@ async def test_a_message_has_the_settings_of_definition_and_submit():
     ("delay", "queue"),
     [(0, "tasks.normal"), (0.5, "tasks.normal"), (1, "retry.1"), (30, "retry.16"), (9e4, "retry.65536")],
 )
-async def test_a_delayed_task_enters_the_longest_delay_queue_that_is_not_too_long(delay, queue):
+async def test_delayed_task_enters_longest_delay_queue_that_fits(delay, queue):
     async with alone() as it:
         await it.submitter.submit(tasks.note.options(delay_s=delay), "x")
         assert it.broker.depths()[queue].ready == 1
 
 
-async def test_without_the_stores_clock_the_broker_enforces_the_deadline():
+async def test_broker_enforces_deadline_without_store_clock():
     async with alone(lambda _: local_store(Keyspace(), Clock())) as it:
         await it.submitter.submit(tasks.note.options(deadline_s=0.05), "x")
         await it.submitter.submit(tasks.note.options(delay_s=30), "x")
@@ -114,28 +114,28 @@ async def test_without_the_stores_clock_the_broker_enforces_the_deadline():
         assert (delayed.not_before, delayed.wait_s) == (None, 30)
 
 
-async def test_a_start_in_the_past_means_now():
+async def test_past_start_time_means_no_delay():
     async with alone() as it:
         await it.submitter.submit(tasks.note.options(not_before=datetime.now(UTC) - timedelta(days=1)), "x")
         assert it.broker.depths()["tasks.normal"].ready == 1
 
 
-async def test_a_start_in_more_than_a_year_is_refused():
+async def test_start_time_beyond_one_year_is_rejected():
     async with alone() as it:
         with raises(TaskDefinitionError, "not_before", 9999, 365):
             await it.submitter.submit(tasks.note.options(not_before=datetime(9999, 1, 1, tzinfo=UTC)), "x")
 
 
-async def test_a_resubmitted_task_waits_for_the_rest_of_its_delay():
+async def test_resubmitted_task_waits_for_remaining_delay():
     async with alone() as it:
         task = TaskMessage(id="a", name="t", created=datetime.now(UTC), wait_s=100)
-        task.not_before = task.created + timedelta(seconds=10)  # it was tried for a minute and a half
+        task.not_before = task.created + timedelta(seconds=10)  # 90 seconds of the delay have elapsed.
         await it.submitter.resubmit(Message(encode(task)))
         [again] = await it.queued("retry.4")
         assert 9 < again.wait_s <= 10
 
 
-async def test_invalid_calls_are_refused_before_anything_is_published():
+async def test_invalid_calls_are_rejected_before_publishing():
     async with alone() as it:
         with pytest.raises(TaskArgumentError):
             await it.submitter.submit(tasks.add, 1)
@@ -148,7 +148,7 @@ async def test_invalid_calls_are_refused_before_anything_is_published():
         assert not any(each.ready for each in it.broker.depths().values())
 
 
-async def test_a_time_limit_beyond_the_consumer_timeout_is_refused():
+async def test_time_limit_above_consumer_timeout_is_rejected():
     async with alone() as it:
         with raises(TaskDefinitionError, "note", "time_limit", 1741, 1740):
             await it.submitter.submit(tasks.note.options(time_limit=1741), "x")
@@ -158,13 +158,13 @@ async def test_a_time_limit_beyond_the_consumer_timeout_is_refused():
         assert [task.time_limit for task in await it.queued("tasks.normal")] == [1740]
 
 
-async def test_a_task_is_submitted_by_its_name():
+async def test_task_can_be_submitted_by_name():
     async with fog() as system:
         handle = await system.submitter.submit_raw(tasks.add.name, msgspec.Raw(b'{"a": 2, "b": 3}'), priority="high")
         assert await handle.result(5) == 5
 
 
-async def test_an_unsent_task_can_be_submitted_again_with_its_id():
+async def test_unsent_task_can_be_resubmitted_with_same_id():
     async with alone() as it:
         it.broker.faults.reject("tasks.normal")
         with pytest.raises(QueueFull) as refused:
@@ -181,13 +181,13 @@ async def test_an_unsent_task_can_be_submitted_again_with_its_id():
 # -- waiting
 
 
-async def test_an_earlier_result_is_returned_at_once():
+async def test_existing_result_is_returned_immediately():
     async with alone() as it:
         await it.record("a-1", state="succeeded", value=msgspec.Raw(b"7"))
         assert await it.submitter.handle("a-1").result(1) == 7
 
 
-async def test_several_callers_wait_for_one_result():
+async def test_multiple_callers_can_wait_for_one_result():
     async with fog() as system:
         handle = await system.submit(tasks.hold, "a")
         got = []
@@ -204,18 +204,18 @@ async def test_several_callers_wait_for_one_result():
         assert not system.submitter._waiting
 
 
-async def test_a_notification_wakes_waiting_callers_at_once():
+async def test_notification_wakes_waiting_callers_immediately():
     async with fog(timings=Timings(result_poll_s=60)) as system:
         assert await (await system.submit(tasks.nap, 0.05)).result(5) == 0.05
 
 
-async def test_a_result_is_found_without_its_notification():
+async def test_result_is_found_without_notification():
     async with fog() as system:
         system.store.drop_notifications = True
         assert await (await system.submit(tasks.nap, 0.05)).result(5) == 0.05
 
 
-async def test_a_submitter_listens_again_after_the_store_has_recovered():
+async def test_submitter_resubscribes_after_store_recovers():
     async with fog() as system:
         system.store.unavailable = True
         async with Submitter(
@@ -230,7 +230,7 @@ async def test_a_submitter_listens_again_after_the_store_has_recovered():
             assert await handle.result(5) == "a"
 
 
-async def test_a_task_defined_at_a_prompt_is_refused():
+async def test_task_defined_in_repl_is_rejected():
     @task(name="__main__.greet", registry=Registry())
     def greet() -> None: ...
 
@@ -239,7 +239,7 @@ async def test_a_task_defined_at_a_prompt_is_refused():
         await submitter.submit(greet)
 
 
-async def test_a_timeout_names_the_task_the_time_and_the_reason():
+async def test_timeout_error_includes_task_duration_and_reason():
     async with alone() as it:
         handle = it.submitter.handle("a-1")
         with raises(ResultTimeout, "a-1", 0.05):
@@ -251,7 +251,7 @@ async def test_a_timeout_names_the_task_the_time_and_the_reason():
 
 
 @pytest.mark.parametrize("names", [(), ("result",)], ids=["no result", "a store that hangs"])
-async def test_closing_a_submitter_ends_all_waits(names):
+async def test_closing_submitter_interrupts_all_waits(names):
     began, ended = anyio.current_time(), []
 
     async def wait(submitter, task_id):
@@ -270,14 +270,14 @@ async def test_closing_a_submitter_ends_all_waits(names):
     assert not it.submitter._waiting
 
 
-async def test_a_hanging_store_does_not_extend_a_timeout():
+async def test_hanging_store_does_not_extend_timeout():
     async with alone(lambda store: Hanging(store, "result")) as it:
         with pytest.raises(ResultTimeout):
             await it.submitter.handle("a-1").result(0.1)
 
 
 class Ended:
-    """A client that returns the result of an ended task."""
+    """A client that returns the result of a finished task."""
 
     def __init__(self, result: TaskResult) -> None:
         self._result = result
@@ -301,7 +301,7 @@ class Ended:
         ("cancelled", TaskCancelled, ("t", "a-1")),
     ],
 )
-async def test_each_unsuccessful_state_has_its_own_error(state, error, text):
+async def test_each_unsuccessful_state_raises_distinct_error(state, error, text):
     result = TaskResult(
         task_id="a-1",
         name="t",
@@ -316,13 +316,13 @@ async def test_each_unsuccessful_state_has_its_own_error(state, error, text):
         assert (raised.value.type, raised.value.detail, raised.value.task_id) == ("KeyError", "'x'", "a-1")
 
 
-async def test_an_error_in_the_with_block_is_raised_unchanged():
+async def test_error_in_with_block_propagates_unchanged():
     with pytest.raises(ValueError, match="mine"):
         async with alone():
             raise ValueError("mine")
 
 
-async def test_task_ids_are_unique_and_begin_with_their_submitter():
+async def test_task_ids_are_unique_and_have_submitter_prefix():
     async with alone() as it:
         ids = [(await it.submitter.submit(tasks.note, "x")).id for _ in range(100)]
         assert len(set(ids)) == 100

@@ -1,4 +1,4 @@
-"""`unique="args"`: the arguments of a task as its idempotency key."""
+"""Tests for `unique="args"`, which derives the idempotency key from a task's arguments."""
 
 from dataclasses import dataclass
 
@@ -33,7 +33,7 @@ class Model(BaseModel):
     sizes: set[int]
 
 
-async def test_equal_arguments_make_one_task_within_the_window():
+async def test_equal_arguments_create_one_task_within_window():
     async with shop.testing() as fog:
         first = await index.submit(7)
         await first.result(timeout=10)
@@ -44,25 +44,25 @@ async def test_equal_arguments_make_one_task_within_the_window():
         assert await index.submit(7) != first
 
 
-async def test_the_spelling_of_a_call_makes_no_difference():
+async def test_call_syntax_does_not_affect_key():
     async with shop.testing():
         assert await index.submit(7) == await index.submit(weight=1.5, product=7)
         assert await index.submit(7, 2, {1: "a", 2: "b"}) == await index.submit(7, 2.0, {2: "b", 1: "a"})
 
 
 @pytest.mark.parametrize("kind", [dict, Data, Record, Model])
-async def test_the_order_of_a_set_makes_no_difference(kind):
+async def test_set_order_does_not_affect_key(kind):
     one, same, other = (kind(sizes=set(sizes)) for sizes in ([0, 8], [8, 0], [0, 9]))  # 0 and 8 collide
     assert fingerprint([one]) == fingerprint([same]) != fingerprint([other])
 
 
-async def test_one_submit_can_have_its_own_key_or_none():
+async def test_submit_can_override_or_disable_key():
     async with shop.testing():
         tasks = index, index.options(unique=None), index.options(idempotency_key="again")
         assert len({await task.submit(7) for task in tasks}) == 3
 
 
 @pytest.mark.parametrize("option", [{"unique": True}, {"unique": "product"}, {"unique_s": 0}, {"unique_s": "1h"}])
-async def test_a_bad_option_is_refused_in_one_line(option):
+async def test_invalid_option_raises_one_line_error(option):
     with raises(TaskDefinitionError, "index", next(iter(option))):
         index.options(**option)

@@ -1,4 +1,4 @@
-"""The memory budget of a node: the order of requests, and that none waits for ever."""
+"""Tests for a node's memory budget: requests are served in order and none waits forever."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ TOTAL = 1536
 
 
 class Executors:
-    """Claimants by name. `woken` lists those that were woken since the last look, in order."""
+    """Claimants by name. `woken` lists, in order, the claimants woken since the last check."""
 
     def __init__(self, *names: str, total: int = TOTAL) -> None:
         self.budget = MemoryBudget(total)
@@ -38,7 +38,7 @@ class Executors:
 
 LIGHT, MEDIUM, HEAVY, OTHER = "light", "medium", "heavy", "other"
 
-# Steps: who, +MiB asks and gets, ~MiB asks in vain, -MiB gives back, "withdraw", "close"; then who is woken by it.
+# A step is (claimant, action, *woken). Actions: +MiB (granted), ~MiB (denied), -MiB (released), "withdraw", "close".
 CASES = {
     "what fits is had at once": [(LIGHT, "+512"), (HEAVY, "+1024")],
     "what does not fit is had when it is free": [
@@ -154,7 +154,7 @@ def test_requests_are_served_in_order_with_backfilling(case: str) -> None:
         assert executors.woken == woken, at
 
 
-def test_everything_is_free_after_all_memory_is_given_back() -> None:
+def test_budget_is_fully_available_after_all_releases() -> None:
     executors = Executors(LIGHT, total=512)
     light = executors.by_name[LIGHT]
     third = 512 / 3
@@ -164,7 +164,7 @@ def test_everything_is_free_after_all_memory_is_given_back() -> None:
     assert executors.budget.free_mb == 512
 
 
-def test_without_a_budget_everything_fits() -> None:
+def test_every_request_fits_without_budget() -> None:
     budget = MemoryBudget()
     claimant = budget.claimant(lambda: pytest.fail("woken"))
     assert all(claimant.take(1e9) for _ in range(10))
@@ -173,7 +173,7 @@ def test_without_a_budget_everything_fits() -> None:
     claimant.close()
 
 
-def test_a_task_larger_than_the_budget_runs_alone() -> None:
+def test_task_larger_than_budget_runs_alone() -> None:
     executors = Executors(LIGHT, HEAVY, total=512)
     light, heavy = executors.by_name[LIGHT], executors.by_name[HEAVY]
     assert light.take(1)
@@ -185,7 +185,7 @@ def test_a_task_larger_than_the_budget_runs_alone() -> None:
     assert executors.budget.free_mb == 512
 
 
-def test_memory_may_be_taken_inside_the_wake_callback() -> None:
+def test_wake_callback_can_reserve_memory() -> None:
     budget = MemoryBudget(100)
     holder = budget.claimant(lambda: None)
     assert holder.take(100)
@@ -207,7 +207,7 @@ def test_memory_may_be_taken_inside_the_wake_callback() -> None:
     assert budget.free_mb == 0
 
 
-def test_a_claimant_closed_during_a_wake_is_not_woken() -> None:
+def test_claimant_closed_during_wakeup_is_not_woken() -> None:
     budget = MemoryBudget(100)
     holder = budget.claimant(lambda: None)
     assert holder.take(100)
@@ -219,8 +219,8 @@ def test_a_claimant_closed_during_a_wake_is_not_woken() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_stream_of_small_tasks_does_not_delay_a_large_one(seed: int) -> None:
-    """The small tasks go on while there is room beside the large one."""
+def test_small_tasks_do_not_delay_large_task(seed: int) -> None:
+    """Small tasks keep running while there is enough memory for them alongside the large task."""
     print("seed", seed)  # noqa: T201
     rng = random.Random(seed)
     budget = MemoryBudget(TOTAL)
@@ -266,7 +266,7 @@ def settings(tmp_path: Path, memory_mb: int) -> Settings:
     return load(file, {}, default_ok=False)
 
 
-def test_a_budget_in_which_no_tier_fits_is_refused(tmp_path: Path) -> None:
+def test_budget_too_small_for_any_tier_is_rejected(tmp_path: Path) -> None:
     with raises(ConfigError, "[node] memory_mb", 511, 512, "[tiers.light]"):
         settings(tmp_path, 511)
     with pytest.raises(ConfigError, match=r"\[node\] memory_mb: "):
@@ -284,7 +284,7 @@ def test_a_budget_in_which_no_tier_fits_is_refused(tmp_path: Path) -> None:
         (600, ("light", "medium"), "medium"),
     ],
 )
-async def test_every_served_tier_fits_into_the_budget(
+async def test_every_served_tier_fits_in_budget(
     tmp_path: Path, memory_mb: int, tiers: tuple[str, ...] | None, refused: str | None
 ) -> None:
     """Otherwise its largest tasks would be taken from the queue and never started."""

@@ -24,13 +24,13 @@ EXECUTOR = "fogactors/tier-executor-light/executor"
 
 
 async def cancel(system, task_id, generation=0):
-    """Store a cancellation as a submitter does, without telling the executors. Return the stored state."""
+    """Store a cancellation as a submitter does, without notifying the executors. Return the stored state."""
     result = TaskResult(task_id=task_id, name="", state="cancelled", generation=generation, finished=datetime.now(UTC))
     return (await local_store(system.store).cancel(result)).state
 
 
 class Recorded:
-    """A store with these cancellations."""
+    """A store that contains the given cancellations."""
 
     def __init__(self, found):
         self.found, self.unavailable, self.refused = found, False, 0
@@ -51,7 +51,7 @@ async def paused(system, *submits):
     return [await system.submit(*each) for each in submits]
 
 
-async def test_a_new_executor_loads_earlier_cancellations():
+async def test_new_executor_loads_earlier_cancellations():
     async with fog() as system:
         (pending,) = await paused(system, (tasks.note, "pending"))
         assert await cancel(system, pending.id) == "cancelled"
@@ -64,19 +64,19 @@ async def test_a_new_executor_loads_earlier_cancellations():
         await nothing_in_hand(system)
 
 
-async def test_a_running_executor_remembers_cancellations():
+async def test_running_executor_remembers_cancellations():
     async with fog() as system:
         pending, other = await paused(system, (tasks.note, "pending"), (tasks.note, "other"))
         await cancel(system, pending.id)
         assert await system.executor().ask(Cancel(pending.id)) is None
-        system.store.expire_now("results", pending.id)  # long ago, as far as results are concerned
+        system.store.expire_now("results", pending.id)  # Simulate a cancellation older than the result TTL.
         await system.executor().ask(Resume())
         assert await other.result(5) == "other"
         assert (await pending.outcome(5)).state == "cancelled"
         assert tasks.runs["pending"] == 0
 
 
-async def test_a_replay_of_a_cancelled_task_runs():
+async def test_replay_of_cancelled_task_runs():
     async with fog() as system:
         await cancel(system, "foreign-1")
         await system.executor().ask(Cancel("foreign-1"))
@@ -85,7 +85,7 @@ async def test_a_replay_of_a_cancelled_task_runs():
         await system.recorder.wait_for(TaskFinished, state="succeeded")
 
 
-async def test_a_cancelled_run_is_announced_although_its_result_is_stored_already():
+async def test_cancellation_is_announced_even_if_result_is_already_stored():
     async with fog() as system:
         handle = await system.submit(tasks.hold, "a")
         await eventually(lambda: tasks.runs["a"] == 1, "it runs")
@@ -95,11 +95,11 @@ async def test_a_cancelled_run_is_announced_although_its_result_is_stored_alread
         ended = await system.recorder.wait_for(TaskFinished, task_id=handle.id)
         assert ended.state == "cancelled"
         assert not system.recorder.of(DuplicateResult)
-        assert system.ready("results.failed") == 1  # told to who listens, once
+        assert system.ready("results.failed") == 1  # Subscribers are notified once.
         assert await system.executor().ask(GetStatus(handle.id)) is None
 
 
-async def test_a_task_that_succeeds_before_its_cancellation_keeps_its_result():
+async def test_task_that_succeeds_before_cancellation_keeps_result():
     async with fog() as system:
         handle = await system.submit(tasks.note, "a")
         await handle.result(5)
@@ -108,7 +108,7 @@ async def test_a_task_that_succeeds_before_its_cancellation_keeps_its_result():
         assert (await handle.outcome(5)).state == "succeeded"
 
 
-async def test_a_redelivered_cancelled_task_ends_as_cancelled_without_a_command():
+async def test_redelivered_cancelled_task_stays_cancelled_without_command():
     async with fog() as system:
         await cancel(system, "foreign-1")
         await publish(system, message(tasks.note, b'{"name": "a"}', hops=1))
@@ -116,11 +116,11 @@ async def test_a_redelivered_cancelled_task_ends_as_cancelled_without_a_command(
         assert (ended.state, tasks.runs["a"]) == ("cancelled", 0)
 
 
-async def test_a_starting_executor_loads_cancellations_again_once_it_gets_commands():
+async def test_executor_reloads_cancellations_after_subscribing_to_commands():
     asked = []
 
     class Early:
-        """A store that was asked just before the cancellation."""
+        """A store whose response predates the cancellation."""
 
         def __init__(self, store):
             self._store = store
@@ -139,7 +139,7 @@ async def test_a_starting_executor_loads_cancellations_again_once_it_gets_comman
         assert (ended.state, tasks.runs["a"]) == ("cancelled", 0)
 
 
-async def test_a_delivery_right_after_the_command_is_cancelled():
+async def test_task_delivered_just_after_cancel_command_is_cancelled():
     async with fog() as system:
         await cancel(system, "foreign-1")
         executor = system.executor()
@@ -149,7 +149,7 @@ async def test_a_delivery_right_after_the_command_is_cancelled():
         assert (ended.state, tasks.runs["a"]) == ("cancelled", 0)
 
 
-async def test_an_older_generation_does_not_replace_a_newer_one():
+async def test_older_generation_does_not_replace_newer():
     known = Cancellations(Recorded({"a": 1, "b": 0}), lambda: None, FAST)
     known.add("a")
     known.add("c")
@@ -163,7 +163,7 @@ async def test_an_older_generation_does_not_replace_a_newer_one():
     assert of("b", 1) not in known
 
 
-async def test_cancellations_from_commands_do_not_replace_those_from_the_store():
+async def test_cancel_commands_do_not_replace_stored_cancellations():
     known = Cancellations(Recorded({f"r{n}": 0 for n in range(10)}), lambda: None, FAST)
     async with anyio.create_task_group() as group:
         group.start_soon(known.run)
@@ -175,7 +175,7 @@ async def test_cancellations_from_commands_do_not_replace_those_from_the_store()
     assert [of(f"t{n}", 0) in known for n in range(5)] == [False, False, True, True, True]
 
 
-async def test_a_refresh_is_repeated_after_the_store_did_not_answer():
+async def test_refresh_is_retried_after_store_fails_to_respond():
     store = Recorded({})
     known = Cancellations(store, lambda: None, FAST)
     async with anyio.create_task_group() as group:
@@ -189,7 +189,7 @@ async def test_a_refresh_is_repeated_after_the_store_did_not_answer():
         group.cancel_scope.cancel()
 
 
-async def test_tasks_run_without_the_store_and_cancellations_are_loaded_later():
+async def test_tasks_run_during_store_outage_and_cancellations_load_later():
     hanging = []
 
     def hang(store):

@@ -12,12 +12,12 @@ from tests.tasks.harness import fog, message, nothing_in_hand, publish
 
 
 @pytest.mark.parametrize(("limit_s", "wait_s"), [(1740.0, 30.0), (10.0, 1760.0)])
-def test_a_longer_time_limit_shortens_the_wait_in_the_run_queue(limit_s, wait_s):
+def test_longer_time_limit_shortens_run_queue_wait(limit_s, wait_s):
     assert ExecutorConfig(node="n", tier="light").max_wait_s(limit_s) == wait_s
 
 
 @pytest.mark.asyncio
-async def test_an_overdue_task_is_handed_back_and_runs_later(monkeypatch):
+async def test_overdue_task_is_requeued_and_runs_later(monkeypatch):
     monkeypatch.setattr(ExecutorConfig, "max_wait_s", lambda self, limit_s: 0.2 if limit_s == 7 else 60.0)
     async with fog(look_ahead=4, timings=Timings(executor_tick_s=0.05)) as system:
         for name in "abcd":
@@ -36,7 +36,7 @@ async def test_an_overdue_task_is_handed_back_and_runs_later(monkeypatch):
 
 
 @pytest.mark.asyncio
-async def test_a_delivery_with_too_long_a_time_limit_is_refused():
+async def test_delivery_with_excessive_time_limit_is_rejected():
     async with fog(consumer_timeout_s=100.0, time_limit_s=30.0) as system:
         await publish(system, message(tasks.note, b'{"name": "a"}', time_limit=40.5))
         refused = await system.recorder.wait_for(TaskRejected)

@@ -1,4 +1,4 @@
-"""A stop: the executor accepts nothing new, hands waiting tasks back, lets running ones finish or cancels them."""
+"""A draining executor accepts no new tasks, requeues waiting tasks, and finishes or cancels running tasks."""
 
 import anyio
 import anyio.lowlevel
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.asyncio
 
 
 async def back_in_its_queue(system, queue="tasks.normal"):
-    """Return the tasks that were handed back, by id, each without traces of its delivery."""
+    """Return the requeued tasks by ID, and check that their deliveries were not counted."""
     await eventually(lambda: not system.ready("retry.1"), "the delay queue is empty")
     deliveries = await system.peek(queue)
     assert {delivery.delivery_count for delivery in deliveries} <= {0}
@@ -30,7 +30,7 @@ async def back_in_its_queue(system, queue="tasks.normal"):
     return found
 
 
-async def test_a_drain_finishes_running_tasks_and_hands_back_the_rest():
+async def test_drain_finishes_running_tasks_and_requeues_others():
     async with fog(drain_s=0.3) as system:
         handles = [await system.submit(tasks.hold, name, "quick" if name in "ab" else "never") for name in "abcdefgh"]
         await eventually(lambda: all(tasks.runs[name] for name in "abcd"), "four run")
@@ -39,7 +39,7 @@ async def test_a_drain_finishes_running_tasks_and_hands_back_the_rest():
             await system.recorder.wait_for(TaskRequeued, reason="draining")
             tasks.gate("quick").set()
             await system.recorder.wait_for(TaskFinished, count=2)
-            # Neither the room that they left nor the queue is used any more.
+            # The executor no longer fills the freed slots or consumes from the queue.
         assert [tasks.runs[name] for name in "abcdefgh"] == [1, 1, 1, 1, 0, 0, 0, 0]
         assert [await handle.result(1) for handle in handles[:2]] == ["a", "b"]
         found = await back_in_its_queue(system)
@@ -53,19 +53,19 @@ async def test_a_drain_finishes_running_tasks_and_hands_back_the_rest():
         assert [found[handle.id].hops for handle in handles[2:]] == [1, 1, 1, 0, 0, 0]
 
 
-async def test_a_stop_right_after_the_deliveries_counts_none_of_them():
+async def test_stop_just_after_delivery_counts_no_attempts():
     async with fog() as system:
         for _ in range(2):
             await anyio.lowlevel.checkpoint()
         handles = [await system.submit(tasks.note, name) for name in "abcde"]
-        system.executor().stop()  # in the same turn of the loop
+        system.executor().stop()  # Stop in the same event loop iteration.
         for handle in handles:
-            assert (await handle.outcome(5)).attempts == 1  # by its next incarnation; a counted delivery would say 2
+            assert (await handle.outcome(5)).attempts == 1  # This would be 2 if the first delivery had counted.
         assert {event.reason for event in system.recorder.of(TaskRequeued)} == {"draining"}
 
 
-async def test_a_drain_abandons_threads_and_ends_processes(tmp_path):
-    before = set(psutil.Process().children())  # servers of other tests
+async def test_drain_abandons_threads_and_kills_processes(tmp_path):
+    before = set(psutil.Process().children())  # Exclude servers started by other tests.
     async with fog(drain_s=0.05) as system:
         thread = await system.submit(tasks.block, "thread")
         process = await system.submit(tasks.stay, tmp_path)
@@ -76,7 +76,7 @@ async def test_a_drain_abandons_threads_and_ends_processes(tmp_path):
         assert set(psutil.Process().children()) <= before
 
 
-async def test_a_drain_does_not_wait_for_threads_that_have_nothing_to_do():
+async def test_drain_does_not_wait_for_idle_threads():
     async with fog(drain_s=30) as system:
         tasks.lock("a").set()
         await (await system.submit(tasks.block, "a")).result(5)
@@ -84,7 +84,7 @@ async def test_a_drain_does_not_wait_for_threads_that_have_nothing_to_do():
             await system.stop()
 
 
-async def test_a_failure_caused_by_the_drain_counts_no_attempt():
+async def test_failure_caused_by_drain_counts_no_attempt():
     async with fog(drain_s=0.05) as system:
         handle = await system.submit(tasks.stubborn, "a")
         await eventually(lambda: tasks.runs["a"] == 1, "it runs")
@@ -93,7 +93,7 @@ async def test_a_failure_caused_by_the_drain_counts_no_attempt():
         assert not system.recorder.of(TaskFinished)
 
 
-async def test_a_task_being_looked_up_is_handed_back():
+async def test_task_is_requeued_during_result_lookup():
     async with fog(wrap_store=lambda store: Hanging(store, "result"), roles=("tier-executor",)) as system:
         system.broker.faults.redeliver("tasks.normal")
         await system.submit(tasks.note, "a")
@@ -103,8 +103,8 @@ async def test_a_task_being_looked_up_is_handed_back():
         assert len(await back_in_its_queue(system)) == 1
 
 
-async def test_a_drain_waits_for_tasks_being_settled():
-    """If a published but unacknowledged retry were cancelled, the task would be handed back too, and exist twice."""
+async def test_drain_waits_for_tasks_being_settled():
+    """Cancelling a task between publishing its retry and acknowledging it would requeue it, creating a duplicate."""
     async with fog(drain_s=0.05) as system:
         await system.submit(tasks.flaky, "a", 1)
         system.broker.faults.confirm_delay_s = 0.3
@@ -117,7 +117,7 @@ async def test_a_drain_waits_for_tasks_being_settled():
         assert [task.attempt for task in copies] == [2]
 
 
-async def test_tasks_are_handed_back_to_their_own_queue():
+async def test_tasks_are_requeued_to_their_original_queue():
     async with fog(drain_s=0.05) as system:
         for priority in ("high", "normal", "low"):
             await system.submit(tasks.hold.options(priority=priority), priority, "never")
@@ -127,7 +127,7 @@ async def test_tasks_are_handed_back_to_their_own_queue():
             assert len(await back_in_its_queue(system, queue)) == 1
 
 
-async def test_a_refused_hand_back_loses_no_task():
+async def test_rejected_requeue_loses_no_task():
     async with fog(drain_s=0.05, publish_timeout_s=0.05) as system:
         handle = await system.submit(tasks.hold, "a", "never")
         await system.recorder.wait_for(TaskStarted)
@@ -137,7 +137,7 @@ async def test_a_refused_hand_back_loses_no_task():
         assert (decode(delivery.body, TaskMessage).id, delivery.delivery_count) == (handle.id, 1)
 
 
-async def test_a_draining_executor_answers_and_cancels():
+async def test_draining_executor_handles_queries_and_cancellations():
     async with fog(drain_s=30) as system, anyio.create_task_group() as stopping:
         handle = await system.submit(tasks.hold, "a", "never")
         await system.recorder.wait_for(TaskStarted)
@@ -152,7 +152,7 @@ async def test_a_draining_executor_answers_and_cancels():
     assert system.recorder.of(ActorExited, "fogactors/tier-executor-light/executor")[0].exit.kind == "stopped"
 
 
-async def test_a_stop_without_a_connection_is_quick():
+async def test_disconnected_executor_stops_quickly():
     async with fog(drain_s=30) as system:
         for name in "abcdef":
             await system.submit(tasks.hold, name, "never")
@@ -164,7 +164,7 @@ async def test_a_stop_without_a_connection_is_quick():
         assert system.ready("tasks.normal") == 6
 
 
-async def test_a_lost_connection_ends_the_drain():
+async def test_connection_loss_stops_drain():
     async with fog(drain_s=30) as system:
         for name in "abcdef":
             await system.submit(tasks.hold, name, "never")
@@ -177,7 +177,7 @@ async def test_a_lost_connection_ends_the_drain():
         await nothing_in_hand(system)
 
 
-async def test_every_request_to_a_draining_executor_is_answered():
+async def test_draining_executor_replies_to_every_request():
     async with fog(drain_s=30) as system:
         for name in "abcdef":
             await system.submit(tasks.hold, name, "the end of the drain")
@@ -191,7 +191,7 @@ async def test_every_request_to_a_draining_executor_is_answered():
             await system.executor().ask(GetLoad(), timeout=5)
 
 
-async def test_a_drain_dead_letters_invalid_messages_and_hands_back_the_rest():
+async def test_drain_dead_letters_invalid_messages_and_requeues_others():
     async with fog() as system:
         await publish(system, b"garbage")
         await system.submit(tasks.note, "a")

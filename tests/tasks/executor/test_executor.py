@@ -1,4 +1,4 @@
-"""The result of each kind of task: exactly one, and the executor goes on."""
+"""Every kind of task produces exactly one result, and the executor keeps running."""
 
 import sys
 from datetime import UTC, datetime, timedelta
@@ -28,10 +28,10 @@ from tests.tasks.harness import fog, message, publish, settled
 pytestmark = pytest.mark.asyncio
 
 
-# -- good tasks
+# -- successful tasks
 
 
-async def test_a_task_runs_in_the_loop_in_a_thread_and_in_a_process(tmp_path):
+async def test_task_runs_in_async_thread_and_process_modes(tmp_path):
     (tmp_path / "pid").touch()
     async with fog() as system:
         tasks.lock("thread").set()
@@ -52,7 +52,7 @@ async def test_a_task_runs_in_the_loop_in_a_thread_and_in_a_process(tmp_path):
         assert system.ready("results.success") == 3
 
 
-# -- bad tasks
+# -- failing tasks
 
 
 @pytest.mark.parametrize("task", [tasks.bad, tasks.bad_thread], ids=["loop", "thread"])
@@ -71,7 +71,7 @@ async def test_a_task_runs_in_the_loop_in_a_thread_and_in_a_process(tmp_path):
         ("long", "ValueError", "x" * 4000),
     ],
 )
-async def test_a_failing_task_does_not_affect_others(task, how, kind, text):
+async def test_failing_task_does_not_affect_others(task, how, kind, text):
     async with fog() as system:
         neighbour = await system.submit(tasks.hold, "neighbour")
         handle = await system.submit(task, how)
@@ -96,7 +96,7 @@ async def test_a_failing_task_does_not_affect_others(task, how, kind, text):
         (tasks.bad_process, "large", (70002, 65536)),
     ],
 )
-async def test_a_value_that_cannot_be_stored_leaves_the_task_succeeded(task, how, why):
+async def test_task_succeeds_even_if_value_cannot_be_stored(task, how, why):
     async with fog() as system:
         handle = await system.submit(task, how)
         with raises(TaskResultError, why):
@@ -106,14 +106,14 @@ async def test_a_value_that_cannot_be_stored_leaves_the_task_succeeded(task, how
         assert not system.recorder.of(TaskDeadLettered)
 
 
-async def test_a_task_with_a_start_in_a_thousand_years_is_a_dead_letter():
+async def test_task_delayed_by_thousand_years_is_dead_lettered():
     async with fog() as system:
         await publish(system, message(tasks.note, not_before=datetime(9999, 1, 1, tzinfo=UTC)))
         with raises(TaskFailed, 365):
             await system.submitter.handle("foreign-1").result(5)
 
 
-async def test_a_task_that_cancels_itself_does_not_affect_the_executor():
+async def test_self_cancelling_task_does_not_affect_executor():
     async with fog() as system:
         handle = await system.submit(tasks.bad, "cancel_itself")
         with raises(TaskFailed, type="CancelledError"):
@@ -122,7 +122,7 @@ async def test_a_task_that_cancels_itself_does_not_affect_the_executor():
 
 
 @pytest.mark.parametrize("task", [tasks.hang, tasks.hang_process])
-async def test_a_task_that_hangs_ends_at_its_time_limit(task):
+async def test_hanging_task_stops_at_time_limit(task):
     async with fog() as system:
         with raises(TaskFailed, type="TimeLimitExceeded") as failed:
             await (await system.submit(task)).result(5)
@@ -131,7 +131,7 @@ async def test_a_task_that_hangs_ends_at_its_time_limit(task):
         assert system.dead_letters[0].reason == "time_limit"
 
 
-async def test_a_thread_keeps_its_share_after_its_time_limit_until_it_ends():
+async def test_timed_out_thread_keeps_share_until_it_exits():
     async with fog() as system:
         with raises(TaskFailed, "thread", type="TimeLimitExceeded"):
             await (await system.submit(tasks.hang_thread, "t")).result(5)
@@ -143,7 +143,7 @@ async def test_a_thread_keeps_its_share_after_its_time_limit_until_it_ends():
         await system.wait_idle()
 
 
-async def test_a_thread_that_never_began_releases_its_share():
+async def test_unstarted_thread_releases_its_share():
     async with fog() as system:
         with raises(TaskFailed, type="TimeLimitExceeded"):
             await (await system.submit(tasks.hang_thread.options(time_limit=1e-9), "t")).result(5)
@@ -151,14 +151,14 @@ async def test_a_thread_that_never_began_releases_its_share():
         assert not system.recorder.of(ThreadAbandoned)
 
 
-async def test_an_abandoned_call_that_has_not_begun_never_runs():
+async def test_call_abandoned_before_start_never_runs():
     thread = ThreadCall(tasks.block, ("late",))
     assert not thread.abandon(lambda: pytest.fail("it has not begun"))
     thread.run()
     assert tasks.runs["late"] == 0
 
 
-async def test_a_task_that_kills_its_process_is_given_up_after_four_deliveries():
+async def test_process_killing_task_fails_permanently_after_four_deliveries():
     async with fog() as system:
         handle = await system.submit(tasks.die)
         with pytest.raises(WorkerLost):
@@ -170,7 +170,7 @@ async def test_a_task_that_kills_its_process_is_given_up_after_four_deliveries()
         await settled(system)
 
 
-async def test_a_task_is_handed_back_when_no_process_can_start(monkeypatch, tmp_path):
+async def test_task_is_requeued_when_no_process_can_start(monkeypatch, tmp_path):
     (tmp_path / "pid").touch()
     real = sys.executable
     async with fog() as system:
@@ -186,7 +186,7 @@ async def test_a_task_is_handed_back_when_no_process_can_start(monkeypatch, tmp_
 # -- retries
 
 
-async def test_an_early_task_is_delayed_again_without_an_attempt():
+async def test_early_task_is_delayed_again_without_using_attempt():
     async with fog(skip_delays=False) as system:
         not_before = system.now() + timedelta(seconds=20)
         early = message(tasks.note, args=b'{"name": "x"}', not_before=not_before)
@@ -199,12 +199,12 @@ async def test_an_early_task_is_delayed_again_without_an_attempt():
         await settled(system)
 
 
-async def test_the_deadline_applies_to_the_first_attempt_only():
+async def test_deadline_applies_only_to_first_attempt():
     async with fog() as system:
         assert await (await system.submit(tasks.flaky.options(deadline_s=0.4), "a", 1)).result(5) == 2
 
 
-# -- what cannot be run at all
+# -- tasks that cannot run
 
 REFUSED = {
     "garbage": (lambda: b"\x00garbage", "malformed", None),
@@ -222,7 +222,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize(("body", "reason", "error"), REFUSED.values(), ids=REFUSED)
-async def test_an_invalid_task_is_a_dead_letter_at_its_first_delivery(body, reason, error):
+async def test_invalid_task_is_dead_lettered_on_first_delivery(body, reason, error):
     async with fog() as system:
         body = body()
         await publish(system, body, message_id="m-1")
@@ -237,12 +237,12 @@ async def test_an_invalid_task_is_a_dead_letter_at_its_first_delivery(body, reas
             assert event.task_id == "foreign-1"
             with pytest.raises(TaskFailed, match=error):
                 await system.submitter.handle("foreign-1").result(1)
-        # The consumer goes on.
+        # The consumer keeps running.
         assert await (await system.submit(tasks.add, 1, 1)).result(5) == 2
         assert (await system.load()).free == system.tiers.lightest.size
 
 
-async def test_a_refusal_is_logged_with_the_fields_of_the_task():
+async def test_rejection_is_logged_with_task_fields():
     async with fog() as system:
         await publish(system, REFUSED["unknown task"][0](), key="high_priority")
         event = await system.recorder.wait_for(TaskRejected)
@@ -255,7 +255,7 @@ async def test_a_refusal_is_logged_with_the_fields_of_the_task():
 
 
 @pytest.mark.parametrize("kind", ["runs", "unknown", "dies"])
-async def test_another_client_gets_a_reply_for_every_outcome(kind):
+async def test_external_client_gets_reply_for_every_outcome(kind):
     name = {"runs": tasks.add, "unknown": None, "dies": tasks.die}[kind]
     async with fog() as system:
         replies = []

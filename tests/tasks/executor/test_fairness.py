@@ -10,7 +10,7 @@ from tests.tasks.harness import fog
 
 
 @pytest.mark.asyncio
-async def test_a_high_task_overtakes_a_thousand_low_ones():
+async def test_high_priority_task_overtakes_low_priority_backlog():
     async with fog() as system:
         low = tasks.nap.options(priority="low")
         for _ in range(1000):
@@ -26,9 +26,9 @@ async def test_a_high_task_overtakes_a_thousand_low_ones():
 
 
 @pytest.mark.asyncio
-async def test_low_tasks_start_under_constant_high_load():
+async def test_low_priority_tasks_start_under_constant_high_priority_load():
     async with fog() as system:
-        for name in "abcd":  # nothing else starts before all of it is queued
+        for name in "abcd":  # Fill the slots so that nothing else starts until all tasks are queued.
             await system.submit(tasks.hold, name, "all")
         for _ in range(30):
             await system.submit(tasks.nap.options(priority="low"), 0.001)
@@ -44,7 +44,7 @@ async def test_low_tasks_start_under_constant_high_load():
 
 
 @pytest.mark.asyncio
-async def test_heavy_tasks_in_the_queue_do_not_block_light_ones():
+async def test_queued_heavy_tasks_do_not_block_light_tasks():
     async with fog(serve=("light", "heavy"), help_after_s=60) as system:
         for n in range(10):
             await system.submit(tasks.block.options(tier="heavy"), f"heavy {n}")
@@ -58,7 +58,7 @@ async def test_heavy_tasks_in_the_queue_do_not_block_light_ones():
         await system.wait_idle("heavy")
 
 
-def test_short_tasks_come_in_large_batches_and_long_ones_are_not_hoarded():
+def test_prefetch_is_large_for_short_tasks_only():
     """Use virtual time, because the prefetch depends on the measured throughput."""
 
     async def scenario():

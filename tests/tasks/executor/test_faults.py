@@ -1,4 +1,4 @@
-"""Faults of the executor: a bug, a lost connection, a killed process. No task is lost, and each has one result."""
+"""After a bug, a lost connection or a killed process, no task is lost and each task has one result."""
 
 import os
 import random
@@ -41,7 +41,7 @@ def fail_once(monkeypatch, owner, name, error):
     monkeypatch.setattr(owner, name, method)
 
 
-async def test_a_bug_ends_one_task_and_not_the_executor(monkeypatch):
+async def test_internal_error_fails_one_task_but_not_executor(monkeypatch):
     fail_once(monkeypatch, Attempt, "run", RuntimeError("a bug"))
     async with fog() as system:
         handles = [await system.submit(tasks.hold, name, "all") for name in "abcdef"]
@@ -54,7 +54,7 @@ async def test_a_bug_ends_one_task_and_not_the_executor(monkeypatch):
         await settled(system)
 
 
-async def test_a_result_that_cannot_be_stored_with_others_is_stored_alone(monkeypatch):
+async def test_result_is_stored_individually_when_batch_fails(monkeypatch):
     fail_once(monkeypatch, Settler, "succeeded_all", RuntimeError("a bug"))
     async with fog() as system:
         handles = await all_held(system, "abcd")
@@ -63,7 +63,7 @@ async def test_a_result_that_cannot_be_stored_with_others_is_stored_alone(monkey
         await settled(system)
 
 
-async def test_a_killed_executor_loses_nothing():
+async def test_killed_executor_loses_no_tasks():
     async with fog() as system:
         handles = await all_held(system, "abcd")
         system.executor().kill()
@@ -73,7 +73,7 @@ async def test_a_killed_executor_loses_nothing():
         assert len(system.recorder.of(TaskFinished)) == 4
 
 
-async def test_a_lost_connection_causes_one_restart_and_loses_no_task():
+async def test_connection_loss_causes_one_restart_and_loses_no_tasks():
     async with fog() as system:
         handles = await all_held(system, "abcd")
         system.cut("tier-executor-light")
@@ -82,12 +82,12 @@ async def test_a_lost_connection_causes_one_restart_and_loses_no_task():
         assert [await handle.result(5) for handle in handles] == list("abcd")
         await system.wait_idle()
         assert len(system.recorder.of(TaskFinished)) == 4
-        # The link fails, and what stands on it is stopped with it: it does not fail as well.
+        # Only the link fails. The executor depends on it and is stopped normally.
         assert [str(event.exit).partition(":")[0] for event in system.recorder.of(ActorExited, LINK)] == ["failed"]
         assert [event.exit.kind for event in system.recorder.of(ActorExited, EXECUTOR)] == ["stopped"]
 
 
-async def test_the_executor_waits_for_an_unavailable_broker():
+async def test_executor_waits_for_unavailable_broker():
     async with fog(intensity=Intensity(3, 5.0)) as system:
         handles = await all_held(system, "abcd")
         system.broker.faults.down()
@@ -99,7 +99,7 @@ async def test_the_executor_waits_for_an_unavailable_broker():
         assert len(system.recorder.of(TaskFinished)) == 4
 
 
-async def test_a_hand_back_during_a_connection_loss_does_not_delay_the_restart():
+async def test_requeue_during_connection_loss_does_not_delay_restart():
     heavy = "fogactors/tier-executor-heavy/executor"
     async with fog(serve=("heavy",), publish_timeout_s=30, drain_s=0.1) as system:
         await eventually(lambda: system.broker.depths()["tasks.low_priority"].consumers > 0, "it helps")
@@ -114,7 +114,7 @@ async def test_a_hand_back_during_a_connection_loss_does_not_delay_the_restart()
         await system.recorder.wait_for(ActorStarted, path=heavy, incarnation=2, timeout=2)
 
 
-async def test_a_task_runs_again_after_its_worker_process_is_killed(tmp_path):
+async def test_task_reruns_after_worker_process_is_killed(tmp_path):
     async with fog() as system:
         handle = await system.submit(tasks.stay, tmp_path)
         await eventually((tmp_path / "pid").exists, "it runs", timeout=10)
@@ -127,7 +127,7 @@ async def test_a_task_runs_again_after_its_worker_process_is_killed(tmp_path):
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_each_task_ends_once_under_random_faults(seed):
+async def test_each_task_finishes_once_under_random_faults(seed):
     rng = random.Random(seed)
     calls = [
         (tasks.add, (1, 2)),
@@ -159,13 +159,13 @@ async def test_each_task_ends_once_under_random_faults(seed):
         assert len(ended) == len(set(ended))
 
 
-async def test_a_lost_confirm_may_run_an_attempt_twice_and_records_it_once():
+async def test_lost_confirm_may_repeat_attempt_but_records_it_once():
     async with fog() as system:
         handle = await system.submit(tasks.flaky, "a", 1)
         system.broker.faults.lose_confirms()
         assert await handle.result(5) in (2, 3)
         await system.wait_idle()
-        await anyio.sleep(0.15)  # the other copy, if it is still in the delay queue
+        await anyio.sleep(0.15)  # Wait for the duplicate, which may still be in the delay queue.
         await system.wait_idle()
         attempts = [event.attempt for event in system.recorder.of(TaskStarted)]
         assert max(attempts) <= 3
@@ -173,7 +173,7 @@ async def test_a_lost_confirm_may_run_an_attempt_twice_and_records_it_once():
         await nothing_in_hand(system)
 
 
-async def test_a_deleted_queue_is_reported_and_consumed_again_when_it_returns():
+async def test_deleted_queue_is_reported_and_consumed_once_recreated():
     async with fog() as system:
         running = await system.submit(tasks.hold.options(priority="high"), "gate")
         await system.recorder.wait_for(TaskStarted, task_id=running.id)

@@ -1,4 +1,4 @@
-"""Larger tiers help smaller ones, never the other way round, and hand back tasks that they cannot start."""
+"""Larger tiers help smaller tiers, never the reverse, and requeue tasks that they cannot start."""
 
 from types import SimpleNamespace
 
@@ -21,7 +21,7 @@ def helpers(system, queue="tasks.normal"):
     return system.broker.depths()[queue].consumers
 
 
-async def test_an_idle_heavy_executor_runs_light_and_medium_work():
+async def test_idle_heavy_executor_runs_light_and_medium_tasks():
     async with fog(serve=("heavy",)) as system:
         handles = [await system.submit(tasks.note.options(tier=tier), tier) for tier in ("light", "medium") * 5]
         for handle in handles:
@@ -29,26 +29,26 @@ async def test_an_idle_heavy_executor_runs_light_and_medium_work():
         await system.wait_idle("heavy")
 
 
-async def test_a_light_executor_never_takes_heavier_tasks():
+async def test_light_executor_never_takes_heavier_tasks():
     async with fog(serve=("light",)) as system:
         handle = await system.submit(tasks.note.options(tier="medium"), "medium")
         for n in range(20):
             await (await system.submit(tasks.note, f"{n}")).result(5)
-        await anyio.sleep(0.2)  # several times as long as an idle executor takes to begin to help
+        await anyio.sleep(0.2)  # This is several times the idle period after which helping starts.
         assert tasks.runs["medium"] == 0
         assert system.ready("tasks.normal.medium") == 1
         assert not (await system.load()).helping
         assert handle.id
 
 
-async def test_a_tiers_own_executor_is_served_before_a_helper():
+async def test_matching_tier_executor_takes_precedence_over_helper():
     async with fog(serve=("light", "heavy")) as system:
         await eventually(lambda: helpers(system) == 2, "heavy helps")
         for n in range(20):
             assert (await (await system.submit(tasks.note, f"{n}")).outcome(5)).worker == "node/light"
 
 
-async def test_a_helper_takes_the_tasks_that_the_light_executor_cannot_start():
+async def test_helper_takes_tasks_that_light_executor_cannot_start():
     async with fog(serve=("light", "heavy")) as system:
         handles = [await system.submit(tasks.hold, f"{n}", "all") for n in range(12)]
         await system.recorder.wait_for(TaskStarted, worker="node/heavy")
@@ -58,9 +58,9 @@ async def test_a_helper_takes_the_tasks_that_the_light_executor_cannot_start():
             await handle.result(5)
 
 
-async def test_an_executor_with_own_tasks_does_not_help():
+async def test_executor_busy_with_own_tier_does_not_help():
     async with fog(serve=("heavy",), help_after_s=0.1) as system:
-        for name in "abc":  # two fill it, the third waits
+        for name in "abc":  # Two tasks fill the executor, and the third waits.
             await system.submit(tasks.hold.options(tier="heavy"), name, "all")
         await system.submit(tasks.note, "light")
         await anyio.sleep(0.3)
@@ -69,7 +69,7 @@ async def test_an_executor_with_own_tasks_does_not_help():
         await eventually(lambda: tasks.runs["light"] == 1, "helped when there is room")
 
 
-async def test_a_helper_hands_back_tasks_that_it_cannot_start():
+async def test_helper_requeues_tasks_it_cannot_start():
     async with fog(serve=("heavy",)) as system:
         await eventually(lambda: helpers(system) == 1, "heavy helps")
         for name in "ab":
@@ -80,7 +80,7 @@ async def test_a_helper_hands_back_tasks_that_it_cannot_start():
         assert (await system.load("heavy")).waiting == 3
         event = await system.recorder.wait_for(TaskRequeued, count=3)
         assert event.reason == Mentions("helper")
-        assert 0.15 < anyio.current_time() - began < 3  # help_grace_s is 0.2, a look every 0.05
+        assert 0.15 < anyio.current_time() - began < 3  # help_grace_s is 0.2 and is checked every 0.05 s.
         await nothing_in_hand_of_lights(system)
         assert helpers(system) == 0
         tasks.gate("all").set()
@@ -98,7 +98,7 @@ async def nothing_in_hand_of_lights(system):
     )
 
 
-async def test_a_busy_helper_goes_on_while_its_tasks_keep_starting():
+async def test_busy_helper_continues_while_its_tasks_keep_starting():
     async with fog(serve=("heavy",), help_grace_s=0.3) as system:
         handles = [await system.submit(tasks.nap.options(priority=p), 0.02) for p in ("high", "normal", "low") * 30]
         for handle in handles:
@@ -107,7 +107,7 @@ async def test_a_busy_helper_goes_on_while_its_tasks_keep_starting():
         assert len(system.recorder.of(TaskFinished)) == 90
 
 
-async def test_a_helper_of_short_tasks_holds_several_at_a_time():
+async def test_helper_prefetches_multiple_short_tasks():
     async with fog(serve=("heavy",)) as system, anyio.create_task_group() as submits:
 
         async def submit():
@@ -119,7 +119,7 @@ async def test_a_helper_of_short_tasks_holds_several_at_a_time():
         submits.cancel_scope.cancel()
 
 
-async def test_a_stopped_helper_hands_back_its_tasks():
+async def test_stopped_helper_requeues_its_tasks():
     async with fog(serve=("heavy",), drain_s=0.05) as system:
         await eventually(lambda: helpers(system) == 1, "heavy helps")
         await system.submit(tasks.hold, "light", "never")
@@ -129,7 +129,7 @@ async def test_a_stopped_helper_hands_back_its_tasks():
         await eventually(lambda: system.ready("tasks.normal") == 1, "back in its own queue")
 
 
-# -- the consumers
+# -- consumers
 
 
 class FakeBus:
@@ -188,7 +188,7 @@ async def settle(intake, subscription):
         await intake.close_channel(subscription)
 
 
-async def test_own_queues_have_look_ahead_and_a_higher_consumer_priority(intake, bus):
+async def test_own_queues_use_prefetch_and_higher_consumer_priority(intake, bus):
     for source in intake.own:
         await intake.open(source)
     await intake.open_helping()
@@ -196,7 +196,7 @@ async def test_own_queues_have_look_ahead_and_a_higher_consumer_priority(intake,
     assert bus.log[3:] == [("tasks.high_priority", 1, 0), ("tasks.normal", 1, 0), ("tasks.low_priority", 1, 0)]
 
 
-async def test_a_cancelled_consumer_closes_its_channel_after_the_last_settle(intake, bus, got):
+async def test_cancelled_consumer_closes_channel_after_last_delivery_settles(intake, bus, got):
     await intake.open_helping()
     bus.deliver["tasks.normal"](None)
     bus.deliver["tasks.normal"](None)
@@ -214,7 +214,7 @@ async def test_a_cancelled_consumer_closes_its_channel_after_the_last_settle(int
     assert bus.log.count(("close", "tasks.normal")) == 1
 
 
-async def test_a_lost_consumer_is_opened_again_unless_it_was_cancelled(intake, bus, got):
+async def test_lost_consumer_is_reopened_unless_cancelled(intake, bus, got):
     await intake.open_helping()
     bus.deliver["tasks.normal"](None)
     assert await intake.drop(got[0])
@@ -222,19 +222,19 @@ async def test_a_lost_consumer_is_opened_again_unless_it_was_cancelled(intake, b
     assert not await intake.drop(got[0])
 
 
-async def test_a_consumer_cancelled_during_its_start_ends_at_once(intake, bus, got):
+async def test_consumer_cancelled_during_startup_stops_immediately(intake, bus, got):
     bus.made = anyio.Event()
     async with anyio.create_task_group() as group:
         group.start_soon(intake.open, intake.own[0])
         await anyio.wait_all_tasks_blocked()
-        bus.deliver["tasks.high_priority.medium"](None)  # the first may come before the answer
+        bus.deliver["tasks.high_priority.medium"](None)  # A delivery can arrive before the broker's reply.
         await intake.cancel_all()
         await settle(intake, got[0])
         bus.made.set()
     assert bus.log[1:] == [("cancel", "tasks.high_priority.medium"), ("close", "tasks.high_priority.medium")]
 
 
-async def test_a_replaced_consumer_keeps_its_channel_for_its_deliveries(intake, bus, got):
+async def test_replaced_consumer_keeps_channel_open_for_unsettled_deliveries(intake, bus, got):
     await intake.open_helping()
     bus.deliver["tasks.normal"](None)
     [stalled] = got
@@ -248,7 +248,7 @@ async def test_a_replaced_consumer_keeps_its_channel_for_its_deliveries(intake, 
     assert bus.log[2:] == [("close", "tasks.normal")]
 
 
-async def test_a_consumer_stays_if_it_cannot_be_replaced(intake, bus, got):
+async def test_consumer_is_kept_if_replacement_fails(intake, bus, got):
     await intake.open(intake.own[0])
     bus.deliver["tasks.high_priority.medium"](None)
     bus.pause_reason = True
@@ -260,14 +260,14 @@ async def test_a_consumer_stays_if_it_cannot_be_replaced(intake, bus, got):
     assert len(intake.active) == 1
 
 
-async def test_a_consumer_lost_during_its_replacement_is_opened_again(intake, bus, got):
+async def test_consumer_lost_during_replacement_is_reopened(intake, bus, got):
     await intake.open(intake.own[0])
     bus.deliver["tasks.high_priority.medium"](None)
     bus.made = anyio.Event()
     async with anyio.create_task_group() as group:
         group.start_soon(intake.replace, got[0])
         await anyio.wait_all_tasks_blocked()
-        assert not await intake.drop(got[0])  # the one who replaces it sees to it
+        assert not await intake.drop(got[0])  # The replacement in progress handles the lost consumer.
         bus.pause_reason = True
         bus.made.set()
         await eventually(lambda: len(got) == 2, "that it cannot be had is told")
@@ -275,7 +275,7 @@ async def test_a_consumer_lost_during_its_replacement_is_opened_again(intake, bu
     assert [each.source for each in intake.active] == [intake.own[0]]
 
 
-async def test_cancel_all_also_ends_a_consumer_being_replaced(intake, bus, got):
+async def test_cancel_all_stops_consumer_being_replaced(intake, bus, got):
     await intake.open(intake.own[0])
     bus.deliver["tasks.high_priority.medium"](None)
     bus.made = anyio.Event()
@@ -292,7 +292,7 @@ async def test_cancel_all_also_ends_a_consumer_being_replaced(intake, bus, got):
     assert [each.source for each in intake.active] == intake.own
 
 
-async def test_a_channel_is_closed_only_after_the_broker_confirmed_the_cancel(intake, bus, got):
+async def test_channel_closes_only_after_broker_confirms_cancel(intake, bus, got):
     await intake.open(intake.own[0])
     bus.deliver["tasks.high_priority.medium"](None)
     bus.cancelled = anyio.Event()
@@ -300,21 +300,21 @@ async def test_a_channel_is_closed_only_after_the_broker_confirmed_the_cancel(in
         group.start_soon(intake.cancel_all)
         await anyio.wait_all_tasks_blocked()
         await settle(intake, got[0])
-        bus.deliver["tasks.high_priority.medium"](None)  # it was on its way
+        bus.deliver["tasks.high_priority.medium"](None)  # This delivery was already in flight.
         bus.cancelled.set()
     assert ("close", "tasks.high_priority.medium") not in bus.log
     await settle(intake, got[0])
     assert ("close", "tasks.high_priority.medium") in bus.log
 
 
-async def test_an_open_queue_is_not_subscribed_twice(intake, bus):
+async def test_open_queue_is_not_subscribed_twice(intake, bus):
     async with anyio.create_task_group() as group:
         intake.open_own(group)
         group.start_soon(intake.open_with_retry, intake.own[0])
     assert [each.source for each in intake.active] == intake.own
 
 
-async def test_a_paused_executor_stops_subscribing(bus):
+async def test_paused_executor_stops_subscribing(bus):
     wanted = [True]
     intake = Intake(
         bus,
@@ -340,7 +340,7 @@ async def test_queues_opened_during_cancel_all_stay_open(intake, bus):
     bus.cancelled = anyio.Event()
     async with anyio.create_task_group() as group:
         group.start_soon(intake.cancel_all)
-        await anyio.wait_all_tasks_blocked()  # the first of them waits for its answer
+        await anyio.wait_all_tasks_blocked()  # The first call is waiting for the broker's reply.
         intake.open_own(group)
         await anyio.wait_all_tasks_blocked()
         bus.cancelled.set()

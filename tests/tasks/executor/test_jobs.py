@@ -11,7 +11,7 @@ from fogactors.tasks.executor.jobs import Jobs, TimeLimits
 
 
 @pytest.mark.asyncio
-async def test_the_error_of_a_job_is_reported_and_the_others_go_on():
+async def test_job_error_is_reported_and_other_jobs_continue():
     errors: list[Exception] = []
     group, ended = Jobs(errors.append), anyio.Event()
 
@@ -30,7 +30,7 @@ async def test_the_error_of_a_job_is_reported_and_the_others_go_on():
 
 
 @pytest.mark.asyncio
-async def test_closing_ends_a_job_that_catches_its_first_cancellation():
+async def test_close_stops_job_that_suppresses_first_cancellation():
     group, cancelled = Jobs(lambda error: pytest.fail(repr(error))), 0
 
     async def stubborn() -> None:
@@ -49,7 +49,7 @@ async def test_closing_ends_a_job_that_catches_its_first_cancellation():
     assert (job.done(), cancelled) == (True, 2)
 
 
-def test_tasks_may_start_while_a_time_limit_is_over_on_uvloop():
+def test_tasks_can_start_while_time_limits_expire_on_uvloop():
     async def start_while_a_limit_is_over() -> None:
         limits, jobs = TimeLimits(), [asyncio.create_task(anyio.sleep(10)) for _ in range(200)]
         for job in jobs:
@@ -64,7 +64,7 @@ def test_tasks_may_start_while_a_time_limit_is_over_on_uvloop():
 
 
 @pytest.mark.asyncio
-async def test_only_a_job_over_its_time_limit_is_cancelled():
+async def test_only_timed_out_job_is_cancelled():
     limits = TimeLimits()
     short, long = (asyncio.create_task(anyio.sleep(10)) for _ in range(2))
     limits.start(long, 60)

@@ -1,4 +1,4 @@
-"""`at_once`, `rate` and `per`, in the test kit."""
+"""Tests for the `at_once`, `rate` and `per` options, using the test kit."""
 
 import threading
 import time
@@ -81,7 +81,7 @@ async def wait_limited(handle):
     await eventually(is_limited, "a task that waits for its permit")
 
 
-async def test_executors_share_the_limit_and_use_all_of_it():
+async def test_executors_share_and_saturate_limit():
     shop = Shop(at_once=3)
     async with shop.testing(serve=("light", "heavy")) as fog:
         handles = [await shop.work.options(tier=tier).submit(0) for tier in ("light", "heavy") * 10]
@@ -91,7 +91,7 @@ async def test_executors_share_the_limit_and_use_all_of_it():
     assert (shop.most, len(shop.started)) == (3, 20)
 
 
-async def test_short_tasks_start_in_order_without_waiting_for_a_delay_or_a_poll():
+async def test_short_tasks_start_in_order_without_delay_or_polling():
     shop = Shop(at_once=1)
     async with shop.testing(skip_delays=False, timings=fast(limit_poll_s=3600)):
         with anyio.fail_after(30):
@@ -99,7 +99,7 @@ async def test_short_tasks_start_in_order_without_waiting_for_a_delay_or_a_poll(
     assert shop.started == list(range(200))
 
 
-async def test_waiting_tasks_block_neither_other_tasks_nor_other_keys():
+async def test_waiting_tasks_do_not_block_other_tasks_or_keys():
     shop = Shop(at_once=1, per="order.customer")
     async with shop.testing():
         await shop.service.submit_many(shop.work.call(0, Order("ann")) for _ in range(1200))
@@ -110,16 +110,16 @@ async def test_waiting_tasks_block_neither_other_tasks_nor_other_keys():
 
 
 @pytest.mark.parametrize(("at_once", "interval_s", "run_s"), [(1, 0, 600), (3, 0, 1), (0, 0.1, 0), (0, 60, 0)])
-async def test_a_backlog_rests_in_long_delays_and_returns_before_its_turn(at_once, interval_s, run_s):
+async def test_backlog_uses_long_delays_that_expire_in_time(at_once, interval_s, run_s):
     permit = Permit("", "", "", "", at_once, interval_s, 15.0)
     spare = [limiter.delay_for(permit, PermitWait(position, 0, 0, run_s, 0, 0)) for position in range(10_000)]
     assert all(each <= position * (interval_s or run_s / at_once) for position, each in enumerate(spare))
     assert 1 <= sum(each < 1 for each in spare) <= 100
-    assert sum(1 / step_for(each, RETRY_STEPS_S) for each in spare if each >= 1) < 250  # deliveries a second
+    assert sum(1 / step_for(each, RETRY_STEPS_S) for each in spare if each >= 1) < 250  # per second
 
 
 @pytest.mark.parametrize(("rate", "interval_s"), [("1/s", 1), ("2/min", 30), ("3/15min", 300), ("0.5/h", 7200)])
-async def test_a_rate_spaces_starts_in_virtual_time(rate, interval_s):
+async def test_rate_limit_spaces_starts_in_virtual_time(rate, interval_s):
     shop = Shop(rate=rate)
     shop.go.set()
     async with shop.testing() as fog:
@@ -130,7 +130,7 @@ async def test_a_rate_spaces_starts_in_virtual_time(rate, interval_s):
     assert min(b - a for a, b in pairwise(starts)) > interval_s - 5
 
 
-async def test_waiting_counts_no_attempt_and_a_failed_attempt_frees_its_permit():
+async def test_waiting_uses_no_attempt_and_failure_releases_permit():
     shop = Shop(at_once=1, retry=1)
     async with shop.testing(limit_lease_s=3600) as fog:
         fog.fail_next(shop.work, OSError)
@@ -139,7 +139,7 @@ async def test_waiting_counts_no_attempt_and_a_failed_attempt_frees_its_permit()
         assert [(await handle.outcome(1)).attempts for handle in handles] == [2, 1, 1, 1]
 
 
-async def test_a_cancelled_task_leaves_the_waiting_list():
+async def test_cancelled_task_leaves_waiting_list():
     shop = Shop(at_once=1)
     async with shop.testing() as fog:
         first, second, third = await shop.submit(3)
@@ -152,7 +152,7 @@ async def test_a_cancelled_task_leaves_the_waiting_list():
     assert shop.started == [0, 2]
 
 
-async def test_a_waiting_task_starts_without_a_notice():
+async def test_waiting_task_starts_without_notification():
     shop = Shop(at_once=1)
     async with shop.testing(limit_lease_s=3600, timings=fast(limit_poll_s=0.05)) as fog:
         fog.store.drop_notifications = True
@@ -161,7 +161,7 @@ async def test_a_waiting_task_starts_without_a_notice():
         await shop.finish(handles)
 
 
-async def test_a_pause_hands_back_waiting_tasks():
+async def test_pause_requeues_waiting_tasks():
     shop = Shop(at_once=1)
     async with shop.testing() as fog:
         await wait_limited((await shop.submit(3))[2])
@@ -171,7 +171,7 @@ async def test_a_pause_hands_back_waiting_tasks():
         assert not any(each.redelivered for each in await fog.peek("tasks.normal"))
 
 
-async def test_waiting_tasks_of_a_paused_queue_are_passed_and_run_after_the_pause():
+async def test_waiting_tasks_in_paused_queue_are_skipped_until_resume():
     shop = Shop(at_once=1)
     async with shop.testing() as fog:
         queue = local_store(fog.store), CommandClient(fog.bus), ["tasks.normal"]
@@ -185,7 +185,7 @@ async def test_waiting_tasks_of_a_paused_queue_are_passed_and_run_after_the_paus
         await shop.finish(handles)
 
 
-async def test_a_drain_hands_back_waiting_tasks_and_frees_the_permit():
+async def test_drain_requeues_waiting_tasks_and_releases_permit():
     shop = Shop(at_once=1)
     async with shop.testing(limit_lease_s=3600) as fog:
         await wait_limited((await shop.submit(3))[2])
@@ -196,7 +196,7 @@ async def test_a_drain_hands_back_waiting_tasks_and_frees_the_permit():
     assert shop.started == [0]
 
 
-async def test_crashes_of_its_worker_do_not_add_up_for_a_waiting_task():
+async def test_worker_crashes_do_not_count_against_waiting_task():
     shop = Shop(at_once=1)
     async with shop.testing(serve=("light", "heavy"), help_after_s=3600) as fog:
         await shop.work.options(tier="heavy").submit(0)
@@ -209,7 +209,7 @@ async def test_crashes_of_its_worker_do_not_add_up_for_a_waiting_task():
         assert not fog.recorder.of(TaskIsolated)
 
 
-async def test_a_limited_task_that_crashes_its_worker_runs_alone_and_is_given_up():
+async def test_limited_poison_task_is_isolated_and_fails_permanently():
     shop = Shop(at_once=1)
     async with shop.testing() as fog:
         handle = await shop.work.submit(0)
@@ -220,7 +220,7 @@ async def test_a_limited_task_that_crashes_its_worker_runs_alone_and_is_given_up
         assert len(fog.recorder.of(TaskIsolated)) == 2
 
 
-async def test_two_copies_that_wait_side_by_side_count_no_crash_and_run_once():
+async def test_duplicate_waiting_copies_run_once_and_count_no_crash():
     shop = Shop(at_once=1, rate="1/h")
     async with shop.testing() as fog:
         await shop.finish(await shop.submit(1))
@@ -231,7 +231,7 @@ async def test_two_copies_that_wait_side_by_side_count_no_crash_and_run_once():
     assert shop.started == [0, 1]
 
 
-async def test_without_the_store_limited_tasks_wait_and_others_run():
+async def test_store_outage_blocks_only_limited_tasks():
     shop = Shop(at_once=5)
     async with shop.testing(timings=fast(limit_poll_s=0.05)) as fog:
         fog.store.unavailable = True
@@ -244,7 +244,7 @@ async def test_without_the_store_limited_tasks_wait_and_others_run():
         assert len(fog.recorder.of(LimitsUnavailable)) == 1
 
 
-async def test_a_task_whose_permit_cannot_be_renewed_is_stopped_and_runs_again():
+async def test_task_is_stopped_and_rerun_when_permit_renewal_fails():
     shop = Shop(at_once=1)
     async with shop.testing(limit_lease_s=1.0, timings=fast(limit_poll_s=0.05)) as fog:
         handles = await shop.submit(1)
@@ -257,7 +257,7 @@ async def test_a_task_whose_permit_cannot_be_renewed_is_stopped_and_runs_again()
     assert shop.started == [0, 0]
 
 
-async def test_a_task_that_always_loses_its_permit_is_given_up():
+async def test_task_that_always_loses_permit_fails_permanently():
     shop = Service("shop")
 
     @shop.task(at_once=1)
@@ -271,7 +271,7 @@ async def test_a_task_that_always_loses_its_permit_is_given_up():
 
 
 @pytest.mark.parametrize("cause", ["time limit", "lost connection"])
-async def test_an_abandoned_thread_keeps_its_permit_until_it_ends(cause):
+async def test_abandoned_thread_keeps_permit_until_it_exits(cause):
     shop, go, runs = Service("shop"), threading.Event(), []
 
     @shop.task(at_once=1)
@@ -292,7 +292,7 @@ async def test_an_abandoned_thread_keeps_its_permit_until_it_ends(cause):
     assert runs.count(False) == 1
 
 
-async def test_a_missing_field_is_refused_at_the_submit_and_by_the_worker():
+async def test_missing_field_is_rejected_by_submitter_and_worker():
     shop = Shop(at_once=1, per="order.customer")
     async with shop.testing() as fog:
         with raises(TaskArgumentError, "order.customer", "'customer'"):
@@ -311,6 +311,6 @@ async def test_a_missing_field_is_refused_at_the_submit_and_by_the_worker():
         *(({"at_once": 1, "per": each}, ("per", "number", "order")) for each in ("x", "order.", 1)),
     ],
 )
-async def test_a_bad_option_is_refused_in_one_line(options, text):
+async def test_invalid_option_raises_one_line_error(options, text):
     with raises(TaskDefinitionError, "work", text):
         Shop(**options)

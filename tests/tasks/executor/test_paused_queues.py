@@ -1,4 +1,4 @@
-"""A paused queue keeps its tasks, whichever executors come and go."""
+"""A paused queue keeps its tasks, even as executors start and stop."""
 
 import pytest
 
@@ -27,7 +27,7 @@ async def assert_only_other_queues_run(system):
     return waits
 
 
-async def test_neither_its_executor_nor_a_helper_takes_tasks_until_it_is_resumed():
+async def test_paused_queue_is_not_consumed_until_resumed():
     async with fog(serve=("light", "heavy")) as system:
         await change(system, paused=False, consumers=2)
         await change(system, paused=True, consumers=0)
@@ -36,14 +36,14 @@ async def test_neither_its_executor_nor_a_helper_takes_tasks_until_it_is_resumed
         assert await waits.result(timeout=5) == 3
 
 
-async def test_an_executor_that_missed_the_command_learns_the_pause_from_the_store():
+async def test_executor_reads_missed_pause_from_store():
     async with fog() as system:
         await local_store(system.store).join(PAUSED_QUEUES, QUEUE)
         system.kill("tier-executor-light")
         await assert_only_other_queues_run(system)
 
 
-async def test_the_journal_keeps_a_pause(tmp_path):
+async def test_journal_persists_pause(tmp_path):
     for paused in (set(), {QUEUE}):
         async with Journal.open(tmp_path, sync="normal") as journal:
             store = Keyspace()

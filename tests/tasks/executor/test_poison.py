@@ -1,4 +1,4 @@
-"""A task that crashes its executors does not take other tasks with it."""
+"""A task that crashes its executors does not cause other tasks to fail."""
 
 import pytest
 
@@ -23,9 +23,9 @@ async def letters(system):
     return [decode(each.body, DeadLetter) for each in parked]
 
 
-async def test_only_the_poisoned_task_among_fifty_is_given_up():
+async def test_only_poison_task_among_fifty_fails_permanently():
     async with fog() as system:
-        poison = await system.submit(tasks.hold, "poison")  # each time that it runs, its executor is killed
+        poison = await system.submit(tasks.hold, "poison")  # Its executor is killed on every run.
         innocents = [await system.submit(tasks.doze, f"innocent-{n}", 0.05) for n in range(50)]
         killed = 0
         while True:
@@ -54,7 +54,7 @@ async def test_lost_connections_do_not_count_as_crashes():
         assert not system.recorder.of(TaskIsolated)
 
 
-async def test_a_task_that_keeps_losing_its_connection_runs_alone():
+async def test_task_is_isolated_after_repeated_connection_losses():
     async with fog() as system:
         handle = await system.submit(tasks.hold, "a")
         for runs in range(1, TASK_DELIVERY_LIMIT // 2 + 1):
@@ -66,7 +66,7 @@ async def test_a_task_that_keeps_losing_its_connection_runs_alone():
         assert await handle.result(5) == "a"
 
 
-async def test_without_the_store_lost_connections_isolate_a_task_but_do_not_end_it():
+async def test_connection_losses_during_store_outage_only_isolate_task():
     async with fog() as system:
         system.store.unavailable = True
         handle = await system.submit(tasks.hold, "a")
@@ -79,30 +79,30 @@ async def test_without_the_store_lost_connections_isolate_a_task_but_do_not_end_
         assert await handle.result(5) == "a"
 
 
-async def test_a_delayed_task_has_one_attempt():
+async def test_delay_does_not_count_as_attempt():
     async with fog() as system:
         handle = await system.submit(tasks.note.options(delay_s=1.0), "a")
         assert (await handle.outcome(5)).attempts == 1
-        await publish(system, message(tasks.note, b'{"name": "b"}', wait_s=0.5))  # by a client that says no time of day
+        await publish(system, message(tasks.note, b'{"name": "b"}', wait_s=0.5))  # This client sets no start time.
         assert (await system.submitter.handle("foreign-1").outcome(5)).attempts == 1
         assert not system.recorder.of(TaskIsolated)
 
 
-async def test_a_hand_back_does_not_turn_lost_connections_into_crashes():
+async def test_requeue_does_not_count_lost_connections_as_crashes():
     async with fog(drain_s=0.1) as system:
         handle = await system.submit(tasks.hold, "a")
         for runs in range(1, CRASHES_ALLOWED + 2):
             await eventually(lambda n=runs: tasks.runs["a"] == n, "it runs")
             system.cut(EXECUTOR)
         await eventually(lambda: tasks.runs["a"] == CRASHES_ALLOWED + 2, "it runs again")
-        await system.stop()  # it does not end within the drain, so it goes back
+        await system.stop()  # The task outlasts the drain, so it is requeued.
         await eventually(lambda: system.ready("tasks.normal") == 1, "it is back")
         (delivery,) = await system.peek("tasks.normal")
         task = decode(delivery.body, TaskMessage)
         assert (task.id, task.crashes) == (handle.id, 1)
 
 
-async def test_a_suspect_runs_alone():
+async def test_suspect_task_runs_alone():
     async with fog() as system:
         others = [await system.submit(tasks.hold, name, "others") for name in "abc"]
         await eventually(lambda: all(tasks.runs[name] for name in "abc"), "the others run")
@@ -112,7 +112,7 @@ async def test_a_suspect_runs_alone():
         later = await system.submit(tasks.note, "later")
         load = await system.load()
         assert (load.running, load.waiting) == (3, 1)
-        assert not tasks.runs["suspect"]  # the others have not ended
+        assert not tasks.runs["suspect"]  # The other tasks are still running.
         tasks.gate("others").set()
         assert [await each.result(5) for each in others] == list("abc")
         await eventually(lambda: tasks.runs["suspect"] == 1, "the suspect runs")
@@ -125,7 +125,7 @@ async def test_a_suspect_runs_alone():
         await nothing_in_hand(system)
 
 
-async def test_isolating_a_suspect_hands_back_waiting_tasks_without_an_attempt():
+async def test_isolation_requeues_waiting_tasks_without_counting_attempt():
     async with fog(look_ahead=4) as system:
         for name in "abcdefgh":
             await system.submit(tasks.hold, name, "all")
@@ -140,21 +140,21 @@ async def test_isolating_a_suspect_hands_back_waiting_tasks_without_an_attempt()
         assert {event.attempt for event in system.recorder.of(TaskStarted)} == {1}
 
 
-async def test_a_hand_back_keeps_the_number_of_crashes():
+async def test_requeue_preserves_crash_count():
     async with fog(drain_s=0.1) as system:
         handle = await system.submit(tasks.hold, "a")
         for runs in (1, 2):
             await eventually(lambda n=runs: tasks.runs["a"] == n, "it runs")
             system.kill(EXECUTOR)
         await eventually(lambda: tasks.runs["a"] == 3, "it runs alone")
-        await system.stop()  # it does not end within the drain, so it goes back
+        await system.stop()  # The task outlasts the drain, so it is requeued.
         await eventually(lambda: system.ready("tasks.normal") == 1, "it is back")
         (delivery,) = await system.peek("tasks.normal")
         task = decode(delivery.body, TaskMessage)
         assert (task.id, task.crashes, task.attempt) == (handle.id, 2, 1)
 
 
-async def test_a_task_with_too_many_earlier_crashes_is_given_up_without_a_run():
+async def test_task_over_crash_limit_fails_without_running():
     async with fog() as system:
         await publish(system, message(tasks.note, b'{"name": "a"}', crashes=CRASHES_ALLOWED + 1, hops=1))
         with pytest.raises(WorkerLost):
@@ -164,7 +164,7 @@ async def test_a_task_with_too_many_earlier_crashes_is_given_up_without_a_run():
         assert (letter.reason, letter.attempts) == ("worker_lost", CRASHES_ALLOWED + 1)
 
 
-async def test_a_task_in_a_worker_process_is_never_isolated():
+async def test_task_in_worker_process_is_never_isolated():
     async with fog() as system:
         await publish(system, message(tasks.die, crashes=2, hops=1))
         with pytest.raises(WorkerLost):

@@ -1,4 +1,4 @@
-"""The choice of the next task: examples first, then properties of every sequence of choices."""
+"""Example-based and property-based tests for choosing the next task."""
 
 from itertools import pairwise
 
@@ -25,7 +25,7 @@ def starts(heads, n, *, free=ALL, every=10, turn=None):
     return chosen
 
 
-def test_own_sources_come_first_then_priority_then_the_largest_tier():
+def test_sources_sort_by_ownership_then_priority_then_largest_tier():
     assert [f"{source.tier} {source.priority}" for source in ORDER] == [
         "heavy high",
         "heavy normal",
@@ -50,7 +50,7 @@ def test_own_sources_come_first_then_priority_then_the_largest_tier():
         ((), None),
     ],
 )
-def test_own_tasks_start_before_helped_ones_and_high_before_low(waiting, first):
+def test_own_and_high_priority_tasks_start_first(waiting, first):
     assert starts(dict.fromkeys(waiting, SMALL), 1) == [first]
 
 
@@ -58,11 +58,11 @@ def test_low_priority_gets_one_start_in_ten_under_high_load():
     assert starts({HIGH: SMALL, LOW: SMALL}, 30) == ([HIGH] * 9 + [LOW]) * 3
 
 
-def test_every_priority_gets_a_turn_with_the_strongest_guarantee():
+def test_every_priority_starts_under_strictest_fairness_setting():
     assert set(starts(dict.fromkeys(OWN, SMALL), 6, every=2)) == set(OWN)
 
 
-def test_a_large_task_is_passed_a_few_times_and_then_nothing_else_starts():
+def test_large_task_blocks_others_after_being_overtaken_repeatedly():
     heads = {HIGH: ALL, NORMAL: SMALL}
     half = Amount(0.5, 512)
     turn, chosen = FairnessState(), []
@@ -73,12 +73,12 @@ def test_a_large_task_is_passed_a_few_times_and_then_nothing_else_starts():
     assert choose(ALL, heads, ORDER, turn, 10)[0] == HIGH
 
 
-def test_a_guaranteed_turn_does_not_pass_a_blocked_task():
+def test_guaranteed_turn_does_not_overtake_blocked_task():
     turn = FairnessState({LOW: 50}, {HIGH: PASSES})
     assert choose(Amount(0.5, 512), {HIGH: ALL, LOW: SMALL}, ORDER, turn, 10)[0] is None
 
 
-def test_helped_tasks_may_pass_a_large_own_task_a_few_times():
+def test_helped_tasks_overtake_large_own_task_limited_times():
     light = Source("light", "low")
     assert starts_of(light, {NORMAL: ALL, light: SMALL}, Amount(0.5, 512), 40) == PASSES
 
@@ -88,7 +88,7 @@ def test_own_tasks_do_not_wait_for_helped_ones():
     assert choose(SMALL, {LOW: SMALL, Source("light", "high"): ALL}, ORDER, turn, 10)[0] == LOW
 
 
-def test_own_starts_do_not_count_as_passing_a_helped_task():
+def test_own_tasks_do_not_count_as_overtaking_helped_task():
     big, small = Source("light", "high"), Source("light", "low")
     turn = FairnessState()
     for _ in range(PASSES * 2):
@@ -105,14 +105,14 @@ def starts_of(source, heads, free, n):
     return count
 
 
-# -- for every sequence
+# -- properties
 
 amounts = st.builds(Amount, st.sampled_from([0.1, 0.25, 0.5, 1.0]), st.sampled_from([1, 256, 512, 1024]))
 situations = st.lists(st.tuples(amounts, st.dictionaries(st.sampled_from(ORDER), amounts)), min_size=1, max_size=60)
 
 
 @given(situations, st.integers(2, 12))
-def test_the_chosen_task_waits_and_fits_and_own_tasks_go_first(situations, every):
+def test_chosen_task_is_queued_fits_and_prefers_own_tier(situations, every):
     turn = FairnessState()
     for free, heads in situations:
         source, turn = choose(free, heads, ORDER, turn, every)
@@ -124,7 +124,7 @@ def test_the_chosen_task_waits_and_fits_and_own_tasks_go_first(situations, every
 
 
 @given(situations, st.integers(2, 12))
-def test_a_fitting_task_starts_unless_another_was_passed_too_often(situations, every):
+def test_fitting_task_starts_unless_another_is_starving(situations, every):
     turn = FairnessState()
     for free, heads in situations:
         source, after = choose(free, heads, ORDER, turn, every)
@@ -135,7 +135,7 @@ def test_a_fitting_task_starts_unless_another_was_passed_too_often(situations, e
 
 @given(st.sets(st.sampled_from(OWN), min_size=1), st.integers(2, 12), st.data())
 def test_every_waiting_source_starts_within_its_guarantee(waiting, every, data):
-    """Sources of the same kind that waited longer come first, so each other source may add one start."""
+    """Sources of the same kind that have waited longer go first, so each other source can add one start to the wait."""
     helped = data.draw(st.booleans())
     heads = dict.fromkeys(([Source("light", source.priority) for source in waiting] if helped else waiting), SMALL)
     chosen = starts(heads, 10 * (every + len(heads)), every=every)
@@ -146,8 +146,8 @@ def test_every_waiting_source_starts_within_its_guarantee(waiting, every, data):
 
 
 @given(st.lists(st.tuples(st.sets(st.sampled_from(OWN)), st.booleans()), max_size=80), st.integers(2, 12))
-def test_a_task_that_does_not_fit_is_passed_a_limited_number_of_times(moments, every):
-    """One task is too large for a while; others come and go beside it."""
+def test_oversized_task_is_overtaken_limited_times(moments, every):
+    """One task is temporarily too large to start while other tasks start and finish."""
     turn, passed = FairnessState(), 0
     for others, small_helps in moments:
         heads = dict.fromkeys(others - {NORMAL}, SMALL) | {NORMAL: ALL}
@@ -174,13 +174,11 @@ def test_a_task_that_does_not_fit_is_passed_a_limited_number_of_times(moments, e
         (10.0, True, 9.0, 8.0, False),
     ],
 )
-def test_helping_begins_after_idle_time_and_ends_when_a_task_waits_too_long(
-    now, helping, free_since, held_since, wanted
-):
+def test_helping_starts_when_idle_and_stops_after_grace_period(now, helping, free_since, held_since, wanted):
     assert should_help(now, helping, free_since, held_since, after_s=0.25, grace_s=1.0) is wanted
 
 
 @pytest.mark.parametrize(("per_s", "held"), [(0, 1), (10, 1), (1_000, 50), (1_000_000, 300)])
-def test_the_reserve_is_what_ends_in_a_moment(per_s, held):
+def test_reserve_scales_with_throughput_within_bounds(per_s, held):
     assert reserve(per_s, least=1) == held
     assert reserve(per_s, least=400) == 400

@@ -1,4 +1,4 @@
-"""The run queue: it never uses more than its tier has, and frees everything in the end."""
+"""The run queue never exceeds its tier's capacity and eventually releases all resources."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -30,7 +30,7 @@ steps = st.one_of(
 
 
 @given(st.lists(steps, min_size=20, max_size=120))
-def test_free_and_used_shares_always_add_up_to_the_tier(script):
+def test_free_and_used_shares_sum_to_tier_capacity(script):
     queue, running, abandoned = RunQueue(TIERS, "heavy", 10), [], []
     size = TIERS.get("heavy").size
     for what, which, amount in script:
@@ -59,7 +59,7 @@ def test_free_and_used_shares_always_add_up_to_the_tier(script):
     assert queue.free == size
 
 
-def test_releasing_a_share_twice_counts_once():
+def test_releasing_share_twice_counts_once():
     queue = RunQueue(TIERS, "heavy", 10)
     for _ in range(2):
         queue.put(task())
@@ -70,7 +70,7 @@ def test_releasing_a_share_twice_counts_once():
     assert queue.free == TIERS.get("heavy").size - second.amount
 
 
-def test_a_task_that_ends_while_resuming_gets_no_share():
+def test_task_that_finishes_while_resuming_gets_no_share():
     queue, told = RunQueue(TIERS, "heavy", 10), []
     queue.put(task(amount=TIERS.get("heavy").size))
     parent = queue.start()
@@ -86,7 +86,7 @@ def test_a_task_that_ends_while_resuming_gets_no_share():
     assert queue.free == TIERS.get("heavy").size
 
 
-def test_rounding_errors_do_not_change_the_size():
+def test_rounding_errors_do_not_change_capacity():
     queue = RunQueue(TIERS, "heavy", 10)
     for _ in range(500):
         started = []
@@ -100,7 +100,7 @@ def test_rounding_errors_do_not_change_the_size():
     assert queue.free == TIERS.get("heavy").size
 
 
-def test_there_is_no_room_while_an_own_task_waits_or_nothing_fits():
+def test_no_capacity_while_own_task_waits_or_nothing_fits():
     queue = RunQueue(TIERS, "heavy", 10)
     assert queue.has_capacity
     queue.put(task(amount=TIERS.get("heavy").size))
@@ -113,7 +113,7 @@ def test_there_is_no_room_while_an_own_task_waits_or_nothing_fits():
     assert queue.has_capacity
 
 
-def test_helped_since_is_the_arrival_of_the_oldest_helped_task():
+def test_helped_since_is_arrival_time_of_oldest_helped_task():
     queue = RunQueue(TIERS, "heavy", 10)
     assert queue.helped_since is None
     for source, since in ((SOURCES[0], 1.0), (SOURCES[3], 3.0), (SOURCES[4], 2.0), (SOURCES[4], 4.0)):
@@ -124,7 +124,7 @@ def test_helped_since_is_the_arrival_of_the_oldest_helped_task():
     assert queue.waiting == 1
 
 
-def test_the_load_counts_running_and_waiting_tasks():
+def test_load_counts_running_and_waiting_tasks():
     queue = RunQueue(TIERS, "heavy", 10)
     for _ in range(3):
         queue.put(task())
@@ -133,7 +133,7 @@ def test_the_load_counts_running_and_waiting_tasks():
     assert (load.running, load.waiting, load.helping, load.size) == (1, 2, True, TIERS.get("heavy").size)
 
 
-def test_two_executors_share_the_memory_of_a_node_and_neither_starves():
+def test_two_executors_share_node_memory_without_starvation():
     woken = []
     budget = MemoryBudget(1000)
     light = RunQueue(TIERS, "light", 10, budget.claimant(lambda: woken.append("light")))
@@ -143,17 +143,17 @@ def test_two_executors_share_the_memory_of_a_node_and_neither_starves():
         light.put(task(sources(TIERS, "light")[0], small))
     heavy.put(task(SOURCES[0], large))
     first = light.start()
-    assert heavy.start() is None  # 900 are free, and it wants 950
-    assert light.start() is None  # what has come later does not pass the one that waits
+    assert heavy.start() is None  # It needs 950 MiB, but only 900 MiB are free.
+    assert light.start() is None  # A later task does not overtake the waiting task.
     light.finished(first)
     light.release(first)
     assert woken == ["heavy"]
     assert heavy.start() is not None
     assert light.start() is None
-    assert light.free.memory_mb == 333  # it was the node's memory that it lacked, not its tier's
+    assert light.free.memory_mb == 333  # It was limited by the node's memory, not the tier's.
 
 
-def test_a_removed_task_does_not_block_the_memory_budget():
+def test_removed_task_does_not_block_memory_budget():
     budget = MemoryBudget(1000)
     light = RunQueue(TIERS, "light", 10, budget.claimant(lambda: None))
     heavy = RunQueue(TIERS, "heavy", 10, budget.claimant(lambda: None))
@@ -164,11 +164,11 @@ def test_a_removed_task_does_not_block_the_memory_budget():
     light.put(task(sources(TIERS, "light")[0], Amount(0.1, 30)))
     assert light.start() is None
     heavy.put(kept := task(SOURCES[0], Amount(0.1, 10)))
-    heavy.pull(lambda held: held is not kept)  # and nothing is started there meanwhile
+    heavy.pull(lambda held: held is not kept)  # No task starts on this queue in the meantime.
     assert light.start() is not None
 
 
-def test_a_lower_priority_is_held_back_for_an_expected_delivery_but_not_for_ever():
+def test_expected_delivery_defers_lower_priority_only_temporarily():
     high, normal, low = SOURCES[:3]
     queue, awaited = RunQueue(TIERS, "heavy", 3), {normal: 0.5}
     queue.expected_s = lambda source: awaited.get(source, 0.0)
@@ -177,12 +177,12 @@ def test_a_lower_priority_is_held_back_for_an_expected_delivery_but_not_for_ever
         queue.put(each)
     assert queue.start() is None
     assert queue.deferred_s == 0.5
-    queue.put(up := task(high))  # above both: not held back
+    queue.put(up := task(high))  # This task outranks both priorities, so it is not deferred.
     assert queue.start() is up
     assert queue.deferred_s == 0
-    queue.put(middle := task(normal))  # it has come
+    queue.put(middle := task(normal))  # The expected delivery arrives.
     assert queue.start() is middle
-    # Two others were started before it, so it is its turn whatever is on its way.
+    # The first task has been overtaken twice, so it starts even though another delivery is expected.
     assert queue.start() is first
     assert queue.start() is None
     awaited.clear()

@@ -1,4 +1,4 @@
-"""The steps after an attempt while the store or the broker has a fault."""
+"""Tests for settling an attempt during store and broker faults."""
 
 from datetime import UTC, datetime
 
@@ -28,18 +28,18 @@ from tests.tasks.harness import Hanging, fog, message, nothing_in_hand, publish,
 pytestmark = pytest.mark.asyncio
 
 
-# -- the store is away
+# -- store outages
 
 
 @pytest.mark.parametrize("switch", ["unavailable", "full"])
-async def test_results_wait_at_the_broker_until_the_store_has_recovered(switch):
+async def test_results_wait_in_broker_until_store_recovers(switch):
     async with fog() as system:
         setattr(system.store, switch, True)
         handles = [await system.submit(tasks.add, n, 1) for n in range(5)]
         failing = await system.submit(tasks.bad, "raise")
         await system.recorder.wait_for(TaskFinished, count=6)
         await system.wait_idle()
-        await anyio.sleep(0.4)  # time for looks whether it is back: one that is full can be read
+        await anyio.sleep(0.4)  # Allow time for recovery checks, which must not be misled by a full but readable store.
         assert len(system.recorder.of(ResultStoreUnavailable)) == 1
         assert not system.recorder.of(ResultStoreRecovered)
         setattr(system.store, switch, False)
@@ -47,14 +47,14 @@ async def test_results_wait_at_the_broker_until_the_store_has_recovered(switch):
         with raises(TaskFailed, type="ValueError", detail="nope"):
             await failing.result(5)
         await nothing_in_hand(system)
-        await system.recorder.wait_for(ResultStoreRecovered)  # though no other result has come
+        await system.recorder.wait_for(ResultStoreRecovered)  # Recovery is detected without a new result.
         [recovered] = system.recorder.of(ResultStoreRecovered)
         assert len(system.recorder.of(ResultStoreUnavailable)) == 1
         assert recovered.unrecorded == (await system.load()).unrecorded >= 6
         assert not system.recorder.of(ActorExited)
 
 
-async def test_a_hanging_store_counts_as_unavailable():
+async def test_hanging_store_counts_as_unavailable():
     async with fog(wrap_store=lambda store: Hanging(store, "record_new", "record"), roles=("tier-executor",)) as system:
         handle = await system.submit(tasks.add, 1, 2)
         event = await system.recorder.wait_for(ResultStoreUnavailable, timeout=3)
@@ -65,7 +65,7 @@ async def test_a_hanging_store_counts_as_unavailable():
         assert handle.id
 
 
-async def test_a_hanging_store_delays_few_tasks():
+async def test_hanging_store_delays_few_tasks():
     hanging = []
 
     def hang(store):
@@ -76,16 +76,16 @@ async def test_a_hanging_store_delays_few_tasks():
         for n in range(40):
             await system.submit(tasks.add, n, 1)
         await system.recorder.wait_for(TaskFinished, count=40)
-        assert sum(each.asked for each in hanging) <= 4  # those that ran when it was not known yet: one for each slot
+        assert sum(each.asked for each in hanging) <= 4  # Only tasks that ran before detection: one per slot.
         assert system.ready("results.pending") == 40
         assert (await system.load()).unrecorded == 40
         for each in hanging:
             each.hangs = False
 
 
-async def test_a_result_that_the_store_took_without_an_answer_is_no_duplicate():
+async def test_result_stored_without_reply_is_not_treated_as_duplicate():
     class Deaf:
-        """A store that takes results, and answers too late."""
+        """A store that writes results but replies too late."""
 
         def __init__(self, store):
             self._store = store
@@ -105,7 +105,7 @@ async def test_a_result_that_the_store_took_without_an_answer_is_no_duplicate():
         assert not system.recorder.of(DuplicateResult)
 
 
-async def test_reads_do_not_delay_the_recovery_check():
+async def test_reads_do_not_delay_recovery_check():
     store, told = local_store(memory := Keyspace()), []
     its = GuardedStore(
         store, worker="w", emit=told.append, now=lambda: datetime.now(UTC), result_ttl_s=60, timings=FAST
@@ -115,14 +115,14 @@ async def test_reads_do_not_delay_the_recovery_check():
     memory.unavailable = False
     task = TaskMessage(id="a-1", name="t", created=datetime.now(UTC))
     with anyio.fail_after(8):
-        while isinstance(told[-1], ResultStoreUnavailable):  # as many look-ups come as there can
+        while isinstance(told[-1], ResultStoreUnavailable):  # Perform lookups continuously.
             await its.result(task)
             await its.start_attempt(its.start_of(task), 1.0)
             await anyio.sleep(0.01)
     assert [type(each) for each in told] == [ResultStoreUnavailable, ResultStoreRecovered]
 
 
-async def test_a_refused_result_is_published_again_before_the_task_is_requeued():
+async def test_rejected_result_is_republished_before_task_is_requeued():
     async with fog() as system:
         system.store.unavailable = True
         system.broker.faults.reject("results.pending", 2)
@@ -134,7 +134,7 @@ async def test_a_refused_result_is_published_again_before_the_task_is_requeued()
         await nothing_in_hand(system)
 
 
-async def test_a_task_is_not_acknowledged_until_its_result_is_stored():
+async def test_task_is_not_acknowledged_until_result_is_stored():
     async with fog(publish_timeout_s=0.15) as system:
         system.store.unavailable = True
         system.broker.faults.reject("results.pending", 2)
@@ -144,10 +144,10 @@ async def test_a_task_is_not_acknowledged_until_its_result_is_stored():
         assert await handle.result(5) == "a"
 
 
-# -- a crash between two steps: the broker delivers again
+# -- redelivery after a crash between two steps
 
 
-async def test_a_task_with_a_stored_result_does_not_run_again_after_a_crash():
+async def test_task_with_stored_result_does_not_rerun_after_crash():
     async with fog() as system:
         system.broker.faults.redeliver("tasks.normal")
         handle = await system.submit(tasks.note, "a")
@@ -157,7 +157,7 @@ async def test_a_task_with_a_stored_result_does_not_run_again_after_a_crash():
         assert len(system.recorder.of(TaskFinished)) == 1
 
 
-async def test_a_crash_between_retry_and_ack_keeps_the_limit_of_attempts():
+async def test_crash_between_retry_and_ack_respects_attempt_limit():
     async with fog() as system:
         system.broker.faults.redeliver("tasks.normal")
         handle = await system.submit(tasks.flaky, "a", 2)
@@ -168,7 +168,7 @@ async def test_a_crash_between_retry_and_ack_keeps_the_limit_of_attempts():
         assert len(system.recorder.of(TaskFinished)) == 1
 
 
-async def test_a_crash_between_dead_letter_and_ack_gives_one_result():
+async def test_crash_between_dead_letter_and_ack_records_one_result():
     async with fog() as system:
         system.broker.faults.redeliver("tasks.normal")
         handle = await system.submit(tasks.bad, "raise")
@@ -177,25 +177,25 @@ async def test_a_crash_between_dead_letter_and_ack_gives_one_result():
         assert [event.state for event in system.recorder.of(TaskFinished)] == ["failed"]
 
 
-async def test_the_executor_reports_the_end_even_if_the_reaper_is_faster():
+async def test_executor_reports_outcome_even_if_reaper_records_it_first():
     async with fog() as system:
-        system.broker.faults.confirm_delay_s = 0.05  # the reaper has the letter before the executor has its confirm
+        system.broker.faults.confirm_delay_s = 0.05  # The reaper gets the dead letter before the confirm arrives.
         handle = await system.submit(tasks.bad, "raise")
         await system.recorder.wait_for(TaskFinished, task_id=handle.id, state="failed")
         assert not system.recorder.of(DuplicateResult)
 
 
-# -- the broker refuses
+# -- broker rejections
 
 
-async def test_a_refused_retry_is_published_again():
+async def test_rejected_retry_is_republished():
     async with fog() as system:
         system.broker.faults.reject("retry.1")
         assert await (await system.submit(tasks.flaky, "a", 2)).result(5) == 3
         await settled(system)
 
 
-async def test_a_full_feed_does_not_keep_a_task_from_ending():
+async def test_full_feed_does_not_prevent_task_from_finishing():
     async with fog() as system:
         system.broker.faults.reject("results.success", 3)
         for n in range(3):
@@ -203,10 +203,10 @@ async def test_a_full_feed_does_not_keep_a_task_from_ending():
         await settled(system)
 
 
-# -- too large
+# -- size limits
 
 
-async def test_a_task_of_the_largest_size_can_be_retried_and_given_up():
+async def test_maximum_size_task_can_be_retried_and_dead_lettered():
     async with fog() as system:
         body = message(tasks.bad, args=b'{"how": "raise", "pad": "%s"}' % (b"x" * 1_048_000))[:-1] + b"}"
         assert 1_048_000 < len(body) <= 1_048_576
@@ -217,7 +217,7 @@ async def test_a_task_of_the_largest_size_can_be_retried_and_given_up():
         await settled(system)
 
 
-async def test_a_too_large_dead_letter_is_published_without_its_body():
+async def test_oversized_dead_letter_is_published_without_body():
     async with fog(max_body=100_000) as system:
         body = message(tasks.bad, args=b'{"how": "raise", "pad": "%s"}' % (b"x" * 90_000))
         await publish(system, body)
@@ -230,10 +230,10 @@ async def test_a_too_large_dead_letter_is_published_without_its_body():
         await settled(system)
 
 
-# -- what another client writes
+# -- messages from external clients
 
 
-async def test_a_reply_to_cannot_publish_into_the_feed():
+async def test_reply_to_cannot_publish_to_feed():
     async with fog() as system:
         got = []
         queue = await system.bus.open_exclusive("", ((RESULTS, "results.success.forged"),))
@@ -244,7 +244,7 @@ async def test_a_reply_to_cannot_publish_into_the_feed():
         assert got == []
 
 
-async def test_a_too_long_routing_key_is_not_published():
+async def test_overlong_routing_key_is_not_published():
     keys = []
 
     class Bus:
@@ -258,7 +258,7 @@ async def test_a_too_long_routing_key_is_not_published():
     assert keys == ["reply.me", "results.failed.t"]
 
 
-async def test_a_task_with_a_too_long_name_is_refused():
+async def test_task_with_overlong_name_is_rejected():
     class Long:
         name = "x" * 300
 
@@ -269,7 +269,7 @@ async def test_a_task_with_a_too_long_name_is_refused():
         await settled(system)
 
 
-async def test_a_retry_keeps_fields_of_a_newer_version():
+async def test_retry_preserves_fields_from_newer_version():
     async with fog() as system:
         body = message(tasks.flaky, b'{"name": "a", "failures": 9}', max_attempts=2)
         await publish(system, body[:-1] + b',"colour":"red"}')

@@ -1,4 +1,4 @@
-"""A stalled consumer is noticed and replaced."""
+"""A stalled consumer is detected and replaced."""
 
 import anyio
 import pytest
@@ -25,7 +25,7 @@ LIMIT_S = 10.0
         pytest.param(7, 4, True, Silence(3, 5, suspect=True), Silence(4, 7), False, id="wrongly suspected"),
     ],
 )
-def test_the_broker_is_asked_after_a_silence(now, received, has_capacity, seen, remembered, asks):
+def test_idle_period_triggers_broker_check(now, received, has_capacity, seen, remembered, asks):
     assert check_silence(now, received, has_capacity, seen, LIMIT_S) == (remembered, asks)
 
 
@@ -38,7 +38,7 @@ def test_the_broker_is_asked_after_a_silence(now, received, has_capacity, seen, 
         pytest.param(0, Silence(3, 5, suspect=True), Silence(3, 20), False, id="somebody else took it"),
     ],
 )
-def test_a_consumer_is_stalled_when_messages_wait_twice_in_a_row(ready, seen, remembered, stalled):
+def test_consumer_is_stalled_after_two_checks_find_queued_messages(ready, seen, remembered, stalled):
     assert check_depth(20, ready, seen) == (remembered, stalled)
 
 
@@ -48,13 +48,13 @@ def subscriptions(system, queue):
 
 
 def forget(system, queue):
-    """Remove a consumer from the broker without telling its client."""
+    """Remove a consumer from the broker without notifying its client."""
     [consumer] = list(system.broker._queues[queue]._consumers)
     consumer.stop()
 
 
 @pytest.mark.asyncio
-async def test_a_stalled_consumer_is_replaced_and_its_tasks_run_on():
+async def test_stalled_consumer_is_replaced_and_its_tasks_continue():
     async with fog(watchdog_s=0.1) as system:
         held = await system.submit(tasks.hold, "held")
         await eventually(lambda: tasks.runs["held"] == 1, "it runs")
@@ -76,7 +76,7 @@ async def test_a_stalled_consumer_is_replaced_and_its_tasks_run_on():
 async def test_idle_and_busy_consumers_are_not_replaced():
     async with fog(watchdog_s=0.05) as system:
         await anyio.sleep(0.2)
-        for n in range(8):  # all its slots are taken and its look-ahead is full, while work waits
+        for n in range(8):  # Fill all slots and the prefetch buffer, and leave more tasks queued.
             await system.submit(tasks.hold, f"{n}", "all")
         await eventually(lambda: system.ready("tasks.normal") > 0, "more than it may hold")
         await anyio.sleep(0.2)

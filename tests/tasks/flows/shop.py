@@ -1,4 +1,4 @@
-"""The service of the tests of flows."""
+"""The service used by the flow tests."""
 
 from __future__ import annotations
 

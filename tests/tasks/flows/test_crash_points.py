@@ -1,4 +1,4 @@
-"""Submitter, executor and reaper crash before and after each of their calls: no flow hangs, and none joins twice."""
+"""Crash the submitter, executor and reaper before and after each call. No flow may hang or join twice."""
 
 from contextlib import suppress
 
@@ -22,7 +22,7 @@ joining: list[str] = []
 
 @task(registry=crash_tasks.registry)
 async def join(parts: list[str], name: str) -> str:
-    """Last longer than a lease, so that a second copy arrives meanwhile."""
+    """Run for longer than a lease, so that a duplicate arrives in the meantime."""
     joining.append(name)
     try:
         if joining.count(name) > 1:
@@ -49,7 +49,7 @@ SCENES = {
 
 
 TIMINGS = Timings(flow_batch_s=1e9, flow_abandoned_s=20.0)
-"""Batches are cut by size only, because their age is measured in real time."""
+"""Batches are flushed by size only, because their age is measured in real time."""
 
 
 async def submit_mortally(world: World, flow) -> tuple[str, bool]:
@@ -94,18 +94,18 @@ def play(schedule: Schedule) -> World:
     run_virtual(main())
     assert "twice" not in joining, str(schedule)
     assert not world.runs["never"], str(schedule)
-    # As any task, a join runs again after a crash of its own executor.
+    # Like any task, a join runs again if its executor crashes.
     assert max(world.runs["join"], world.runs["last"]) <= 1 + len(schedule.crashes.get("tier-executor", ())), schedule
     return world
 
 
 IDLE = {"bus.open", "bus.open_exclusive", "bus.consume", "bus.inspect", "flows.due", "dlq.position"}
-"""Calls that a process also makes without work. A crash at the first of each is enough."""
+"""Calls that a process makes even when idle. Crashing at the first occurrence of each is sufficient."""
 
 
 @pytest.mark.parametrize("role", [*ROLE_NAMES, "submitter"])
 @pytest.mark.parametrize("scene", SCENES)
-def test_after_a_crash_at_any_call_a_flow_ends_and_joins_once(scene, role):
+def test_flow_finishes_and_joins_once_after_any_crash(scene, role):
     calls = play(Schedule((scene,))).calls[role]
     for number, call in enumerate(calls, 1):
         if call not in IDLE or calls.index(call) + 1 == number:
@@ -114,7 +114,7 @@ def test_after_a_crash_at_any_call_a_flow_ends_and_joins_once(scene, role):
 
 
 @pytest.mark.parametrize("seeds", [50, pytest.param(3000, marks=pytest.mark.slow)])
-def test_a_flow_ends_after_several_crashes_at_random_calls(seeds):
+def test_flow_finishes_after_multiple_random_crashes(seeds):
     for seed in range(1, seeds + 1):
         schedule = Schedule.random(seed, tuple(SCENES))
         play(Schedule(schedule.scenes[:1], schedule.crashes, seed))

@@ -1,4 +1,4 @@
-"""A flow that cannot work is refused in one line, before any of its steps runs."""
+"""An invalid flow is rejected with a one-line error before any of its steps run."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ REFUSED = {
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("message", REFUSED, ids=str)
-async def test_a_wrong_flow_is_refused_before_anything_is_stored(message):
+async def test_invalid_flow_is_rejected_before_anything_is_stored(message):
     async with shop.testing(roles=("dlq-reaper",)) as fog:
         with pytest.raises(TaskError) as raised:
             await shop.submit(REFUSED[message]())
@@ -95,7 +95,7 @@ class Model(BaseModel):
         (list[Outcome[Tree]], list[Outcome[Size]]),
     ],
 )
-def test_a_type_fits_a_wider_one_but_not_the_reverse(given, wanted):
+def test_type_matches_wider_type_but_not_narrower(given, wanted):
     assert fits(given, wanted)
     assert not fits(wanted, given)
 
@@ -104,6 +104,6 @@ def test_a_type_fits_a_wider_one_but_not_the_reverse(given, wanted):
     ("one", "another"),
     [(Any, Size), (Path, str), (datetime, str), (Literal["a"], str), (dict, Size), (list[int], tuple[int, int])],
 )
-def test_types_with_the_same_json_fit_each_other(one, another):
+def test_types_with_same_json_form_are_compatible(one, another):
     assert fits(one, another)
     assert fits(another, one)

@@ -85,12 +85,12 @@ async def reach(gate: str) -> None:
         (gather([gather([times.call(1)])], errors="return"), [Outcome([2])]),
     ],
 )
-async def test_results_are_handed_on_without_a_reaper(flow, result):
+async def test_results_reach_next_step_without_reaper(flow, result):
     async with shop.testing(roles=("tier-executor",)):
         assert await run(flow) == result
 
 
-async def test_results_keep_the_order_of_the_members_over_several_pages():
+async def test_results_keep_member_order_across_pages():
     numbers = range(2 * PAGE + 1)
     async with shop.testing():
         handle = await gather(times.options(delay_s=60 * (n == 0)).call(n, 1) for n in numbers).submit()
@@ -98,11 +98,11 @@ async def test_results_keep_the_order_of_the_members_over_several_pages():
         assert await states(handle) == ["succeeded"] * len(numbers)
 
 
-async def test_a_unit_test_passes_results_directly():
+async def test_unit_test_passes_results_directly():
     assert await paged_total(Results([1, 2])) == 3
 
 
-async def test_delay_and_deadline_of_a_step_count_from_its_turn():
+async def test_step_delay_and_deadline_start_when_step_is_ready():
     tomorrow = times.options(delay_s=86_400)
     async with shop.testing() as fog:
         began = fog.now()
@@ -110,7 +110,7 @@ async def test_delay_and_deadline_of_a_step_count_from_its_turn():
         assert abs(fog.now() - began - timedelta(days=2)) < timedelta(minutes=1)
 
 
-async def test_the_key_of_a_limit_may_be_in_the_result_before_a_step():
+async def test_limit_key_can_come_from_previous_step_result():
     async with shop.testing():
         handle = await gather([chain(measure.call(width), alone) for width in (1, 1, 1, 2)], into=total).submit()
         await reach("1")
@@ -120,20 +120,20 @@ async def test_the_key_of_a_limit_may_be_in_the_result_before_a_step():
         assert await handle.result(30) == 4
 
 
-async def test_steps_wait_for_a_limit_in_the_order_of_the_members():
+async def test_steps_wait_for_limit_in_member_order():
     seen.append("open turn")
     async with shop.testing():
         await run(gather(map(in_turn.call, range(25))))
     assert [int(line) for line in seen if line.isdigit()] == list(range(25))
 
 
-async def test_a_step_starts_another_flow_once_and_waits_for_it():
+async def test_step_starts_nested_flow_once_and_awaits_it():
     async with shop.testing():
         assert await run(chain(times.call(1), gather([start_once] * 10), total)) == 40
     assert seen == ["started"] * 10
 
 
-async def test_a_flow_outlasts_the_results_of_its_steps():
+async def test_flow_outlives_its_step_results():
     async with shop.testing() as fog:
         handle = await gather([times.call(20), hold.call("a")], into=total).submit()
         await fog.recorder.wait_for(TaskFinished, name=times.name)
@@ -146,7 +146,7 @@ async def test_a_flow_outlasts_the_results_of_its_steps():
 
 
 @pytest.mark.parametrize("conversation", [None, "order-7"])
-async def test_steps_name_their_flow_as_their_cause_and_stay_in_its_trace(conversation):
+async def test_steps_record_flow_as_cause_and_share_its_trace(conversation):
     trace = f"00-{'a' * 32}-{'b' * 16}-01"
     async with shop.testing(roles=("dlq-reaper",)) as fog:
         with correlated(conversation), traced(trace):
@@ -156,7 +156,7 @@ async def test_steps_name_their_flow_as_their_cause_and_stay_in_its_trace(conver
         assert task.traceparent == trace
 
 
-async def test_the_history_has_a_flow_between_its_submitter_and_its_steps():
+async def test_history_links_submitter_flow_and_steps():
     async with shop.testing(roles=("tier-executor",), history=True) as fog:
         with correlated("order-7", "a-1"):
             handle = await chain(times.call(1), times).submit()
@@ -165,7 +165,7 @@ async def test_the_history_has_a_flow_between_its_submitter_and_its_steps():
     assert found >= {(handle, "succeeded", "a-1"), (f"{handle}.2", "queued", handle)}
 
 
-async def test_the_history_has_a_result_only_under_the_name_by_which_the_console_hides_it():
+async def test_history_stores_result_only_under_name_used_for_redaction():
     async with shop.testing(roles=("tier-executor",), history=True) as fog:
         await run(chain(times.call(1), text))
     assert [each.name for each in await records(fog.store) if each.value == b'"xx"'] == [text.name]
@@ -174,7 +174,7 @@ async def test_the_history_has_a_result_only_under_the_name_by_which_the_console
 # -- failures
 
 
-async def test_a_failed_step_ends_the_flow_at_once_and_cancels_the_steps_that_have_not_begun():
+async def test_failed_step_fails_flow_and_cancels_unstarted_steps():
     async with shop.testing(timings=Timings(flow_cache_s=0.0)) as fog:
         members = [hold.call("a"), fail.options(retry=0), times.options(delay_s=16).call(1)]
         handle = await gather(members, into=total).submit()
@@ -187,14 +187,14 @@ async def test_a_failed_step_ends_the_flow_at_once_and_cancels_the_steps_that_ha
         assert await states(handle) == ["succeeded", "failed", "cancelled", "cancelled"]
 
 
-async def test_a_step_is_retried_with_the_same_input():
+async def test_step_is_retried_with_same_input():
     async with shop.testing() as fog:
         fog.fail_next(total, OSError, times=2)
         assert await run(gather([times.call(2)], into=total.options(retry=2))) == 4
 
 
 @pytest.mark.parametrize(("edit", "value"), [(None, b"4"), (b'{"numbers":[7]}', b"7")])
-async def test_the_dead_letter_of_a_step_is_replayed_after_its_flow_has_expired(edit, value):
+async def test_dead_lettered_step_is_replayed_after_flow_expires(edit, value):
     async with shop.testing() as fog:
         fog.fail_next(total, OSError)
         await gather([times.call(2)], into=total.options(retry=0)).submit()
@@ -209,26 +209,26 @@ async def test_the_dead_letter_of_a_step_is_replayed_after_its_flow_has_expired(
         assert bytes(result.value) == value
 
 
-async def test_a_poisoned_step_ends_the_flow():
+async def test_poison_step_fails_flow():
     async with shop.testing():
         with raises(TaskFailed, type="WorkerLost"):
             await run(gather([times.call(1), crash], into=total))
 
 
-async def test_errors_are_handed_on_if_the_gather_returns_them():
+async def test_gather_can_pass_errors_to_next_step():
     late = times.options(delay_s=60, deadline_s=1).call(1)
     members = [times.call(1), fail, chain(fail, times), gather([times.call(1), fail, fail], into=total), late]
     async with shop.testing():
         assert await run(gather(members, into=report, errors="return")) == ["2", *["ValueError"] * 3, "TaskExpired"]
 
 
-async def test_a_value_that_is_too_large_fails_the_step_that_needs_it():
+async def test_oversized_value_fails_dependent_step():
     async with shop.testing():
         with raises(TaskFailed, "text", 100002):
             await run(chain(text.call(100_000), note))
 
 
-async def test_a_step_that_is_too_large_for_the_workers_bus_fails_the_flow():
+async def test_step_too_large_for_worker_bus_fails_flow():
     async with shop.testing(max_body=5000):
         with raises(TaskFailed, type="MessageTooLarge"):
             await run(chain(times.call(1), note.call("x" * 6000)))
@@ -246,7 +246,7 @@ async def test_cancel_stops_running_steps_and_starts_no_others():
         assert await states(handle) == ["cancelled"] * 31
 
 
-async def test_a_worker_that_missed_the_cancel_of_a_flow_stops_its_steps_when_it_connects_again():
+async def test_worker_applies_missed_flow_cancellation_on_reconnect():
     async with shop.testing() as fog:
         handle = await chain(hold.call("a")).submit()
         await reach("a")
@@ -258,7 +258,7 @@ async def test_a_worker_that_missed_the_cancel_of_a_flow_stops_its_steps_when_it
 
 
 @pytest.mark.parametrize("number", [1, 2])
-async def test_a_cancelled_step_fails_its_flow(number):
+async def test_cancelled_step_fails_its_flow(number):
     async with shop.testing():
         handle = await chain(hold.call("a"), times).submit()
         await shop.cancel(f"{handle}.{number}")
@@ -267,7 +267,7 @@ async def test_a_cancelled_step_fails_its_flow(number):
         seen.append("open a")
 
 
-async def test_a_step_that_ends_while_the_store_is_unavailable_is_joined_later():
+async def test_step_finished_during_store_outage_is_joined_later():
     async with shop.testing() as fog:
         handle = await gather([hold.call("a")], into=total).submit()
         await reach("a")
@@ -278,7 +278,7 @@ async def test_a_step_that_ends_while_the_store_is_unavailable_is_joined_later()
         assert await handle.result(30) == 1
 
 
-async def test_a_step_whose_input_cannot_be_read_is_handed_back():
+async def test_step_with_unreadable_input_is_requeued():
     async with shop.testing(skip_delays=False) as fog:
         handle = await chain(times.call(1), times.options(delay_s=16)).submit()
         await eventually(lambda: fog.ready("retry.4") + fog.ready("retry.16") == 1, "the delay")
@@ -289,7 +289,7 @@ async def test_a_step_whose_input_cannot_be_read_is_handed_back():
         assert await handle.result(30) == 4
 
 
-async def test_paged_results_wait_for_the_store():
+async def test_paged_results_wait_for_store():
     async with shop.testing() as fog:
         handle = await gather([times.call(1)], into=paged_total.partial(gate="a")).submit()
         await reach("a")
@@ -301,7 +301,7 @@ async def test_paged_results_wait_for_the_store():
         assert await handle.result(30) == 2
 
 
-async def test_a_step_that_the_broker_refuses_is_published_again():
+async def test_step_rejected_by_broker_is_republished():
     async with shop.testing(timings=Timings(flow_repair_s=0.05, flow_lease_s=0.2)) as fog:
         handle = await chain(hold.call("a"), times).submit()
         await reach("a")
@@ -314,19 +314,19 @@ async def test_a_step_that_the_broker_refuses_is_published_again():
 # -- submitting
 
 
-async def test_a_flow_larger_than_its_queue_waits_in_the_store():
+async def test_flow_larger_than_its_queue_waits_in_store():
     async with shop.testing(roles=("dlq-reaper",)) as fog:
         await gather((times.call(n) for n in range(10_001)), into=total).submit()
         await eventually(lambda: fog.ready("tasks.normal") == advance.WINDOW, "one window of steps")
 
 
-async def test_steps_run_while_the_generator_is_read_and_a_failure_stops_the_reading():
+async def test_generator_is_consumed_lazily_until_step_fails():
     async with shop.testing():
         with pytest.raises(TaskFailed, match="no luck"):
             await run(gather(itertools.chain([fail.options(retry=0)], map(times.call, itertools.count()))))
 
 
-async def test_a_generator_inside_a_progress_bar_is_read_once():
+async def test_generator_wrapped_in_progress_bar_is_consumed_once():
     calls = map(times.call, range(4))
 
     class Bar:
@@ -343,7 +343,7 @@ def breaking():
 
 
 @pytest.mark.parametrize("is_blocking", [False, True])
-async def test_an_error_of_the_generator_is_raised_and_fails_the_flow(is_blocking):
+async def test_generator_error_propagates_and_fails_flow(is_blocking):
     async with shop.testing() as fog:
         flow = gather(breaking(), into=total)
         with pytest.raises(OSError, match="no more rows"):
@@ -352,7 +352,7 @@ async def test_an_error_of_the_generator_is_raised_and_fails_the_flow(is_blockin
             await shop.flow(f"{fog.submitter.id}-1.flow").result(30)
 
 
-async def test_a_flow_fails_when_its_submitter_stops_half_way():
+async def test_flow_fails_when_submitter_stops_midway():
     async with shop.testing(timings=Timings(flow_repair_s=0.05, flow_abandoned_s=0.2)):
         submission = await shop.submission(gather(breaking(), into=total))
         await submission.add(next(submission.batches()))
@@ -360,7 +360,7 @@ async def test_a_flow_fails_when_its_submitter_stops_half_way():
             await submission.handle(shop).result(30)
 
 
-async def test_nothing_is_published_without_the_store_or_with_too_large_a_step():
+async def test_store_outage_or_oversized_step_publishes_nothing():
     async with shop.testing(roles=("dlq-reaper",)) as fog:
         with raises(MessageTooLarge, "note"):
             await chain(times.call(1), note.call("x" * 600_000)).submit()
@@ -370,7 +370,7 @@ async def test_nothing_is_published_without_the_store_or_with_too_large_a_step()
         assert fog.ready("tasks.normal") == 0
 
 
-async def test_a_blocking_caller_reads_its_generator_in_its_own_thread():
+async def test_blocking_caller_consumes_generator_in_calling_thread():
     def program():
         mine = threading.get_ident()
         handle = shop.blocking.submit(

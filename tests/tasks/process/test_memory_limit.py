@@ -1,4 +1,4 @@
-"""The memory limit of a worker process: what counts, and when it is killed."""
+"""Tests for which memory counts toward a worker process's limit, and when the process is killed."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.tasks.process.test_pool import both_loops, dead
 pytestmark = [pytest.mark.anyio, pytest.mark.skipif(sys.platform != "linux", reason="counts as Linux does")]
 
 BASE_MB = 64
-"""More than a process takes that does nothing yet."""
+"""An upper bound on the memory used by an idle process."""
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ async def run(pool: ProcessPool, task: TaskDef[..., Any], *, memory_mb: int | No
 
 
 @both_loops
-async def test_a_task_over_its_limit_is_killed_while_it_runs() -> None:
+async def test_running_task_is_killed_when_it_exceeds_limit() -> None:
     async with ProcessPool(1) as pool:
         before = await run(pool, tasks.pid, memory_mb=None)
         with pytest.raises(MemoryLimitExceeded) as caught:
@@ -62,13 +62,13 @@ async def test_a_task_over_its_limit_is_killed_while_it_runs() -> None:
         assert await run(pool, tasks.pid, memory_mb=BASE_MB) != before
 
 
-async def test_a_task_within_its_limit_succeeds() -> None:
+async def test_task_within_limit_succeeds() -> None:
     async with ProcessPool(1) as pool:
         assert await run(pool, tasks.eat, memory_mb=128 + BASE_MB, mb=128, hold_s=0.5) == 128
 
 
 @pytest.mark.parametrize("own_session", [False, True], ids=["in the group", "in a session of its own"])
-async def test_programs_of_a_task_count_and_are_killed_with_it(tmp_path: Path, own_session: bool) -> None:
+async def test_subprocesses_count_toward_limit_and_are_killed(tmp_path: Path, own_session: bool) -> None:
     """Each process alone would be within the limit."""
     note = tmp_path / "note"
     async with ProcessPool(1) as pool:
@@ -88,7 +88,7 @@ async def test_shared_memory_counts_once() -> None:
             await run(pool, tasks.share, memory_mb=64 + BASE_MB, mb=128, n=3, hold_s=60)
 
 
-async def test_imports_count_towards_the_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_imports_count_toward_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     source = "from tests.tasks.memory_tasks import take\nimport time\ntable = take(256)\ntime.sleep(60)\n"
     (tmp_path / "large_table.py").write_text(source)
     monkeypatch.syspath_prepend(tmp_path)
@@ -97,7 +97,7 @@ async def test_imports_count_towards_the_limit(tmp_path: Path, monkeypatch: pyte
             await pool.run("large_table", "large_table.one", b"{}", timeout=None, memory_mb=128)
 
 
-async def test_a_process_with_too_much_memory_in_use_is_replaced() -> None:
+async def test_process_retaining_too_much_memory_is_replaced() -> None:
     async with ProcessPool(1) as pool:
         used = await run(pool, tasks.leave, memory_mb=None, mb=100)
         assert await run(pool, tasks.pid, memory_mb=1024) == used
@@ -106,7 +106,9 @@ async def test_a_process_with_too_much_memory_in_use_is_replaced() -> None:
         assert dead(used)
 
 
-async def test_memory_of_imports_does_not_replace_a_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_import_memory_does_not_trigger_process_replacement(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Otherwise every task of a large module would need a new process."""
     source = "from tests.tasks.memory_tasks import *\ntable = take(100)\n"
     source += "@task(process=True, name='library.pid')\ndef pid_(): return os.getpid()\n"
@@ -120,13 +122,13 @@ async def test_memory_of_imports_does_not_replace_a_process(tmp_path: Path, monk
 
 
 @both_loops
-async def test_an_answer_during_a_memory_check_is_not_lost() -> None:
+async def test_reply_during_memory_check_is_not_lost() -> None:
     async with ProcessPool(1, timings=Timings(memory_check_min_s=0.0002, memory_check_max_s=0.0002)) as pool:
         for size in range(300):
             assert await run(pool, tasks.eat, memory_mb=1024, mb=size % 3) == size % 3
 
 
-async def test_short_jobs_and_jobs_without_a_limit_are_not_checked(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_short_and_unlimited_jobs_are_not_checked(monkeypatch: pytest.MonkeyPatch) -> None:
     looks: list[float] = []
     look = memory.MemoryWatch.check
 
@@ -144,7 +146,7 @@ async def test_short_jobs_and_jobs_without_a_limit_are_not_checked(monkeypatch: 
         assert looks
 
 
-async def test_the_kernel_kills_worker_processes_first() -> None:
+async def test_kernel_kills_worker_processes_first() -> None:
     before = willingness()
     assert before < 1000
     async with ProcessPool(1) as pool:
@@ -156,7 +158,7 @@ def willingness() -> int:
     return int(Path("/proc/self/oom_score_adj").read_text())
 
 
-# -- what becomes of the task
+# -- task outcomes
 
 
 async def attempt(number: int) -> Outcome:
@@ -176,7 +178,7 @@ async def attempt(number: int) -> Outcome:
         return await attempts.run(job, task, tasks.eat, lambda: pytest.fail("abandoned"), memory_mb=128)
 
 
-async def test_a_task_over_its_limit_is_retried_and_then_given_up() -> None:
+async def test_task_over_limit_is_retried_then_fails_permanently() -> None:
     again = await attempt(1)
     assert isinstance(again, RetryLater)
     assert again.error.type == "MemoryLimitExceeded"
@@ -186,7 +188,7 @@ async def test_a_task_over_its_limit_is_retried_and_then_given_up() -> None:
     assert end.error.message == Mentions(128)
 
 
-async def test_an_ended_process_uses_no_memory() -> None:
+async def test_exited_process_uses_no_memory() -> None:
     process = await anyio.open_process(["sleep", "60"])
     family = memory.ProcessTree(process.pid)
     family.search()

@@ -1,4 +1,4 @@
-"""Worker processes: their answers, their crashes, and that none of them stays."""
+"""Tests for worker process replies, crashes and cleanup."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ async def failure(pool: ProcessPool, name: str, **args: object) -> Failed:
 
 
 def dead(pid: int) -> bool:
-    """Return whether a process has ended, or is a zombie that its new parent has not reaped."""
+    """Return whether a process has exited, or is a zombie that its new parent has not reaped."""
     try:
         return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
@@ -67,7 +67,7 @@ def open_descriptors() -> int:
     return psutil.Process().num_fds()
 
 
-# -- answers
+# -- replies
 
 
 async def test_arguments_and_results_are_typed() -> None:
@@ -92,7 +92,7 @@ FAILURES = [
 ]
 
 
-async def test_a_failure_is_returned_as_data_and_the_process_stays() -> None:
+async def test_failure_is_returned_as_data_and_process_survives() -> None:
     async with ProcessPool(1) as pool:
         before = await value(pool, "pid")
         for how, type_, message, retryable in FAILURES:
@@ -105,14 +105,14 @@ async def test_a_failure_is_returned_as_data_and_the_process_stays() -> None:
 
 
 @pytest.mark.parametrize(("how", "note"), [("result", ("object", "JSON")), ("huge", "bytes")])
-async def test_a_result_that_cannot_be_sent_leaves_the_task_succeeded(how: str, note: str) -> None:
+async def test_task_succeeds_even_if_result_cannot_be_sent(how: str, note: str) -> None:
     async with ProcessPool(1) as pool:
         outcome = await run(pool, "fail", how=how)
         assert isinstance(outcome, Done)
         assert (outcome.note or "") == Mentions(note)
 
 
-async def test_a_traceback_begins_in_the_task() -> None:
+async def test_traceback_starts_in_task() -> None:
     async with ProcessPool(1) as pool:
         traceback = (await failure(pool, "fail", how="value")).error.traceback
         assert traceback is not None
@@ -120,7 +120,7 @@ async def test_a_traceback_begins_in_the_task() -> None:
         assert traceback.endswith("ValueError: not good\n")
 
 
-async def test_waiting_for_a_task_in_a_worker_process_raises_at_once() -> None:
+async def test_waiting_for_task_in_worker_process_raises_immediately() -> None:
     async with ProcessPool(1) as pool:
         failed = await failure(pool, "wait_for_another")
         assert failed.error.message == Mentions("process=True")
@@ -141,7 +141,7 @@ async def test_retry_and_skip_are_returned_as_data() -> None:
         ("no.such.module", "add", b"{}", "ModuleNotFoundError"),
     ],
 )
-async def test_a_task_that_cannot_be_loaded_is_a_failure(module: str, name: str, args: bytes, type_: str) -> None:
+async def test_task_that_cannot_be_loaded_fails(module: str, name: str, args: bytes, type_: str) -> None:
     async with ProcessPool(1) as pool:
         outcome = await pool.run(module, f"{module}.{name}", args, timeout=5)
         assert isinstance(outcome, Failed)
@@ -149,7 +149,7 @@ async def test_a_task_that_cannot_be_loaded_is_a_failure(module: str, name: str,
         assert await value(pool, "add", a=1) == 3
 
 
-async def test_print_and_input_do_not_disturb_the_protocol(capfd: pytest.CaptureFixture[str]) -> None:
+async def test_print_and_input_do_not_corrupt_protocol(capfd: pytest.CaptureFixture[str]) -> None:
     async with ProcessPool(1) as pool:
         assert await value(pool, "noisy") == "nothing to read"
         assert await value(pool, "add", a=1) == 3
@@ -160,15 +160,13 @@ async def test_print_and_input_do_not_disturb_the_protocol(capfd: pytest.Capture
 
 
 @both_loops
-async def test_arguments_and_results_may_have_a_mebibyte() -> None:
+async def test_one_mebibyte_arguments_and_results_are_supported() -> None:
     text = "x" * (1 << 20)
     async with ProcessPool(1) as pool:
         assert await value(pool, "echo", text=text) == text
 
 
-async def test_a_child_can_import_the_same_modules_as_its_parent(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_child_can_import_same_modules_as_parent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "only_here.py").write_text(
         "import os\nfrom fogactors.tasks.task import task\n"
         "@task(process=True)\ndef path() -> str | None: return os.environ.get('PYTHONPATH')\n"
@@ -182,7 +180,7 @@ async def test_a_child_can_import_the_same_modules_as_its_parent(
         assert await pool.run("only_here", "only_here.path", b"{}", timeout=5) == Done(b'"/mine"')
 
 
-async def test_a_slow_import_does_not_use_up_the_time_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_import_does_not_count_toward_time_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     source = "import time; time.sleep({})\nfrom fogactors.tasks.task import task\n"
     source += "@task(process=True)\ndef one() -> int: return 1\n"
     (tmp_path / "slow_to_import.py").write_text(source.format(0.6))
@@ -195,7 +193,7 @@ async def test_a_slow_import_does_not_use_up_the_time_limit(tmp_path: Path, monk
             await pool.run("never_imported", "never_imported.one", b"{}", timeout=30)
 
 
-# -- deaths
+# -- crashes
 
 
 @both_loops
@@ -203,7 +201,7 @@ async def test_a_slow_import_does_not_use_up_the_time_limit(tmp_path: Path, monk
     ("how", "end"),
     [("exit", 9), ("kill", "SIGKILL"), ("segfault", "SIGSEGV"), ("close", 1)],
 )
-async def test_a_crash_names_its_cause_and_the_next_task_gets_a_new_process(how: str, end: str) -> None:
+async def test_crash_reports_cause_and_process_is_replaced(how: str, end: str) -> None:
     async with ProcessPool(1) as pool:
         before = await value(pool, "pid")
         with raises(ChildCrashed, end):
@@ -212,20 +210,20 @@ async def test_a_crash_names_its_cause_and_the_next_task_gets_a_new_process(how:
 
 
 @both_loops
-async def test_a_forked_process_does_not_hide_a_crash() -> None:
+async def test_forked_process_does_not_hide_crash() -> None:
     async with ProcessPool(1) as pool:
         with anyio.fail_after(10), raises(ChildCrashed, 7):
             await run(pool, "fork_and_die")
 
 
-async def test_a_forked_process_cannot_answer_for_the_task() -> None:
+async def test_forked_process_cannot_reply_for_task() -> None:
     async with ProcessPool(1) as pool:
         assert await value(pool, "fork_and_return") == pool.pids()[0]
         assert await value(pool, "add", a=1) == 3
 
 
 @both_loops
-async def test_a_process_killed_during_a_task_is_a_crash(tmp_path: Path) -> None:
+async def test_process_killed_during_task_counts_as_crash(tmp_path: Path) -> None:
     note = tmp_path / "note"
     async with ProcessPool(1) as pool, anyio.create_task_group() as group:
 
@@ -239,7 +237,7 @@ async def test_a_process_killed_during_a_task_is_a_crash(tmp_path: Path) -> None
 
 
 @both_loops
-async def test_a_process_killed_while_idle_fails_no_task() -> None:
+async def test_process_killed_while_idle_fails_no_task() -> None:
     async with ProcessPool(1) as pool:
         before = await value(pool, "pid")
         os.kill(before, signal.SIGKILL)
@@ -248,7 +246,7 @@ async def test_a_process_killed_while_idle_fails_no_task() -> None:
 
 
 @both_loops
-async def test_a_time_limit_kills_the_task_and_its_programs(tmp_path: Path) -> None:
+async def test_time_limit_kills_task_and_subprocesses(tmp_path: Path) -> None:
     note = tmp_path / "note"
     async with ProcessPool(1) as pool:
         with raises(TimeLimitExceeded, 1):
@@ -260,7 +258,7 @@ async def test_a_time_limit_kills_the_task_and_its_programs(tmp_path: Path) -> N
 
 
 @both_loops
-async def test_a_cancel_kills_the_task_and_its_programs(tmp_path: Path) -> None:
+async def test_cancel_kills_task_and_subprocesses(tmp_path: Path) -> None:
     note = tmp_path / "note"
     async with ProcessPool(1) as pool:
         async with anyio.create_task_group() as group:
@@ -274,7 +272,7 @@ async def test_a_cancel_kills_the_task_and_its_programs(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the parent-death signal is Linux's")
-async def test_children_end_with_a_killed_parent(tmp_path: Path) -> None:
+async def test_children_exit_when_parent_is_killed(tmp_path: Path) -> None:
     note = tmp_path / "note"
     args = msgspec.json.encode({"note": note.as_posix()})
     script = (
@@ -293,7 +291,7 @@ async def test_children_end_with_a_killed_parent(tmp_path: Path) -> None:
 
 
 @both_loops
-async def test_a_process_that_does_not_start_raises(
+async def test_process_startup_failure_raises(
     capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PYTHONMALLOC", "nonsense")
@@ -308,7 +306,7 @@ async def test_a_process_that_does_not_start_raises(
 
 
 @both_loops
-async def test_the_pool_never_exceeds_its_size(tmp_path: Path) -> None:
+async def test_pool_never_exceeds_its_size(tmp_path: Path) -> None:
     seen: list[int] = []
     async with ProcessPool(2) as pool:
 
@@ -323,14 +321,14 @@ async def test_the_pool_never_exceeds_its_size(tmp_path: Path) -> None:
     assert max(seen) == 2
 
 
-async def test_a_process_is_replaced_after_its_number_of_jobs() -> None:
+async def test_process_is_replaced_after_job_limit() -> None:
     async with ProcessPool(1, recycle_after=2) as pool:
         a, b, c, d, e = [await value(pool, "pid") for _ in range(5)]
     assert a == b != c == d != e
 
 
 @both_loops
-async def test_close_leaves_no_process_and_no_descriptor(tmp_path: Path) -> None:
+async def test_close_leaks_no_processes_or_descriptors(tmp_path: Path) -> None:
 
     async def use(note: Path) -> None:
         async with ProcessPool(2, timings=Timings(process_exit_s=0.3)) as pool, anyio.create_task_group() as group:
@@ -350,7 +348,7 @@ async def test_close_leaves_no_process_and_no_descriptor(tmp_path: Path) -> None
             with pytest.raises(TaskError, match="closed"):
                 await run(pool, "add", a=1)
 
-    await use(tmp_path / "first")  # the loop opens some of its own the first time
+    await use(tmp_path / "first")  # The event loop opens some descriptors on first use.
     before = open_descriptors()
     await use(tmp_path / "second")
     assert open_descriptors() == before

@@ -1,4 +1,4 @@
-"""Due times, against an oracle that wakes up each minute as Debian's cron does."""
+"""Compare due times with an oracle that wakes up every minute, like Debian's cron."""
 
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise, takewhile
@@ -38,7 +38,7 @@ LINES = {
 
 
 def debians_cron(line: str, zone: ZoneInfo, start: datetime, end: datetime) -> list[datetime]:
-    """Return the runs by the main loop of cron.c: fixed times follow a virtual clock that never jumps or goes back."""
+    """Return the run times using the main loop of cron.c, in which fixed times follow a clock that never jumps."""
     is_wild = any(field.startswith("*") for field in line.split()[:2])
     virtual, now, runs = start.astimezone(zone).replace(tzinfo=None), start, []
     while (now := now + MINUTE) <= end:
@@ -52,7 +52,7 @@ def debians_cron(line: str, zone: ZoneInfo, start: datetime, end: datetime) -> l
 
 @pytest.mark.parametrize("change", [0, 1])
 @pytest.mark.parametrize("name", ZONES)
-def test_due_times_around_a_change_of_the_clocks_are_those_of_debians_cron(name, change):
+def test_due_times_match_debian_cron_across_dst_changes(name, change):
     zone, hours = ZoneInfo(name), [NEW_YEAR + timedelta(hours=hour) for hour in range(366 * 24)]
     at = [b for a, b in pairwise(hours) if a.astimezone(zone).utcoffset() != b.astimezone(zone).utcoffset()][change]
     for line in LINES:
@@ -63,13 +63,13 @@ def test_due_times_around_a_change_of_the_clocks_are_those_of_debians_cron(name,
                 assert next_due(timing, start) == due, f"{line} after {start}"
 
 
-def test_an_interval_does_not_depend_on_its_start():
+def test_interval_is_independent_of_start_time():
     assert {next_due(Timing(every_s=300), NEW_YEAR + each * MINUTE) for each in (0, 1, 4.99)} == {NEW_YEAR + 5 * MINUTE}
 
 
 @pytest.mark.parametrize(
     ("timing", "total"), [(Timing(every_s=60), 5_256_001), (Timing(cron="* * * * *"), COUNT_LIMIT)]
 )
-def test_the_latest_due_times_of_ten_years_are_found(timing, total):
+def test_latest_due_times_are_found_after_ten_year_gap(timing, total):
     now = NEW_YEAR + 3650 * DAY
     assert due_since(timing, NEW_YEAR, now, 2) == ([now - MINUTE, now], total)
