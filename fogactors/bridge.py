@@ -1,4 +1,4 @@
-"""Calls into an event loop that runs in another thread.
+"""Helpers for calling async functions in an event loop that runs in another thread.
 
 anyio's `BlockingPortal` is not enough: it must be entered in the target loop, and starting a call blocks without a
 timeout while that loop is blocked.
@@ -22,15 +22,16 @@ LOOP_STOPPED: Final = "the event loop has stopped; the call may have been execut
 
 
 class LoopCall(Generic[T]):
-    """A call of an async function in another thread's event loop, with a copy of the caller's context.
+    """An async function call that runs in another thread's event loop, with a copy of the caller's context.
 
     Args:
         loop: The event loop.
         function: The function to call.
-        args: Its arguments.
+        args: The function's positional arguments.
 
     Attributes:
-        future: The outcome. Do not cancel it while the loop runs, because that ignores shields; use `cancel`.
+        future: The future that holds the call's result. While the loop is running, use `cancel` instead of cancelling
+            this future directly, which would interrupt shielded blocks.
 
     Raises:
         BusUnavailable: The loop is closed.
@@ -63,7 +64,7 @@ class LoopCall(Generic[T]):
             start_timeout: Seconds to wait for the loop to start the call.
 
         Raises:
-            ConfigError: The call did not start in time, and never will.
+            ConfigError: The call did not start within `start_timeout` and will not be run.
             TimeoutError: The call did not finish in time.
             BusUnavailable: The loop has stopped.
         """
@@ -78,7 +79,7 @@ class LoopCall(Generic[T]):
             self.cancel()
 
     async def wait(self, *, start_timeout: float | None = None) -> T:
-        """Wait for the result in another event loop. See `result` for `start_timeout`."""
+        """Await the result from another event loop. See `result` for the meaning of `start_timeout`."""
         try:
             if start_timeout is not None:
                 with self._starting():
@@ -108,7 +109,7 @@ class LoopCall(Generic[T]):
 
 
 def in_event_loop() -> bool:
-    """Return whether an event loop runs in this thread."""
+    """Return whether an event loop is running in this thread."""
     try:
         asyncio.get_running_loop()
     except RuntimeError:

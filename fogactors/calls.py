@@ -34,7 +34,7 @@ T = TypeVar("T")
 
 
 BAD_VALUE: Final = (TypeError, ValueError, OverflowError, RecursionError)
-"""The exceptions raised when a value cannot be encoded or decoded. msgspec errors and lone surrogates raise
+"""The exceptions raised when a value cannot be encoded or decoded. For example, invalid data and lone surrogates raise
 `ValueError`, and a list that contains itself raises `RecursionError`."""
 
 JSON_TYPES: Final = (
@@ -63,12 +63,12 @@ def to_json(value: Any) -> bytes:
 
 
 def from_json(raw: Raw | bytes, kind: Any = Any) -> Any:
-    """Decode JSON as any type that `to_json` supports. Raises `BAD_VALUE`."""
+    """Decode JSON into `kind`, which can be any type that `to_json` supports. Raises `BAD_VALUE` on invalid input."""
     return msgspec.json.decode(raw, type=kind, dec_hook=_from_wire)
 
 
 def is_json(raw: Raw | bytes, kind: Any = Any) -> bool:
-    """Return whether bytes can be decoded as a type, by default as any JSON value."""
+    """Return whether `raw` is valid JSON that matches the type `kind`. By default, any JSON value matches."""
     try:
         from_json(raw, kind)
     except BAD_VALUE:
@@ -103,7 +103,7 @@ def _canonical(value: Any) -> Any:
 
 
 def reason(error: BaseException) -> str:
-    """Return a single line of bounded length that explains why a value could not be encoded or decoded."""
+    """Return a short, single-line explanation of why a value could not be encoded or decoded."""
     if isinstance(error, RecursionError):
         return "the value is nested too deeply or contains itself"
     return " ".join(_text(error).split())
@@ -137,7 +137,7 @@ def _from_wire(kind: type[Any], value: Any) -> Any:
 
 @lru_cache(maxsize=1024)
 def _validation_options(model: Any) -> dict[str, bool]:
-    """Accept field names as well as aliases, because models are encoded by name. This requires pydantic 2.11."""
+    """Return the options that make pydantic 2.11+ accept field names as well as aliases, since we encode by name."""
     return {"by_name": True} if "by_name" in inspect.signature(model.model_validate_json).parameters else {}
 
 
@@ -157,7 +157,7 @@ def _find_nan(value: Any) -> str | None:
     with suppress(OverflowError):  # MessagePack does not support integers wider than 64 bits.
         if not _MAYBE_NAN.search(_pack(value)):
             return None
-    # A `Raw` is already JSON, and `to_builtins` does not support it.
+    # Skip `Raw` values, which are already encoded as JSON and which `to_builtins` does not support.
     plain = msgspec.to_builtins(value, enc_hook=lambda each: None if isinstance(each, Raw) else _to_wire(each))
     return _nan_path(plain)
 
@@ -235,7 +235,7 @@ class Function:
         self._globals: dict[str, Any] = getattr(inner, "__globals__", None) or vars(module or object)
 
     def pop_injected(self, kind: type[T]) -> dict[str, T]:
-        """Remove the injected parameters, whose default is an instance of `kind`, and return their defaults by name."""
+        """Remove the parameters whose default is an instance of `kind`, and return those defaults keyed by name."""
         taken = {name: each.default for name, each in self.parameters.items() if isinstance(each.default, kind)}
         self.parameters = {name: each for name, each in self.parameters.items() if name not in taken}
         return taken
@@ -256,7 +256,7 @@ class Function:
         return typing.get_type_hints(holder, self._globals, include_extras=True)["it"]
 
     def typed(self, what: str, hint: Any) -> Any:
-        """Return the type to decode a value as, given its type hint. `what` describes the value in errors.
+        """Return the decoding type for a type hint. `what` describes the value in error messages.
 
         Raises:
             ConfigError: The type is not JSON serializable.
@@ -280,7 +280,8 @@ class Function:
             data_type: The payload type. Defaults to `X` if the parameter is annotated as `envelope[X]`.
 
         Raises:
-            ConfigError: The function does not take one such argument, or the type is not JSON serializable.
+            ConfigError: The function does not take exactly one `envelope` argument, or the payload type is not JSON
+                serializable.
         """
         kind = envelope.__name__
         try:
@@ -348,7 +349,7 @@ class Decoder:
     def encode_result(self, value: Any) -> bytes:
         """Encode a return value that this decoder will read.
 
-        A function without a return annotation returns plain JSON, whose type the reader chooses.
+        If the function has no return annotation, the value is encoded as plain JSON and the reader chooses its type.
 
         Raises:
             BAD_VALUE: The value is not JSON serializable, or would change when decoded.
@@ -374,14 +375,14 @@ class Decoder:
 
 
 class Parameter(NamedTuple):
-    """A parameter that callers supply, and the type that it is decoded as."""
+    """A caller-supplied parameter and the type used to decode its value."""
 
     type: Any
     is_required: bool
 
 
 class Arguments:
-    """A type-checking codec between a function's arguments and a JSON object keyed by parameter name.
+    """A codec that type-checks a function's arguments and converts them to and from a JSON object keyed by name.
 
     The object is a msgspec struct built from the signature, so a call costs one encode and one decode in C. Omitted
     arguments are not encoded, so the process that runs the function applies its own defaults.
@@ -411,7 +412,7 @@ class Arguments:
         self._decoder = Decoder(function, self._build)
 
     def ready(self) -> type[Struct]:
-        """Resolve the parameter types now. Raises `ConfigError`, like `Decoder.ready`."""
+        """Resolve the parameter types immediately. Raises `ConfigError` in the same cases as `Decoder.ready`."""
         return self._decoder.ready()
 
     def encode(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Raw:
@@ -520,11 +521,11 @@ def _unsupported_type(node: object, seen: set[int] | None = None) -> type[Any] |
 
 MESSAGE_LIMIT: Final = 4_000
 TRACEBACK_LIMIT: Final = 16_000
-# Limits in characters. An exception that quotes its input must not fill the store or create an oversized dead letter.
+# These limits, in characters, keep a long error message from filling the store or creating an oversized dead letter.
 
 
 def error_info(error: BaseException) -> ErrorInfo:
-    """Convert an exception to a bounded, encodable `ErrorInfo`, even if the exception's own methods raise.
+    """Convert an exception to a size-limited, serializable `ErrorInfo`, even if the exception's own methods raise.
 
     The traceback starts at the first frame of user code. A fogactors error that did not pass through user code has no
     traceback, unless it is a `StrayCancellation`.
@@ -535,7 +536,7 @@ def error_info(error: BaseException) -> ErrorInfo:
 
 
 def release_locals(error: BaseException) -> None:
-    """Clear the local variables of the finished frames of an exception, including chained and grouped exceptions.
+    """Clear the local variables in an exception's finished frames, including those of chained and grouped exceptions.
 
     A frame that refers to its own exception, for example through a future, forms a reference cycle that would keep
     all these variables alive until the next garbage collection. The tracebacks can still be formatted afterward.
@@ -552,8 +553,8 @@ def release_locals(error: BaseException) -> None:
         if isinstance(current, BaseExceptionGroup):
             pending += cast("BaseExceptionGroup[BaseException]", current).exceptions
         while trace is not None:
-            # Before Python 3.13, `clear` closes a suspended coroutine, such as a connection's reader that passed the
-            # exception on. The garbage collector tracks only finished frames, so this check skips suspended ones.
+            # Before Python 3.13, `clear` closes a suspended coroutine, such as a connection reader that forwarded the
+            # exception. The garbage collector tracks only finished frames, so this check skips suspended ones.
             if gc.is_tracked(trace.tb_frame):
                 with suppress(RuntimeError):
                     trace.tb_frame.clear()

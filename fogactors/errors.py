@@ -1,6 +1,6 @@
 """The fogactors exception hierarchy.
 
-As in procrastinate, the first line of a class's docstring is its default message. An error message is a single line
+As in the Procrastinate library, the first line of a class docstring is the default message. A message is a single line
 that states what failed and how to fix it. `Stop`, `Retry` and `Skip` are control flow rather than errors, so they are
 defined alongside the code that handles them.
 """
@@ -15,15 +15,15 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 ErrorCode = Literal[
-    "deadlock",  # The call would block the event loop or the handler that it waits for.
+    "deadlock",  # The call would block the event loop or handler that must complete it.
     "dropped",  # A full mailbox discarded a message that it had accepted.
     "duplicate",  # The object is already registered, open or running.
-    "expired",  # The dead letter has exceeded the stream's retention.
-    "in_use",  # Another process uses the data directory.
+    "expired",  # The dead letter is older than the stream's retention period.
+    "in_use",  # The data directory is in use by another process.
     "invalid_name",  # The name, type or pattern is malformed.
     "no_consumer",  # The service has a queue, but no server is running.
     "no_queue",  # The service has no queue.
-    "replaced",  # The dead letter stream was deleted and created again.
+    "replaced",  # The dead-letter stream was deleted and recreated.
 ]
 
 
@@ -37,7 +37,7 @@ class FogError(Exception):
         code: The value of the `code` attribute.
 
     Attributes:
-        code: A stable identifier of the cause, if the error's type covers several causes; otherwise `None`.
+        code: A stable identifier for the specific cause if the error class covers several causes, otherwise `None`.
     """
 
     def __init__(self, message: str | None = None, *, code: ErrorCode | None = None) -> None:
@@ -51,7 +51,7 @@ class FogError(Exception):
 class ConfigError(FogError):
     """The configuration is invalid.
 
-    The `fogactors` command exits with code 2 on this error.
+    This error makes the `fogactors` command exit with code 2.
 
     Attributes:
         key: The dotted name of the invalid setting, if known.
@@ -209,7 +209,7 @@ class LeaseLost(StoreError):
     """The lease has expired or is held by another owner."""
 
 
-# -- the wire
+# -- message encoding
 
 
 class WireError(FogError):

@@ -2,8 +2,8 @@
 
 The database uses WAL mode and has a single writer thread. All changes from one event loop iteration are committed in
 one transaction, and changes that arrive during a commit are batched into the next (group commit), so writing many
-messages costs little more than writing one. Each transaction is atomic across a crash. The writer thread also reads
-back the messages of long queues, which are not kept in memory.
+messages costs little more than writing one. Transactions are atomic, even if the process crashes. Long queues are not
+kept in memory, so the writer thread also loads their messages from disk when they are needed.
 """
 
 from __future__ import annotations
@@ -41,12 +41,12 @@ RETRY_S: Final = 1.0
 CLOSE_S: Final = 10.0
 """Seconds allowed for the final transactions at shutdown."""
 FREED_PAGES: Final = 200
-"""The number of pages returned to the file system at a time while the journal is idle."""
+"""The number of free pages to release to the file system in each vacuum step while the journal is idle."""
 READ_BYTES: Final = 4 * 1024 * 1024
-"""The size limit of a read request, which stops once its messages total this many bytes."""
+"""The size limit for a read request, in bytes. Reading stops once the messages reach this total size."""
 
 DEFAULT_PRIORITY: Final = 4
-"""The priority of a message that does not specify one."""
+"""The priority used for messages that do not specify one."""
 
 _SCHEMA: Final = f"""
 PRAGMA auto_vacuum = INCREMENTAL;
@@ -63,7 +63,7 @@ CREATE TABLE entries (
 COMMIT;
 """
 _HISTORY: Final = "CREATE TABLE IF NOT EXISTS history (position INTEGER PRIMARY KEY, chunk BLOB NOT NULL)"
-"""History uses a separate table because large values would slow down `entries`. Older versions ignore it."""
+"""The history table. It is separate because large values would slow down `entries`. Older versions ignore it."""
 _MESSAGE: Final = (
     "SELECT id, queue, seq, expires, record, priority, returns FROM messages LEFT JOIN delivered USING (id)"
 )
@@ -93,7 +93,7 @@ ReadCallback = Callable[[int, Sequence[SavedMessage]], None]
 
 @dataclass(slots=True)
 class _Changes:
-    """The changes from one event loop iteration."""
+    """The changes made during one event loop iteration."""
 
     saved: asyncio.Future[str]
     added: list[tuple[int, str, int, float | None, bytes, int]] = field(default_factory=list[Any])
@@ -114,18 +114,19 @@ class _Read:
 
 
 class Journal:
-    """The journal of one process. Call its methods from the event loop; they do not block unless noted.
+    """A process's on-disk journal. Call its methods from the event loop; they do not block unless noted.
 
     Attributes:
         needs_upgrade: Whether the store entries use the format of an earlier version.
         waiting: The IDs of the undelivered messages found at startup, in arrival order, keyed by queue and priority.
             A single reader consumes and clears this mapping.
-        returned: The messages that were delivered but not settled. The same reader consumes them.
+        returned: The messages that were delivered but never acknowledged or rejected. They are consumed by the same
+            reader as `waiting`.
         last_id: The highest message ID.
         entries: The other entries found at startup, as (Unix expiration time, value) pairs keyed by kind and key.
         set_aside: The new path of a corrupt database that was renamed at startup, if any.
-        last_error: The error of the last transaction, or an empty string. A failed transaction is retried until it
-            succeeds.
+        last_error: The error message from the last transaction, or an empty string if it succeeded. A failed
+            transaction is retried until it succeeds.
     """
 
     def __init__(self, connection: sqlite3.Connection, path: Path) -> None:
@@ -234,17 +235,17 @@ class Journal:
         self._now().entries[kind, key] = None
 
     def mark_upgraded(self, convert_chunk: Callable[[bytes], bytes]) -> None:
-        """Convert all chunks and set the current version, atomically with the other changes of this loop iteration."""
+        """Convert all history chunks and update the schema version in the same transaction as the pending changes."""
         self._now().upgrade_chunk = convert_chunk
         self.needs_upgrade = False
 
     async def saved(self) -> str:
-        """Wait for all changes so far to be committed. Return the error message, or an empty string on success."""
+        """Wait for all pending changes to be committed. Return the error message, or an empty string on success."""
         waits = self._last if self._changes is None else self._changes.saved
         return self.last_error if waits.done() else await asyncio.shield(waits)
 
     def on_saved(self, callback: Any) -> None:
-        """Call `callback` with the result of `saved` once all changes so far are committed or have failed."""
+        """Call `callback` once the pending changes are committed or fail, passing the value that `saved` returns."""
         waits = self._last if self._changes is None else self._changes.saved
         if waits.done():  # The future may hold an error that has since been resolved.
             self._loop.call_soon(callback, self.last_error)
@@ -266,7 +267,7 @@ class Journal:
     # -- task history, which is not kept in memory
 
     def put_chunk(self, position: int, chunk: bytes | None) -> None:
-        """Save a chunk of the history; `None` deletes it."""
+        """Save a chunk of the task history, or delete it if `chunk` is `None`."""
         self._now().chunks[position] = chunk
 
     def chunk_sizes(self) -> Iterator[tuple[int, int]]:
@@ -277,7 +278,7 @@ class Journal:
         """Return a saved chunk. This blocks for one indexed read, but does not wait for a commit in progress."""
         return self._reader.execute("SELECT chunk FROM history WHERE position = ?", (position,)).fetchall()[0][0]
 
-    # -- the thread
+    # -- the writer thread
 
     def _work(self) -> None:
         """Write changes and read messages until `None` is received and all changes are committed."""
@@ -445,7 +446,7 @@ def _lock(folder: Path) -> Any:
 
 
 def _open(path: Path, sync: str) -> tuple[sqlite3.Connection, Path | None]:
-    """Open or create the database. If it is corrupt, rename it, create a new one, and return the renamed path too."""
+    """Open or create the database. A corrupt file is renamed and replaced, and its new path is also returned."""
     try:
         return _connect(path, sync), None
     except sqlite3.DatabaseError as error:

@@ -1,8 +1,9 @@
 """A TCP listener that limits the number, input size and lifetime of unauthenticated connections.
 
-A connection is *pending* until its protocol reports a login. Rejecting new connections at the limit would let idle ones
-lock everyone out, and always evicting old ones would break a burst of legitimate clients. So new connections wait in
-the kernel's backlog, where they use no file descriptor, until a pending one logs in or exceeds its grace period.
+A connection is *pending* until its client has logged in. Rejecting new connections at the limit would let idle ones
+lock everyone out, and always evicting old ones would disconnect legitimate clients during a burst. Instead, new
+connections wait in the kernel's backlog, where they need no file descriptor, until a pending connection logs in or
+exceeds its grace period.
 """
 
 from __future__ import annotations
@@ -23,17 +24,20 @@ from fogactors.timings import DEFAULT_TIMINGS, Timings
 
 MAX_PENDING: Final = 128
 FLOOD_GRACE_S: Final = 0.1
-"""The grace period right after an eviction. It is short, so that a flood drains from the backlog quickly."""
+"""The login grace period after a recent eviction. It is short so that a connection flood clears quickly."""
 RETRY_S: Final = 0.01
 GRACE_WAITS: Final = 8
-"""The minimum number of `RETRY_S` waits in a grace period, because clients cannot log in while the loop is blocked."""
+"""The minimum number of `RETRY_S` sleeps before a connection can be evicted.
+
+Elapsed time alone is not a fair measure, because clients cannot log in while the event loop is blocked.
+"""
 ACCEPT_BATCH: Final = 16
-"""Connections accepted per iteration of the event loop."""
+"""The maximum number of connections to accept per event loop iteration."""
 
 ProtocolFactory = Callable[[Callable[[], None]], asyncio.Protocol]
 """A factory for a connection's protocol. The protocol invokes the given callback once its client has logged in."""
 Alternatives = Mapping[bytes, ProtocolFactory]
-"""Additional protocols on the same port, keyed by the first byte that their clients send."""
+"""Factories for additional protocols on the same port, keyed by the first byte that the client sends."""
 
 
 def bind(host: str, port: int) -> socket.socket:
@@ -57,14 +61,15 @@ class Listener:
 
     Args:
         factory: Creates the protocol for each connection.
-        max_bytes: The maximum number of bytes that a protocol receives before the login. Further input is deferred.
+        max_bytes: The maximum number of bytes passed to a protocol before login. Further input is held until then.
         ssl: The TLS context, or `None` for plain TCP.
-        alternatives: The protocols that replace the default one, depending on a connection's first byte.
+        alternatives: Protocols to use instead of the default, selected by the first byte that the client sends.
         max_pending: The maximum number of unauthenticated connections.
         timings: Provides the login timeout and grace period.
 
     Attributes:
-        pending: The unauthenticated connections, oldest first, each with the time and wait count when it was accepted.
+        pending: The unauthenticated connections, oldest first. Each maps to the time at which it was accepted and the
+            number of `RETRY_S` sleeps that the listener had performed by then.
     """
 
     def __init__(
@@ -96,7 +101,7 @@ class Listener:
         Args:
             sock: A listening socket. The caller must close it and the authenticated connections.
         """
-        task = asyncio.create_task(self._run(sock))  # A task group would wrap the exceptions of the block.
+        task = asyncio.create_task(self._run(sock))  # A task group would wrap exceptions raised in the block.
         try:
             yield
         finally:
@@ -144,7 +149,7 @@ class Listener:
 
 
 class _Connection(asyncio.Protocol):
-    """A wrapper that enforces the deadline and the byte budget on a protocol until it reports a login."""
+    """A protocol wrapper that enforces the login timeout and the input size limit until the client has logged in."""
 
     def __init__(self, listener: Listener, sock: socket.socket, host: str) -> None:
         self.host = host

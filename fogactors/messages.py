@@ -21,17 +21,17 @@ import msgspec
 from msgspec import Meta, Raw, Struct, field
 
 UTC = Annotated[datetime, Meta(tz=True)]
-"""A timezone-aware time, encoded in UTC. Times outside the years 1 to 9999 in UTC are rejected."""
+"""A timezone-aware datetime, encoded in UTC. Values whose UTC year is outside the range 1 to 9999 are rejected."""
 
 Text = Annotated[str, Meta(max_length=1000)]
 """A name or ID. Its length in characters is limited because it appears in keys, log lines and dead letters. For
 example, a 1 MB name would create a dead letter that is too large to publish."""
 
 DeadLetterId = Annotated[str, Meta(max_length=1300)]
-"""A message ID. For an event, the queue name of its subscriber group is appended."""
+"""A dead letter's ID: the message ID, followed by the subscriber group's queue name if the message is an event."""
 
 Count = Annotated[int, Meta(ge=0, le=2**53)]
-"""An integer that a double represents exactly, since Redis scripts and some other languages use doubles."""
+"""An integer small enough to be stored exactly in a double, which Redis scripts and some languages use for numbers."""
 
 AttemptCount = Annotated[int, Meta(ge=0, le=1_000_000_000)]
 """A number of attempts, publishes or replays. The limit ensures that sums of these values fit in a `Count`."""
@@ -43,14 +43,14 @@ Number = Annotated[float, Meta(ge=-1e12, le=1e12)]
 """A finite number. This excludes NaN, which MessagePack can encode and which makes every comparison false."""
 
 Seconds = Annotated[float, Meta(ge=0, le=1e9)]
-"""A duration that can safely be added to a timestamp: up to 31 years."""
+"""A duration in seconds, limited to about 31 years so that it can safely be added to a timestamp."""
 
 Priority = Literal["high", "normal", "low"]
 PRIORITIES: Final[tuple[Priority, ...]] = ("high", "normal", "low")
 """The priorities, from highest to lowest."""
 
 TaskState = Literal["succeeded", "failed", "cancelled", "expired", "worker_lost"]
-"""The five terminal states. Every task reaches exactly one of them, which is recorded once."""
+"""The five terminal task states. Every task ends in exactly one of them, and its state is recorded only once."""
 
 Reason = Literal[
     "failed",  # The task raised an exception and has no attempts left.
@@ -58,7 +58,7 @@ Reason = Literal[
     "memory_limit",  # The task exceeded its memory limit.
     "expired",  # The deadline passed before the task started.
     "worker_lost",  # The task's worker crashed too many times.
-    "unknown_task",  # No worker has a task with this name.
+    "unknown_task",  # No worker has registered a task with this name.
     "bad_arguments",  # The arguments do not match the signature.
     "malformed",  # The message could not be decoded.
     "rejected",  # A consumer rejected the message without requeuing it.
@@ -93,16 +93,17 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
     Attributes:
         id: The task ID. `fogactors.Submitter` uses `<submitter>-<n>`, and third-party clients choose their own.
         level: The numeric priority, from 0 to 10, in a user-defined queue.
-        cpu: The CPU cores for one attempt. Defaults to the tier's share.
-        memory_mb: The memory for one attempt, in MiB. Defaults to the tier's share.
+        cpu: The number of CPU cores to reserve for each attempt. Defaults to the tier's per-task share.
+        memory_mb: The memory to reserve for each attempt, in MiB. Defaults to the tier's per-task share.
         attempt: The attempt number, starting at 1. It counts the failed runs and the current run.
         hops: The number of times the task was republished.
         generation: The number of times the task was replayed from a dead letter.
-        crashes: The number of workers that crashed during this attempt before the last republish. The store counts
-            later crashes.
+        crashes: The number of worker crashes during this attempt, as of the last time the task was republished. Later
+            crashes are counted in the store.
         unknown_s: Seconds that the task has waited in delay queues for an executor that can accept it.
         not_before: The earliest start time, according to the store's clock.
-        wait_s: Seconds from this publish until the task may start, for consumers that do not know the store's time.
+        wait_s: Seconds between publishing and the earliest start time, for consumers that cannot read the store's
+            clock.
         deadline: The latest start time, according to the store's clock.
         due: The due time, if a schedule submitted the task.
         time_limit: The time limit for one attempt, in seconds.
@@ -193,7 +194,7 @@ class EventMessage(Struct, kw_only=True, omit_defaults=True):
 
 
 class DeadLetter(Struct, kw_only=True, omit_defaults=True):
-    """A message that failed permanently, and the reason. A task has one dead letter per generation.
+    """A permanently failed message and the reason for the failure. A task has one dead letter per generation.
 
     Attributes:
         body: The original message body (base64 in JSON), even if it cannot be decoded.
@@ -221,7 +222,7 @@ class DeadLetter(Struct, kw_only=True, omit_defaults=True):
 
 
 DeadLetterState = Literal["parked", "replayed", "purged"]
-"""The state of a dead letter: stored, published again, or removed from the list."""
+"""The state of a dead letter: stored (`parked`), republished (`replayed`) or removed from the list (`purged`)."""
 
 
 class DeadLetterUpdate(Struct, kw_only=True, omit_defaults=True):
@@ -244,7 +245,7 @@ class DeadLetterUpdate(Struct, kw_only=True, omit_defaults=True):
 
 
 class Heartbeat(Struct, kw_only=True, omit_defaults=True):
-    """The heartbeat of a process.
+    """A periodic message that reports that a process is alive.
 
     Attributes:
         at: The current time, according to the store's clock.
@@ -254,7 +255,8 @@ class Heartbeat(Struct, kw_only=True, omit_defaults=True):
             following ones.
         cpu, memory_mb: The resources available to tasks.
         cpu_used, memory_used_mb: The resources reserved by running tasks.
-        unknown: The names of tasks left for another worker because this one does not recognize their name or signature.
+        unknown: The names of tasks that this worker left for other workers because it does not recognize their name or
+            signature.
     """
 
     schema: str = _schema("beat/1")
@@ -306,13 +308,13 @@ class Histogram(Struct, kw_only=True, omit_defaults=True):
 
 
 class QueueTotals(Struct, kw_only=True, omit_defaults=True):
-    """The tasks of one tier and priority, counted since the process started.
+    """Cumulative task statistics for one tier and priority, since the process started.
 
     Attributes:
-        requeued: The number of tasks that were requeued without using an attempt.
+        requeued: The number of tasks that were requeued without the delivery counting as an attempt.
         crashed: The number of worker processes that crashed while running a task.
-        wait: The time from when a task was ready until it started.
-        run: The duration of each task's last attempt.
+        wait: A histogram of the time between a task becoming ready and starting.
+        run: A histogram of the duration of each task's last attempt.
     """
 
     tier: Text
@@ -327,7 +329,7 @@ class QueueTotals(Struct, kw_only=True, omit_defaults=True):
 
 
 class ProcessTotals(Struct, kw_only=True, omit_defaults=True):
-    """The counters of a process. They are cumulative since startup, so a lost report loses no data.
+    """A process's metric counters. They are cumulative since startup, so no data is lost if a report is dropped.
 
     Attributes:
         id: The process ID.
@@ -397,7 +399,7 @@ class Control(Struct, kw_only=True, omit_defaults=True):
 
 
 class ControlReply(Struct, kw_only=True, omit_defaults=True):
-    """The reply of a role to a command.
+    """A role's reply to a control command.
 
     Attributes:
         id: The ID of the command.

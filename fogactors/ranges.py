@@ -7,7 +7,7 @@ from typing import Annotated, Final
 from msgspec import Meta
 
 YEAR_S: Final = 31_536_000.0
-"""The maximum duration. Event loops reject very distant timers, and a limit catches values given in milliseconds."""
+"""The maximum duration. Event loops reject very long timers, and the limit catches milliseconds given by mistake."""
 
 Seconds = Annotated[float, Meta(gt=0, le=YEAR_S)]
 Delay = Annotated[float, Meta(ge=0, le=YEAR_S)]

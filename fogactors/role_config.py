@@ -1,4 +1,4 @@
-"""The `[heartbeat]` and `[metrics]` tables, defined here because importing `roles` would double CLI startup time."""
+"""The `[heartbeat]` and `[metrics]` settings, defined here because importing `roles` would double CLI startup time."""
 
 from dataclasses import dataclass
 
@@ -25,5 +25,5 @@ class MetricsConfig:
 
     @property
     def silent_s(self) -> float:
-        """Seconds without a report after which a process counts as stopped. Allows for two lost reports."""
+        """Seconds without a report before a process is considered stopped. This tolerates two lost reports."""
         return 3 * (self.interval_s or MetricsConfig().interval_s)

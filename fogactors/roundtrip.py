@@ -1,9 +1,10 @@
 """Detection of values that change when they are encoded as JSON and decoded according to an annotation.
 
-JSON has fewer types than Python, and only the annotation restores the others. Without one, `bytes` arrive as base64
-text and integer keys as strings. The sender therefore decodes its own message and compares it with the original.
+JSON has fewer types than Python, so decoding relies on annotations to restore the original types. Without one, `bytes`
+arrive as base64 text and integer keys as strings. The sender therefore decodes its own message and compares the result
+with the original.
 
-Conversions that the annotation asks for are not changes: a `str` may become a `Path`, and a `dict` a dataclass.
+Conversions requested by the annotation are allowed. For example, a `str` may become a `Path`, and a `dict` a dataclass.
 """
 
 from __future__ import annotations
@@ -33,8 +34,8 @@ class Change(NamedTuple):
 
     Attributes:
         path: The location of the difference.
-        text: The problem and its fix. It names types but not values, which may be secret.
-        is_upcast: Whether only the class is lost, as when an `IntEnum` becomes an `int`.
+        text: A description of the problem and how to fix it. It mentions types but not values, which may be secret.
+        is_upcast: Whether the value is equal but was decoded as a base class, as when an `IntEnum` becomes an `int`.
     """
 
     path: Path
@@ -63,7 +64,7 @@ def check_unchanged(name: str, sent: Any, received: Any, annotation: Any = None)
 
 
 def _is_identical(sent: Any, received: Any) -> bool:
-    """Compare built-in values without a loop in Python. False means that `_changes` must decide."""
+    """Quickly compare built-in values. A false result is inconclusive, so the caller must then run `_changes`."""
     kind = _class_of(sent)
     if kind is not dict and kind is not list:
         return sent is received or (kind in _SCALARS and kind is type(received) and sent == received)
@@ -113,7 +114,7 @@ def _collection_changes(sent: Any, received: Any, path: Path) -> Iterator[Change
 
 
 def _set_changes(sent: Any, received: Any, path: Path) -> Iterator[Change]:
-    """Pair members by equality, because sets have no order."""
+    """Yield the differences between two sets. Members are matched by equality, because sets are unordered."""
     members, classes = {each: each for each in received}, set(map(_class_of, received))
     for index, member in enumerate(sent):
         kind = _class_of(member)
@@ -179,7 +180,7 @@ def _fields(record: Any) -> dict[str, Any]:
 
 
 def _encoded_fields(record: Any) -> dict[Any, Any]:
-    """Return the fields of a record by their names in JSON."""
+    """Return a record's field values, keyed by their JSON names."""
     if not isinstance(record, Struct):
         return _fields(record)
     fields = {field.encode_name: getattr(record, field.name) for field in msgspec.structs.fields(record)}

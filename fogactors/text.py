@@ -1,6 +1,6 @@
 """Escaping of untrusted text for terminals and logs.
 
-Names, errors and values come from messages, heartbeats, headers and file names, so anyone may control them. If printed
+Names, errors and values come from messages, heartbeats, headers and file names, which attackers may control. If printed
 unescaped, they could clear the terminal, set its title, reverse the text direction or forge a log line.
 """
 

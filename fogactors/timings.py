@@ -12,7 +12,7 @@ class Timings:
     """
 
     store_timeout_s: float = 1.0
-    """Timeout of a store call whose caller can continue without the reply."""
+    """Timeout for non-essential store calls, where the caller can continue without a reply."""
     retry_s: float = 1.0
     """Delay before retrying a store call or publish that failed."""
     store_load_s: float = 30.0
@@ -25,39 +25,39 @@ class Timings:
     executor_tick_s: float = 1.0
     """Interval between an executor's periodic checks."""
     limit_poll_s: float = 2.0
-    """Interval at which the first task waiting for a limit polls the store, in case a notification was lost."""
+    """How often the first task blocked by a limit polls the store, in case a notification was lost."""
     step_wait_s: float = 60.0
     """How long `ctx.step` waits for an unavailable store before the attempt fails."""
 
     process_exit_s: float = 2.0
     """How long a child process may take to exit by itself, so that its `atexit` functions run."""
     memory_check_min_s: float = 0.05
-    """Interval between memory checks of a process near its limit. Shorter tasks are never checked."""
+    """Interval between memory checks when a process is near its limit. Tasks shorter than this are never checked."""
     memory_check_max_s: float = 0.25
-    """Interval between memory checks of a process far below its limit."""
+    """Interval between memory checks when a process is far below its limit."""
 
     flow_batch_s: float = 0.5
-    """Age at which a partial batch of steps is submitted, so that a slow generator keeps its flow alive."""
+    """Maximum wait before submitting a partial batch of steps, so that a slow generator's flow is not abandoned."""
     flow_abandoned_s: float = 300.0
-    """Time without a new batch after which an incompletely submitted flow fails."""
+    """How long a partially submitted flow may go without a new batch of steps before it fails."""
     flow_lease_s: float = 10.0
-    """Time after which unconfirmed steps are republished. Must exceed the timeout for publishing them."""
+    """Time after which unconfirmed flow steps are republished. Must be longer than the publish timeout."""
     flow_cache_s: float = 0.1
-    """How long an executor caches whether a flow has finished. A store call costs more than a short step."""
+    """How long an executor caches a flow's completion status. Querying the store takes longer than a short step."""
     flow_repair_s: float = 1.0
-    """Interval between searches for stalled flows."""
+    """Interval between scans for stalled flows."""
 
     index_timeout_s: float = 2.0
-    """Timeout of a call to the dead-letter index, which may apply a whole batch."""
+    """Timeout for a call to the dead-letter index. A single call may apply a whole batch of records."""
     index_poll_s: float = 2.0
-    """Interval between checks of the dead-letter index's position."""
+    """How often the dead-letter indexer checks the stream position saved in the index."""
     index_verify_s: float = 5.0
-    """How long the dead-letter stream may take to deliver the record at that position."""
+    """How long the indexer waits for the record at its saved position before it rewinds the dead-letter stream."""
     index_sweep_s: float = 60.0
     """Interval between purges of expired dead letters."""
 
     supervisor_timeout_s: float = 30.0
-    """Timeout of a request to a session's supervisor, which may be reconnecting."""
+    """Timeout for a request to a session's supervisor, which may be busy reconnecting."""
     loop_call_s: float = 5.0
     """How long a service's event loop may take to start a call from another thread."""
     event_drain_s: float = 10.0
@@ -66,22 +66,22 @@ class Timings:
     login_timeout_s: float = 10.0
     """How long a listener keeps an unauthenticated connection, including its TLS handshake."""
     login_grace_s: float = 1.0
-    """Age at which an unauthenticated connection may be evicted in favor of a new one."""
+    """How long an unauthenticated connection is kept before it can be evicted to make room for a new one."""
 
     cluster_status_s: float = 20.0
-    """Timeout of a `rabbitmqctl` query."""
+    """Timeout for a `rabbitmqctl` query."""
     cluster_poll_s: float = 3.0
     """Interval between status checks while a cluster member is starting or unresponsive."""
     peer_poll_s: float = 5.0
     """Interval at which a node that has not joined the cluster queries its peers."""
     cluster_wait_s: float = 180.0
-    """How long a node without data waits for the store, the master or its peers before it logs why and retries."""
+    """How long an empty node waits for the store, the master or its peers before it logs the reason and retries."""
     slow_boot_s: float = 30.0
-    """How long a node boots before its peers are asked whether it is still a member."""
+    """How long a node may take to boot before its peers are queried to check that it is still a cluster member."""
     quorum_retry_s: float = 10.0
-    """Delay before retrying a failed quorum check, which uses CPU on an already degraded cluster."""
+    """Delay before retrying a failed quorum check. Each check adds CPU load to a cluster that is already degraded."""
     stop_lease_wait_s: float = 30.0
-    """How long a stopping node waits for an unavailable store. A stack deploy restarts Redis with the brokers."""
+    """How long a stopping node waits for the store, since a stack deploy restarts Redis and the brokers together."""
 
 
 DEFAULT_TIMINGS: Final = Timings()

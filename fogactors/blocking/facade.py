@@ -1,4 +1,4 @@
-"""The base of the blocking classes, each of which wraps an asynchronous object that runs in a background thread."""
+"""The base class for the blocking API, which wraps an asynchronous object that runs in a background thread."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from fogactors.core.signals import stopped_by_signals
 from fogactors.errors import ActorError, BusUnavailable, ConfigError, FogError, leaves
 
 EXIT_S: Final = 20.0
-"""The timeout for disconnecting at program exit. It includes the 10 seconds that running handlers have to finish."""
+"""The timeout for disconnecting at program exit, including the 10-second grace period for running handlers."""
 LOOP_STOP_S: Final = 2.0
 POLL_S: Final = 1.0
 """How often a blocked secondary thread checks whether the main thread has exited."""
@@ -52,7 +52,7 @@ def like(
 
 
 class _OpenContext(Generic[A]):
-    """An open asynchronous context manager, which a single task in the event loop both enters and exits."""
+    """An async context manager held open by a dedicated task, so that the same task enters and exits it."""
 
     def __init__(self, loop: LoopThread, opens: AbstractAsyncContextManager[A], owner: object) -> None:
         self.loop = loop
@@ -84,7 +84,7 @@ class _OpenContext(Generic[A]):
         self._call.future.add_done_callback(lambda _: call())
 
     def close(self) -> LoopCall[None]:
-        """Start closing the context, and return the call to wait for. Running handlers can use it until then."""
+        """Start closing the context, and return a call to wait on. Running handlers can use it until it is closed."""
         self.is_closing = True
         with suppress(BusUnavailable):  # If the thread has exited, the connection is already closed.
             self.loop.start(self._set)
@@ -216,7 +216,10 @@ class Facade(Generic[A]):
             self._stop_reason = None
 
     def _serve(self, method: str, start: Callable[[A], Awaitable[Any]], stop: Callable[[A], Awaitable[Any]]) -> None:
-        """Call `start`, block until a signal, `stop()` or a disconnect, then call `stop`. `method` names the caller."""
+        """Call `start`, block until a signal, `stop()` or a disconnect, then call `stop`.
+
+        `method` is the name of the calling method, for error messages.
+        """
         held = self._connected()
         if _within.get() is self:
             raise ConfigError(
@@ -295,7 +298,7 @@ class Facade(Generic[A]):
 
 
 def _wait_for_stop(reasons: SimpleQueue[str]) -> str:
-    """Block until there is a reason to stop, and return it."""
+    """Block until a stop is requested, and return the reason."""
     main = threading.main_thread()
     while True:
         try:
@@ -313,7 +316,7 @@ def _unwrap(error: BaseException) -> BaseException:
 
 _facades: WeakSet[Facade[Any]] = WeakSet()
 _inherited: list[object] = []
-"""Connections inherited from the parent process. They stay referenced so that finalizers do not close its sockets."""
+"""Connections inherited from the parent process, kept alive so that finalizers do not close the parent's sockets."""
 
 
 def _at_exit() -> None:

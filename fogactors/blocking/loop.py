@@ -3,7 +3,7 @@
 The thread sends heartbeats and reconnects while the program's threads block. All objects share one loop, so that they
 use the same `memory://` broker. The first `connect()` starts the loop, which then runs until the process exits.
 
-The thread is a daemon that an `atexit` handler stops, so a program can exit without calling `disconnect()`. anyio's
+It is a daemon thread, stopped by an `atexit` handler, so a program can exit without calling `disconnect()`. anyio's
 `start_blocking_portal` is not used, because it would join the thread without a timeout.
 """
 
@@ -45,10 +45,10 @@ class LoopThread:
         return not self._has_stopped and self.pid == os.getpid() and self._thread.is_alive()
 
     def start(self, function: Callable[..., Awaitable[T]], *args: Any) -> LoopCall[T]:
-        """Start a call that is cancelled if the loop stops.
+        """Start running a function in the loop. The call is cancelled if the loop stops.
 
         Raises:
-            ConfigError: An event loop runs in the calling thread.
+            ConfigError: An event loop is running in the calling thread.
             BusUnavailable: The loop has stopped.
         """
         check_thread()

@@ -42,11 +42,11 @@ T = TypeVar("T")
 
 
 class NoSuchService(errors.NoSuchService, TimeoutError):
-    """A `NoSuchService` that is also a `TimeoutError`, which the older library raised."""
+    """A `NoSuchService` that is also a `TimeoutError`, for compatibility with the older messaging library."""
 
 
 class CallTimeout(errors.CallTimeout, TimeoutError):
-    """A `CallTimeout` that is also a `TimeoutError`, which the older library raised."""
+    """A `CallTimeout` that is also a `TimeoutError`, for compatibility with the older messaging library."""
 
 
 @also_accepts("url", "service", rabbitmq_url="url", queue_name="service")

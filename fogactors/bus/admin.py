@@ -41,10 +41,10 @@ Forward = Callable[[str, Message], Awaitable[None]]
 """A function that publishes a message with a routing key and waits for the confirm."""
 
 _REPLY_CODES: Final = {"ACCESS_REFUSED": 403, "NOT_FOUND": 404, "RESOURCE_LOCKED": 405, "PRECONDITION_FAILED": 406}
-"""Reply codes by the first word of the reply text. aio-pika's channel errors include only the text."""
+"""Maps the first word of a reply text to its reply code, because aio-pika's channel errors include only the text."""
 
-# aio-pika's engine logs the errors that it also raises. The filter drops those records for our connections only, since
-# the application may use aio-pika too. The engine's background tasks inherit the variable.
+# aio-pika's AMQP engine logs errors in addition to raising them. The log filter drops those records only for our
+# connections, since the application may use aio-pika too. The engine's background tasks inherit this context variable.
 _in_operation: Final = ContextVar("in_operation", default=False)
 for _name in ("aiormq.connection", "aiormq.channel"):
     logging.getLogger(_name).addFilter(lambda _: not _in_operation.get())
@@ -71,7 +71,7 @@ class BrokerAdmin:
         Args:
             url: The broker URL, with the same hosts and TLS options as `[bus] url`.
             name: The connection name on the broker's management page.
-            connect_timeout: Seconds to connect, for all hosts together.
+            connect_timeout: The total connection timeout across all hosts, in seconds.
             timeout: Seconds to wait for each reply or confirm.
 
         Raises:
@@ -108,7 +108,7 @@ class BrokerAdmin:
                     await destination.bind(binding.exchange, key, arguments=arguments)
 
     async def check(self, topology: Topology) -> list[str]:
-        """Return one line for each exchange and queue of a topology that does not exist."""
+        """Return a description of each exchange and queue in the topology that is missing from the broker."""
         missing: list[str] = []
         for kind, entities in (("exchange", topology.exchanges), ("queue", topology.queues)):
             for each in entities:
@@ -122,14 +122,14 @@ class BrokerAdmin:
 
     @asynccontextmanager
     async def forwarding_to(self, queue: str) -> AsyncGenerator[Forward]:
-        """Provide a function that publishes to one queue. Concurrent calls publish in the order of the calls.
+        """Yield a function that publishes to one queue. Concurrent calls publish in the order they were made.
 
         Messages pass through a temporary exchange. The default exchange would replace their routing keys, which
         delayed messages need to reach their final queue.
 
         Raises:
             QueueMissing: The queue does not exist.
-            QueueFull, MessageTooLarge, Unroutable: From the function, if the broker rejects a message.
+            QueueFull, MessageTooLarge, Unroutable: Raised by the yielded function if the broker rejects a message.
         """
 
         async def forward(exchange: AbstractExchange, key: str, message: Message) -> None:
@@ -189,7 +189,7 @@ async def _connect(hosts: Hosts, name: str, index: int, timeout: float) -> Abstr
 
 
 def _outgoing(message: Message) -> aio_pika.Message:
-    """Convert a message. The user ID is dropped, because the broker accepts only that of the connection."""
+    """Convert a message for aio-pika. The user ID is dropped, because it must match the connection's user."""
     foreign: dict[str, Any] = message.properties if isinstance(message, WireMessage) else {}
     outgoing = aio_pika.Message(
         message.body,

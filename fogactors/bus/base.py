@@ -114,7 +114,7 @@ class Delivery(Protocol):
         ...
 
     async def ack(self) -> None:
-        """Acknowledge the message. If it is already settled or the channel is closed, only count a stale settle."""
+        """Acknowledge the message. If it is already settled or the channel is closed, only increment a counter."""
         ...
 
     async def reject(self) -> None:
@@ -166,7 +166,7 @@ class QueueInfo:
 
 @dataclass(slots=True)
 class BusStats:
-    """Counters since the bus was created. Reconnecting does not reset them."""
+    """Cumulative counters for a bus. Reconnecting does not reset them."""
 
     published: int = 0
     delivered: int = 0
@@ -184,7 +184,7 @@ class Bus(Protocol):
 
     @property
     def user(self) -> str:
-        """The login name. A user may create queues only under this name; see `fogactors.wire.access.control_queue`."""
+        """The login name, which must be part of any queue name the user creates. See `wire.access.control_queue`."""
         ...
 
     @property
@@ -278,7 +278,7 @@ class Bus(Protocol):
         ...
 
     async def purge(self, queue: str) -> int:
-        """Delete a queue's ready messages and return their number. Raises `QueueMissing`."""
+        """Delete a queue's ready messages and return how many were deleted. Raises `QueueMissing`."""
         ...
 
     async def delete(self, queue: str) -> None:
@@ -294,7 +294,7 @@ class Bus(Protocol):
         ...
 
     async def check(self, topology: Topology) -> list[str]:
-        """Return one line for each exchange and queue that does not exist. AMQP cannot check bindings."""
+        """Return a description of each missing exchange and queue. Bindings cannot be checked over AMQP."""
         ...
 
     async def open_exclusive(
@@ -310,9 +310,9 @@ class Bus(Protocol):
 
 
 def check_publish(exchange: str, key: str, message: Message, max_body: int) -> None:
-    """Reject a message that no bus may publish. Raises `MessageTooLarge` or `AccessRefused`."""
+    """Validate a message before it is published. Raises `MessageTooLarge` or `AccessRefused`."""
     if len(message.body) > max_body:
         text = f"publish to {exchange}, key {key}: the body is {len(message.body)} bytes, over the limit of {max_body}"
         raise MessageTooLarge(f"{text}; publish a reference to the data, or raise [bus] max_body_bytes", unsent=message)
-    if not exchange:  # Write permission on the default exchange is write permission on every queue.
+    if not exchange:  # Write permission on the default exchange would allow publishing to every queue.
         raise AccessRefused(f"publish with key {key}: the default exchange is not allowed", unsent=message)

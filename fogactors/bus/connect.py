@@ -17,13 +17,13 @@ ENVELOPE_BYTES: Final = 65_536
 
 
 def create_bus(url: str, name: str, max_payload: int) -> Bus:
-    """Return a client that is not connected yet.
+    """Create a broker client without connecting it.
 
     Args:
         url: An `amqp://`, `amqps://` or `memory://` URL.
         name: The connection name that the broker shows.
-        max_payload: The size limit of application messages, in bytes. The caller enforces it. The bus accepts more,
-            because a dead letter contains the original message in base64.
+        max_payload: The size limit for application messages, in bytes. The caller enforces it. The bus itself accepts
+            larger messages, because a dead letter contains the original message in base64.
 
     Raises:
         ConfigError: The URL is invalid.

@@ -1,4 +1,4 @@
-"""The base class of the actors that consume commands, reports, dead letters, events and remote calls."""
+"""The base class for actors that consume commands, reports, dead letters, events and remote calls."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ async def retry_publish(bus: Bus, publish: Callable[[], Awaitable[T]], timeout_s
     Consumers use this instead of requeuing a delivery, which would count as a crash and run the handler again.
 
     Raises:
-        BusError: The connection is lost, or the next attempt would start over `timeout_s` seconds after the first
-            failure.
+        BusError: The connection is lost, or the next attempt would start more than `timeout_s` seconds after the
+            first failure.
     """
     delay_s, deadline = FIRST_RETRY_S, math.inf
     while True:

@@ -12,8 +12,8 @@ from fogactors.wire.url import with_quoted_login
 
 _PORTS: Final = {"amqp": 5672, "amqps": 5671}
 _OPTIONS: Final = ("cafile", "capath", "certfile", "keyfile", "no_verify_ssl")
-"""The TLS options that a URL may contain, named as in other AMQP clients. With a `certfile` and no password, the client
-logs in with the certificate. Other common URL options, such as the heartbeat and timeout, are set by fogactors."""
+"""The TLS options that a URL may contain. The names match those of other AMQP clients. With a `certfile` and no
+password, the client logs in with the certificate. fogactors sets other options, such as the heartbeat, itself."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +36,7 @@ class Hosts:
         return f"{self.scheme}://{self.user}@{hosts}/{quote(self.vhost, safe='')}"
 
     def order(self, last_good: int | None, rng: random.Random, *, lost: int | None = None) -> list[int]:
-        """Return the host indexes in the order in which to try them.
+        """Return the host indexes in the order they should be tried.
 
         The host that worked most recently comes first. The others are shuffled, so that the clients of a failed broker
         spread across the remaining ones. The host that was just `lost` comes last: if its machine is down, trying it

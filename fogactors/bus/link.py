@@ -16,7 +16,8 @@ from fogactors.core.scopes import background, move_on_when
 from fogactors.errors import AccessRefused, BusError, BusUnavailable
 
 RECONNECT: Final = Backoff(first_s=0.05, max_s=0.25)
-"""Faster than other restarts: an attempt on a closed port is cheap, and a long delay would extend the outage."""
+"""The reconnection backoff. It is shorter than for other restarts, because connection attempts are cheap and a long
+delay would extend the outage."""
 
 OPEN_TIMEOUT_S: Final = 10.0
 POLL_S: Final = 1.0
@@ -41,7 +42,7 @@ class BusUnblocked(Struct, frozen=True, kw_only=True):
 
 @dataclass(slots=True)
 class LinkState:
-    """The state of a link, which outlives its restarts.
+    """The link state that is preserved across restarts.
 
     Attributes:
         error: The reason why the link is disconnected, or an empty string while it is connected.
@@ -51,7 +52,7 @@ class LinkState:
 
 
 def link_spec(bus: Bus, reconnect: Backoff, state: LinkState | None = None) -> ChildSpec:
-    """Return the specification of a link that reconnects with the `reconnect` backoff.
+    """Return the child specification for a link that reconnects with the given backoff.
 
     After a rejected login, the link uses its supervisor's slower backoff to avoid flooding the broker's log.
     """

@@ -139,11 +139,11 @@ class Management:
         return found
 
     async def queues(self) -> list[dict[str, Any]]:
-        """Return the queues as the broker lists them. Their counts are up to 5 s old."""
+        """Return the queues reported by the management API. Their message counts may be up to 5 s old."""
         return await self._list("queues")
 
     async def samples(self, queue: str, age_s: int, every_s: int) -> dict[str, Any]:
-        """Return a queue with samples of its lengths and counts, newest first. The broker keeps an hour of them."""
+        """Return a queue's details with sampled statistics, newest first. The broker keeps samples for one hour."""
         query = "&".join(f"{what}_age={age_s}&{what}_incr={every_s}" for what in ("lengths", "msg_rates"))
         return await self._call("GET", f"/api/queues/{self._vhost}/{quote(queue, safe='')}?{query}")
 
@@ -264,7 +264,7 @@ def _wanted(topology: Topology, name: str) -> Queue | None:
 
 
 def _operator_differences(queue: Queue, actual: dict[str, Any], policies: list[dict[str, Any]]) -> Iterator[Difference]:
-    """Yield the queue limits that an operator policy lowers or adds. `actual` is the queue as the broker lists it."""
+    """Yield the queue limits that an operator policy lowers or adds. `actual` is the queue's data from the API."""
     if not actual.get("operator_policy"):
         return
     wanted, in_force = policy_definition(queue), actual["effective_policy_definition"]

@@ -1,4 +1,4 @@
-"""The reply queue of a client that sends remote calls or commands."""
+"""The queue on which a client receives replies to its remote calls and commands."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ class ReplyQueue(Generic[R]):
 
     Args:
         bus: The connection.
-        label: A part of the queue's name.
+        label: A label to include in the queue name.
 
     Attributes:
         name: The name of the queue.
-        key: The `reply_to` of requests. It is valid only while the queue is open.
-        pending: The requests by ID. Callers add and remove them; replies to other IDs are dropped.
+        key: The routing key to set as `reply_to` on requests. It is valid only while the queue is open.
+        pending: The pending requests, keyed by ID. Callers add and remove them. Replies with unknown IDs are dropped.
     """
 
     def __init__(self, bus: Bus, label: str) -> None:
@@ -68,7 +68,7 @@ class ReplyQueue(Generic[R]):
             if self.is_open:
                 return
             bus, connection = self._bus, self._bus.stats.connections
-            # The names change because the broker may keep a lost connection, and its queues, for a while.
+            # Use new names for each connection, because the broker may keep a lost connection's queues for a while.
             suffix = f"{self._id}-{connection:x}"
             self.key = reply_key(bus.user, suffix)
             self.name = await bus.open_exclusive(control_queue(bus.user, self._label, suffix), ((REPLIES, self.key),))
@@ -88,7 +88,7 @@ class ReplyQueue(Generic[R]):
 
     def _deliver(self, delivery: Delivery) -> None:
         if not self._unacked:
-            self._acking = asyncio.create_task(self._ack())  # It needs no task group, because an ack never waits.
+            self._acking = asyncio.create_task(self._ack())  # No task group is needed, because acks never block.
         self._unacked.append(delivery)
         if (request := self.pending.get(delivery.correlation_id or "")) is not None:
             request.on_reply(delivery)

@@ -35,7 +35,7 @@ class _LazyGroup(TyperGroup):
         return list(_COMMANDS)
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
-        # An unknown name imports all commands, so that Typer can suggest the closest match.
+        # For an unknown name, import all commands so that Typer can suggest the closest match.
         for name in (cmd_name,) if cmd_name in _COMMANDS else _COMMANDS:
             if name not in self.commands:
                 self.commands[name] = _load(name, *_COMMANDS[name])

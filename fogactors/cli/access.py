@@ -16,7 +16,7 @@ access = typer.Typer(help="Print user permissions and the Redis ACL file.", no_a
 
 @access.command()
 def show(json: Json = False) -> None:
-    """Show the broker and Redis permissions of each user in the users table of actors.toml."""
+    """Show the broker and Redis permissions for each user defined in actors.toml."""
     settings = load_settings()
     tiers = [tier.name for tier in settings.tiers]
     rows = [_row(user, tiers) for user in users_of(settings)]
@@ -35,7 +35,7 @@ def show(json: Json = False) -> None:
 
 @access.command("redis-acl")
 def acl() -> None:
-    """Print a Redis ACL file with every user that has a password.
+    """Print a Redis ACL file for all users that have a password.
 
     Passwords are hashed, and the default user is disabled."""
     users = users_of(load_settings())

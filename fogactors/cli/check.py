@@ -45,7 +45,7 @@ def check(
     json: Json = False,
     values: Annotated[bool, typer.Option("--values", help="Also print every value and its source.")] = False,
 ) -> None:
-    """Find conflicting settings, and tasks, handlers, calls and schedules that can never run."""
+    """Check for conflicting settings and for tasks, handlers, calls and schedules that can never run."""
     settings = load_settings(imports)
     findings = find(settings)
     findings += unrunnable(settings, tiers_of(settings), [find_service(each) for each in services or ()])
@@ -96,7 +96,7 @@ async def _live(node: str | None, role: str | None, wait: float, json: bool) -> 
     replies = await ask_roles("tree", node, role, wait)
     if json or not replies:
         print_replies(replies, json=json)
-    # Every role of a process replies with the tree of the whole process, so print the replies of only one role.
+    # All roles in a process report the same tree, so print only one role's replies for each process.
     first_roles: dict[tuple[str, ...], str] = {}
     for reply in () if json else replies:
         roots = msgspec.json.decode(reply.data or b"[]", type=tuple[ActorNode, ...])

@@ -82,14 +82,14 @@ async def _read_view(settings: Settings, config: ClusterConfig, data: DataDir, a
     ctl = Ctl(config.node, config.command, environment(config, os.environ))
     try:
         members = (await ctl.status()).members
-    except CtlFailed:  # The broker may not respond without a majority.
+    except CtlFailed:  # The broker may not respond if the cluster has lost quorum.
         members = frozenset[str]()
     peers = await inspect_peers(ctl, config.peers, config.epmd_port)
     try:
         async with connect(settings, "recover") as clients:
             store = await clients.open_store()
             blank = {peer.name for peer in peers if await store.holder(blank_lease(peer.name)) == peer.name}
-    except StoreError:  # Redis may be lost too. In that case, the operator lists the blank nodes with --lost.
+    except StoreError:  # Redis may also be down. The operator must then list the nodes without data in --lost.
         blank = set[str]()
     return View(
         node=config.node,

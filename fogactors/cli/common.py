@@ -93,7 +93,7 @@ def checked_settings(
     *,
     is_client: bool = True,
 ) -> Settings:
-    """Load settings as `load_settings` does, and raise `ConfigError` for the errors that `fogactors check` finds."""
+    """Load settings like `load_settings`, but raise `ConfigError` if `fogactors check` would report an error."""
     settings = load_settings(imports, urls, is_client=is_client)
     errors = [finding for finding in check(settings) if finding.level == "error"]
     if errors:
@@ -106,7 +106,7 @@ def with_discovered(settings: Settings, service: str = "") -> Settings:
     """Return settings that use `fogactors up` if no broker is configured, waiting up to `[bus] boot_wait_s` for it.
 
     Raises:
-        BusUnavailable: The instance that this project or `service` uses is not running.
+        BusUnavailable: The `fogactors up` instance for this project or `service` is not running.
     """
     if settings.is_unconfigured and (link := find_for_command(service)):
         return with_instance(settings, anyio.run(attach, link, service, settings.bus.boot_wait_s).url)
@@ -131,7 +131,7 @@ def in_loop(command: Callable[P, Awaitable[int]]) -> Callable[P, NoReturn]:
 
 
 def task_arguments(pairs: list[str] | None, whole: str | None) -> dict[str, Any]:
-    """Return the arguments of a task from `KEY=VALUE` or `--args`. Raises `ConfigError`."""
+    """Parse task arguments from `KEY=VALUE` pairs or `--args`. Raises `ConfigError`."""
     if whole is not None:
         if pairs:
             raise ConfigError("specify the arguments either as KEY=VALUE or with --args, not both")
@@ -168,7 +168,7 @@ def output_file(out: Path) -> Generator[Callable[[bytes], None]]:
             raise write_error(error) from error
 
     try:
-        # Unbuffered, so that other programs can follow the file, and closing it cannot fail.
+        # Disable buffering so that other programs can tail the file and closing it cannot fail.
         file = out.open("wb", buffering=0)
     except OSError as error:
         raise write_error(error) from error

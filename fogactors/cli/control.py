@@ -1,4 +1,4 @@
-"""Commands for running roles (`ping`, `pause`, `resume` and `drain`) and for tasks (`cancel` and `where`)."""
+"""Commands that control roles (`ping`, `pause`, `resume` and `drain`) and tasks (`cancel` and `where`)."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def drain(
     wait: WaitOption = COMMAND_WAIT_S,
     json: Json = False,
 ) -> None:
-    """Drain a node's processes and stop them with exit code 0, as SIGTERM does."""
+    """Drain a node's processes and stop them with exit code 0. This is equivalent to SIGTERM."""
     _command("drain", node, role, wait, json)
 
 
@@ -134,7 +134,7 @@ def print_replies(replies: list[ControlReply], *, json: bool) -> None:
 
 @asynccontextmanager
 async def _tracker() -> AsyncGenerator[Tracker]:
-    """Provide a tracker that connects to the broker only when the store cannot handle a request alone."""
+    """Yield a tracker that connects to the broker only if a request cannot be answered from the store."""
     async with connect(remote_settings(), "command") as clients:
         # All requests share one connection attempt, so an unreachable broker costs only one timeout.
         open_bus = cache(lambda: asyncio.create_task(clients.open_bus()))

@@ -91,11 +91,11 @@ async def run_demo(
     events, ledger = Events(), Ledger(found, tuple(tier.name for tier in settings.tiers))
     stopping = Stopping(settings.shutdown.timeout_s, events)
     embedded = settings.bus.is_embedded
-    # On shutdown, running tasks get half of the time that remains after reserving the executors' drain period.
+    # On shutdown, allow running tasks half of the time that is not reserved for draining the executors.
     grace_s = (settings.shutdown.timeout_s - settings.executor.drain_s) / 2
-    log_format = "json" if settings.log.format == "json" else "text"  # People read this output even in a pipe.
+    log_format = "json" if settings.log.format == "json" else "text"  # Default to text even if the output is piped.
     with JobProgress(ledger, create_console(stderr=True), plain=no_live) as progress:
-        # The handler must be created in this block to write above the bars.
+        # Create the log handler inside this block so that its output appears above the progress bars.
         log_to_stderr("warning", log_format, node=settings.node.name, role="demo")
         Log().attach(events, exclude=(TaskDeadLettered,))  # The report lists failed tasks.
         async with (
@@ -142,7 +142,7 @@ async def _journal() -> AsyncGenerator[Journal]:
 
 
 def _summary(ledger: Ledger, *, seconds: float, stopped: bool) -> dict[str, Any]:
-    """Return the report's statistics. Tasks without a result count as `not_run` if stopped, and otherwise as `lost`."""
+    """Return the report's statistics. A task with no result is `not_run` if the demo was stopped, or else `lost`."""
     found, missing = ledger.found, ledger.missing
     return {
         "path": path_text(found.root),

@@ -48,7 +48,7 @@ from fogactors.wire.codec import encode
 
 EXIT_FAILED: Final = 1
 LAG_S: Final = 3.0
-"""Seconds that `list` waits for the broker, which it needs only to check that the index is up to date."""
+"""The broker timeout for `dlq list`, in seconds. The broker is used only to check that the index is up to date."""
 _UNITS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 Id = Annotated[str, typer.Argument(metavar="ID", help="The dead letter's ID. For a task, this is the task ID.")]
@@ -187,7 +187,7 @@ def edit(
         raise ConfigError("dlq edit: cannot open an editor without a terminal; use KEY=VALUE or --args")
     default_registry.import_modules(settings.tasks.modules)
     entry, dead_letter = run_loop(lambda: _read(settings, id))
-    # Prompts run outside the event loop, which they would block. In a thread they would ignore Ctrl-C.
+    # Prompt outside the event loop. A prompt would block the loop, and it would ignore Ctrl-C if run in a thread.
     new = _changed(dead_letter, change)
     run_main(lambda: _store(settings, entry, new, replay, json))
 
@@ -381,7 +381,7 @@ async def _count(settings: Settings, chosen: Selection) -> int:
 
 @contextmanager
 def _progress(total: int) -> Generator[tuple[Callable[[str], None], Callable[[Tally], None]]]:
-    """Yield a function that prints a line and one that updates the progress bar, which appears only on a terminal."""
+    """Yield two functions: one prints a line, and the other updates the progress bar (shown only on a terminal)."""
     if not sys.stderr.isatty():
         yield print_stderr, lambda tally: None
         return

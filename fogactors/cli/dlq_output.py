@@ -28,7 +28,7 @@ HEADERS: Final = ("id", "state", "reason", "task", "queue", "attempts", "age", "
 
 
 async def print_table(batches: AsyncIterable[list[DeadLetterEntry]], now: datetime) -> int:
-    """Print entries as a table and return their number. Errors are truncated only on a terminal.
+    """Print entries as a table and return the number printed. Error messages are truncated only on a terminal.
 
     The first batch sets the column widths, so that a long list need not be held in memory.
     """
@@ -58,7 +58,7 @@ def _line(row: tuple[str, ...], widths: list[int], columns: int) -> str:
 
 
 async def print_json_array(batches: AsyncIterable[list[DeadLetterEntry]]) -> int:
-    """Print entries as a JSON array, one per line, and return their number."""
+    """Print entries as a JSON array, one per line, and return the number printed."""
     count = 0
     async for entries in batches:
         # Use `asdict` because the struct's own encoding omits fields with default values, such as the state.
@@ -70,7 +70,7 @@ async def print_json_array(batches: AsyncIterable[list[DeadLetterEntry]]) -> int
 
 
 def age(at: datetime, now: datetime) -> str:
-    """Return an age such as `35s`, `12m`, `5h` or `3d`, in the units of the filters."""
+    """Format an age such as `35s`, `12m`, `5h` or `3d`, using the units that the filter options accept."""
     seconds = max(0, int((now - at).total_seconds()))
     for unit, size in (("d", 86400), ("h", 3600), ("m", 60)):
         if seconds >= 2 * size:

@@ -14,7 +14,7 @@ EXIT_FOUND: Final = 1
 
 @in_loop
 async def doctor(json: Json = False) -> int:
-    """Find broker, store and worker settings that could lose messages or stop work.
+    """Check for broker, store and worker settings that could cause message loss or outages.
 
     Exits 1 if something should be changed, and 0 otherwise."""
     setup = await read_installation(remote_settings())

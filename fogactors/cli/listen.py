@@ -23,19 +23,19 @@ from fogactors.service.service import Service
 from fogactors.store import Keyspace
 
 DESCRIPTORS: Final = 10_240
-"""The largest limit on open files that macOS always grants."""
+"""The highest open file limit that macOS is guaranteed to allow."""
 LOOPBACK: Final = "127.0.0.1"
 _LOOPBACK_OF_WILDCARD: Final = {"0.0.0.0": LOOPBACK, "::": "::1"}  # noqa: S104
 
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """The connection settings of an instance.
+    """The connection settings for a `fogactors up` instance.
 
     Attributes:
-        path: The instance file.
-        address: The host and port, or `None` for loopback and the previous port.
-        password: The password, or an empty string for the previous one.
+        path: The path to the instance file.
+        address: The host and port. If `None`, the loopback address and the previously used port are used.
+        password: The password. If empty, the previous password is reused.
     """
 
     path: Path
@@ -71,7 +71,7 @@ async def listening(
         try:
             stack.enter_context(publishing(endpoint.path, instance))
         except (OSError, ConfigError) as error:
-            if read_instance(endpoint.path):  # Clients would assume that this instance is stopped.
+            if read_instance(endpoint.path):  # The stale file would make clients assume that this instance is stopped.
                 raise ConfigError(f"cannot write {endpoint.path}: {error}") from error
             print_stderr(f"listening on {_netloc(host, port)}")
             print_stderr(
@@ -91,7 +91,10 @@ async def listening(
 async def _bind(
     stack: AsyncExitStack, broker: MemoryBroker, keyspace: Keyspace, endpoint: Endpoint
 ) -> tuple[str, int, str]:
-    """Start the server and return its host, port and password. Reuse the previous ones, so that clients reconnect."""
+    """Start the server and return its host, port and password.
+
+    The values from the previous run are reused where possible, so that existing clients can reconnect.
+    """
     from fogactors.store.embedded.server import serve  # Imported late because other commands do not need it.
 
     last = read_instance(endpoint.path) or discovery.stopped_legacy_instance()
@@ -106,7 +109,7 @@ async def _bind(
         print_stderr(
             f"the previous port, {port}, is unavailable, so the URL has changed; restart running workers and clients"
         )
-        # Reconnecting clients may have sent the old password to the program that took the port.
+        # Replace the password, because clients may have leaked it to the program that now owns the old port.
         password = endpoint.password or secrets.token_urlsafe(24)
         host, port = await stack.enter_async_context(serve(broker, keyspace, password=password))
     return host, port, password

@@ -77,7 +77,7 @@ async def migrate(
 
 @asynccontextmanager
 async def _source(settings: Settings, to: str, data: Path | None) -> AsyncGenerator[RunStep]:
-    """Provide a function that runs a step in `fogactors up` if it is running, otherwise on its data directory."""
+    """Yield a function that runs a step inside `fogactors up`, or directly on its data directory if it is stopped."""
     link = find_for_command() if data is None else None
     running = use(link) if link and running_instance(link) else None
     if running is not None:

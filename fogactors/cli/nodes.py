@@ -17,7 +17,7 @@ EXIT_NO_PROCESSES: Final = 1
 
 @in_loop
 async def nodes(json: Json = False) -> int:
-    """List running processes and the resource usage of their tiers.
+    """List running processes and their resource usage per tier.
 
     Exits 1 if no process is running."""
     async with connect(remote_settings(), "nodes") as clients:
@@ -43,7 +43,7 @@ def print_heartbeats(beats: list[Heartbeat], now: datetime) -> None:
 def heartbeat_table(beats: Iterable[Heartbeat], now: datetime) -> PlainTable:
     """Return a table with a row for each process. `now` is the store's time.
 
-    The `lag` column is the event loop lag. `cpu` and `memory` show how much of the tier the running tasks reserve.
+    The `lag` column is the event loop lag. `cpu` and `memory` show the tier capacity reserved by running tasks.
     """
     table = PlainTable("node", "role", "beat", "lag", "cpu", "memory", "running", numbers=("running",))
     for beat in beats:

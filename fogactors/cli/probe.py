@@ -18,7 +18,7 @@ def probe(
 ) -> None:
     """Check the health of a process on this machine.
 
-    Connects to the port in the probe table of actors.toml. Exits 1 if the process is unhealthy."""
+    Connects to the probe port configured in actors.toml. Exits 1 if the process is unhealthy."""
     settings = load_settings().probe
     if settings.port == 0:
         raise ConfigError("[probe] port is 0, so probes are disabled; set a port, e.g. FOGACTORS_PROBE__PORT=9101")

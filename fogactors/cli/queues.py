@@ -73,7 +73,7 @@ def queue_table(queues: Sequence[QueueState], delayed: int) -> PlainTable:
 
 
 def consumer_lines(queues: Sequence[QueueState]) -> list[str]:
-    """Return one line for each set of consumers and its queues. Consumer names are too long for a table column."""
+    """Return lines that list which consumers read which queues. The names are too long for a table column."""
     by_consumers: dict[tuple[str, ...], list[str]] = {}
     for each in queues:
         if each.consumed_by:

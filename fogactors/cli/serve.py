@@ -148,7 +148,7 @@ def up(
     """Start an embedded broker, store and workers.
 
     Runs until SIGTERM or SIGINT, then drains."""
-    del no_live  # It has no effect, but existing unit files and scripts pass it.
+    del no_live  # This option is ignored. It is accepted because existing unit files and scripts pass it.
     found = [find_service(each) for each in dict.fromkeys(services or ())]
     _check_services(found)
     settings = checked_settings(imports, is_client=False)
@@ -210,7 +210,7 @@ def backup(
 ) -> None:
     """Back up the data of `fogactors up`, even while it is running."""
     size = copy(data, target)
-    if (data / INSTANCE_FILE).exists():  # A restored instance keeps its URL.
+    if (data / INSTANCE_FILE).exists():  # Include the instance file so that a restored instance keeps its URL.
         (target / INSTANCE_FILE).touch(mode=0o600)
         shutil.copyfile(data / INSTANCE_FILE, target / INSTANCE_FILE)
     if json:
@@ -221,7 +221,7 @@ def backup(
 
 @asynccontextmanager
 async def _without_data() -> AsyncGenerator[tuple[Path, None]]:
-    """Yield the directory for the instance file of `--memory`, and no journal."""
+    """Yield the directory for the instance file, and `None` because `--memory` mode has no journal."""
     directory = memory_directory()
     if other := running_instance(directory / INSTANCE_FILE):
         raise ConfigError(
@@ -234,7 +234,7 @@ async def _without_data() -> AsyncGenerator[tuple[Path, None]]:
 async def _with_data(
     folder: Path | None, services: Sequence[Service], sync: Sync
 ) -> AsyncGenerator[tuple[Path, Journal]]:
-    """Yield the data directory, by default the project's, and its open journal."""
+    """Yield the data directory and its open journal. The project's data directory is used by default."""
     async with AsyncExitStack() as stack:
         try:
             folder = folder or data_directory([each.name for each in services])
@@ -249,7 +249,7 @@ async def _with_data(
 
 
 def _with_slots(settings: Settings, slots: int | None) -> Settings:
-    """Return settings in which each tier concurrently runs `slots` tasks that declare no CPU or memory requirement."""
+    """Return settings with `slots` as each tier's concurrency for tasks that declare no CPU or memory requirement."""
     if slots is None:
         return settings
     tiers = tuple(replace(tier, slots=slots) for tier in settings.tiers)
@@ -286,7 +286,7 @@ async def _serve(
     log_to_stderr(settings.log.level, settings.log.format, node=settings.node.name, role=name)
     Log().attach(events)
     broker = any(ROLES[role].runs_broker for role in roles)
-    # An unrecoverable actor stops the process, unless the process runs a broker. Only operators stop a healthy broker.
+    # An unrecoverable actor failure stops the process, unless it runs a broker, which only an operator should stop.
     budget_s = settings.cluster.stop_budget_s if broker else _stop_budget_s(settings, [service, *others])
     stopping = Stopping(budget_s, None if broker else events)
     async with background(stopping.watch_signals):
@@ -348,7 +348,7 @@ async def _work(program: Program, service: Service, stop: anyio.Event) -> None:
 
 @asynccontextmanager
 async def _share_servers(program: Program, endpoint: Endpoint, workers: Sequence[Service]) -> AsyncGenerator[Settings]:
-    """Serve the broker and the store of this process to other processes. Yield their connection settings."""
+    """Expose this process's broker and store to other processes, and yield the settings for connecting to them."""
     from fogactors.ops.migrate import serving_migration  # Imported late because other commands do not need them.
     from fogactors.ops.queues import serving_queues
 
@@ -387,7 +387,7 @@ async def _console(program: Program, settings: Settings, name: str) -> AsyncGene
 
 
 def _announce(settings: Settings, name: str) -> None:
-    """Report to the user and to systemd that the process is ready."""
+    """Notify the user and systemd that the process is ready."""
     if name == "up":
         print_stderr("to monitor queues and workers: fogactors status --watch")
     where = "" if settings.bus.is_embedded else f" on {masked(settings.bus.url)}"

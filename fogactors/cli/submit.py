@@ -86,7 +86,7 @@ def submit(
         args_, kwargs = definition.decode_args(raw)  # Reject invalid arguments before submitting the task.
         run_main(lambda: _submit(settings, lambda to: to.submit(definition, *args_, **kwargs), wait_s, json))
     elif tier is None:
-        # The tier of a task is known only from its module.
+        # The task's tier cannot be determined without importing its module.
         raise ConfigError(f"{name} is not imported; specify its module with --import, or its tier with --tier")
     else:
         run_main(lambda: _submit(settings, lambda to: to.submit_raw(name, raw, **options), wait_s, json))

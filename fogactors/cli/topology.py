@@ -73,7 +73,7 @@ async def apply(
     The command is safe to repeat. Exits 2 if differences remain."""
     done = await apply_topology(remote_settings(), create_vhost=create_vhost)
     applied = f"{count_of(done.applied, 'change')} applied" if done.applied or done.left else "already up to date"
-    left = [f"not applied: {each}" for each in done.left]  # An operator policy takes precedence over ours.
+    left = [f"not applied: {each}" for each in done.left]  # RabbitMQ operator policies override fogactors policies.
     print_result(json, {"mended": done.applied, "left": done.left}, f"{_count(done.topology)}: {applied}", *left)
     return EXIT_DIFFERENT if done.left else 0
 

@@ -18,7 +18,7 @@ PREFIX: Final = "rabbit"
 
 
 def host_name() -> str:
-    """Return this host's name up to the first dot, because a node name is one word of a routing key."""
+    """Return the short host name. Dots are not allowed, because node names are used as routing key segments."""
     return socket.gethostname().partition(".")[0] or "localhost"
 
 

@@ -61,7 +61,7 @@ class Status:
 
 
 class Ctl:
-    """RabbitMQ's tools for one node.
+    """A wrapper for running RabbitMQ's command-line tools against one node.
 
     Args:
         node: The node that commands are sent to by default.
@@ -127,7 +127,7 @@ class Ctl:
         await self.run("rabbitmq-queues", "-q", "rebalance", "quorum", timeout=LONG_S, concurrent=True)
 
     async def critical(self) -> str:
-        """Return the queues that would lose their majority without our node, or "". Raises `CtlFailed`."""
+        """Return the queues that would lose quorum if this node stopped, or "" if none would. Raises `CtlFailed`."""
         try:
             words = ("-n", self._node, "-q", "check_if_node_is_quorum_critical")
             await self.run("rabbitmq-queues", *words, concurrent=True)
@@ -164,12 +164,12 @@ class Ctl:
         await self.run("rabbitmqctl", "-q", "enable_feature_flag", "all", timeout=LONG_S, concurrent=True)
 
     async def await_quorum_plus_one(self, timeout: float) -> None:
-        """Wait until no queue needs our node for its majority. Raises `CtlFailed` after `timeout` seconds."""
+        """Wait until this node can stop without any queue losing quorum. Raises `CtlFailed` on timeout."""
         seconds = max(1, int(timeout))
         await self.run("rabbitmq-upgrade", "-t", str(seconds), "await_online_quorum_plus_one", timeout=seconds + 10.0)
 
     async def drain(self, timeout: float) -> None:
-        """Close the local node to clients and move its queue leaders elsewhere. A restart reverses this."""
+        """Disconnect the local node's clients and transfer its queue leaders. A restart ends this maintenance mode."""
         await self.run("rabbitmq-upgrade", "drain", timeout=timeout)
 
     async def _list(self, *words: str, node: str | None = None, timeout: float = CALL_S) -> Any:
@@ -230,7 +230,7 @@ def _kind(output: str) -> Literal["refused", "unavailable", "failed"]:
 
 
 def _reason(output: str) -> str:
-    """Return the first line that starts with "Error", plus the following lines if it contains no details."""
+    """Extract the error message: the first "Error" line, plus the following lines if that line has no details."""
     lines = [line.strip() for line in output.splitlines() if line.strip()]
     at = next((number for number, line in enumerate(lines) if line.startswith("Error")), None)
     count = 3 if at is None or lines[at] == "Error:" else 1

@@ -1,10 +1,10 @@
-"""A node's data directory, and the sentinel state that must survive a crash: three marker files and a number.
+"""Manage a node's data directory, including the marker files and incarnation number that must survive a crash.
 
 - `joining`: The node is about to become a member. The marker contains the name of the node that it is joining.
 - `growing`: The node is a member, but does not have replicas of the queues yet.
 - `recover`: An operator has chosen to recover the cluster from this data. The marker lists the abandoned nodes.
 
-The number is the data's incarnation, which distinguishes newer data from older data. It is stored with the data.
+The incarnation number is stored with the data, and distinguishes newer data from older data.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from fogactors.errors import FogError
 Mark = Literal["joining", "growing", "recover"]
 
 ARCHIVE: Final = "fog-aside"
-"""The directory for data that no cluster can use. Operators can inspect it until the next archive replaces it."""
+"""The directory that unusable node data is moved to. It is kept for inspection until the next archive replaces it."""
 
 
 class DataError(FogError):
@@ -49,7 +49,7 @@ def _data_errors() -> Generator[None]:
 
 
 class DataDir:
-    """One node's data in the directory `base`. Methods raise `DataError`."""
+    """The data files of one node, stored under `base`. Methods raise `DataError` on failure."""
 
     def __init__(self, base: Path, node: str) -> None:
         self._base = base

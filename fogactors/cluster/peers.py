@@ -20,7 +20,7 @@ _NAME: Final = re.compile(r"^name (\S+) at port \d+$", re.MULTILINE)
 
 
 async def inspect_peers(ctl: Ctl, nodes: Iterable[str], port: int) -> tuple[Peer, ...]:
-    """Return each node with its view of the cluster. Nodes with a running Erlang VM are queried sequentially."""
+    """Return each peer's reachability and cluster status. Nodes with a running Erlang VM are queried sequentially."""
     peers: list[Peer] = []
     for node, how in (await probe_peers(nodes, port)).items():
         if how != "up":
@@ -57,7 +57,7 @@ async def probe_peer(node: str, port: int, timeout: float = 2.0) -> Reachability
     name, _, host = node.partition("@")
     try:
         with anyio.fail_after(timeout):
-            # The thread is abandoned after the timeout, because a resolver may take longer.
+            # Abandon the thread on timeout, because a DNS lookup cannot be canceled.
             addresses = await anyio.to_thread.run_sync(
                 partial(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM), abandon_on_cancel=True
             )

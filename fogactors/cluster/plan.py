@@ -58,9 +58,9 @@ class Peer(Struct, frozen=True, kw_only=True):
 class StoreView(Struct, frozen=True, kw_only=True):
     """The cluster state recorded in the store.
 
-    `master` is the node that holds the lease to bootstrap a cluster. `incarnation` is the number of the local node's
-    latest data according to Redis or the running peers, or 0 if unknown. `recovering` is the node that is currently
-    recovering as a single-node cluster.
+    `master` is the node that holds the bootstrap lease. `incarnation` is the local node's latest incarnation number
+    according to Redis or the running peers, or 0 if unknown. `recovering` is the node that is currently recovering as a
+    single-node cluster.
     """
 
     master: str | None = None
@@ -69,7 +69,7 @@ class StoreView(Struct, frozen=True, kw_only=True):
 
 
 class View(Struct, frozen=True, kw_only=True):
-    """All the inputs of a decision.
+    """A snapshot of the cluster state, from which `plan` chooses the next action.
 
     Attributes:
         node: The local node.
@@ -116,7 +116,7 @@ class Start(Struct, frozen=True):
 
 
 class Join(Struct, frozen=True):
-    """Start the blank node as a new member of the cluster of `peer`."""
+    """Start the blank node and join it to the cluster that `peer` belongs to."""
 
     peer: str
     reason: str
@@ -130,7 +130,7 @@ class ForgetThenJoin(Struct, frozen=True):
 
 
 class WipeThenJoin(Struct, frozen=True):
-    """Archive the local data, which the cluster of `peer` cannot use. Then poll again and join."""
+    """Archive the local data, which the peer's cluster cannot use. Then poll again and join."""
 
     peer: str
     reason: str
@@ -219,8 +219,8 @@ def _with_data(view: View) -> Action:
 def _when_joining(view: View) -> Action:
     """Plan the next action after an interrupted join.
 
-    The node may already be a member, and the others may need it for their majority, so it starts with the data that the
-    join left behind. It is treated as blank only if that start failed and a blank node would be able to proceed.
+    The node may already be a member that the cluster needs for quorum, so it starts with the data that the join left
+    behind. It is treated as blank only if that start failed and a blank node would be able to proceed.
     """
     if view.failed:
         action = _when_blank(view)
@@ -276,8 +276,9 @@ def _bootstrap_blocker(view: View) -> str | None:
 def _join_blocker(view: View) -> str | None:
     """Require that a majority of the cluster is running, and that it is the right cluster.
 
-    A node that finds no peer while joining briefly becomes a single-node cluster. A small cluster is therefore joined
-    only if no node outside it can hold a larger cluster's data. A node that is also about to join it has no such data.
+    A node that finds no peer while joining briefly becomes a single-node cluster. A minority cluster is therefore
+    joined only if no outside node could hold data from a larger cluster. Outside nodes that are blank, or are about to
+    join the same cluster, cannot hold such data.
     """
     peer = view.up[0]
     members = peer.members
@@ -295,8 +296,8 @@ def _join_blocker(view: View) -> str | None:
 def _forget_blocker(view: View) -> str | None:
     """Require that all other members are running and can reach each other.
 
-    The node rejoins as a voter without any messages. Everything that it had confirmed must therefore be stored on a
-    majority that excludes it, even if one of the two other nodes is lagging.
+    The node rejoins as a voter without any messages. Every message that it previously confirmed must therefore be
+    stored on a majority of nodes other than itself, even if one of the other two nodes is lagging.
     """
     others = view.up[0].members - {view.node}
     down = others - {peer.name for peer in view.up}
@@ -372,7 +373,7 @@ def _majority_lost(view: View, members: frozenset[str], survivor: str) -> str | 
 
 
 def _stale(view: View) -> str:
-    """Return the error for data that predates a run of the node on another host.
+    """Return the error message for stale data, which is left behind when the node has since run on another host.
 
     Such data lacks the messages that the node confirmed there. The store's record is sufficient evidence to block the
     start, but not to archive the data.
@@ -385,7 +386,7 @@ def _stale(view: View) -> str:
 
 
 def _foreign_cluster(view: View) -> str | None:
-    """Return an error if a peer belongs to another cluster with data. Only an operator can choose between them."""
+    """Return an error if a peer belongs to a different cluster that has data. An operator must choose which to keep."""
     foreign = [peer for peer in view.up if not peer.members & view.members]
     if not view.members or not foreign:
         return _split(view.up)

@@ -34,7 +34,7 @@ _OTHERS: Final = (
 
 
 async def recover(ctl: Ctl, server: ServerProcess, *, khepri: bool) -> None:
-    """Abandon all other members, and any data that only they had. Raises `CtlFailed` or `OSError`."""
+    """Remove all other members, discarding any data stored only on them. Raises `CtlFailed` or `OSError`."""
     if khepri:
         await server.start()
         await _until_done(ctl, "force_standalone_khepri_boot")

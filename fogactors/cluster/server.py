@@ -46,12 +46,12 @@ def environment(config: ClusterConfig, inherited: Mapping[str, str]) -> dict[str
         ours["ERL_EPMD_ADDRESS"] = str(address)
         ours["ERL_AFLAGS"] = f"-kernel inet_dist_use_interface {_term(address)}"
         ours["ERL_INETRC"] = str(Path(config.data_dir, _NAMES))
-    # The sentinel's own settings contain passwords.
+    # Omit the fogactors variables, because they may contain passwords.
     return {key: value for key, value in inherited.items() if not key.startswith("FOGACTORS_")} | ours
 
 
 def install_cookie(config: ClusterConfig) -> None:
-    """Copy the cookie to Erlang's location, with the private permissions that it requires. Raises `DataError`."""
+    """Copy the cookie to where Erlang expects it, with owner-only permissions. Raises `DataError`."""
     if not config.cookie_file:
         return
     cookie = Path(config.data_dir, ".erlang.cookie")
@@ -92,12 +92,12 @@ def _address_in(network: IPv4Network) -> IPv4Address:
 
 
 def _term(address: IPv4Address) -> str:
-    """Return an address as an Erlang term."""
+    """Format an IP address as an Erlang term."""
     return f"{{{str(address).replace('.', ',')}}}"
 
 
 class ServerProcess:
-    """A manager for one server process at a time.
+    """A handle for starting and stopping the RabbitMQ server process.
 
     `started_at` is the `time.monotonic` time of the last start, and `starts` is the number of starts.
     """
@@ -142,7 +142,7 @@ class ServerProcess:
             stdout=None,
             stderr=None,
             env={**self._environment, "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": f"{known} {arguments}".strip()},
-            start_new_session=True,  # This shields the server from Ctrl-C and from the end of our session.
+            start_new_session=True,  # Keep Ctrl-C and terminal hangups from reaching the server.
         )
 
     async def wait(self) -> int | None:

@@ -1,4 +1,4 @@
-"""The rules of `fogactors check`: conflicting settings, risky combinations and task modules that fail to import.
+"""The checks behind `fogactors check`, which find conflicting or risky settings and task modules that fail to import.
 
 Each rule is a function of the settings. Only `unimportable` and `overlong` also need the task modules.
 """
@@ -88,7 +88,7 @@ def _results(settings: Settings) -> Iterator[Finding]:
 
 
 def unimportable(settings: Settings) -> Iterator[Finding]:
-    """Find task modules that raise when they are imported."""
+    """Find task modules that raise an exception on import."""
     for name in settings.tasks.modules:
         try:
             importlib.import_module(name)

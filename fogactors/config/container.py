@@ -13,7 +13,7 @@ _NO_LIMIT: Final = 1 << 60
 
 
 def task_memory_mb(asked_mb: int, limit_mb: int | None) -> int:
-    """Return the memory in MiB that this process's running tasks share, or 0 if only their tiers limit them.
+    """Return the total memory limit in MiB for this process's running tasks, or 0 if only per-tier limits apply.
 
     Args:
         asked_mb: The value of `[node] memory_mb`, or 0 if it is not set.

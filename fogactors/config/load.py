@@ -37,7 +37,7 @@ SECRET_KEYS: Final = (".password", ".password_sha256", ".token")
 
 
 def setting_error(source: str, key: str, text: str) -> ConfigError:
-    """Return an error that names the source, table, key and problem. A key that ends with a quote denotes a table."""
+    """Build an error that names the source, table, key and problem. A key ending in a quoted name refers to a table."""
     table, _, last = ("", "", key) if key.endswith('"') else key.rpartition(".")
     return ConfigError(f"[{table}] {last}: {text}" if table else f"[{last}]: {text}", key=key, source=source)
 
@@ -67,7 +67,7 @@ def _variables(*keys: str) -> list[str]:
 
 
 def override(env: Mapping[str, str], values: Mapping[str, str | None]) -> dict[str, str]:
-    """Return a copy of `env` that sets these dotted keys and omits their aliases. `None` values are skipped."""
+    """Return a copy of `env` with these dotted keys set and their aliases removed. `None` values are skipped."""
     result = dict(env)
     for key, value in values.items():
         if value is not None:
@@ -78,7 +78,7 @@ def override(env: Mapping[str, str], values: Mapping[str, str | None]) -> dict[s
 
 
 def load_tables(root: type, path: Path | None, env: Mapping[str, str]) -> dict[str, Any]:
-    """Return the arguments for `root`: its tables, `provenance` and `obsolete`. Raises `ConfigError`."""
+    """Load the constructor arguments for `root`: the tables, `provenance` and `obsolete`. Raises `ConfigError`."""
     reader = _Reader(root, str(path), env)
     tables = reader.tables(root(), {} if path is None else _parse(path))
     obsolete = {name: key for key in OBSOLETE for name in _variables(key) if name in env}
@@ -109,7 +109,7 @@ def _parse(path: Path) -> dict[str, Any]:
         raise ConfigError(f"line {line}: not UTF-8", source=str(path)) from None
     try:
         return tomllib.loads(text)
-    except ValueError as error:  # TOMLDecodeError, or Python's refusal of an integer with thousands of digits
+    except ValueError as error:  # `TOMLDecodeError`, or an integer that exceeds Python's digit limit.
         what, line = str(error), text.count("\n") + 1
         if at := re.search(r" \(at (?:line (\d+), column \d+|end of document)\)$", what):
             what, line = what[: at.start()], int(at[1] or line)
@@ -239,7 +239,7 @@ class _Reader:
     def _from_env(self, key: str, hint: Any) -> Iterator[tuple[Any, str]]:
         for variable, secret in map(_variables, _spellings(key)):
             if variable in self.env and secret in self.env:
-                raise ConfigError(f"{variable} is set as well; set one of them", source=secret)
+                raise ConfigError(f"{variable} is also set; set only one of the two", source=secret)
             if variable in self.env:
                 yield _convert(key, hint, self.env[variable], variable, is_text=True), variable
             if secret in self.env:
@@ -259,7 +259,7 @@ class _Reader:
             name = f"{table}.{key}" if table else key
             hint = _hint(f"[{name}]", dict.fromkeys(f"[{each}]" for each, _ in known))
             return ConfigError(f"[{_word(name)}]: unknown table{hint}", key=name, source=self.file)
-        # Several tables may have the suggested key. The last one wins, so the successor of an old table comes last.
+        # If several tables contain the key, the last one is suggested, so sort the key's renamed location last.
         known.sort(key=lambda each: RENAMED.get(f"{table}.{each[1]}") == ".".join(each))
         hint = _hint(key, here, [f"[{table}] {key}" for table, key in known])
         if not table:
@@ -354,12 +354,12 @@ def _quoted(text: str) -> str:
 
 
 def _word(name: str) -> str:
-    """Format a name for an error message. Names in TOML may contain line breaks."""
+    """Format a name for an error message, escaping any line breaks (which TOML names may contain)."""
     return name if name.isprintable() else _quoted(name)
 
 
 def _hint(name: str, here: Iterable[str], elsewhere: Iterable[str] = ()) -> str:
-    """Suggest the closest name in this table or, failing that, in another. Otherwise, list this table's names."""
+    """Suggest the closest valid name, preferring the current table. If none is close, list the table's valid names."""
     here = list(here)
     if near := difflib.get_close_matches(name, here, n=1):
         return f"; did you mean {near[0]}?"

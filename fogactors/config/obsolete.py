@@ -15,7 +15,7 @@ RENAMED: Final = {
     "cluster.stop_s": "cluster.stop_timeout_s",
     "shutdown.budget_s": "shutdown.timeout_s",
 }
-"""The current key for each old key. Both work, in the file and in the environment."""
+"""A mapping from old keys to their current names. Both names work in the file and in the environment."""
 
 REMOVED: Final = (
     "bus.reconnect_max_s",
@@ -34,6 +34,6 @@ REMOVED: Final = (
     "cluster.forgotten_s",
     "cluster.stop_drain_s",
 )
-"""Keys that are ignored with a warning. They are not errors, because every copy of the old sample file has them."""
+"""Removed keys. They cause a warning rather than an error, because copies of the old sample file contain them."""
 
 OBSOLETE: Final = (*RENAMED, *REMOVED)

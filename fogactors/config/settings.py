@@ -29,7 +29,7 @@ URL_VARIABLE: Final = "FOGACTORS_URL"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings(Tables):
-    """All tables and the source of each value. `Settings()` has the defaults.
+    """All configuration tables, and the source of each value. `Settings()` contains the default values.
 
     Attributes:
         provenance: The source of each dotted key: `default`, the file's path, or a variable. Comparisons ignore it.
@@ -50,7 +50,7 @@ class Settings(Tables):
 
     @property
     def is_unconfigured(self) -> bool:
-        """Whether the broker is `memory://` by default, or from a copy of the sample file, rather than by choice."""
+        """Whether the broker URL is still the default `memory://`, either unset or copied from the sample file."""
         return self.bus.url == self.store.url == MEMORY and not self.source("bus.url").startswith("FOGACTORS_")
 
     @property
@@ -93,7 +93,7 @@ def load(path: Path | None, env: Mapping[str, str], *, default_ok: bool) -> Sett
         path = Path(DEFAULT_FILE)
     settings = _with_url(Settings(**load_tables(Settings, path, env)), env.get(URL_VARIABLE, ""))
     for keys, text in conflicts(settings):
-        # Name the source of a key that was set, not of a default.
+        # Report the source of a key that was set explicitly, in preference to a default.
         source = next((found for key in keys if (found := settings.source(key)) != "default"), str(path or "default"))
         raise setting_error(source, keys[0], text)
     return _with_complete_urls(settings)
@@ -124,7 +124,7 @@ def _with_url(settings: Settings, url: str) -> Settings:
 
 
 def _with_complete_urls(settings: Settings) -> Settings:
-    """Add the credentials of `[node] user` and the `[tls]` options to the URLs."""
+    """Add the `[node] user` credentials and the `[tls]` options to the URLs."""
     user = next((each for each in settings.users if each.name == settings.node.user), None)
 
     def complete(url: str) -> str:
@@ -254,7 +254,7 @@ def _url_conflicts(settings: Settings) -> Iterator[Conflict]:
         url: str = getattr(settings, table).url
         scheme, separator, _ = url.partition("://")
         if not separator:
-            # The value is not shown: it may be a password, from the wrong secret file.
+            # Do not show the value, because it could be a password read from the wrong secret file.
             yield (f"{table}.url",), "expected a URL such as memory://"
         elif scheme not in schemes:
             yield (f"{table}.url",), f'scheme "{scheme}" is not supported; supported: {", ".join(schemes)}'
@@ -269,7 +269,7 @@ def _url_conflicts(settings: Settings) -> Iterator[Conflict]:
 
 
 def _url_problem(url: str) -> str | None:
-    """Describe a problem with a URL's host or port. The URL is never quoted, because any part may be the password."""
+    """Describe a problem with a URL's host or port. The URL is omitted, because any part could be the password."""
     try:
         if url.startswith("amqp"):
             parse_hosts(url)
@@ -289,7 +289,7 @@ def _tls_conflicts(tls: TlsSettings) -> Iterator[Conflict]:
         missing = "key_file" if tls.cert_file else "cert_file"
         yield (f"tls.{missing}",), "missing; cert_file and key_file must be set together"
     for key, name in (("ca_file", tls.ca_file), ("cert_file", tls.cert_file), ("key_file", tls.key_file)):
-        if name and not Path(name).is_file():  # A client would only report that it cannot connect.
+        if name and not Path(name).is_file():  # Otherwise the user would see only a generic connection error.
             yield (f"tls.{key}",), f"there is no file {name}"
 
 

@@ -57,7 +57,7 @@ PublicUrl = Annotated[
 
 
 _EXECUTOR: Final = ExecutorConfig(node="", tier="")
-"""The defaults of the settings that executors use."""
+"""The default executor settings."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -83,12 +83,12 @@ class BusSettings:
 
     @property
     def max_time_limit_s(self) -> float:
-        """The largest time limit that a task may have."""
+        """The maximum allowed task time limit, in seconds."""
         return longest_s(self.consumer_timeout_s)
 
     @property
     def is_embedded(self) -> bool:
-        """Return whether the broker is in this process."""
+        """Return whether the broker runs inside this process."""
         return self.url.startswith("memory:")
 
 
@@ -172,7 +172,7 @@ class ExchangeSettings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PolicySettings:
-    """Limits for all queues whose names start with `name`. A default value (0, "" or -1) uses the broker's limit."""
+    """Limits for all queues whose names start with `name`. A value of 0, "" or -1 keeps the broker's default."""
 
     name: Entity
     max_length: Annotated[int, Meta(ge=0)] = 0
@@ -204,7 +204,7 @@ class QueueSettings(PolicySettings):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScheduleSettings:
-    """A schedule of a service. `Service.every` describes the keys."""
+    """A schedule for a service. See `Service.every` for the meaning of each key."""
 
     name: ScheduleId
     task: str
@@ -222,14 +222,14 @@ class ScheduleSettings:
         from fogactors.tasks.schedules.timing import create_timing  # Most commands do not need the cron parser.
 
         if bool(self.cron) == bool(self.every_s):
-            raise ConfigError("give either cron or every_s")
+            raise ConfigError("specify either cron or every_s")
         options: Any = {key: getattr(self, key) for key in ("tz", "overlap", "missed", "missed_within_s", "missed_max")}
         return create_timing(self.cron, options if self.cron else options | {"seconds": self.every_s})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UserSettings:
-    """A user of the broker and of Redis. `fogactors.wire.access` derives its permissions from its roles.
+    """A broker and Redis user account. `fogactors.wire.access` derives the user's permissions from its roles.
 
     `login` defaults to the name of the table. A user without a password is not created, although `password_sha256` is
     sufficient to generate the Redis ACL file.
@@ -280,7 +280,7 @@ class LogSettings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Tables:
-    """All tables, in the order of the sample file."""
+    """All configuration tables, in the order in which they appear in the sample file."""
 
     node: NodeSettings = field(default_factory=NodeSettings)
     bus: BusSettings = BusSettings()

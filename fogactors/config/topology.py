@@ -41,7 +41,7 @@ Conflict = tuple[tuple[str, ...], str]
 
 
 RESERVED_PREFIXES: Final = ("tasks.", WORK_PREFIX, "due.", EVENTS_PREFIX, LIVE_PREFIX, RPC_PREFIX, "ctl.", "amq.")
-"""Prefixes of queues that the system, its clients or the broker create."""
+"""Name prefixes reserved for queues created by fogactors, its clients or the broker."""
 MAX_NESTED: Final = 3
 """The maximum number of policies with nested prefixes. Each nesting level needs a separate policy priority."""
 
@@ -122,7 +122,7 @@ def task_queues(queue: QueueSettings) -> tuple[str, ...]:
 
 
 def _with_policy(queue: QueueSettings, policies: Sequence[PolicySettings]) -> QueueSettings:
-    """Fill the limits that a queue does not set from its policy."""
+    """Return the queue settings, with any unset limits filled in from the matching policy."""
     matching = [each for each in policies if queue.name.startswith(each.name)]
     if not matching or queue.type == "stream":
         return queue
@@ -291,7 +291,7 @@ def _cycles(settings: Tables) -> Iterator[Conflict]:
         queue = queues.get(way[0])
         key = "priority" if queue is not None and queue.priority else "dead_letter_exchange"
         if queue is None or not getattr(_with_policy(queue, settings.policies), key):
-            continue  # The cycle is reported for the queue that a consumer reads.
+            continue  # The cycle is reported for the consumer's queue instead.
         text = (
             f"its dead letters return to it ({' -> '.join(way)}); the broker silently drops messages in such a "
             "cycle, unless a consumer has rejected them"

@@ -147,7 +147,7 @@ def _aware(time: datetime) -> datetime:
 
 
 class States:
-    """The storage for the states of Django tasks. Each state is kept in the store alongside the task's result."""
+    """Storage for Django task states. Each state is saved in the store alongside the task's result."""
 
     def __init__(self, store: Store, settings: Settings) -> None:
         self._store = store
@@ -169,7 +169,8 @@ class States:
             finished=self._store.clock.now(),
         )
         try:
-            # A cancelled thread must get past this to close its database connections. The store has its own timeout.
+            # Shield the write so that a cancelled thread continues and closes its database connections. The store's
+            # own timeout still applies.
             with CancelScope(shield=True):
                 await self._store.record(record, ttl_s=keep_s)
         except StoreError as error:
@@ -184,7 +185,7 @@ class States:
 
 
 class Site(Facade[States]):
-    """A site's service and connection. All threads share them, although Django creates a backend for each thread."""
+    """A Django site's service and connection, shared across threads even though each thread has its own backend."""
 
     def __init__(self, name: str, url: str | None, store: str | None) -> None:
         super().__init__()
@@ -217,7 +218,7 @@ class Site(Facade[States]):
 
 
 def _state_type(task: Task) -> type[State]:
-    """Return a `State` that can only be decoded if its arguments match the task's signature."""
+    """Return a `State` subclass that fails to decode unless its arguments match the task's signature."""
     signature = read_signature(task.func, follow_wrapped=False)  # A decorator may supply some of the arguments.
     context = [None] if task.takes_context else []
 
@@ -229,7 +230,7 @@ def _state_type(task: Task) -> type[State]:
 
 
 def _as_json(name: str, value: Any) -> Any:
-    """Return arguments as the task will receive them. Raises `TypeError` if that would change them."""
+    """Round-trip arguments through JSON. Raises `TypeError` if the result differs from the original."""
     try:
         received = from_json(to_json(normalize_json(value)))
         check_unchanged(name, value, received)
@@ -367,7 +368,7 @@ class FogactorsBackend(BaseTaskBackend):
 
     @async_unsafe("get_result() would block this event loop; use `await task.aget_result(...)`")
     def get_result(self, result_id: str) -> TaskResult:
-        """Retrieve the current state of a task, which any process may have enqueued.
+        """Retrieve the current state of a task. The task may have been enqueued by any process.
 
         Args:
             result_id: The `id` of the result that `enqueue` returned.

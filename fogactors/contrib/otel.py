@@ -29,7 +29,7 @@ _W3C: Final = TraceContextTextMapPropagator()
 """The W3C propagator. The application's propagator is not used, because all consumers must agree on the format."""
 
 _INTERNAL: Final = "fogactors."
-"""The prefix of internal calls, such as the periodic requests for the queues of `fogactors up`."""
+"""The name prefix of internal RPC calls, such as the periodic queue statistics requests to `fogactors up`."""
 
 
 def instrument(tracer_provider: trace.TracerProvider | None = None) -> None:
@@ -50,7 +50,7 @@ def uninstrument() -> None:
 
 
 class _SpanTracer(Tracer):
-    """A tracer that keeps the current trace in OpenTelemetry's context, where the application's spans find it."""
+    """A tracer that stores the current trace in the OpenTelemetry context, so that application spans join it."""
 
     def __init__(self, tracer: trace.Tracer) -> None:
         self._tracer = tracer
@@ -87,7 +87,7 @@ class _SpanTracer(Tracer):
         span = self._tracer.start_span(name, parent, kind, attributes)
         token = context.attach(trace.set_span_in_context(span, parent))
         try:
-            # A message that arrived without a trace joins this one, so that its log lines and result refer to it.
+            # Attach an untraced message to this trace, so that its log lines and result include the trace context.
             if operation == "send" or parse(message.traceparent) is None:
                 message.traceparent = self.current()
             yield partial(_record_error, span)
@@ -126,7 +126,7 @@ def _describe(
         "messaging.message.id": id_,
         "messaging.message.conversation_id": message.correlation_id or id_,
     }
-    # The conventions name a span after its destination, but all tasks of a service share a few queues.
+    # The semantic conventions name spans by destination, which is too coarse because many tasks share each queue.
     if operation == "send":
         return f"send {name}", trace.SpanKind.PRODUCER, attributes
     return f"process {name}", trace.SpanKind.CONSUMER, {**attributes, "fogactors.attempt": message.attempt}

@@ -1,4 +1,4 @@
-"""The actor base class and the context given to each incarnation."""
+"""The actor base class, and the context that an actor receives each time it starts."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class StopRequested(Exception):
 
 
 class ActorContext(Generic[M]):
-    """An actor's interface to its own ref, its siblings, the clock, timers and events.
+    """The context through which an actor accesses its own ref, its siblings, the clock, timers and events.
 
     The context is available as `self.ctx`. Each incarnation, meaning each start or restart of an actor, gets a new one.
 
@@ -201,7 +201,7 @@ class Actor(Generic[M]):
     ctx: ActorContext[M]
 
     async def on_start(self) -> None:
-        """Initialize the actor before its first message.
+        """Initialize the actor before it handles its first message.
 
         This method must finish within the spec's `start_s`. The next sibling starts after it returns.
         """

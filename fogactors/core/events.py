@@ -85,7 +85,7 @@ class RestartFailed(ActorEvent):
     Attributes:
         incarnation: The number of the incarnation that failed to start.
         error: The startup error.
-        pauses: The number of consecutive pauses after which the child failed again.
+        pauses: The number of consecutive times that the supervisor paused and the child then failed again.
     """
 
     incarnation: int

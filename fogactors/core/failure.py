@@ -22,7 +22,7 @@ def failure_of(error: BaseException) -> BaseException | None:
     if isinstance(error, Exception):
         return error
     if isinstance(error, GeneratorExit):
-        # `close()` raises a new exception in each coroutine, so its traceback has no frame below the caller's.
+        # `close()` raises a fresh `GeneratorExit` in each coroutine, so its traceback contains only the caller's frame.
         return error if error.__traceback__ and error.__traceback__.tb_next else None
     causes = leaves(error)
     if any(isinstance(cause, KeyboardInterrupt) for cause in causes):

@@ -1,4 +1,4 @@
-"""Incarnations: single runs of an actor, each with a task, a cancel scope, a mailbox and an exit reason."""
+"""Actor incarnations. An incarnation is one run of an actor, with its own task, cancel scope and mailbox."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ class Incarnation:
         """Request a stop, and cancel the actor after `shutdown_s`. Return whether it exited.
 
         After cancelling, this waits up to `CANCEL_GRACE_S`. A worker that is still starting is cancelled immediately.
-        A starting supervisor is not, because it needs time to abort the pending start and stop its running children.
+        A supervisor that is still starting is given time to abort the pending start and stop its running children.
         """
         timeout_s = self.spec.shutdown_s if self.is_up or self.spec.kind == "supervisor" else 0.0
         if timeout_s > 0:

@@ -1,4 +1,4 @@
-"""A bounded message queue with one reader, the actor.
+"""The actor mailbox, a bounded message queue with a single reader.
 
 `asyncio.Queue` is not suitable. It has no overflow policy, cannot be closed with unread messages, and cannot let
 supervision messages bypass its size limit. A supervisor with a full mailbox must still be notified when a child exits.
@@ -87,7 +87,7 @@ class Mailbox:
             if (full or self.senders) and not self.closed:
                 await self._wait_for_space()
         elif full:
-            # Without this, a sender in a loop would never let the reader run, and all messages would be lost.
+            # Yield to the reader. Otherwise, a sender in a tight loop would starve it and all messages would be lost.
             await checkpoint()
         self.put_nowait(item)
         if self.senders:
@@ -99,7 +99,7 @@ class Mailbox:
         try:
             await waiter
             while len(self.items) >= self.capacity and not self.closed:
-                # A `put_nowait` took the space. Only the first sender is ever woken, so stay at the head of the queue.
+                # `put_nowait` filled the free slot. Only the first sender is woken, so stay at the head of the queue.
                 waiter = self.senders[0] = self._new_waiter()
                 await waiter
         except BaseException:
@@ -115,7 +115,7 @@ class Mailbox:
             self._wake_reader()
 
     async def get(self) -> Any:
-        """Return the next message, supervision messages first."""
+        """Return the next message. Supervision messages take priority over ordinary ones."""
         while True:
             if self._system:
                 return self._system.popleft()

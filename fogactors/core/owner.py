@@ -1,4 +1,4 @@
-"""A task group that one task opens and another may close.
+"""A task group that can be opened in one task and closed in another.
 
 A task group must be exited by the task that entered it. However, pytest-asyncio and unittest run setup and teardown in
 separate tasks, and notebooks do the same for each cell. A third task, the owner, therefore enters and exits the group.
@@ -16,11 +16,11 @@ import anyio
 from anyio.abc import TaskGroup
 
 _owners: Final = set[asyncio.Task[None]]()
-"""Strong references to the owner tasks. The event loop holds only weak ones, which would not prevent collection."""
+"""Strong references that keep the owner tasks from being garbage collected. The event loop holds only weak ones."""
 
 
 class OwnedTaskGroup:
-    """The task group of a long-lived object: `async with OwnedTaskGroup("actor system") as tasks`.
+    """A task group for a long-lived object, used as `async with OwnedTaskGroup("actor system") as tasks`.
 
     Exiting the block cancels any tasks that are still running. An exception from the block propagates unchanged,
     without an `ExceptionGroup`.
@@ -65,7 +65,7 @@ class OwnedTaskGroup:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool | None:
-        """Close the group, and suppress `error` if it is the cancellation that the group sent to the opener."""
+        """Close the group. Suppress `error` if it is a cancellation that the group itself triggered."""
         self._close()
         if self._owner is None:
             if error is not None and not isinstance(error, anyio.get_cancelled_exc_class()):
@@ -104,7 +104,7 @@ class OwnedTaskGroup:
             self._failure = error
 
     def _cancel_opener(self) -> None:
-        """Cancel the opener as soon as the group exits unexpectedly, since its tasks may be waiting for the opener."""
+        """Cancel the task that opened the group if the group exits unexpectedly. Child tasks may be waiting for it."""
         if self._is_closing:
             return
         if self._tasks.cancel_scope.cancel_called:
@@ -115,7 +115,7 @@ class OwnedTaskGroup:
 
 
 async def _wait_for_cleanup(owner: asyncio.Task[None]) -> asyncio.CancelledError | None:
-    """Wait for the owner's cleanup, which is bounded.
+    """Wait for the owner task to finish its cleanup, which has a time limit.
 
     Cancelling the caller does not interrupt the wait. The cancellation is returned instead.
     """

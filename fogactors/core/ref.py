@@ -110,7 +110,7 @@ class Ref(Generic[M]):
         mailbox = self._mailbox
         if mailbox is None:
             raise self._dead()
-        # The common case of `Mailbox.put_nowait`, inlined: the extra call is a quarter of the cost of a tell.
+        # Inline the common case of `Mailbox.put_nowait`, because the call would account for a quarter of a tell's cost.
         items = mailbox.items
         if len(items) < mailbox.capacity:
             items.append(message)

@@ -12,7 +12,8 @@ import anyio
 async def background(*functions: Callable[[], Coroutine[object, None, object]]) -> AsyncGenerator[None]:
     """Run coroutine functions until the block exits, then cancel them.
 
-    A failing function cancels the block. Unlike in a task group, a single error is not wrapped in an `ExceptionGroup`.
+    If a function fails, the block is cancelled. Unlike a task group, this does not wrap a single error in an
+    `ExceptionGroup`.
     """
     try:
         async with anyio.create_task_group() as tasks:
@@ -23,12 +24,12 @@ async def background(*functions: Callable[[], Coroutine[object, None, object]]) 
         return
     except BaseExceptionGroup as group:
         error = group.exceptions[0] if len(group.exceptions) == 1 else group
-    raise error  # Raising it in the handler would replace its context with the group.
+    raise error  # Raising inside the `except` block would overwrite the error's `__context__` with the group.
 
 
 @asynccontextmanager
 async def move_on_when(wait: Callable[[], Awaitable[object]]) -> AsyncGenerator[None]:
-    """Cancel the block when `wait` returns, and continue after it, like `anyio.move_on_after`."""
+    """Cancel the block when `wait` returns. As with `anyio.move_on_after`, execution continues after the block."""
 
     async def watch() -> None:
         await wait()

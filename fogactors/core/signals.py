@@ -20,14 +20,14 @@ from typing import Any, Final
 import anyio
 
 REPEAT_S: Final = 0.2
-"""Seconds during which a repeated signal is ignored. The `timeout` command signals both the process and its group."""
+"""Seconds during which a repeated signal is ignored, because the `timeout` command sends each signal twice."""
 SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
 Stop = Callable[[str], object]
 
 
 class _Handlers:
-    """The signal handlers of one process. A forked child creates new ones, since it does not inherit blocking calls."""
+    """The per-process signal handlers. They are recreated after a fork, since blocking calls are not inherited."""
 
     def __init__(self) -> None:
         self.stops: dict[object, Stop] = {}
@@ -130,7 +130,7 @@ def ctrl_c_raises() -> bool:
 
 
 def _is_default(handler: Any) -> bool:
-    """Return whether Python installed the handler. `asyncio.run` has one that cancels the main task on Ctrl-C."""
+    """Return whether `handler` is a Python default, including the Ctrl-C handler that `asyncio.run` installs."""
     if isinstance(handler, partial):
         handler = handler.func  # pyright: ignore[reportUnknownMemberType]
     is_asyncio = isinstance(getattr(handler, "__self__", None), asyncio.Runner)

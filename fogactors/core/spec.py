@@ -1,6 +1,7 @@
-"""Supervision policy as data: which children a supervisor runs, and what it does when one fails.
+"""Declarative supervision policies that define a supervisor's children and how it responds when one fails.
 
-The whole tree is validated before anything starts. Decisions are pure functions of `now` and `rng`.
+The whole tree is validated before anything starts. Restart decisions are pure functions that take the current time and
+the random number generator as arguments.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ Exceeded = Literal["escalate", "pause"]
 `pause`, it retries after increasing delays, which suits connections to external services that may have outages."""
 
 CANCEL_GRACE_S = 2.0
-"""Seconds that a cancelled child has to exit before it is reported as stuck."""
+"""Seconds to wait for a cancelled child to exit before reporting it as stuck."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,7 +172,7 @@ class SupervisorSpec:
     restart: Restart = "permanent"
     background_restart: bool = False
 
-    # A supervisor's own mailbox, which is not configurable.
+    # The supervisor's own mailbox settings are not configurable.
     overflow: Overflow = field(default="block", init=False)
     mailbox: int = field(default=1000, init=False)
 

@@ -152,8 +152,9 @@ class ChildInfo:
 class _Child:
     """A child's spec and current state.
 
-    `pauses` counts the consecutive pauses after which the child failed again. `RemoveChild` sets `is_removed`. When a
-    removed child exits, its spec is deleted and each of the `removal_asks` receives a reply.
+    `pauses` is the number of consecutive times that the supervisor paused and the child then failed again.
+    `RemoveChild` sets `is_removed`. When a removed child exits, its spec is deleted and each request in `removal_asks`
+    receives a reply.
     """
 
     spec: ChildSpec | SupervisorSpec
@@ -178,7 +179,7 @@ class _Exited:
 
 @dataclass(frozen=True, slots=True)
 class _RestartDue:
-    """The message to restart a child whose last restart failed or was delayed."""
+    """A message that tells the supervisor to retry a failed or delayed restart."""
 
     child: _Child
     after_pause: bool
@@ -281,7 +282,7 @@ class Supervisor(Actor[Any]):
             await self._restart_within_intensity(child)
 
     async def _restart_within_intensity(self, child: _Child) -> None:
-        """Restart a child. After too many restarts, escalate or pause."""
+        """Restart a child, or escalate or pause if the restart limit has been exceeded."""
         now = self.ctx.now()
         if child.up_since is not None and now - child.up_since > self.spec.intensity.period_s:
             child.pauses = 0  # The child ran for a full period, so reset its backoff.
@@ -305,7 +306,7 @@ class Supervisor(Actor[Any]):
                 return
 
     def _affected(self, child: _Child) -> list[_Child]:
-        """Return the children that are restarted with this one, in start order."""
+        """Return the children that must be restarted when `child` fails, in start order."""
         match self.spec.strategy:
             case "one_for_one":
                 return [child]
@@ -339,7 +340,8 @@ class Supervisor(Actor[Any]):
     def _schedule_restart(self, child: _Child, delay_s: float, *, after_pause: bool = False) -> None:
         """Send a `_RestartDue` to this supervisor after `delay_s`.
 
-        A timer is used even for a zero delay. The message takes priority over requests and would otherwise starve them.
+        A timer is used even if the delay is zero, because `_RestartDue` has priority over requests and would otherwise
+        starve them.
         """
         child.state = "restarting"
         message = _RestartDue(child, after_pause)
@@ -465,7 +467,7 @@ class Supervisor(Actor[Any]):
                 return
             reply = await self._handle_request(ask.message)
         except (ActorError, SpecError) as error:
-            ask.fail(error)  # An invalid request fails the sender, not the tree.
+            ask.fail(error)  # Report an invalid request to its sender instead of crashing the tree.
         except BaseException:
             ask.fail(ActorError(f"{self.ctx.path} was stopped while handling the request"))
             raise
@@ -555,7 +557,7 @@ class Supervisor(Actor[Any]):
 def next_incarnation(
     spec: ChildSpec | SupervisorSpec, ref: Ref[Any], system: ActorSystem, *, is_restart: bool = False
 ) -> Incarnation:
-    """Create the next incarnation of the worker or supervisor at a ref's path."""
+    """Create the next incarnation of the worker or supervisor that `ref` points to."""
     number = system.incarnations[ref.path] = system.incarnations.get(ref.path, 0) + 1
     factory = spec.factory if isinstance(spec, ChildSpec) else partial(Supervisor, spec)
     return Incarnation(spec, factory, ref, number, system, is_restart=is_restart)

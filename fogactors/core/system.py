@@ -1,4 +1,4 @@
-"""The actor system, which owns the root actors and the shared clock, timers, events, random generator and refs."""
+"""The actor system, which owns the root actors and the clock, timers, events and other state that actors share."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Timers, ask timeouts and one-shot waiters, all driven by a single heap of deadlines.
 
-A cancel scope would cost more than the ask itself. Timeouts are therefore grouped into 10 ms buckets with one heap
-entry each, so an ask only needs to be added to and removed from a set. A timeout never fires early, and fires at most
-one bucket late.
+Creating a cancel scope for each ask would cost more than the ask itself. Timeouts are therefore grouped into 10 ms
+buckets with one heap entry each, so an ask is just added to and removed from a set. A timeout never fires early, and
+fires at most one bucket late.
 
 A cancelled timer stays in the heap until it is due or until the heap has doubled in size, at which point all cancelled
 entries are removed. This prevents large numbers of cancelled long timers from accumulating in memory.
@@ -28,7 +28,7 @@ _MIN_SWEEP_SIZE: Final = 1024
 
 
 class Waiter(Protocol):
-    """A result that one task awaits and another sets, at most once.
+    """A one-shot result that one task awaits and another task sets.
 
     A waiter carries only results, because asyncio logs an error for a future whose exception is never retrieved.
     `done` also returns true once the waiting task has been cancelled.
@@ -92,7 +92,7 @@ class Timer:
 
     @property
     def is_needed(self) -> bool:
-        """Whether the heap must keep the entry until it is due."""
+        """Whether the timer must stay in the heap until it is due."""
         return self.pending
 
     def cancel(self) -> None:
@@ -116,7 +116,7 @@ class Timer:
 
 
 class _Bucket(Timer):
-    """The waiters whose timeouts fall into the same 10 ms."""
+    """A group of waiters whose timeouts fall within the same 10 ms window."""
 
     __slots__ = ("waiters",)
 
@@ -159,7 +159,7 @@ class Timers:
         """Set the waiter's result to `TIMED_OUT` at `when`, or up to 10 ms later.
 
         Returns:
-            The bucket's number, for `forget`.
+            The bucket number to pass to `forget`.
         """
         if not math.isfinite(when):
             raise ValueError("the timeout must be a finite number of seconds")
@@ -174,7 +174,7 @@ class Timers:
         return number
 
     def forget(self, bucket: int, waiter: Waiter) -> None:
-        """Remove the timeout of a waiter that no longer needs it."""
+        """Cancel a waiter's timeout."""
         found = self._buckets.get(bucket)
         if found is not None:
             found.waiters.discard(waiter)

@@ -40,11 +40,11 @@ _TOP: Final = 5
 _RATIO_FROM: Final = 1024
 """The minimum size in bytes for ranking a file by compression ratio. In smaller files, the codec's header dominates."""
 _IN_FLIGHT: Final = 256
-"""The maximum number of unfinished tasks. It is high enough for priorities to matter, and far below a queue's limit."""
+"""The maximum number of tasks in flight. It is high enough for priorities to matter but far below the queue limit."""
 _RETRY_S: Final = 0.5
 """Seconds between attempts to submit a task while the broker is unavailable or a queue is full."""
 RESULT_TIMEOUT_S: Final = 3600.0
-"""Seconds to wait for a result before the task is considered lost. This exceeds the duration of all its attempts."""
+"""Seconds to wait for a result before a task is considered lost. This is longer than all its attempts can take."""
 
 
 # -- Files
@@ -192,7 +192,7 @@ class Ledger:
     """The expected tasks and their results.
 
     Args:
-        found: The files. The expected task count depends only on these, so a lost task cannot lower it.
+        found: The files to process. They alone determine the expected task count, so lost tasks are always detected.
         tiers: Tier names from smallest to largest. The three kinds of tasks use the first, middle and last.
     """
 

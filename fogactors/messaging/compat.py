@@ -1,4 +1,4 @@
-"""The task record of the older messaging library. `fogactors.blocking` has the rest of its API."""
+"""The task class from the legacy messaging library. The rest of that library's API is in `fogactors.blocking`."""
 
 from __future__ import annotations
 

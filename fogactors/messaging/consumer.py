@@ -112,7 +112,7 @@ class ConcurrentConsumer(ConsumerActor):
                 raise
             finally:
                 self.is_stopping = True
-                for scope in tuple(self._working):  # Handlers in threads can only detect a cancelled scope.
+                for scope in tuple(self._working):  # Threaded handlers detect cancellation only through their scope.
                     scope.cancel()
                 with anyio.CancelScope(shield=True), closing(self.pool):
                     await self._jobs.close(CLOSE_S)

@@ -18,7 +18,7 @@ _TYPE: Final = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")
 _PATTERN: Final = re.compile(r"([A-Za-z0-9_-]+|\*|#)(\.([A-Za-z0-9_-]+|\*|#))*")
 _GROUP: Final = re.compile(r"[A-Za-z0-9_-]+")
 NAME_LIMIT: Final = 200
-"""The maximum length of a type or pattern, in bytes. AMQP limits a queue name, which includes the pattern, to 255."""
+"""The maximum length of an event type or pattern, in bytes. It keeps queue names within AMQP's 255-byte limit."""
 GROUP_LIMIT: Final = 50
 
 

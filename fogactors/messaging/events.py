@@ -54,7 +54,7 @@ MAX_HOLD_S: Final = 1500.0
 EXTRA_PREFETCH: Final = 9
 """The number of events to prefetch in addition to `concurrency`, so that handlers do not wait for the broker."""
 FORGET_S: Final = 20.0
-"""How long to wait for retries to return before their queue is deleted."""
+"""Seconds to wait for delayed retries to return to a group's queue before deleting the queue."""
 
 
 class SubscribeOptions(TypedDict, total=False):
@@ -83,8 +83,8 @@ class EventBusOptions:
         max_length: The queue length at which `EventGroupFull` is emitted. It should match `[events] max_length`, which
             sets the limit on the broker. Defaults to 100,000.
         depth_poll_s: Seconds between checks of the queue length. Defaults to 5.
-        unknown_for_s: Seconds that an event whose data does not match the handler waits for another process in the
-            group before it is dead-lettered. Defaults to 3,600, or to 0 with a `memory://` URL.
+        unknown_for_s: Seconds to wait for another process in the group to accept an event whose data does not match
+            the handler. The event is then dead-lettered. Defaults to 3,600, or to 0 with a `memory://` URL.
     """
 
     exchange: str = EVENTS

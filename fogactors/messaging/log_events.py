@@ -95,7 +95,7 @@ class EventDeadLettered(DeliveryEvent, frozen=True, kw_only=True):
 class EventGroupFull(QueueEvent, frozen=True, kw_only=True):
     """A subscription's queue is full, so the broker is dropping its oldest events.
 
-    This warning is emitted the 1st, 2nd, 4th and 8th time that the queue is found full, and so on.
+    To limit log volume, this warning is emitted only when `total` reaches a power of two (1, 2, 4, 8 and so on).
 
     Attributes:
         ready: The number of events in the queue.

@@ -56,7 +56,7 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class Call:
-    """A call that is waiting for its reply. `check_at` is the time of the next check that the service has a server."""
+    """A call that is waiting for its reply. `check_at` is when to next check that a server is still running."""
 
     service: str
     waiter: Waiter
@@ -105,7 +105,7 @@ class RPCClient(Connected):
             await session.bus.wait_open()
         await session.require_exchanges(self.exchange, REPLIES)
         self._served: dict[str, str] = {}
-        """For each service, the reply key in use when a server was last found. A reconnect changes the key."""
+        """The reply key at the last successful server check, by service. The key changes on each reconnect."""
         self._lock = anyio.Lock()
         self.replies = ReplyQueue[Call](session.bus, "reply")
         await self.replies.open()
@@ -213,7 +213,7 @@ class RPCClient(Connected):
         """Wait until the reply queue is open, and check once per connection that the service has a server."""
         session = self.session
         with anyio.CancelScope(deadline=deadline):
-            async with self._lock:  # Concurrent callers query the broker once.
+            async with self._lock:  # The lock lets concurrent callers share one broker query.
                 while not self._is_ready(service):
                     await self.session.bus.wait_open()
                     try:
@@ -247,7 +247,7 @@ class RPCClient(Connected):
 
 
 async def _missing(session: Session, service: str) -> ErrorCode | None:
-    """Return the reason that a service has no server, or `None` if it has one or this user is not allowed to check."""
+    """Return an error code if a service has no server. Return `None` if it has one or the check is not permitted."""
     try:
         info = await session.bus.inspect(service_queue(service))
     except QueueMissing:

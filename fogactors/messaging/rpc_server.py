@@ -54,13 +54,13 @@ BAD_REQUEST: Final = "BadRequest"
 MISMATCH: Final = "the request does not fit"
 """The message prefix that distinguishes a `BAD_REQUEST` error from a handler's exception with the same name."""
 BAD_REPLY: Final = "BadAnswer"
-"""The `RemoteError` type for a request whose handler ran but whose reply cannot be sent."""
+"""The `RemoteError` type used when the handler ran but its reply cannot be sent."""
 TICK_S: Final = 0.25
-"""The interval between checks that the event loop is responsive."""
+"""The interval between event loop responsiveness checks."""
 STALL_S: Final = 1.5 * TICK_S
-"""The gap between two checks that indicates a stalled event loop."""
+"""The event loop is considered stalled if this many seconds pass between two checks."""
 UNREAD_S: Final = 1.0
-"""How long after a stall the server assumes that incoming requests were buffered in the socket during the stall."""
+"""For this many seconds after a stall, incoming requests are assumed to have waited in the socket buffer."""
 MIN_REPLY_S: Final = 1.0
 """The minimum timeout for publishing a reply."""
 
@@ -173,7 +173,7 @@ class RPCServer(Connected, RPCServerOptions):
         Args:
             fn: The handler. A synchronous function runs in a thread.
             by_name: Whether to pass the request's fields by name even if the handler has only one parameter or none.
-                The return value must then be unchanged after it is encoded and decoded as the annotated return type.
+                The return value must then survive a round trip through JSON as the annotated return type.
 
         Returns:
             `fn`, so that this method can be used as a decorator.
@@ -396,7 +396,7 @@ class _ServerActor(ConcurrentConsumer):
             await self._reject(delivery, error)
             return True
         if received.unread_s >= request.timeout_s and not delivery.redelivered:
-            return False  # The request may have expired. The broker redelivers it only if it has not.
+            return False  # The request may have expired. Requeue it, and the broker will drop it if so.
         deadline = received.at + request.timeout_s
         left = deadline - self.ctx.now()
         if left <= 0:

@@ -223,7 +223,7 @@ class Session:
 
         Args:
             id: The ID in the actor's `ChildSpec`.
-            drain_s: Seconds that the actor may need to drain, which are added to this call's timeout. Defaults to 0.
+            drain_s: Extra seconds to add to this call's timeout so that the actor can drain. Defaults to 0.
 
         Raises:
             NoSuchChild: The session has no actor with this ID.
@@ -257,7 +257,7 @@ class Connected:
         raise NotImplementedError
 
     async def _close(self) -> None:
-        """Stop the actors of this object."""
+        """Stop the actors that this object started."""
         raise NotImplementedError
 
     async def __aenter__(self) -> Self:

@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from fogactors.messaging.events import EventBus
 
 SUSPECT: Final = 2
-"""The number of unsettled deliveries after which an event runs alone, because it may be crashing its process."""
+"""The number of unsettled deliveries after which an event is suspected of causing crashes and is run in isolation."""
 CRASH_LIMIT: Final = 10
 """The number of unsettled deliveries after which an event is dead-lettered.
 
@@ -65,18 +65,18 @@ MISMATCH_REPORT_S: Final = 60.0
 MAX_SEEN: Final = 100_000
 """The maximum number of event IDs in memory (about 10 MiB). Above this limit, the oldest IDs are evicted early."""
 STORE_TIMEOUT_S: Final = 0.5
-"""The timeout of a duplicate check. It is short because it delays the event."""
+"""The timeout for a duplicate check. It is short because the handler cannot start until the check finishes."""
 
 
 class Deduplicator:
-    """The events that one subscription has handled, used to drop duplicates.
+    """A record of the events that a subscription has handled, used to drop duplicates.
 
     An in-memory record is sufficient for a group with one process. Multiple processes share their records through the
     store, which costs two store calls per event. If the store is unavailable, handling continues and duplicates may get
     through.
 
-    An event is marked only after its handler has returned, because a crash would otherwise lose it. Two copies that
-    reach two processes at the same moment are therefore both handled.
+    An event is marked as handled only after its handler returns, so that a crash cannot lose the event. As a result,
+    two copies that reach different processes at the same time are both handled.
 
     Args:
         name: The name that identifies the subscription in the store.
@@ -119,7 +119,8 @@ class Deduplicator:
         if claim.confirmed:
             self._remember(event_id)
             return True
-        self._holder[event_id] = claim.task_id  # `mark` also confirms the claim of a process that crashed.
+        # The claim may belong to a crashed process. Save its owner so that `mark` can still confirm it.
+        self._holder[event_id] = claim.task_id
         return False
 
     async def mark(self, event_id: str) -> None:
@@ -130,7 +131,7 @@ class Deduplicator:
             await self._breaker.try_call(lambda: store.confirm(self._key(event_id), holder, ttl_s=self._window_s))
 
     def leave(self, event_id: str) -> None:
-        """Discard the local record of the claim on an event that was not handled."""
+        """Forget the store claim for an event that was not handled. The store itself is not changed."""
         self._holder.pop(event_id, None)
 
     def _key(self, event_id: str) -> str:
@@ -286,7 +287,7 @@ class Subscriber(ConcurrentConsumer):
         self.start_job(self._work, message)
 
     async def monitor(self) -> None:
-        """Report a full queue, unless the application declared it, in which case its limit is unknown."""
+        """Warn when the queue is full. Queues declared by the application are skipped, as their limits are unknown."""
         spec, limit = self._spec, self._options.max_length
         while limit and (spec.is_ours or not spec.queue):
             await anyio.sleep(self._options.depth_poll_s)
@@ -304,7 +305,7 @@ class Subscriber(ConcurrentConsumer):
             if (delivery.delivery_count or 0) < SUSPECT:
                 async with self._slots:
                     return await self._handle(delivery, start_by)
-            async with self._isolation, AsyncExitStack() as slots:  # It may crash the process, so it runs alone.
+            async with self._isolation, AsyncExitStack() as slots:  # Isolate an event that may crash the process.
                 for _ in range(self._spec.concurrency):
                     await slots.enter_async_context(self._slots)
                 await self._handle(delivery, start_by)
@@ -316,7 +317,8 @@ class Subscriber(ConcurrentConsumer):
         if self.is_stopping:
             return None
         if not self._spec.queue:
-            await delivery.ack()  # No other process can take it, and a local retry must not use up the prefetch limit.
+            # Acknowledge now. The queue is exclusive, and local retries must not count toward the prefetch limit.
+            await delivery.ack()
         try:
             wire = decode(delivery.body, EventMessage, delivery.content_type)
         except WireError:
@@ -332,7 +334,7 @@ class Subscriber(ConcurrentConsumer):
     async def _handle_once(self, delivery: Delivery, wire: EventMessage, start_by: float) -> None:
         crashes = delivery.delivery_count or 0
         if crashes >= CRASH_LIMIT and not self._has_dead_lettered:
-            # Dead-letter only the first such event. Another event may have caused the crashes of the rest.
+            # Dead-letter only the first such event, because the others may not have caused the crashes.
             self._has_dead_lettered = True
             error = ErrorInfo(type="WorkerLost", message=f"the worker crashed or disconnected {crashes} times")
             return await self._fail_permanently(delivery, wire, "worker_lost", error)
@@ -406,7 +408,7 @@ class Subscriber(ConcurrentConsumer):
         return self._retried(wire, error, wait_s)
 
     async def _republish_unknown(self, delivery: Delivery, wire: EventMessage, mismatch: str) -> None:
-        """Delay an event that another version of the handler may accept, without counting an attempt."""
+        """Delay an event so that a different handler version can accept it. This does not count as an attempt."""
         timeout_s = self._options.unknown_for_s or 0.0
         if not self._spec.queue or wire.unknown_s >= timeout_s or not is_json(wire.data):
             error = WireError(unmatched(mismatch, wire.unknown_s))
@@ -419,9 +421,9 @@ class Subscriber(ConcurrentConsumer):
         return await self._retry_later(delivery, wire, step, wire.attempt, wire.unknown_s + step)
 
     async def _postpone(self, delivery: Delivery, wire: EventMessage) -> None:
-        """Return an event to the group's queue without counting an attempt.
+        """Return an event to the group's queue. This does not count as an attempt.
 
-        Timed-out threads occupy all of this process's slots, but another process may have a free one.
+        This is used when timed-out threads occupy all local slots, since another process may have a free slot.
         """
         error = TimeLimitExceeded(f"no thread is free: earlier calls to {self._spec.function.name} have not returned")
         if not self._spec.queue:

@@ -62,7 +62,7 @@ T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
 TASK_RETRY: Final = RetryPolicy(attempts=4, first_s=1.0, factor=4.0, max_s=1024.0, jitter=False)
-"""The default retry delays: 1, 4, 16, 64, 256 and then always 1,024 seconds. `max_retries` sets the retry count."""
+"""The default retry policy, with delays of 1, 4, 16, 64, 256 and at most 1,024 s. `max_retries` sets the count."""
 UNDO_S: Final = 10.0
 """The time allowed for cleaning up after a failed start, in addition to `drain_s`."""
 LEVELS_SINCE: Final = (4, 3)
@@ -96,7 +96,7 @@ class QueueTask(compat.CompatTask, ProgressReporter, Generic[T]):
     submitted: datetime
     correlation_id: str | None = None
 
-    # Unlike the plain record, a running task is compared by identity.
+    # Unlike `CompatTask`, a running task is compared by identity.
     __eq__ = object.__eq__  # pyright: ignore[reportAssignmentType]
     __hash__ = object.__hash__  # pyright: ignore[reportAssignmentType]
 
@@ -211,7 +211,7 @@ class TaskQueue(Connected, TaskQueueOptions):
         return f"<TaskQueue {self.name}>"
 
     async def _open(self, stack: AsyncExitStack) -> Session:
-        # This is not done in `__post_init__`, because the process may have forked since then.
+        # Set this here rather than in `__post_init__`, because the process may have forked since construction.
         self.source = self.source or f"{socket.gethostname()}-{os.getpid()}"
         client_name = f"{self.source}-{self.name}"
         self._store: Store = create_store(self.store, client_name) or Storeless(self.name)
@@ -322,7 +322,7 @@ class TaskQueue(Connected, TaskQueueOptions):
         return handle.of(self)
 
     def handle(self, task_id: str) -> Handle[Any]:
-        """Return a handle for an existing task, which any process may have submitted.
+        """Return a handle for an existing task. The task may have been submitted by any process.
 
         Args:
             task_id: The task ID. This method does not check that the task exists.
@@ -515,7 +515,7 @@ class TaskQueue(Connected, TaskQueueOptions):
     async def stop(self) -> None:
         """Stop the worker, if it is running.
 
-        Running tasks have `drain_s` seconds to finish. The remaining tasks are requeued without counting an attempt.
+        Running tasks have `drain_s` seconds to finish. The rest are requeued, which does not count as an attempt.
         """
         if self._is_running and self._session is not None:
             try:  # `control` stops last, so that tasks can be inspected and cancelled while the worker drains.

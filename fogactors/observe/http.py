@@ -27,7 +27,7 @@ class Handler(BaseHTTPRequestHandler):
         self.wfile = self.response = BytesIO()
 
     def finish(self) -> None:
-        """Keep `response` open for the server to read."""
+        """Do nothing, so that `response` stays open for the server to read."""
 
     def log_message(self, format: str, *args: Any) -> None:  # noqa: A002
         """Log nothing, because requests arrive every few seconds."""
@@ -68,7 +68,7 @@ class HttpServer:
 
 class _HttpProtocol(asyncio.Protocol):
     def __init__(self, server: HttpServer) -> None:
-        self._server: Any = server  # Handlers are annotated for the servers of `socketserver`.
+        self._server: Any = server  # The base handler's type hints expect a `socketserver` server.
         self._transport: asyncio.Transport
         self._request = b""
 

@@ -17,7 +17,7 @@ _STYLES: Final = {"running": "green", "stuck": "bold red", "restarting": "yellow
 def tree_spec(specs: Iterable[ChildSpec | SupervisorSpec]) -> Table:
     """Format tree specifications as a table.
 
-    The `start` and `stop` columns show timeouts in seconds. A supervisor's timeouts are the sums of its children's.
+    The `start` and `stop` columns show timeouts in seconds. A supervisor shows the sum of its children's timeouts.
     """
     table = PlainTable("actor", "restart", "policy", "start", "stop", numbers=("start", "stop"))
     for root in specs:

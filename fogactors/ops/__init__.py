@@ -1,1 +1,1 @@
-"""Operator functions that the CLI and the web console share: status, doctor, dead letters and migration."""
+"""Operations shared by the CLI and the web console: status reports, diagnostics, dead letters and migration."""

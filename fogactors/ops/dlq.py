@@ -83,7 +83,7 @@ class Selection:
     states: frozenset[DeadLetterState] = frozenset({"parked"})
     limit: int | None = None
     page_size: int = 2000
-    """Entries per index query. The number of queries determines how long a full listing takes."""
+    """The number of entries to fetch per index query. Larger pages need fewer queries, which speeds up a listing."""
 
     def matches(self, dead_letter: DeadLetterEntry, now: datetime) -> bool:
         """Return whether a dead letter matches all filters."""
@@ -139,7 +139,7 @@ def _missing_error(id_: str) -> str:
 PREFETCH: Final = 32
 """The number of dead letters to read ahead. Each may be a megabyte in size."""
 NEAR: Final = 256
-"""The most records to skip by reading them. Reopening the stream at a later offset costs several round trips."""
+"""The maximum number of records to read and discard instead of seeking, which costs several round trips."""
 CLOSE_S: Final = 3.0
 
 
@@ -147,7 +147,7 @@ CLOSE_S: Final = 3.0
 class HistoryEntry:
     """An event in a dead letter's history: `parked`, `edited`, `replayed` or `purged`.
 
-    For `edited`, `at` is the time when the message was dead-lettered, because the time of an edit is not stored.
+    For an `edited` event, `at` is the time the message was dead-lettered, because edit times are not stored.
     """
 
     at: datetime
@@ -165,7 +165,7 @@ class _Id(msgspec.Struct):
 class StreamReader:
     """A reader for dead letters at given offsets of the stream.
 
-    Reads in stream order share one consumer. Seeking backward opens a new one.
+    Sequential reads share one consumer. Seeking backward opens a new consumer.
     """
 
     def __init__(self, bus: Bus, timeout: float = 10.0) -> None:
@@ -173,7 +173,7 @@ class StreamReader:
         self._timeout = timeout
         self._consumer: Consumer | None = None
         self._incoming: asyncio.Queue[Delivery | str]
-        """Deliveries, bounded by the prefetch, and finally the reason why the consumer was lost."""
+        """Incoming deliveries, limited by the prefetch count. If the consumer is lost, the last item is the reason."""
         self._next = 0
         self._ahead: Delivery | None = None
         self._gone = range(0)
@@ -301,7 +301,7 @@ def edited(dead_letter: DeadLetter, arguments: bytes, definition: TaskDef[..., A
     """
     if definition is not None:
         definition.decode_args(arguments)
-    # The JSON is not decoded and encoded again, which could change numbers beyond 64 bits.
+    # Avoid decoding and re-encoding the JSON, which could alter numbers that do not fit in 64 bits.
     is_json = dead_letter.content_type.partition(";")[0].strip().lower() != MSGPACK
     value = msgspec.Raw(arguments) if is_json else msgspec.json.decode(arguments)
     body = amend(dead_letter.body, {"args": value}, dead_letter.content_type)
@@ -312,9 +312,9 @@ def edited(dead_letter: DeadLetter, arguments: bytes, definition: TaskDef[..., A
 
 BY: Final = "fogactors dlq"
 FULL_WAIT_S: Final = 60.0
-"""Seconds to wait for a full queue. After that, replays to this queue fail and replays to other queues continue."""
+"""Seconds to wait for space in a full queue. Replays to that queue then fail, but replays to other queues continue."""
 PURGE_CONCURRENCY: Final = 50
-"""The number of dead letters to purge concurrently. A purge only waits for the broker's confirm."""
+"""The number of dead letters to purge concurrently. Each purge only has to wait for a publisher confirm."""
 
 
 @dataclass(slots=True)
@@ -348,8 +348,8 @@ class Operator:
     """A client that reads and changes dead letters.
 
     An error that affects one dead letter, such as a missing queue, is recorded in `tally.failed`, and processing
-    continues. Errors that affect all of them are raised: `BusUnavailable`, `AccessRefused` and `StoreError`. `tally`
-    is up to date in either case.
+    continues. Errors that affect all dead letters (`BusUnavailable`, `AccessRefused` and `StoreError`) are raised.
+    In both cases, `tally` reflects the work done so far.
 
     Args:
         bus: An open broker client. The caller closes it.
@@ -530,7 +530,7 @@ class Operator:
         self._on_progress(self.tally)
 
     async def _replay(self, reader: StreamReader, entry: DeadLetterEntry, *, again: bool) -> None:
-        # Reload the entry, because the batch may be stale at a low rate, and the reaper also replays dead letters.
+        # Reload the entry. The batch may be stale in a rate-limited replay, and the reaper also replays dead letters.
         now = await self.store.dlq.get(entry.id)
         if now is None:
             raise _Skipped("was purged in the meantime")
@@ -541,7 +541,7 @@ class Operator:
             raise _Skipped(f"was already replayed{when} by {now.by or 'an unknown user'}; use --again to replay it")
         dead_letter = await reader.read(now)
         if again and dead_letter.task_id is not None:
-            # Executors do not run a generation whose result is recorded.
+            # Executors skip a task generation that already has a recorded result.
             record = await self.store.result(dead_letter.task_id)
             last = max(record.generation if record is not None else 0, now.latest_generation)
             dead_letter = replace(dead_letter, generation=max(last, dead_letter.generation))
@@ -562,7 +562,7 @@ class Operator:
 
     async def _publish(self, replay: Replay) -> None:
         if replay.exchange != TASKS:
-            # A delay queue accepts any key, and would stall if the queue of that name did not exist.
+            # Check that the destination queue exists. A delay queue accepts any routing key and would stall otherwise.
             await self._bus.inspect(replay.key)
         where, tries, deadline = replay.key, 0, anyio.current_time() + self._full_wait_s
         while True:

@@ -1,6 +1,6 @@
 """Checks for settings that will eventually lose messages or stop workers.
 
-`fogactors.ops.problems` reports current failures instead. Both modules return `Problem` objects.
+Current failures are reported by `fogactors.ops.problems`. Both modules return `Problem` objects.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ async def read_installation(settings: Settings) -> Installation:
 
 def findings_of(setup: Installation) -> list[Problem]:
     """Return all findings: current failures first, then problems with the settings."""
-    # Dead letters are failures of the application, not of the installation.
+    # Dead letters indicate an application failure rather than a problem with the installation.
     current = [problem for problem in problems_of(setup.snapshot) if problem.code != "dead_letters"]
     checks = (_check_redis, _check_version, _check_topology, _check_permissions, _check_container)
     return current + [problem for check in checks for problem in check(setup)]
@@ -163,7 +163,10 @@ def _check_topology(setup: Installation) -> Iterator[Problem]:
 
 
 def _group_by_fix(setup: Installation, kind: Literal["operator", "other"]) -> dict[str, list[Difference]]:
-    """Group differences of one kind by their fix. `topology apply` never removes policies that others created."""
+    """Group differences of one kind by the command that fixes them.
+
+    `topology apply` never removes policies created outside fogactors, so those need a different command.
+    """
     clear = "clear_operator_policy" if kind == "operator" else "clear_policy"
     groups: dict[str, list[Difference]] = {}
     for each in setup.differences:

@@ -15,7 +15,7 @@ from fogactors.errors import ConfigError
 from fogactors.text import printable_json
 
 MAX_DEPTH: Final = 32
-"""The maximum JSON nesting depth to process. The cost of each level grows with the size of the document."""
+"""The maximum JSON nesting depth to process. It is limited because each level reprocesses the nested data."""
 _UNITS_S: Final = {"d": 86400, "h": 3600, "min": 60, "m": 60, "s": 1}
 
 
@@ -31,7 +31,7 @@ def moment(text: str, now: float) -> float:
 
 
 def unix(at: datetime | float) -> float:
-    """Return a time as Unix time."""
+    """Convert a datetime to a Unix timestamp. A number is returned unchanged."""
     return at.timestamp() if isinstance(at, datetime) else at
 
 

@@ -1,8 +1,8 @@
-"""Migrate the messages and the store of `fogactors up` to RabbitMQ and Redis.
+"""Migrate messages and stored data from `fogactors up` to RabbitMQ and Redis.
 
-The migration runs in the process that holds the data: `fogactors up` if it is running, otherwise the command. It
-consists of short steps that are safe to repeat. A message is removed from the source only after the target has
-confirmed it, so a crash in between leaves it in both brokers.
+The migration runs inside `fogactors up` if it is running, and otherwise inside `fogactors migrate`. It consists of
+short steps that are safe to repeat. A message is removed from the source only after the target has confirmed it, so a
+crash in between leaves the message in both brokers.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ if TYPE_CHECKING:
     from fogactors.bus.embedded.channel import MemoryDelivery
 
 MIGRATION: Final = "fogactors.migrate"
-"""The RPC service through which `fogactors up` runs a step."""
+"""The name of the RPC service that runs migration steps inside `fogactors up`."""
 BATCH_SIZE: Final = 500
 """The maximum number of messages or store keys in flight."""
 CONSUMER_PRIORITY: Final = 100
-"""Higher than that of workers, so that the migration receives messages first."""
+"""The migration's consumer priority. It is higher than the workers' priority, so the migration gets messages first."""
 READ_TIMEOUT_S: Final = 1.0
 
 T = TypeVar("T")
@@ -53,7 +53,7 @@ class MigrationStep(Struct, frozen=True, kw_only=True, omit_defaults=True):
         to: The URL of the new broker.
         store: The URL of the new store, if there is one.
         after: The offset of the first dead letter to copy.
-        duration_s: Seconds after which the step starts no further batch of messages.
+        duration_s: The step's time budget in seconds. No new batch of messages is started once it has elapsed.
     """
 
     part: Literal["store", "queues", "letters"]
@@ -69,7 +69,7 @@ class MigrationProgress(Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         counts: The number of moved or copied items, by queue or by kind.
         left: The number of queued messages that remain for the next step.
-        held: The number of messages that workers hold. They leave the source when their tasks finish.
+        held: The number of messages held by workers. They are removed from the source when their tasks finish.
         after: The value of `after` for the next step.
         full: The target queues that rejected messages.
     """
@@ -100,7 +100,7 @@ async def run_step(settings: Settings, broker: MemoryBroker, store: Keyspace, st
     """Run one step of a migration.
 
     Args:
-        settings: The settings that define the topology that the target must have.
+        settings: The settings that define the target's required topology.
         broker: The source broker.
         store: The source store.
         step: The data to move and its destination.
@@ -111,7 +111,7 @@ async def run_step(settings: Settings, broker: MemoryBroker, store: Keyspace, st
     Raises:
         TopologyMismatch: The target broker lacks part of the topology.
         BusError, StoreError: The target broker or store rejected a request or is unavailable.
-        FogError: A flow is unfinished. Flows are not copied, because workers change them during the migration.
+        FogError: A flow is still running. Flows cannot be copied, because workers would modify them during the copy.
     """
     if flows := store.execute("ZRANGE", "fog:flow:due", 0, -1):
         raise FogError(
@@ -143,7 +143,7 @@ async def _prepare(target: BrokerAdmin, wanted: Topology, declared: Topology) ->
     if missing := await target.check(wanted):
         more = f" (and {len(missing) - 1} more)" if len(missing) > 1 else ""
         raise TopologyMismatch(
-            f"the new broker is not prepared: {missing[0]}{more}; run `fogactors topology apply` there"
+            f"the new broker's topology is incomplete: {missing[0]}{more}; run `fogactors topology apply` against it"
         )
     queues = tuple(each for each in declared.queues if _is_moved(each.name))
     names = {each.name for each in queues}
@@ -156,7 +156,7 @@ async def _prepare(target: BrokerAdmin, wanted: Topology, declared: Topology) ->
 
 
 def _is_moved(queue: str) -> bool:
-    """Return whether a queue is migrated. RPC requests and metrics only concern processes connected to the source."""
+    """Return whether to migrate a queue. RPC and metrics queues are skipped, because they only serve the old broker."""
     return not queue.startswith((RPC_PREFIX, "metrics."))
 
 
@@ -221,7 +221,7 @@ async def _move(
 
 
 async def _wait_for_messages(broker: MemoryBroker, queue: str, waiting: list[Delivery]) -> bool:
-    """Wait for the messages of a long queue, which are read from disk."""
+    """Wait for the broker to load more of a long queue from disk. Return whether any messages are available."""
     with anyio.move_on_after(READ_TIMEOUT_S):
         while not waiting and broker.depths()[queue].ready and not broker.queue(queue).is_stream:
             await broker.next_change().wait()
@@ -236,7 +236,7 @@ async def _run_all(function: Callable[[T], Awaitable[object]], items: Iterable[T
 
 
 def _message(delivery: Delivery) -> Message:
-    """Return the message with its remaining time to live."""
+    """Convert a delivery to a message, preserving its remaining time to live."""
     stored, left_s = cast("MemoryDelivery", delivery).stored, None
     if isfinite(stored.expires) and delivery.offset is None:
         left_s = max(0.0, stored.expires - anyio.current_time())

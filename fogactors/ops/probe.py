@@ -1,8 +1,8 @@
 """`fogactors probe`: check whether a process on this machine or in this container is alive or ready.
 
 Health checks run this command every few seconds in every container, often on small machines. It therefore avoids Typer
-and the settings loader, which take four times as long as everything else. It reads its two settings directly and leaves
-unusual cases to `fogactors.cli.probe`.
+and the settings loader, which take four times as long as the rest of the command. It reads its two settings directly
+and leaves unusual cases to `fogactors.cli.probe`.
 """
 
 from __future__ import annotations
@@ -67,7 +67,10 @@ def _table() -> dict[str, Any] | None:
 
 
 def ask(question: str, host: str, port: int, timeout: float = TIMEOUT_S) -> dict[str, Any]:
-    """Probe a process, and return `ok` and the named check results in `facts`. No response counts as a failed check."""
+    """Probe a process and return its response, which has an `ok` flag and the individual check results in `facts`.
+
+    A process that does not respond is reported as a failed check.
+    """
     host = _LOCAL.get(host, host)
     try:
         with socket.create_connection((host, port), timeout) as connection:

@@ -1,4 +1,4 @@
-"""The problems that `fogactors status` reports. They depend only on a snapshot, so tests need no broker."""
+"""Detect the problems that `fogactors status` reports. Detection uses only a snapshot, so tests need no broker."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from fogactors.wire.access import control_queue
 from fogactors.wire.topology import DLQ, RESULTS_PENDING, WORK_PREFIX, task_queue
 
 NEAR: Final = 0.8
-"""The fraction of its limit at which a queue or the store counts as nearly full."""
+"""The usage threshold, as a fraction of the limit, at which a queue or the store is considered nearly full."""
 
 
 class Problem(Struct, frozen=True):
     """A condition that needs an operator's attention.
 
     Attributes:
-        code: A stable identifier of the kind of problem, for programs.
+        code: A stable, machine-readable identifier for the type of problem.
         summary: What happened, and which component is affected.
         impact: The consequences of the problem.
         fix: The command that fixes the problem, or instructions if there is no such command.
@@ -36,7 +36,7 @@ class Problem(Struct, frozen=True):
 
 
 def problems_of(snapshot: SystemStatus) -> list[Problem]:
-    """Return all problems, the most urgent first."""
+    """Return all problems in order of urgency."""
     checks = (_check_broker, _check_store, _check_workers, _check_queues, _check_reaper, _check_clocks)
     return [problem for check in checks for problem in check(snapshot)]
 
@@ -263,7 +263,10 @@ def _worker_command(queue: QueueState, tiers: tuple[str, ...]) -> str:
 
 
 def _is_helped(queue: QueueState, snapshot: SystemStatus) -> bool:
-    """Return whether a larger tier runs these tasks. Its executor consumes the queue only while it has free slots."""
+    """Return whether an executor of a larger tier can run this queue's tasks.
+
+    Such an executor consumes the queue only while it has free slots, so the queue may appear to have no consumer.
+    """
     target = _service_and_tier(queue.name, snapshot.tiers)
     if target is None:
         return False
@@ -273,7 +276,7 @@ def _is_helped(queue: QueueState, snapshot: SystemStatus) -> bool:
     for beat in snapshot.processes or ():
         if beat.role == f"{WORKER}{service}" if service else beat.role.startswith("tier-executor"):
             served.update((beat.tier or "").split(","))
-    # The tier's own executor always consumes the queue, so if one is running, it must be paused.
+    # If the tier's own executor is running but not consuming the queue, it must be paused.
     return tier not in served and not served.isdisjoint(larger)
 
 
@@ -281,7 +284,7 @@ def _is_helped(queue: QueueState, snapshot: SystemStatus) -> bool:
 
 
 def count_of(number: int, what: str) -> str:
-    """Return a number with its noun, such as `1 task` or `1,200 tasks`."""
+    """Format a count with a singular or plural noun, such as `1 task` or `1,200 tasks`."""
     return f"{number:,} {what}{'' if number == 1 else 's'}"
 
 

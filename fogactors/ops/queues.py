@@ -42,13 +42,16 @@ QUEUES: Final = "fogactors.queues"
 MEASURE_S: Final = 1.0
 REPLY_TIMEOUT_S: Final = 10.0
 PAUSED_S: Final = 1.0
-"""The timeout for reading the paused queues from the store. If it expires, the queues are shown without that state."""
+"""The timeout for reading the list of paused queues from the store. If it expires, the paused state is omitted."""
 AGED: Final = 20
-"""How many of RabbitMQ's longest queues get an estimate of their oldest message's age. Each costs a request or two."""
+"""The maximum number of RabbitMQ queues, longest first, for which to estimate the age of the oldest message.
+
+Each estimate takes one or two requests.
+"""
 SAMPLES: Final = ((600, 5), (3600, 60))
 """RabbitMQ's default sample retention, as pairs of maximum age and sampling interval in seconds."""
 WORKER: Final = "worker-"
-"""The prefix of the role in the heartbeats of a service's worker."""
+"""The prefix of the role name that service workers report in their heartbeats."""
 
 
 class QueueState(Struct, frozen=True, kw_only=True):
@@ -57,12 +60,12 @@ class QueueState(Struct, frozen=True, kw_only=True):
     Attributes:
         ready: The number of messages that are waiting for a consumer.
         held: The number of messages that were delivered to consumers but are not yet settled.
-        delayed: The number of messages whose delay has expired and that return once the queue has capacity.
+        delayed: The number of messages whose delay has expired but that are waiting for space in the queue.
         in_per_s: Messages received per second.
         out_per_s: Messages settled per second.
         oldest_s: Seconds that the next message has waited. For RabbitMQ, this is an estimate; see `oldest_s_of`.
-        consumed_by: The names of the consumers' connections.
-        max_length: The length at which the queue is full.
+        consumed_by: The connection names of the consumers.
+        max_length: The maximum queue length.
         drops_oldest: Whether the queue drops its oldest message when it is full, instead of rejecting the new one.
         is_system: Whether the queue belongs to fogactors rather than to an application.
         has_tasks: Whether executors consume the queue, which means that it can be paused.
@@ -90,7 +93,7 @@ class QueueState(Struct, frozen=True, kw_only=True):
 
     @property
     def is_feed(self) -> bool:
-        """Whether the queue keeps messages for optional readers, and therefore needs no consumer."""
+        """Whether the queue only buffers messages for optional readers, so that having no consumer is normal."""
         return self.name == DLQ_STREAM or (self.name in _FEEDS and not self.consumers)
 
     @property
@@ -104,7 +107,7 @@ class QueueState(Struct, frozen=True, kw_only=True):
 _OWN: Final = control_queue("")
 """The prefix of the per-process queues for commands and replies."""
 _CALLS: Final = f"{RPC_PREFIX}fogactors."
-"""The prefix of the queues for calls that `fogactors up` serves."""
+"""The name prefix of the RPC queues that `fogactors up` serves."""
 _FEEDS: Final = ("results.success", "results.failed", "metrics.node")
 
 
@@ -115,7 +118,7 @@ class Queues(Struct, frozen=True, kw_only=True):
         delayed: The number of messages whose delay has not expired. They are in shared delay queues, so their
             destination queues are unknown.
         note: The reason why some fields are unknown, or an empty string.
-        lacks_dlq: Whether the broker reported that `dlq` does not exist. It is only set together with `note`.
+        lacks_dlq: Whether the broker reported that the `dlq` queue does not exist. If true, `note` is also set.
         journal_error: The reason why `fogactors up` rejects messages, such as a full disk, or an empty string.
     """
 
@@ -173,7 +176,7 @@ def merged(found: Iterable[QueueState], system: set[str]) -> tuple[tuple[QueueSt
 def unfolded(queues: Sequence[QueueState]) -> list[QueueState]:
     """Filter out idle system queues, and the idle priority and tier variants of application queues.
 
-    A feed without consumers counts as idle, regardless of its length.
+    A feed queue (see `QueueState.is_feed`) without consumers counts as idle, regardless of its length.
     """
     names = [each.name for each in queues]
 
@@ -229,7 +232,7 @@ async def _estimate_oldest(management: Management, queue: str) -> float | None:
 
 
 def oldest_s_of(row: Mapping[str, Any]) -> float:
-    """Return a lower bound on the wait of a queue's next message, in seconds, from management API samples.
+    """Estimate a lower bound on the age of a queue's oldest message, in seconds, from management API samples.
 
     RabbitMQ does not report this for quorum queues, and peeking at the message would count as a delivery. However, if
     more messages were queued at some point than have been delivered since, at least one of them is still queued.
@@ -286,7 +289,7 @@ async def _by_declares(clients: Clients, names: Sequence[str]) -> Queues:
 
 
 class Measure(Struct, frozen=True):
-    """A request to measure the queues over a number of seconds."""
+    """A request to sample queue statistics for a number of seconds."""
 
     seconds: float = MEASURE_S
 

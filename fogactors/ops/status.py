@@ -27,7 +27,7 @@ from fogactors.store import Store
 from fogactors.store.dlq import DeadLetterEntry
 
 CONNECT_S: Final = 3.0
-"""The timeout for connecting to the broker. It is short because a user is waiting; `[bus] boot_wait_s` is too long."""
+"""The broker connection timeout. It is shorter than `[bus] boot_wait_s` because a user is waiting for the output."""
 LAST_ERRORS: Final = 3
 MIB: Final = 1 << 20
 UP: Final = "fogactors up"
@@ -92,8 +92,8 @@ class DeadLetterSummary(Struct, frozen=True, kw_only=True):
     Attributes:
         count: The number of these dead letters.
         last: The newest dead letter.
-        position: The position of the index when the summary was computed.
-        errors: The newest dead letter for each of the task names that failed most recently.
+        position: The position of the dead letter index when the summary was computed.
+        errors: The most recent failures, with at most one dead letter per task name.
     """
 
     count: int = field(default=0, name="parked")
@@ -105,7 +105,7 @@ class DeadLetterSummary(Struct, frozen=True, kw_only=True):
 class SystemStatus(Struct, kw_only=True):
     """A snapshot of an installation.
 
-    `at` is measured by the store's clock. A field is `None` if the server that provides it is unavailable.
+    `at` is the snapshot time according to the store's clock. A field is `None` if its server is unavailable.
     """
 
     at: datetime
@@ -123,7 +123,7 @@ async def read_status(
     """Query the broker and the store concurrently, and return a snapshot.
 
     Args:
-        before: The previous snapshot. Data that has not changed is reused from it.
+        before: The previous snapshot, from which unchanged data is reused.
         bus: An open broker client to use instead of a new one.
         store: A store client to use instead of a new one.
 

@@ -32,7 +32,7 @@ class Applied:
 
 
 def management_urls(settings: Settings) -> list[str]:
-    """Return `[bus] management_url`, or the default management URL of each host in `url`, with the same login."""
+    """Return `[bus] management_url`, or derive a management URL from each host and the credentials in `[bus] url`."""
     if settings.bus.management_url:
         return [settings.bus.management_url]
     if settings.store.url.startswith("amqp"):

@@ -1,4 +1,4 @@
-"""The roles of a node. Each is a supervised tree; `fogactors run <role>` runs one, `fogactors up` several."""
+"""Node roles. Each role is a supervision tree. `fogactors run <role>` runs one role; `fogactors up` runs several."""
 
 from __future__ import annotations
 
@@ -54,11 +54,11 @@ ROLES: dict[str, Role] = {
 """All roles in start order. Executors start last, so that they stop first."""
 
 WORK: Final = ("heartbeat", "dlq-reaper", "tier-executor")
-"""The roles needed to run tasks, which `demo` and `submit` embed."""
+"""The roles needed to run tasks. The `demo` and `submit` commands run them in process."""
 UP: Final = ("heartbeat", "dlq-reaper", metrics_sink.NAME, "tier-executor")
-"""The roles of `fogactors up`."""
+"""The roles that `fogactors up` runs."""
 ROOT: Final = "fogactors"
-"""The supervisor of all roles in a process."""
+"""The name of the root supervisor, which supervises all roles in a process."""
 
 
 def up_tree(
@@ -66,7 +66,7 @@ def up_tree(
 ) -> SupervisorSpec:
     """Return one tree for several roles. Each role pauses independently while the broker is unavailable.
 
-    The reporter is the first child, so that it stops last and reports everything.
+    The metrics reporter is the first child, so that it stops last and its final report is complete.
 
     Args:
         context: The context passed to each role.
@@ -86,7 +86,7 @@ def up_tree(
 
 
 def _process(names: tuple[str, ...], executors: list[str], service: str) -> str:
-    """Name a process after its only role or tier. A process with several is named `worker-<service>` or `up`."""
+    """Return the process name: its role or tier if it runs only one, and otherwise `worker-<service>` or `up`."""
     roles = executors + [name for name in names if name not in ("tier-executor", "heartbeat")]
     if len(roles) <= 1 and (roles or not service):
         return (roles or ["heartbeat"])[0]

@@ -80,12 +80,12 @@ class RoleContext:
 
 
 def controlled(context: RoleContext, id: str, bus: Bus, *children: ChildSpec) -> SupervisorSpec:  # noqa: A002
-    """Return a role's tree: the link, then the given children, then the actor that receives commands."""
+    """Return a role's supervision tree: the broker link, the given children and the control actor, in that order."""
     return with_link(context, id, bus, *children, control_child(bus, context.node, id, {"drain": context.on_drain}))
 
 
 def with_link(context: RoleContext, id: str, bus: Bus, *children: ChildSpec) -> SupervisorSpec:  # noqa: A002
-    """Return a tree that needs the broker. It restarts with its link, and is not ready while there is no connection.
+    """Return a tree that depends on the broker. It restarts with the broker link, and is not ready while disconnected.
 
     A broker outage is not a bug, so the tree pauses instead of failing.
     """

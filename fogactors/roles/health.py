@@ -54,7 +54,7 @@ class Health:
     def __init__(self, *, dead_s: float = HeartbeatConfig().loop_dead_s) -> None:
         self.dead_s = dead_s
         self.program = "starting"
-        """The overall state of the program, which is `ok` once everything has started."""
+        """The program's overall status, which becomes `ok` when startup is complete."""
         self._checks: dict[str, Check] = {}
         self._results: dict[str, str] = {}
 
@@ -85,7 +85,7 @@ def _run_check(check: Check) -> str:
 class StoreWatch(Actor[Any]):
     """An actor that checks every two seconds whether the store accepts writes. It runs only if probes are configured.
 
-    Polling is necessary because store clients have no persistent connection to monitor, and a full store still replies.
+    Polling is necessary because there is no persistent connection to monitor, and a full store still responds.
     """
 
     def __init__(self, store: Store, health: Health, interval_s: float) -> None:

@@ -33,7 +33,7 @@ from fogactors.tasks.executor.run_queue import Load
 TICK_S: Final = 0.2
 """The interval in seconds at which the event loop signals that it is responsive."""
 RETRY_S: Final = 1.0
-"""The retry delay in seconds after a failed write. It is short, so that a recovered store soon lists all live nodes."""
+"""The retry delay in seconds after a failed write. It is short, so that live nodes reappear soon after an outage."""
 
 
 class LoopBlocked(Struct, frozen=True, kw_only=True):
@@ -82,7 +82,7 @@ class ClockSkewed(Struct, frozen=True, kw_only=True):
 
 
 class ClockSynchronized(Struct, frozen=True, kw_only=True):
-    """This machine's clock agrees with the store's again."""
+    """This machine's clock is back in sync with the store's clock."""
 
     at: datetime
     node: str
@@ -96,7 +96,7 @@ class _HeartbeatThread:
     """
 
     def __init__(self, context: RoleContext, loop: asyncio.AbstractEventLoop, emit: Callable[[object], None]) -> None:
-        # Not a subclass: new Python versions add private attributes to Thread, such as `_context` in 3.14.
+        # Do not subclass Thread: new Python versions add private attributes to it, such as `_context` in 3.14.
         self.thread = threading.Thread(target=self._run, name="fogactors heartbeat", daemon=True)
         self.loads: list[Load] = []
         self.last_tick = time.monotonic()
@@ -118,9 +118,9 @@ class _HeartbeatThread:
         try:
             self._run_until_stopped()
             if self.is_leaving and self._written is not None:
-                with suppress(StoreError):  # it expires by itself
+                with suppress(StoreError):  # The heartbeat expires anyway.
                     self._writer.withdraw(self._written)
-        except Exception as error:  # Nothing reports a thread's exit, so the actor polls and fails with this error.
+        except Exception as error:  # Save the error, so that the actor can raise it when it next polls the thread.
             self.error = error
         finally:
             self._writer.close()
@@ -232,7 +232,7 @@ class HeartbeatActor(Actor[Any]):
             await anyio.sleep(self._context.heartbeat.interval_s / 2 if self._heartbeat.loads else TICK_S)
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
-        # After a crash the last heartbeat stays until it expires, so that others can see the crash.
+        # After a crash, leave the last heartbeat to expire, so that other processes can detect the crash.
         self._heartbeat.is_leaving = self.ctx.stop_requested
         self._heartbeat.stopped.set()
         # The thread may be blocked writing to an unavailable store. It is a daemon, so it exits with the process.

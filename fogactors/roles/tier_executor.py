@@ -17,7 +17,7 @@ def name_of(tier: str, service: str = "") -> str:
 
 
 def tree(context: RoleContext, tier: str) -> SupervisorSpec:
-    """Return the tree of one tier's executor. Raises `NoTierFits` for a tier that does not exist."""
+    """Return the supervision tree for a tier's executor. Raises `NoTierFits` if the tier does not exist."""
     name = name_of(tier, context.service)
     bus = context.create_bus(name)
 

@@ -43,7 +43,7 @@ GC_AFTER: Final = 20_000
 
 
 class Stopping:
-    """A shutdown request, which the first signal or a stuck actor triggers. It sets `event`."""
+    """A shutdown request, triggered by the first signal or by a stuck actor. `event` is set when that happens."""
 
     def __init__(self, budget_s: float, events: Events | None = None) -> None:
         self.event = anyio.Event()
@@ -68,7 +68,7 @@ class Stopping:
                 self.request()
 
     def request(self, code: int = 0) -> None:
-        """Request a stop. The process must then exit within the shutdown timeout, and uses this exit code."""
+        """Request a shutdown with the given exit code. The process must then exit within the shutdown timeout."""
         if not self.event.is_set():
             self.code = code
             self._requested_at = anyio.current_time()
@@ -122,9 +122,10 @@ def notify_ready() -> None:
 
 
 def _hide_memory() -> None:
-    """Prevent this user's other processes, such as tasks, from reading passwords in our memory and environment.
+    """Prevent other processes run by the same user, such as tasks, from reading passwords in this process's memory.
 
-    Works only on Linux, and not against root. It also prevents debugging and core dumps.
+    This also protects environment variables, and prevents debugging and core dumps. It works only on Linux, and does
+    not restrict root.
     """
     if sys.platform == "linux":
         import ctypes
@@ -146,7 +147,7 @@ def report(error: BaseException, *, debug: bool) -> int:
     """Print an error as one line and return the exit code. If `debug` is true, also print the traceback."""
     causes = leaves(error)
     if any(isinstance(cause, BrokenPipeError) for cause in causes):
-        # The reader of our output has stopped, as `head` does. Discard what is left in the buffer.
+        # The output pipe was closed, for example by `head`. Discard any buffered output.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return EXIT_PIPE
     if debug:

@@ -1,4 +1,4 @@
-"""Connections to the broker and the store that the settings specify.
+"""Connect to the configured broker and store.
 
     async with connect(settings, "dlq") as clients:
         store = await clients.open_store()
@@ -54,7 +54,7 @@ async def connect(
 
     Args:
         settings: The URLs, timeouts and limits.
-        name: The connection name that the servers show after the node name.
+        name: The connection name. The servers display it after the node name.
         bus: An existing broker client to use. It stays open.
         store: An existing store client to use. It stays open.
     """
@@ -74,7 +74,7 @@ class Clients:
 
     @property
     def bus(self) -> Bus:
-        """The broker client, which `open_bus` or a supervised link connects."""
+        """The broker client. It is not connected until `open_bus` or a supervised link opens it."""
         if self._bus is None:
             self._bus = self.create_bus(self._name)
             self._stack.push_async_callback(close_bus, self._bus)
@@ -94,7 +94,7 @@ class Clients:
         return create_bus(bus.url, name if bus.is_embedded else f"{self.settings.node.name}/{name}", bus.max_body_bytes)
 
     async def open_bus(self, timeout: float | None = None) -> Bus:
-        """Return `bus`, after making one attempt to connect if necessary.
+        """Return the broker client, making one connection attempt if it is not already connected.
 
         Args:
             timeout: The time limit in seconds, `[bus] boot_wait_s` by default. At least one second is allowed.
@@ -111,7 +111,7 @@ class Clients:
         return self.bus
 
     async def open_store(self) -> Store:
-        """Return `store`, after checking that it is reachable.
+        """Return the store client, after checking that the store is reachable.
 
         Raises:
             StoreUnavailable: The store is unreachable.
@@ -137,7 +137,7 @@ def tiers_of(settings: Settings) -> Tiers:
 
 
 def routes_of(settings: Settings, service: str = "") -> TaskRoutes:
-    """Return the routes of a service's tasks, or by default those of `@task`."""
+    """Return the routes for a service's tasks, or for `@task` functions if no service is given."""
     return TaskRoutes(tiers_of(settings).names, service)
 
 
@@ -150,7 +150,7 @@ def create_submitter(
     now: Callable[[], datetime] | None = None,
     timings: Timings = DEFAULT_TIMINGS,
 ) -> Submitter:
-    """Return a submitter for a service's tasks, or by default for those of `@task`. See `Submitter`."""
+    """Return a `Submitter` for a service's tasks, or for `@task` functions if no service is given."""
     return Submitter(
         bus,
         store,
@@ -171,7 +171,7 @@ def create_submitter(
 async def embedded_servers(
     settings: Settings, journal: Journal | None = None
 ) -> AsyncGenerator[tuple[MemoryBroker, Keyspace]]:
-    """Run the broker and store behind the settings' `memory://` URLs. A journal makes their data persistent."""
+    """Run an embedded broker and store for the configured `memory://` URLs. With a journal, their data persists."""
     topology = topology_of(settings, tasks_max_length=WORK_MAX_LENGTH if journal is None else WORK_MAX_ON_DISK)
     broker, keyspace = embedded_broker(settings.bus.url, topology), embedded_store(settings.store.url)
     broker.declare(topology)  # The broker may already exist.
@@ -232,8 +232,8 @@ async def _check_topology(bus: Bus, required: Topology) -> None:
         more = f" (and {len(missing) - 1} more; `fogactors topology diff` lists them)" if len(missing) > 1 else ""
         raise _TopologyIncomplete(f"{missing[0]}{more}; run `fogactors topology apply`")
     try:
-        # Everything exists, so this creates nothing, but unlike a passive declare it compares the types.
-        with suppress(AccessRefused):  # A role does not need permission to declare.
+        # Everything exists, so this creates nothing. Unlike a passive declare, it also verifies the types.
+        with suppress(AccessRefused):  # Roles are not required to have permission to declare.
             await bus.declare(replace(required, bindings=()))
     except TopologyMismatch as error:
         text = f"the broker has a different topology: {error}; `fogactors topology diff` lists all differences"

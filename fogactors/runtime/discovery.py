@@ -53,13 +53,13 @@ _log: Final = logging.getLogger("fogactors.service")
 
 
 def find(service: str = "", origin: Path = Path()) -> Path | None:
-    """Return the link that a service must follow, or `None` if neither it nor its project has used `fogactors up`.
+    """Return the link to a service's instance, or `None` if neither the service nor its project has used `up`.
 
     Args:
         service: The name of the service, or an empty string for the project's instance.
         origin: The directory of the module that defines the service.
     """
-    # Code that is installed outside its project is matched through the main script and the working directory.
+    # For code installed outside its project, locate the project from the main script and the working directory.
     own, others = (
         _project_directories(origin),
         _project_directories(*map(Path, sys.path[:1]), Path()) if service else [],
@@ -76,7 +76,7 @@ def find_for_command(service: str = "") -> Path | None:
 
 
 async def attach(link: Path, service: str, wait_s: float, origin: Path = Path()) -> Instance:
-    """Wait up to `wait_s` seconds for the linked instance, then `use` it."""
+    """Wait up to `wait_s` seconds for the linked instance to start, then call `use` and return the instance."""
     deadline = anyio.current_time() + wait_s
     while running_instance(link) is None and anyio.current_time() < deadline:  # noqa: ASYNC110
         await anyio.sleep(POLL_S)
@@ -84,7 +84,7 @@ async def attach(link: Path, service: str, wait_s: float, origin: Path = Path())
 
 
 def use(link: Path, service: str = "", origin: Path = Path()) -> Instance:
-    """Return the linked instance, and record that `service`, if not empty, uses it.
+    """Return the linked instance. If `service` is given, record that the service uses this instance.
 
     Raises:
         BusUnavailable: The instance is not running.
@@ -104,7 +104,7 @@ def use(link: Path, service: str = "", origin: Path = Path()) -> Instance:
 
 
 def remember(service: str, url: str) -> None:
-    """Record that a service uses a local instance through a configured URL, for its clients that lack the URL."""
+    """Link a service to the local instance at `url`, so that clients without a configured URL can find it."""
     with suppress(ConfigError):
         link = find_for_command(service)
         if link and (instance := running_instance(link)) and instance.project and instance.url == url:
@@ -141,7 +141,7 @@ def data_directory(services: Sequence[str] = ()) -> Path:
     project, *user = _link_directories(Path.cwd())
     links = [*_service_links([project], *services), project / "durable"]
     for link in _service_links(user, *services):
-        # A stopped instance that ran the service is its previous release. A running one belongs to another project.
+        # A stopped instance that ran this service is an earlier release; a running one belongs to another project.
         if (last := read_instance(link)) and link.name in last.services and not _is_running(link):
             links.append(link)
     for link in filter(_is_own, links):
@@ -216,11 +216,11 @@ def forget(service: str = "") -> list[Path]:
     return removed
 
 
-# -- earlier versions, which had one instance file per user
+# -- compatibility with earlier versions, which had one instance file per user
 
 
 def legacy_file() -> Path | None:
-    """Return the path of the legacy instance file, or `None` if this user owns no directory for it."""
+    """Return the path of the legacy instance file, or `None` if its directory is missing or not owned by this user."""
     with suppress(OSError, AttributeError):  # There may be no temporary directory, and Windows has no user IDs.
         directory = next(iter(_override()), None) or _xdg("XDG_RUNTIME_DIR")
         directory = directory or Path(tempfile.gettempdir(), f"fogactors-{os.geteuid()}")
@@ -229,7 +229,7 @@ def legacy_file() -> Path | None:
 
 
 def stopped_legacy_instance() -> Instance | None:
-    """Return the last instance of an earlier version, whose URL the first new instance takes over."""
+    """Return the stopped instance left by an earlier version, if any. The first new instance reuses its URL."""
     path = legacy_file()
     return read_instance(path) if path and not _project_of(path) and not _is_running(path) else None
 
@@ -248,7 +248,7 @@ def _override() -> list[Path]:
 
 
 def _link_directories(project: Path) -> list[Path]:
-    """Return the directories that receive an instance's links, starting with its project's."""
+    """Return the directories in which to write an instance's links, starting with the project's link directory."""
     return _override() or [project / PROJECT_LINKS, *_user_directories()]
 
 
@@ -267,13 +267,13 @@ def _project_directories(*starts: Path) -> list[Path]:
 
 
 def _is_shared(directory: Path) -> bool:
-    """Return whether a directory holds unrelated projects: the root, the home or a temporary directory."""
+    """Return whether a directory may hold unrelated projects, as the root, home and temporary directories do."""
     is_home = str(directory) == os.environ.get("HOME")
     return is_home or directory == directory.parent or bool(directory.stat().st_mode & stat.S_ISVTX)
 
 
 def _xdg(variable: str, default: str | None = None) -> Path | None:
-    """Return our subdirectory of an XDG base directory. `default` is relative to the home directory."""
+    """Return the fogactors subdirectory of an XDG base directory. `default` is relative to the home directory."""
     if (base := Path(os.environ.get(variable, ""))).is_absolute():
         return base / "fogactors"
     with suppress(RuntimeError):
@@ -307,7 +307,7 @@ def _link_service(service: str, path: Path, instance: Instance) -> None:
         _log.warning("%s", _moved(f"service {service}", previous))
     for link in links:
         if not _exists(link):
-            with suppress(OSError):  # The instance reported an unwritable directory when it started.
+            with suppress(OSError):  # The instance already warned about unwritable directories at startup.
                 _write_link(link.parent.parent, link, path)
 
 

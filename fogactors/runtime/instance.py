@@ -81,7 +81,7 @@ def read_instance(path: Path) -> Instance | None:
 
 
 def running_instance(path: Path) -> Instance | None:
-    """Return the contents of an instance file, or `None` unless the instance is running.
+    """Return the contents of an instance file, or `None` if the instance is not running.
 
     Args:
         path: The file, or a symbolic link to it.
@@ -106,7 +106,7 @@ def running_instance(path: Path) -> Instance | None:
 
 
 def draft_of(path: Path) -> Path:
-    """Return an unused path in the same directory, for `replace_durably`."""
+    """Return a temporary path in the same directory as `path`, for use with `replace_durably`."""
     return path.with_name(f".{path.name}.{secrets.token_hex(4)}")
 
 

@@ -1,4 +1,4 @@
-"""Everything one process runs: its connections, its task registry and a tree of roles."""
+"""Set up and run a process's connections, task registry and roles."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ class Program:
         journal: Journal | None = None,
         is_shared: bool = False,
     ) -> AsyncGenerator[Program]:
-        """Import the task modules, connect, and run the tree of these roles until the block exits.
+        """Import the task modules, connect, and run the given roles until the `with` block exits.
 
         Args:
             tiers: The tiers that this process serves. Defaults to all tiers.
@@ -106,7 +106,7 @@ class Program:
             StartFailed, RestartIntensityExceeded: The tree failed. Errors from `wait_for_servers` also propagate.
         """
         if settings.bus.is_embedded and not is_shared:
-            # No other executor could run an unknown task, and no console could read the history.
+            # The broker is private, so no other executor can run unknown tasks and no console can read the history.
             tasks, history = replace(settings.tasks, unknown_for_s=0.0), replace(settings.history, retention_s=0.0)
             settings = replace(settings, tasks=tasks, history=history)
         registry.import_modules(() if service else settings.tasks.modules)
@@ -134,7 +134,7 @@ class Program:
             await program.drain()
 
     async def serve(self, service: str, registry: Registry, schedules: Mapping[str, Definition]) -> None:
-        """Declare a service's queues, start its executors unless `start` did, and start its scheduler.
+        """Declare a service's queues, and start its scheduler and any executors that `start` has not already started.
 
         Raises:
             ConfigError: The time limit of one of its tasks is too long.
@@ -142,7 +142,7 @@ class Program:
         context, settings, root = self.context, self.settings, self.system.ref(ROOT)
         for finding in overlong(settings, registry):
             raise ConfigError(finding.text)
-        # Executors also declare them, but submitters without that permission need them as soon as the worker is up.
+        # Declare the queues now instead of waiting for the executors, because submitters may lack permission to do so.
         with suppress(BusError):
             async with connect(settings, "declare") as clients:
                 await (await clients.open_bus(1.0)).declare(routes_of(settings, service).topology or Topology())
@@ -196,19 +196,19 @@ class Program:
             async with create_submitter(self.settings, bus, self.clients.store) as submitter:
                 yield submitter
         finally:
-            with anyio.CancelScope(shield=True):  # The link's shutdown timeout bounds this.
+            with anyio.CancelScope(shield=True):  # The link's shutdown timeout limits this wait.
                 await self.system.stop(link)
 
 
 def _required_topology(settings: Settings, roles: tuple[str, ...], tiers: tuple[str, ...] | None) -> Topology:
-    """Return the part of the topology that these roles use and may inspect, by default that of a submitter."""
+    """Return the part of the topology that these roles use and may inspect. The default role is `submitter`."""
     known: list[AccessRole] = [role for role in ACCESS_ROLES if role in roles]
     names = tiers_of(settings).names
     return topology_for_roles(topology_of(settings), known or ["submitter"], names, tiers or names)
 
 
 def _check_budget(settings: Settings, served: tuple[str, ...] | None) -> None:
-    """Raise `ConfigError` if `[node] memory_mb` is less than the memory that a served tier guarantees its tasks."""
+    """Raise `ConfigError` if `[node] memory_mb` is less than the guaranteed task memory of any served tier."""
     budget_mb = settings.node.memory_mb
     for tier in settings.tiers:
         if 0 < budget_mb < tier.memory_mb and (served is None or tier.name in served):
@@ -261,8 +261,8 @@ def role_context(
 
 
 def executor_configs(settings: Settings, store: Store, service: str = "") -> Callable[[str], ExecutorConfig]:
-    """Return a function that creates a tier's executor configuration, for a service's tasks or those of `@task`."""
-    # A setting and the field that receives it have the same name. `feed` is converted below.
+    """Return a function that builds a tier's executor configuration, for a service or for `@task` functions."""
+    # Settings are copied to the `ExecutorConfig` fields of the same name, except `feed`, which is converted below.
     names = {each.name for each in fields(ExecutorConfig)} - {"feed"}
     tables = (settings.bus, settings.store, settings.tasks, settings.executor)
     values = {key: value for table in tables for key, value in asdict(table).items() if key in names}

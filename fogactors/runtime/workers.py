@@ -26,7 +26,7 @@ class WorkerExited(FogError):
 
 
 class CommandActor(Actor[Any]):
-    """An actor that runs `fogactors <args>` and fails if it exits. A stop sends SIGTERM and waits for the drain."""
+    """An actor that runs `fogactors <args>` and fails if it exits. On stop, it sends SIGTERM and waits for the exit."""
 
     def __init__(self, args: tuple[str, ...], env: dict[str, str], shutdown_s: float) -> None:
         self._args = args
@@ -58,7 +58,7 @@ class CommandActor(Actor[Any]):
 
 
 def worker_tree(settings: Settings, modules: tuple[str, ...], config: str | None) -> SupervisorSpec:
-    """Return a tree with a reaper and one executor per tier, each in a process that is restarted if it exits."""
+    """Return a tree that runs a reaper and one executor per tier as subprocesses, and restarts any that exit."""
     overrides = {
         "bus.url": settings.bus.url,
         "store.url": settings.store.url,

@@ -1,4 +1,4 @@
-"""The lifetime of a service's connection: which event loop holds it, and when it opens and closes."""
+"""Manage a service's connection, including when it opens and closes and which event loop owns it."""
 
 from __future__ import annotations
 
@@ -36,15 +36,15 @@ class Host:
 
 current_host: Final[RunVar[Host | None]] = RunVar("fogactors host of services", None)
 remote_hosts: Final[list[Host]] = []
-"""The hosts whose broker is reachable from any event loop, including the one that `blocking` starts."""
+"""The hosts that use an external broker, which any event loop can reach, including the `blocking` background loop."""
 
 
 @asynccontextmanager
 async def hosting(settings: Settings, services: Sequence[object], config: Path | None) -> AsyncGenerator[None]:
-    """Connect each service on first use and close them all on exit, so that a worker's tasks can submit others.
+    """Connect each service on first use and close them all on exit, so that running tasks can submit other tasks.
 
     Args:
-        settings: The settings of the process. Services that have no other broker use them too.
+        settings: The process's settings. They also apply to services that do not specify a different broker.
         services: The services that the process runs.
         config: The configuration file, if it is not the default one.
     """
@@ -78,7 +78,7 @@ class _LoopState:
 
 
 class ServiceConnection:
-    """A reference-counted `Link` for each event loop that uses a service.
+    """A service's connection, which maintains one reference-counted `Link` per event loop.
 
     An in-memory broker belongs to one event loop. The connection is then pinned to that loop, and calls from other
     loops are forwarded to it.
@@ -93,7 +93,7 @@ class ServiceConnection:
 
     @property
     def is_open(self) -> bool:
-        """Whether the running event loop has a link."""
+        """Whether the service is connected in the running event loop."""
         return self._state.link is not None
 
     @property
@@ -103,7 +103,7 @@ class ServiceConnection:
 
     @contextmanager
     def pinned(self) -> Generator[None]:
-        """Forward calls from other threads to the running event loop."""
+        """Forward calls from other threads to the running event loop for the duration of the block."""
         previous, self._loop = self._loop, asyncio.get_running_loop()
         try:
             yield

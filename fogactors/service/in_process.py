@@ -20,7 +20,7 @@ from fogactors.wire.codec import decode
 from fogactors.wire.topology import delayed_s
 
 RECHECK_S: Final = 0.05
-"""The minimum interval between searches for `fogactors up`. A search is slower than submitting a task."""
+"""The minimum interval between checks for a `fogactors up` instance. A check takes longer than submitting a task."""
 
 _log: Final = logging.getLogger("fogactors.service")
 
@@ -46,7 +46,7 @@ class Fallback:
 
 
 async def report_unfinished(clients: Clients, service: str, subscriptions: Iterable[tuple[str, str]]) -> None:
-    """Log the queued and delayed work of a service that has stopped.
+    """Log any queued or delayed work that remains after a service has stopped.
 
     Args:
         subscriptions: The group and pattern of each of the service's event handlers.

@@ -44,7 +44,7 @@ _log: Final = logging.getLogger("fogactors.service")
 
 @dataclass(slots=True)
 class Link:
-    """The clients of a connected service.
+    """The clients that a connected service uses to communicate with the broker and the store.
 
     Attributes:
         stack: The exit stack for the clients that are opened on first use.
@@ -90,7 +90,7 @@ async def settings_of(service: Service) -> Settings:
 
 
 async def discover(service: Service, settings: Settings) -> Settings:
-    """Return `settings` with the URL of the service's `fogactors up`, if it has one and no broker is configured.
+    """Point `settings` at the service's `fogactors up` instance, if there is one and no broker is configured.
 
     Raises:
         BusUnavailable: The instance did not start within `[bus] boot_wait_s`.
@@ -109,7 +109,7 @@ async def discover(service: Service, settings: Settings) -> Settings:
 
 @asynccontextmanager
 async def open_link(service: Service) -> AsyncGenerator[Link]:
-    """Connect a service. If it has no broker, also run one and the service's workers in this process."""
+    """Connect a service. If no broker is configured, run an embedded broker and the workers in this process."""
     if is_worker_process():  # Child processes do not inherit the `FOGACTORS_*` variables, which may contain passwords.
         raise ConfigError(
             f"a task in a worker process cannot submit tasks of service {service.name}; define it without process=True"
@@ -125,7 +125,7 @@ async def open_link(service: Service) -> AsyncGenerator[Link]:
 
 @asynccontextmanager
 async def open_test_link(service: Service, fog: Fog, unknown_for_s: float) -> AsyncGenerator[Link]:
-    """Connect a service to a test system, and handle its events and calls there."""
+    """Connect a service to a test system, and run its event handlers and remote functions on that system."""
     async with (
         Session.open(fog.url, service.name) as session,
         serve_messages(service, session, None, unknown_for_s),

@@ -1,4 +1,4 @@
-"""Import the services that a command specifies, and check that their definitions can run."""
+"""Import the services named on the command line, and check that their tasks and handlers can run."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from fogactors.tasks.tiers import Tiers
 
 
 def find_service(target: str) -> Service:
-    """Import and return the service that a target such as `shop.jobs:shop` specifies.
+    """Import and return the service identified by a target string such as `shop.jobs:shop`.
 
     Raises:
         ConfigError: The target cannot be imported, is not a `Service`, or has no tasks or handlers.

@@ -1,4 +1,4 @@
-"""`RemoteFunction`, which `@service.rpc` creates so that other processes can call a function."""
+"""`RemoteFunction`, the wrapper that `@service.rpc` creates to make a function callable from other processes."""
 
 from __future__ import annotations
 

@@ -22,13 +22,13 @@ if TYPE_CHECKING:
     from fogactors.tasks.schedules.manage import ScheduleStatus
 
 ARGS_LIMIT: Final = 16_384
-"""The maximum size of a run's arguments, in bytes. Every change to a schedule writes them to the store again."""
+"""The size limit for a schedule's arguments, in bytes. They are rewritten to the store on every schedule update."""
 
 _NAME: Final = re.compile(r"[\w.:@-]{1,100}", re.ASCII)
 
 
 class Schedules:
-    """The schedules of one service, available as `Service.schedules`.
+    """The interface for managing a service's schedules, available as `Service.schedules`.
 
     All asynchronous methods raise `StoreUnavailable` if the store is unavailable, and `ConfigError` if the service is
     not connected.
@@ -93,7 +93,7 @@ class Schedules:
             name: The schedule name.
 
         Returns:
-            The handle of the run's task.
+            A handle for the task that performs the run.
 
         Raises:
             ScheduleError: The schedule does not exist.
@@ -188,7 +188,7 @@ class Schedules:
         if len(call.args) > ARGS_LIMIT:
             raise ScheduleError(f"arguments are {len(call.args)} bytes (limit {ARGS_LIMIT}); pass a reference instead")
         template = Template(name=task.name, args=call.args, deadline_s=settings.deadline_s, **settings.message_fields())
-        # The round trip makes an option of the wrong type fail here, rather than in each worker that reads it.
+        # Encode and decode the definition so that a wrongly typed option fails here rather than in every worker.
         return decode(encode(Definition(timing=timing, task=template, retry_s=settings.retry.max_s)), Definition)
 
 

@@ -83,7 +83,7 @@ class ServiceSubscription:
     options: dict[str, Any]
 
     def ready(self) -> None:
-        """Resolve the handler's annotations without opening its resources. Raises `ConfigError`."""
+        """Resolve the handler's annotations without opening its resources. Raises `ConfigError` if they are invalid."""
         from fogactors.messaging.event import Event
 
         function = Function(self.handler)
@@ -224,7 +224,7 @@ class Service:
     ) -> _EveryDecorator:
         """Return a decorator that runs a task on a cron schedule or at an interval.
 
-        Each due time creates one task, regardless of the number of workers. If the decorated function is not yet a
+        One task is submitted per due time, however many workers are running. If the decorated function is not yet a
         task, it is registered as one. To set retries or other task options, put `@shop.task(...)` below this
         decorator::
 
@@ -406,7 +406,7 @@ class Service:
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
-        """Close the connection when the last user exits, after draining the tasks that run in this process."""
+        """Release the connection. The last block to exit drains any in-process tasks and then disconnects."""
         await self.connection.release()
 
     @asynccontextmanager

@@ -20,10 +20,10 @@ UNCOUNTED: Final = -1
 
 @dataclass(slots=True, frozen=True)
 class AttemptStart:
-    """The start of one copy of a task's attempt.
+    """A record that a worker has started one copy of a task attempt.
 
-    A crash between the publish of a retry and the ack of the original leaves two copies in the broker. Only one may
-    run, or each would use up all remaining attempts.
+    If a worker crashes after publishing a retry but before acknowledging the original, the broker holds two copies of
+    the task. Only one may run, or each would use up all remaining attempts.
 
     Args:
         task_id: The ID of the task.
@@ -31,7 +31,7 @@ class AttemptStart:
         attempt: The attempt number.
         mark: A value that distinguishes two publishes of the same retry.
         hops: The number of times that this copy has been republished.
-        start: The ID of this delivery of the copy, in the form `<worker>:<random>`.
+        start: A unique ID for this delivery, in the form `<worker>:<random>`.
     """
 
     task_id: str
@@ -75,7 +75,7 @@ class AttemptOperations(Operations):
     """The `Store` methods for attempts."""
 
     async def start_attempt(self, start: AttemptStart, *, ttl_s: float) -> int:
-        """Register the start of an attempt, for `ttl_s` seconds or until the task's result expires.
+        """Record that an attempt has started. The record lasts `ttl_s` seconds or until the task's result expires.
 
         Returns:
             0 if the attempt must not run, because a later attempt or another copy of this one has started. Otherwise,
@@ -87,7 +87,7 @@ class AttemptOperations(Operations):
         return int(await self.transport.run("start an attempt", _START, keys, args))
 
     async def release_start(self, start: AttemptStart) -> None:
-        """Unregister a start, so that it is not counted as a crash."""
+        """Remove the record of a started attempt, so that the attempt is not counted as a crash."""
         await self.transport.command("release the start of an attempt", "SREM", _starts_key(start), start.start)
 
 

@@ -24,11 +24,11 @@ async def within(timeout_s: float, call: Awaitable[T]) -> T:
 class CircuitBreaker:
     """A guard that keeps an unresponsive store from delaying every caller by a full timeout.
 
-    A failure opens the breaker. Calls then fail immediately, except for one trial call after `retry_s`. A reply closes
-    the breaker, and so does an error that is not an instance of `opens_on`.
+    A failure opens the breaker. Calls then fail immediately, except for one trial call after `retry_s`. The breaker
+    closes when a call succeeds or raises an error that is not an instance of `opens_on`.
 
     Attributes:
-        timeout_s: The timeout of each call.
+        timeout_s: The timeout for each call, in seconds.
         retry_s: The delay between a failure and the next trial call.
         on_change: Called with the error message when the breaker opens, and with an empty string when it closes.
         opens_on: The errors that count as failures. By default these include rejections, such as a missing permission.

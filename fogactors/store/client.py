@@ -26,7 +26,7 @@ from fogactors.store.transport import Notifications, Transport
 class Store(
     ResultOperations, AttemptOperations, IdempotencyOperations, LeaseOperations, GroupOperations, HeartbeatOperations
 ):
-    """A client of Redis or of the embedded store. Create one with `fogactors.store.connect.create_store`.
+    """A client for Redis or the embedded store. Create one with `fogactors.store.connect.create_store`.
 
     Every operation raises `StoreUnavailable` while the store cannot be reached, and `StoreRejected` for errors that a
     retry cannot fix, such as a wrong password. Operations are safe to retry unless documented otherwise.

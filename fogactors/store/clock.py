@@ -16,7 +16,7 @@ from typing import Final
 SKEW_WARNING_S: Final = 5.0
 """The clock skew in seconds at which a warning is shown. Skew is harmless, because deadlines use the store's clock."""
 SLOW_REPLY_S: Final = 1.0
-"""A round trip longer than this does not replace an earlier measurement, because the error can be half its duration."""
+"""A measurement with a longer round trip does not replace an earlier one, because it can be off by half that time."""
 
 _steady: Callable[[], float] = time.monotonic
 if sys.platform == "linux":  # On Linux, `monotonic` stops while the machine is suspended.
@@ -47,7 +47,7 @@ class Clock:
 
     @property
     def is_shared(self) -> bool:
-        """Whether `now` agrees with the other machines."""
+        """Whether `now` is synchronized with the other machines."""
         return self._is_shared or self._offset is not None
 
     @property
@@ -74,7 +74,7 @@ class Clock:
 
 @cache
 def clock_of(url: str) -> Clock:
-    """Return the clock of the store at a URL. All clients in this process share its measurements."""
+    """Return the clock for a store URL. All clients in this process share its measurements."""
     return Clock()
 
 

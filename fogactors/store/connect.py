@@ -27,7 +27,7 @@ _keyspaces: RunVar[dict[str, Keyspace]] = RunVar("fogactors embedded stores")
 
 
 def embedded_store(url: str = MEMORY) -> Keyspace:
-    """Return the keyspace of a `memory://` URL in the running event loop."""
+    """Return the keyspace for a `memory://` URL in the running event loop."""
     return per_loop(_keyspaces).setdefault(url, Keyspace())
 
 
@@ -37,7 +37,7 @@ def register_keyspace(url: str, keyspace: Keyspace) -> None:
 
 
 def local_store(keyspace: Keyspace, clock: Clock | None = None) -> Store:
-    """Return a client of a keyspace in this process. By default, its clock is the system clock."""
+    """Return a client for an in-process keyspace. The client uses the system clock by default."""
     return Store(LocalTransport(keyspace, clock or Clock(is_shared=True)))
 
 
@@ -72,7 +72,7 @@ async def close_store(store: Store) -> None:
 
 
 class Storeless(Store):
-    """A stand-in for a task queue without a store. It records nothing and rejects cancellation and idempotency keys."""
+    """A null store for task queues that have none. It records nothing and rejects cancellation and idempotency keys."""
 
     def __init__(self, name: str) -> None:
         super().__init__(LocalTransport(Keyspace(), Clock()))

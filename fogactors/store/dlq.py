@@ -31,7 +31,7 @@ from fogactors.store.transport import LuaScript, Operations, transient
 from fogactors.wire.codec import decode, encode
 
 BATCH = 1000
-"""Entries per request. This reads 50,000 entries in few requests without blocking the store for long."""
+"""The number of entries per request. Reading 50,000 entries takes few requests, and none blocks the store for long."""
 LARGEST_PAGE: Final = 2000
 """The upper limit on entries per reply, because Lua cannot return more than about 8,000 values."""
 SWEEP_BATCH: Final = 500
@@ -41,7 +41,7 @@ KEYS: Final = [_PREFIX + name for name in ("letters", "order", "fates", "ages", 
 
 
 class DeadLetterEntry(Struct, kw_only=True, omit_defaults=True):
-    """The index entry of one dead letter.
+    """The index entry for a dead letter.
 
     Args:
         offset: The position of the `DeadLetter` in the stream.
@@ -75,7 +75,7 @@ class DeadLetterEntry(Struct, kw_only=True, omit_defaults=True):
 
     @property
     def latest_generation(self) -> int:
-        """The latest published generation of the task, according to the index."""
+        """The task's most recently published generation, according to the index."""
         if self.state != "replayed":
             return self.generation
         return self.generation + 1 if self.replayed_as is None else self.replayed_as
@@ -238,12 +238,12 @@ class DeadLetterIndex(Operations):
         return await self._run("index dead letters", _APPLY, "" if after is None else after, upto, *args)
 
     async def mark(self, update: DeadLetterUpdate) -> None:
-        """Apply an update before it is read from the stream, so that a second replay sees the first."""
+        """Apply an update without waiting for the stream, so that a second replay can detect the first one."""
         id, generation, _, state, body, age = _script_args(update)  # noqa: A001
         await self._run("mark a dead letter", _MARK, id, generation, state, body, age)
 
     async def get(self, id: str) -> DeadLetterEntry | None:  # noqa: A002
-        """Return the entry of a dead letter, or `None` if there is none."""
+        """Return the index entry for a dead letter, or `None` if there is none."""
         return _decode_entry(*await self._run("read a dead letter", _GET, id))
 
     async def scan(self, batch: int = BATCH) -> AsyncGenerator[list[DeadLetterEntry]]:
@@ -286,7 +286,7 @@ class DeadLetterIndex(Operations):
 
 
 def _script_args(record: DeadLetterEntry | DeadLetterUpdate) -> tuple[Any, ...]:
-    """Return the six arguments of `_APPLY` for one record. An entry's state is stored in its update."""
+    """Return the six `_APPLY` arguments for one record. An entry's state is stored separately, as an update."""
     if isinstance(record, DeadLetterUpdate):
         return record.id, record.generation, "", record.state, encode(record), _us(record.at)
     entry = replace(record, state="parked", since=None, by="", replayed_as=None)
@@ -294,7 +294,7 @@ def _script_args(record: DeadLetterEntry | DeadLetterUpdate) -> tuple[Any, ...]:
 
 
 def _decode_entry(body: bytes | None, offset: bytes | None, update_body: bytes | None) -> DeadLetterEntry | None:
-    """Combine the three parts of an entry. Return `None` if it is missing or unreadable."""
+    """Build an entry from its body, offset and latest update. Return `None` if it is missing or unreadable."""
     if body is None or offset is None:
         return None
     try:

@@ -1,7 +1,7 @@
 """Copy the data of an embedded store to Redis, for `fogactors migrate`.
 
-Workers may already use the target, so its existing values take precedence. Copying needs only the permissions of the
-roles `task-worker` and `task-submitter`.
+Workers may already be using the target store, so its existing values take precedence. Copying requires only the
+`task-worker` and `task-submitter` roles.
 """
 
 from __future__ import annotations

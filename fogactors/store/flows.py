@@ -1,4 +1,4 @@
-"""The state of flows.
+"""Storage for flow state.
 
 A flow is stored as numbered nodes. Steps are numbered upward from 1, and gathers downward from -1. A node may fill a
 *slot*, which is the position of one member in the results of a gather. Filling the special slot `END` finishes the
@@ -53,7 +53,7 @@ END: Final = "0:0"
 
 PAGE: Final = 500
 PAGE_BYTES: Final = 256 * 1024
-"""A request or reply is complete once it contains `PAGE` entries or reaches this many bytes."""
+"""The page size limit in bytes. A request or reply ends when it reaches this size or contains `PAGE` entries."""
 
 StepState = TaskState | Literal["pending", "submitted"]
 
@@ -67,7 +67,7 @@ def node_of(task_id: str) -> tuple[str, int] | None:
 
 
 class FlowHead(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The metadata of a flow, used for its result and in the history. The fields match those of `TaskMessage`."""
+    """Flow metadata, used to build the flow's result and history entry. The fields match those of `TaskMessage`."""
 
     id: str
     name: str
@@ -109,13 +109,13 @@ class ReadyStep(Struct, frozen=True):
 
 
 class FlowWork(Struct, frozen=True):
-    """The work that is due in a flow.
+    """The pending work for a flow, as returned by `take`.
 
     Attributes:
         steps: The steps to publish and then pass to `confirm`.
         has_more: Whether another call would return more steps.
         is_finished: Whether the flow has finished but is not yet closed.
-        in_flight: The number of steps of a running flow that have been taken but have not finished.
+        in_flight: The number of steps that have been taken but have not finished, if the flow is still running.
     """
 
     steps: tuple[ReadyStep, ...] = ()
@@ -140,7 +140,7 @@ class FlowState(Struct, frozen=True):
 
 
 class ResultPage(Struct, frozen=True):
-    """One page of a node's `total` results. An integer in `items` is the node number of a nested gather."""
+    """One page of a node's results, out of `total`. An integer in `items` is the node number of a nested gather."""
 
     items: list[TaskResult | int]
     total: int = 1
@@ -148,7 +148,7 @@ class ResultPage(Struct, frozen=True):
 
 
 class StepStatus(Struct, frozen=True):
-    """The state of one step of a flow.
+    """The status of a single flow step.
 
     Attributes:
         task_id: The step's task ID, which can be passed to `Service.handle`.
@@ -347,7 +347,7 @@ _NO_TASK: Final = FlowNode(number=0).task
 
 
 class FlowStore(Operations):
-    """The store operations for the flows of all services."""
+    """The store operations for flows, shared by all services."""
 
     async def _run(self, operation: str, script: LuaScript, flow_id: str, *args: Any) -> Any:
         return await self.transport.run(operation, script, [f"fog:flow:{flow_id}"], [flow_id, *args])
@@ -366,7 +366,7 @@ class FlowStore(Operations):
         return bool(await self._run("submit a flow", _ADD, head.id, *args))
 
     async def take(self, flow_id: str, window: int, lease_s: float) -> FlowWork:
-        """Take a page of the ready steps, lowest number first.
+        """Lease a page of ready steps for publishing, starting with the lowest step number.
 
         Args:
             flow_id: The ID of the flow.
@@ -409,7 +409,7 @@ class FlowStore(Operations):
         return ResultPage(items, total, bool(returns_errors))
 
     async def steps(self, flow_id: str, start: int) -> list[StepStatus]:
-        """Return the statuses of a page of steps, starting at step number `start`."""
+        """Return one page of step statuses, starting at step number `start`."""
         found = await self._run("read the steps of a flow", _STEPS, flow_id, start)
         return [
             StepStatus(f"{flow_id}.{number}", name.decode(), state.decode())

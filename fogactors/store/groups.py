@@ -10,13 +10,13 @@ from fogactors.store.transport import LuaScript, Operations
 # The keys for the RabbitMQ cluster. Keys under `rabbitmq:` have the same names and types as in the shell-script
 # scheduler that fogactors replaces, so that existing scripts can still read them.
 CLUSTER_MASTER: Final = "rabbitmq:cluster:master"
-"""The lease of the node that bootstraps the cluster and removes dead members."""
+"""The lease held by the node that bootstraps the cluster and removes dead members."""
 CLUSTER_MEMBERS: Final = "rabbitmq:cluster:members"
 """The set of cluster members, identified by RabbitMQ node name, such as `rabbit@rabbitmq1`."""
 CLUSTER_STOPPING: Final = "fog:cluster:stopping"
-"""The lease of the node that may stop its broker."""
+"""The lease that a node must hold to stop its broker."""
 CLUSTER_RECOVERING: Final = "fog:cluster:recovering"
-"""The lease of a node that is forming a new cluster. No other node joins until it has finished."""
+"""The lease that a node holds while it forms a new cluster. No other node joins until it has finished."""
 CLUSTER_WATCH: Final = "fog:cluster:watch"
 """The time at which the holder of the master lease started monitoring heartbeats."""
 
@@ -47,7 +47,7 @@ return dead
 
 
 class GroupOperations(Operations):
-    """The `Store` methods for groups. The name of a group is its key."""
+    """The `Store` methods for groups. Each group is stored under its name."""
 
     async def join(self, group: str, member: str) -> None:
         """Add a member to a group."""
@@ -62,7 +62,7 @@ class GroupOperations(Operations):
         return frozenset(member.decode() for member in await self.transport.command("read a group", "SMEMBERS", group))
 
     async def expire_members(self, lease: Lease, watched_s: float) -> list[str]:
-        """Remove the members of the RabbitMQ cluster that have no heartbeat, and return their sorted names.
+        """Remove RabbitMQ cluster members that have no heartbeat, and return their names in sorted order.
 
         Nothing is removed until `watched_s` seconds after the first call with this lease, because a store outage also
         expires the heartbeats of healthy nodes.

@@ -1,4 +1,4 @@
-"""The heartbeats of processes and RabbitMQ nodes.
+"""Heartbeat storage for processes and RabbitMQ nodes.
 
 | Key | Type | Content |
 |---|---|---|
@@ -43,11 +43,11 @@ class HeartbeatOperations(Operations):
         return sorted(found, key=lambda heartbeat: (heartbeat.node, heartbeat.role))
 
     def heartbeat_writer(self) -> HeartbeatWriter:
-        """Return a writer for another thread, which must close it."""
+        """Return a heartbeat writer for use in another thread. That thread must close the writer."""
         return HeartbeatWriter(self.transport)
 
     async def check_writable(self) -> None:
-        """Check that the store accepts writes. This requires the permission to write heartbeats.
+        """Check that the store accepts writes. This requires permission to write heartbeats.
 
         Raises:
             StoreUnavailable: The store is unreachable, full or a replica, or Redis cannot write to its disk.
@@ -70,7 +70,7 @@ class HeartbeatWriter:
         self._transport.adjust_clock(self._transact("read the store's clock", ["TIME"]), asked)
 
     def write(self, heartbeat: Heartbeat, ttl_s: float) -> None:
-        """Write the heartbeat of a process, which expires after `ttl_s` seconds."""
+        """Write a process heartbeat that expires after `ttl_s` seconds."""
         key = _key(heartbeat)
         self._transact("write a heartbeat", ["SET", key, encode(heartbeat), "PX", ttl_ms(ttl_s)], ["SADD", _INDEX, key])
 

@@ -23,7 +23,7 @@ KEEP_S: Final = 7 * 24 * 3600.0
 MAX_MB: Final = 64
 """The default size limit in MiB. `KEEP_S` is the default age limit."""
 CHUNK_BYTES: Final = 256 * 1024
-"""The maximum size of a chunk. A page is complete once it reaches this size, so that it fits in one message."""
+"""The maximum chunk size in bytes. Pages also end when they reach this size, so that each fits in one message."""
 OVERHEAD_BYTES: Final = 200
 """Bytes added to the size of each chunk to account for the approximate size of its index entries."""
 

@@ -12,8 +12,8 @@ from fogactors.store.transport import LuaScript, Operations, ttl_ms
 class Claim:
     """The task that holds an idempotency key.
 
-    `confirmed` is true if the broker has confirmed the task's publish. Otherwise, the task may or may not have reached
-    the broker, and it must be published again with the same ID.
+    `confirmed` is true if the broker has confirmed that it received the task. Otherwise, the task may or may not have
+    reached the broker, and it must be published again with the same ID.
     """
 
     task_id: str

@@ -25,18 +25,20 @@ from msgspec.structs import astuple
 from fogactors.store.transport import LuaScript, Operations, transient
 
 SKIP_AFTER_S: Final = 2.0
-"""How long a free permit is reserved for the first ticket. This is longer than a requeue takes."""
+"""How long a free permit is reserved for the first task in the waiting list. This allows enough time for a requeue."""
 SKIP_NEXT_S: Final = 0.2
 HURRY_S: Final = 15.0
-"""How long `SKIP_NEXT_S` replaces `SKIP_AFTER_S` after a skip, so that many stale tickets do not stall the list."""
+"""After a ticket is skipped, the shorter `SKIP_NEXT_S` timeout applies for this many seconds, so that a series of stale
+tickets does not stall the waiting list."""
 STAGGER_S: Final = 0.1
 """An extra wait, multiplied by the logarithm of a ticket's position, so that earlier tickets are served first."""
 CATCH_UP_S: Final = 0.25
-"""A start that is late by less than this does not delay the next one, so that latency does not lower the rate."""
+"""If a task starts less than this many seconds late, the next start is not postponed. This prevents latency from
+lowering the rate."""
 KEEP_S: Final = 120.0
 """How long the keys of an unused limit are kept, in addition to its lease duration and interval."""
 LAG_S: Final = 0.05
-"""The cap on each sample of the average lag. A longer lag is caused by a missing task rather than by latency."""
+"""The maximum lag sample to include in the average. Longer lags indicate a missing task rather than latency."""
 SMOOTHING: Final = 0.1
 """The weight of the latest sample in a moving average."""
 
@@ -68,11 +70,11 @@ class Permit(Struct, frozen=True):
 
 
 class PermitWait(Struct, frozen=True):
-    """The reply to a task that may not start yet. Times are in seconds.
+    """The reply to a permit request when the task must wait. Times are in seconds.
 
     Attributes:
         position: The number of tickets ahead of the task's ticket.
-        retry_after_s: The time until the reply may change without a notification.
+        retry_after_s: The time after which the task should retry, even if it has not been notified.
         rate_s: The time until the rate limit allows the next start.
         run_s: The average run time, or 0 if no run has finished yet.
         lag_s: The average time that a free permit stays unused before the next task acquires it.
@@ -117,7 +119,8 @@ if redis.call('ZREMRANGEBYSCORE', permits, '-inf', now) > 0 and was_full then mo
 local is_held = redis.call('ZSCORE', permits, holder)
 """
 
-# The `#!lua` line makes a full Redis reject this whole script. The other two still run, because they delete first.
+# The `#!lua` line makes Redis reject this script when it is out of memory. The renew and release scripts can still run,
+# because their first write is a deletion.
 ACQUIRE: Final = LuaScript(f"""#!lua{_LOAD}
 -- Returns nil, or the fields of `PermitWait`; times as text, because Redis would truncate numbers to integers.
 if not is_held then
@@ -179,7 +182,7 @@ class LimitStore(Operations):
         call does not acquire a second permit. If `at_once` is 0, the repeated call waits for the next allowed start,
         which can lower the rate but never exceeds it.
         """
-        durable = permit.at_once > 0 or permit.interval_s >= 1  # A shorter interval would elapse during a restart.
+        durable = permit.at_once > 0 or permit.interval_s >= 1  # Intervals under 1 s need not survive a restart.
         reply = await self._run("acquire a permit", ACQUIRE, permit, durable=durable)
         return None if reply is None else PermitWait(reply[0], *map(float, reply[1:]))
 

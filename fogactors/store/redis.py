@@ -1,4 +1,4 @@
-"""The transport to Redis, which must not evict keys (`maxmemory-policy noeviction`)."""
+"""The Redis transport. Redis must be configured not to evict keys (`maxmemory-policy noeviction`)."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ from fogactors.store.transport import Argument, BlockingTransport, LuaScript, No
 CONNECT_TIMEOUT_S: Final = 1.0
 REPLY_TIMEOUT_S: Final = 2.0
 CALL_TIMEOUT_S: Final = 3.0
-"""The total timeout of a request in seconds, including the wait for a connection, the login and one retry."""
+"""The total request timeout in seconds, including waiting for a connection, logging in and retrying once."""
 
 RETRIES: Final = 1
-"""The number of retries by redis-py, because a pooled connection may have been closed by the server."""
+"""The number of times redis-py retries a request. A retry is needed when the server has closed a pooled connection."""
 RETRY_AFTER: Final = (ConnectionError, ReadOnlyError, MasterDownError)
 """Errors after which redis-py reconnects and retries. After a failover, the old master is a replica that rejects
 writes, and the host name resolves to the new master. Timeouts are not retried, because that would make an unavailable
@@ -52,7 +52,7 @@ class RedisTransport(Transport):
     """A pool of Redis connections, which are opened on demand.
 
     Args:
-        url: `redis://user:password@host:6379/0`.
+        url: A URL such as `redis://user:password@host:6379/0`.
         name: The name shown by `CLIENT LIST`.
     """
 
@@ -60,7 +60,7 @@ class RedisTransport(Transport):
         super().__init__(clock_of(url))
         self._url = url
         self._name = name
-        # redis-py types the replies of its asynchronous client as both synchronous and asynchronous.
+        # The redis-py type hints do not distinguish between synchronous and asynchronous replies.
         self._client: Any = redis.asyncio.Redis.from_url(url, **_options(name, AsyncRetry))  # pyright: ignore[reportUnknownMemberType]
         self._script: Callable[[str], Any] = cache(self._client.register_script)
         self._slots = anyio.Semaphore(CONNECTIONS)
@@ -143,7 +143,7 @@ class _Notifications:
         return self
 
     async def __anext__(self) -> str:
-        self._received_at = anyio.current_time()  # The time between two calls does not count as silence.
+        self._received_at = anyio.current_time()  # Time between calls does not count toward the timeout.
         while not self.closed:
             with _request_timeout("listen"), _translated("listen"):
                 message = await _next(self._pubsub)
@@ -177,7 +177,7 @@ async def _wait_subscribed(pubsub: PubSub) -> None:
 def _options(name: str, retry: type[AsyncRetry | Retry]) -> dict[str, Any]:
     return {
         "client_name": name,
-        "driver_info": None,  # The ACL cannot allow CLIENT SETINFO, because Redis 7.0 rejects unknown commands there.
+        "driver_info": None,  # Skip CLIENT SETINFO. Redis 7.0 lacks this command and rejects an ACL that lists it.
         "socket_connect_timeout": CONNECT_TIMEOUT_S,
         "socket_timeout": REPLY_TIMEOUT_S,
         "retry": retry(ExponentialBackoff(cap=0.1, base=0.05), RETRIES, supported_errors=RETRY_AFTER),

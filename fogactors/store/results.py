@@ -18,7 +18,7 @@ from fogactors.store.transport import LuaScript, Operations, ttl_ms
 from fogactors.wire.codec import decode, encode
 
 RESULT_TTL_S: Final = 900.0
-"""The default lifetime of a result in seconds. Within this time, a task is recorded only once."""
+"""The default result TTL in seconds. Duplicate results for a task are ignored during this time."""
 CANCEL_KEEP_S: Final = 7 * 24 * 3600.0
 """The default lifetime of a cancellation in seconds. It is long because a task can be delayed for days."""
 CANCELLED: Final = "fog:cancelled"
@@ -113,7 +113,7 @@ class ResultOperations(Operations):
     """The `Store` methods for results and cancellations. Recording the result of a flow step also advances its flow."""
 
     async def record(self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S) -> Recorded:
-        """Store a result and notify its `done_channel`, unless a result of the same or a newer generation exists.
+        """Store a result and notify its `done_channel`, unless one exists for the same or a newer generation.
 
         Returns:
             `duplicate` if a different result was kept, otherwise `recorded`. Storing an identical result also returns
@@ -167,7 +167,7 @@ class ResultOperations(Operations):
         return decode(stored, TaskResult)
 
     async def cancelled(self) -> dict[str, int]:
-        """Return the newest cancelled generation of each cancelled task, by task ID."""
+        """Map the ID of each cancelled task to its most recently cancelled generation."""
         found: dict[str, int] = {}
         cursor = "0"
         while True:

@@ -1,4 +1,4 @@
-"""The state of schedules.
+"""Storage for schedule state.
 
 A client reads a schedule, computes its next state, and writes it back unless another client has changed it
 (compare-and-swap). The scheduling rules are in `fogactors.tasks.schedules`.
@@ -151,7 +151,7 @@ return 1
 
 
 class ScheduleStore(Operations):
-    """The store operations for the schedules of all services."""
+    """The store operations for schedules, shared by all services."""
 
     async def get(self, schedule_id: str) -> Schedule | None:
         """Return a schedule, or `None` if it does not exist. Raises `WireError` if it cannot be decoded."""
@@ -168,7 +168,7 @@ class ScheduleStore(Operations):
         return bool(await self.transport.run("write a schedule", _SWAP, keys, [schedule_id, revision, *content]))
 
     async def upcoming(self, service: str, until: float, limit: int) -> list[tuple[float, str]]:
-        """Return `(wake, id)` for a service's schedules that wake by `until`, earliest first. Times are Unix times."""
+        """Return `(wake, id)` for each schedule in a service that is due by the Unix time `until`, earliest first."""
         found = await self.transport.run("read the due schedules", _UPCOMING, [_WAKE + service], [until, limit])
         return [(float(wake), each.decode()) for each, wake in zip(found[::2], found[1::2], strict=True)]
 

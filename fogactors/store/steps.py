@@ -1,4 +1,4 @@
-"""The results of `ctx.step`.
+"""Storage for the results of `ctx.step` calls.
 
 A task's steps are stored in the hash `fog:steps:<task id>`. The key does not include the generation, so that a replayed
 dead letter skips the steps that have already finished.
@@ -12,7 +12,7 @@ from typing import Final
 from fogactors.store.transport import LuaScript, Operations
 
 STEP_TTL_S: Final = 7 * 24 * 3600.0
-"""The default lifetime of an unfinished task's steps in seconds. It matches the retention of dead letters."""
+"""How long an unfinished task's step results are kept by default, in seconds. This matches dead letter retention."""
 
 
 _GET: Final = LuaScript("return redis.call('HGET', KEYS[1], ARGV[1])")
@@ -28,7 +28,7 @@ redis.call('PEXPIRE', KEYS[1], ARGV[3])
 
 
 class StepStore(Operations):
-    """The finished steps of all tasks. Values are JSON."""
+    """The store operations for step results, which are stored as JSON."""
 
     async def get(self, task_id: str, name: str) -> str | None:
         """Return the value of a step, or `None` if it has not finished."""

@@ -15,11 +15,11 @@ from fogactors.store.clock import Clock
 Argument = bytes | str | int | float
 
 Notifications = AsyncIterator[str]
-"""The payloads of a subscription. Notifications are lost while the connection is down. If the iterator raises
-`StoreUnavailable`, subscribe again."""
+"""An iterator over a subscription's notification payloads. Notifications are lost while the connection is down. If the
+iterator raises `StoreUnavailable`, subscribe again."""
 
 SCRIPTS: Final[dict[str, LuaScript]] = {}
-"""All scripts by SHA-1 digest. The embedded store runs no others."""
+"""All registered scripts, keyed by SHA-1 digest. The embedded store runs only these scripts."""
 _transient_prefixes: Final[list[bytes]] = []
 
 
@@ -30,8 +30,8 @@ class LuaScript:
 
     Args:
         source: Lua 5.1 code.
-        wall_clock: Makes `TIME` follow the system clock in the embedded store, for timestamps. By default it advances
-            steadily there, so that setting the system clock does not expire leases.
+        wall_clock: Whether `TIME` returns the system time in the embedded store, as timestamps require. By default,
+            `TIME` is monotonic there, so that changing the system clock does not expire leases.
     """
 
     def __init__(self, source: str, *, wall_clock: bool = False) -> None:
@@ -42,7 +42,7 @@ class LuaScript:
 
 
 def transient(prefix: str) -> str:
-    """Exclude the keys with a prefix from the journal of the embedded store, and return the prefix."""
+    """Mark keys with this prefix as transient, so that the embedded store does not save them. Return the prefix."""
     _transient_prefixes.append(prefix.encode())
     return prefix
 
@@ -88,8 +88,8 @@ class Transport(ABC):
         same on every transport.
 
         Args:
-            operation: The operation, for error messages, such as `read a result`.
-            command: The name and the arguments.
+            operation: A description to use in error messages, such as `read a result`.
+            command: The command name and arguments.
             durable: Whether the embedded store waits for its journal before it replies.
         """
 
@@ -105,7 +105,7 @@ class Transport(ABC):
 
     @abstractmethod
     def blocking(self) -> BlockingTransport:
-        """Return a separate connection for another thread, which must close it."""
+        """Return a separate connection for use in another thread. That thread must close the connection."""
 
     @abstractmethod
     async def disconnect(self) -> None:

@@ -1,4 +1,4 @@
-"""Commands to running roles: `CommandClient` sends them and `ControlActor` executes them.
+"""Control commands for running roles. `CommandClient` sends them and `ControlActor` executes them.
 
 Each command has a dedicated exchange, and the broker's permissions determine who may publish to it. A role therefore
 ignores a command that arrives through another exchange.
@@ -34,7 +34,7 @@ from fogactors.wire.topology import CONTROL, REPLIES, command_exchange
 COMMAND_WAIT_S: Final = 1.0
 """The default number of seconds to collect replies."""
 BUS_TIMEOUT_S: Final = 2.0
-"""How long to wait for a connection, and for the broker to confirm the command."""
+"""The timeout in seconds for connecting to the broker and for the broker to confirm a command."""
 
 Enough = Callable[[list[ControlReply]], bool]
 
@@ -169,7 +169,7 @@ class ControlActor(ConsumerActor):
         self._on_listening = on_listening
 
     async def on_start(self) -> None:
-        """Subscribe, so that a started role misses no command. After an error, `run` retries under supervision."""
+        """Subscribe before the role starts, so that no command is missed. If this fails, `run` tries again."""
         with suppress(BusError):
             await self._subscribe()
 
@@ -184,7 +184,7 @@ class ControlActor(ConsumerActor):
         if not self.consumers:
             await self._subscribe()
         if self._on_listening is not None:
-            with suppress(ActorError):  # The other actor is down. It reloads its state when it restarts.
+            with suppress(ActorError):  # The actor to notify is down. It reloads its state when it restarts.
                 await self._on_listening(self)
         await super().run()
 
@@ -231,5 +231,5 @@ def control_child(
     handlers: dict[Command, CommandHandler],
     on_listening: Callable[[ControlActor], Awaitable[None]] | None = None,
 ) -> ChildSpec:
-    """Return the spec of a `ControlActor`."""
+    """Return the child spec for a `ControlActor`."""
     return ChildSpec(id="control", factory=lambda: ControlActor(bus, node, role, handlers, on_listening), mailbox=256)

@@ -28,9 +28,9 @@ NOTE_LIMIT: Final = 500
 
 
 def step_decoder(decode: Callable[[Any, bytes, partial[Any]], Any]) -> Callable[[F], F]:
-    """Specify how `Context.step` decodes the result of a method whose return annotation is not enough.
+    """Register a custom decoder for a method whose step result cannot be decoded from its return annotation alone.
 
-    For example, a handle is stored as an ID, and must be attached to its service again.
+    For example, a handle is stored as an ID, so it must be reattached to its service when it is decoded.
 
     Args:
         decode: A function that takes the method's instance, the stored JSON and the step's call, and returns the
@@ -223,7 +223,7 @@ _running: Final[WeakValueDictionary[str, ProgressReporter]] = WeakValueDictionar
 
 
 def keep(task_id: str, reporting: ProgressReporter) -> None:
-    """Make the progress of a task available to `progress_of`, for as long as `reporting` exists."""
+    """Register a task's progress reporter with `progress_of`. The registry holds only a weak reference to it."""
     _running[task_id] = reporting
 
 

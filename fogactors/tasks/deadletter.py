@@ -1,8 +1,8 @@
 """Creating, publishing, indexing and replaying dead letters.
 
-A dead letter records its original queue, so a replay needs no destination. A task is republished to its exchange. Any
-other message goes to the delay queues, which forward it through the default exchange. This avoids the need for
-additional permissions.
+A dead letter records its original queue, so a replay does not need to specify a destination. Tasks are republished to
+their exchange. Other messages are sent to the delay queues, which forward them through the default exchange, so that
+replaying them requires no additional permissions.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ ERROR_LIMIT: Final = 300
 
 
 async def publish_dead_letter(bus: Bus, exchange: str, dead_letter: DeadLetter, *, timeout: float) -> None:
-    """Publish a dead letter to `dlx`, or to the stream. Raises `BusError`.
+    """Publish a dead letter to the `dlx` exchange or to the dead-letter stream. Raises `BusError`.
 
     A message from another client may be too large to republish. Retrying would never succeed, so in that case the
     dead letter is published without the message body.
@@ -72,7 +72,7 @@ async def publish_dead_letter(bus: Bus, exchange: str, dead_letter: DeadLetter, 
 
 
 async def publish_update(bus: Bus, update: DeadLetterUpdate, *, timeout: float) -> None:
-    """Publish a dead letter's change of state to the stream. Raises `BusError`."""
+    """Publish a state change for a dead letter to the dead-letter stream. Raises `BusError`."""
     await bus.publish(DLQ_STREAM, DEAD_LETTER_KEY, Message(encode(update), type=UPDATE_TYPE), timeout=timeout)
 
 
@@ -168,7 +168,7 @@ def result_of(dead_letter: DeadLetter) -> TaskResult | None:
 
 
 def unreadable(delivery: Delivery, expected: type[Struct], at: datetime, worker: str | None = None) -> DeadLetter:
-    """Return the dead letter of a message that cannot be decoded as the `expected` type."""
+    """Return the dead letter for a message that cannot be decoded as the `expected` type."""
     detail = f"no {expected.__name__}"
     try:
         decode(delivery.body, expected, delivery.content_type)
@@ -220,7 +220,7 @@ def _origin(delivery: Delivery) -> str | None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DlqPolicy:
-    """The policy for automatically replaying and purging the dead letters that have a given reason.
+    """The automatic replay and purge policy for dead letters with a particular failure reason.
 
     Attributes:
         replay_after_s: Seconds before a task is replayed, or 0 to disable automatic replays.
@@ -244,7 +244,7 @@ _KEEP: Final = DlqPolicy()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DlqConfig:
-    """The `[dlq]` settings: the stream's retention in whole seconds, and a policy for each reason."""
+    """The `[dlq]` settings: the stream's retention period in whole seconds, and a policy for each failure reason."""
 
     retention_s: Annotated[int, Meta(ge=1, le=int(YEAR_S))] = DLQ_RETENTION_S
     failed: DlqPolicy = _KEEP
@@ -276,12 +276,12 @@ class Replay:
 
     @property
     def is_task(self) -> bool:
-        """Whether the message is a task. Only tasks have a generation that identifies them as replays."""
+        """Whether the message is a task. Only tasks carry a generation number, which marks them as replays."""
         return self.message.type == _TASK
 
 
 def replay_of(dead_letter: DeadLetter, *, not_before: datetime | None = None, now: datetime | None = None) -> Replay:
-    """Return the message that replays a dead letter, as the next generation of its task.
+    """Build the message that replays a dead letter. For a task, the generation number is incremented.
 
     The task's attempt count is reset and its deadline is removed. All other fields are preserved, including any that a
     newer version added. A message that is not a task is published unchanged.
@@ -324,7 +324,7 @@ def replay_of(dead_letter: DeadLetter, *, not_before: datetime | None = None, no
     )
     if task is not None and not_before is None and origin.startswith(_TASK_QUEUES):
         return Replay(TASKS, origin.removeprefix(_TASK_QUEUES), message)
-    # Only tasks in a user-defined queue have a level, and each such queue has a dedicated delay queue.
+    # Only tasks in user-defined queues have a priority level, and each of those queues has a dedicated delay queue.
     key = work_delay_queue(origin) if task is not None and task.level is not None else due_queue(origin)
     return Replay(retry_exchange(step_for(rest_s, RETRY_STEPS_S)), key, message)
 

@@ -1,4 +1,4 @@
-"""The conversion of telemetry events to records of the standard `logging` module.
+"""Convert telemetry events to standard `logging` records.
 
 An event is a `Struct` or a dataclass. These optional class attributes control how it is logged:
 
@@ -27,15 +27,15 @@ from fogactors.tasks.tracing import trace_id, traced
 from fogactors.text import printable
 
 REPEAT_S: Final = 60.0
-"""The minimum interval between two warnings about the same failure of an actor."""
+"""The minimum number of seconds between warnings about the same actor failure."""
 
 _LINKS: Final = "*/link"
-"""The key of the outage that all broker connections share."""
+"""The key used to track a broker outage. All connections use the same key."""
 _ACTORS: Final = "fogactors.actors"
 _LEVELS: Final = {name.lower(): number for name, number in logging.getLevelNamesMapping().items()}
 _FIELD_NAMES: Final = {"worker": "actor", "task_id": "message_id", "event_id": "message_id", "request_id": "message_id"}
 
-# Loggers are created on first use, because `dictConfig` disables those that already exist by default.
+# Create loggers on first use, because by default `dictConfig` disables all existing loggers.
 _get_logger: Final = cache(logging.getLogger)
 
 
@@ -59,13 +59,13 @@ class _Outage:
 class Log:
     """A subscriber that logs the events of an actor system.
 
-    A broker outage logs one warning when it starts and one info line when it ends, however many connections the
-    process has. It logs another warning if the type of error changes. Failed reconnects are logged at debug level, and
-    so are further outages within `REPEAT_S`. Any other actor that keeps failing logs a warning every `REPEAT_S`.
+    A broker outage is logged as one warning when it starts and one info message when it ends, regardless of the number
+    of connections. Another warning is logged if the error type changes. Failed reconnects and repeated outages within
+    `REPEAT_S` are logged at debug level. For any other actor that keeps failing, a warning is logged every `REPEAT_S`.
 
     Args:
-        is_connected: Returns whether the connection that the actors depend on is open. While it is not, their failures
-            are only a consequence, and are logged at debug level.
+        is_connected: A function that returns whether the actors' connection is open. While it is closed, actor
+            failures are expected and are logged at debug level.
     """
 
     def __init__(self, is_connected: Callable[[], bool] = lambda: True) -> None:
@@ -80,7 +80,7 @@ class Log:
             exclude: Event types that are not logged.
 
         Returns:
-            A function that detaches the log.
+            A function that stops the logging.
         """
         return events.subscribe(self._on_event, lambda kind: not (kind in exclude or hasattr(kind, "logged_at_source")))
 
@@ -95,13 +95,13 @@ class Log:
             _log(logger, level, event, **extra)
 
     def _classify(self, event: ActorEvent, is_link: bool) -> tuple[int, dict[str, float]]:
-        """Update the actor's outage, and return the event's level and additional fields."""
+        """Update the actor's outage state, and return the log level and extra fields for the event."""
         key = _LINKS if is_link else event.path
         match event:
             case ActorExited(exit=Exit(is_failure=True, error=error)) | RestartFailed(error=error):
                 return self._failed(key, event, type(error)) if is_link or self._is_connected() else (logging.DEBUG, {})
             case ActorStarted() if (outage := self._outages.pop(key, None)) and outage.since is not None:
-                if is_link:  # The last warning is remembered, because a connection may flap.
+                if is_link:  # Keep the time of the last warning, because the connection may be flapping.
                     self._outages[key] = dataclasses.replace(outage, since=None)
                 level = logging.INFO if outage.warned_at >= outage.since else logging.DEBUG
                 return level, {"downtime_s": round(event.at - outage.since, 1)}
@@ -124,12 +124,12 @@ class Log:
 
 
 def _log(logger: logging.Logger, level: int, event: object, **extra: float) -> None:
-    """Create the record of an event and pass it to the logger's handlers."""
+    """Create a log record for an event and pass it to the logger's handlers."""
     name, (fields, error) = type(event).__name__, describe(event)
     trace = fields.pop("traceback", None)
     fields |= extra
-    # Record factories and filters look for the trace in the context. A handler that raises must neither detach the log
-    # nor stop the emitter, and there is nowhere left to report it.
+    # Record factories and filters read the trace from the context. Errors in log handlers are suppressed, because they
+    # must not unsubscribe the log or crash the emitter, and they cannot be logged.
     with traced(getattr(event, "traceparent", None)), suppress(Exception):
         record = logger.makeRecord(logger.name, level, __file__, 0, f"{name} %s", (format_fields(fields),), None)
         record.event, record.fields = name, fields
@@ -140,7 +140,7 @@ def _log(logger: logging.Logger, level: int, event: object, **extra: float) -> N
 
 
 def describe(event: object) -> tuple[dict[str, Any], BaseException | None]:
-    """Return the fields of an event under their names in the log, and its exception, if any.
+    """Return an event's fields, keyed by the names used in the log, and its exception if it has one.
 
     The event's time is omitted, because events use different clocks. A handler's failure is available only as text,
     possibly from another process, and is returned as a `RemoteError`.

@@ -1,6 +1,6 @@
 """Log events emitted for tasks. In every event, `at` is the time in UTC.
 
-`fogactors.tasks.event_log` describes `level` and `logger`.
+See `fogactors.tasks.event_log` for the meaning of the `level` and `logger` attributes.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class WorkerEvent(Struct, frozen=True, kw_only=True):
 
 
 class TaskEvent(WorkerEvent, frozen=True, kw_only=True):
-    """An event about one task. `queue_tier` is the tier of the task's queue, and may be smaller than the executor's."""
+    """An event about one task. `queue_tier` is the queue's tier, which may be smaller than the executor's tier."""
 
     task_id: str
     name: str
@@ -71,14 +71,14 @@ class TaskRequeued(TaskEvent, frozen=True, kw_only=True):
 
 
 class DuplicateResult(TaskEvent, frozen=True, kw_only=True):
-    """A duplicate delivery was ignored, because the task had finished or another delivery had reached the same point.
+    """A duplicate delivery was ignored because the task had finished or another delivery had already done this work.
 
     The stored result is unchanged.
     """
 
 
 class ThreadAbandoned(TaskEvent, frozen=True, kw_only=True):
-    """The task exceeded its time limit in a thread, which cannot be killed and holds its slot until it exits."""
+    """A task running in a thread exceeded its time limit. The thread cannot be killed and keeps its slot until exit."""
 
     level = "warning"
 
@@ -106,8 +106,8 @@ class TaskIsolated(TaskEvent, frozen=True, kw_only=True):
 class TaskUnknown(TaskEvent, frozen=True, kw_only=True):
     """The executor does not recognize the task's name or signature, and leaves the task for other executors.
 
-    The task waits up to `timeout_s` seconds for one of them. The event is emitted once per task name. `mismatch`
-    describes the arguments that do not match, and is empty if the name is unknown.
+    The task waits up to `timeout_s` seconds for a matching executor. This event is emitted once per task name.
+    `mismatch` describes the arguments that do not match, and is empty if the name is unknown.
     """
 
     timeout_s: float
@@ -135,7 +135,7 @@ class PermitLost(TaskEvent, frozen=True, kw_only=True):
 
 
 class LimitsUnavailable(WorkerEvent, frozen=True, kw_only=True):
-    """The store cannot issue permits, so tasks that have a limit must wait. Emitted once per outage."""
+    """The store cannot issue permits, so tasks with a concurrency or rate limit must wait. Emitted once per outage."""
 
     error: str
 
@@ -184,13 +184,13 @@ class ResultStoreUnavailable(WorkerEvent, frozen=True, kw_only=True):
 
 
 class ResultStoreRecovered(WorkerEvent, frozen=True, kw_only=True):
-    """Results are being stored again. `unrecorded` is the total that this worker sent to `results.pending`."""
+    """The store has recovered. `unrecorded` is the number of results that this worker sent to `results.pending`."""
 
     unrecorded: int = 0
 
 
 class TaskDeadLettered(WorkerEvent, frozen=True, kw_only=True):
-    """A message became a dead letter. `task_id` and `name` are empty if it could not be decoded."""
+    """A message was dead-lettered. `task_id` and `name` are empty if the message could not be decoded."""
 
     reason: Reason
     task_id: str = ""

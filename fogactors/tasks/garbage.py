@@ -1,7 +1,7 @@
 """Garbage collection that is triggered by memory growth.
 
-Python schedules collections by counting objects, so a few reference cycles that hold large buffers can exhaust the
-memory before it runs one. Like Go's collector (`GOGC`), this one runs when the process has grown by a fixed ratio.
+Python schedules collections by object count, so a few reference cycles that hold large buffers can exhaust memory
+before a collection runs. Like Go's collector (`GOGC`), this module collects when memory usage grows by a fixed ratio.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ CHECK_INTERVAL_S: Final = 0.05
 MIN_GROWTH_BYTES: Final = 32 << 20
 GROWTH_RATIO: Final = 0.25
 BACKOFF_FACTOR: Final = 50
-"""After a collection that frees little memory, checks pause for this multiple of its CPU time."""
+"""If a collection frees little memory, the next check is delayed by the collection's CPU time times this factor."""
 
 
 class Collector:
-    """A trigger for full collections. It has no timer, so an idle process does no work."""
+    """A monitor that triggers full garbage collections. It has no timer, so it costs nothing in an idle process."""
 
     def __init__(self) -> None:
         self._baseline = math.inf
@@ -52,11 +52,11 @@ class Collector:
 
 
 def _trim_heap() -> None:
-    """Return free memory to the system. glibc may keep it otherwise, and each collection would raise the baseline."""
+    """Release free heap memory to the OS. Otherwise, glibc may retain it and the baseline would keep rising."""
     if psutil.LINUX:
         import ctypes
 
-        with suppress(AttributeError):  # musl has no such function.
+        with suppress(AttributeError):  # musl does not provide `malloc_trim`.
             ctypes.CDLL(None).malloc_trim(0)
 
 

@@ -28,7 +28,7 @@ WRITE_EVERY_S: Final = 0.5
 CLOSE_S: Final = 1.0
 """The timeout in seconds for writing the remaining records at shutdown."""
 JSON_BYTES: Final = 4096
-"""The maximum number of bytes that a record keeps of a task's arguments, and likewise of its result."""
+"""The maximum number of bytes to store in a record for a task's arguments, and separately for its result."""
 CHUNK_RECORDS: Final = 1000
 UNWRITTEN_BYTES: Final = 8 << 20
 """The maximum number of bytes to buffer while the store is unavailable. The oldest records are dropped first."""
@@ -89,7 +89,7 @@ def records_of(chunk: bytes) -> list[Record]:
 
 
 class HistoryWriter:
-    """A buffer that writes the history records of one executor, submitter or reaper to the store."""
+    """A buffered writer that stores history records for one executor, submitter or reaper."""
 
     def __init__(self, store: Store, worker: str = "") -> None:
         self._store = store

@@ -73,7 +73,7 @@ def _set_default_level(name: str, level: str) -> None:
 
 
 def log_style() -> LogStyle | None:
-    """Return the style for worker processes, or `None` if the application configures logging."""
+    """Return the log style for worker processes, or `None` if the application configures logging itself."""
     return next((each.style for each in logging.root.handlers if isinstance(each, _StderrHandler)), None)
 
 
@@ -136,21 +136,21 @@ class TextFormatter(_FieldFormatter):
 
 
 def format_fields(fields: Mapping[str, object]) -> str:
-    """Return `name=value` pairs, escaped so that a value cannot forge a field or a line."""
+    """Format fields as `name=value` pairs. Values are escaped so that they cannot inject extra fields or lines."""
     return " ".join(f"{name}={_quoted(value)}" for name, value in fields.items())
 
 
 def _event_fields(record: logging.LogRecord) -> dict[str, Any] | None:
-    """Return the fields of a telemetry event's record, or `None` for any other record."""
+    """Return the event fields if the log record is for a telemetry event, or `None` otherwise."""
     return getattr(record, "fields", None) if record.name.startswith("fogactors.") else None
 
 
 _RECORD: Final = "LogRecord"
-"""The event name of records that are not telemetry events."""
+"""The event name used for log records that are not telemetry events."""
 
 _OWN: Final = ("asctime", "event", "level", "logger", "message", "traceback", "ts")
 _NO_EXTRA: Final = {*vars(logging.makeLogRecord({})), *_OWN}
-"""Record attributes that are not `extra` values, or that would overwrite a line's standard fields."""
+"""Record attributes to omit from the extra fields, because they are built in or would overwrite a standard field."""
 
 
 def _plain(value: object) -> object:

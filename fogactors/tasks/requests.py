@@ -33,11 +33,11 @@ class HeldTaskStatus(Struct, kw_only=True, frozen=True):
 
 
 class GetLoad(Struct, frozen=True):
-    """A request for the `Load` of an executor."""
+    """A request for an executor's current load. The reply is a `Load`."""
 
 
 class Inspect(Struct, frozen=True):
-    """A request for the `Inspection` of an executor."""
+    """A request for details about an executor's state. The reply is an `Inspection`."""
 
 
 class Pause(Struct, frozen=True):
@@ -73,7 +73,7 @@ class Cancel(Struct, frozen=True):
 
 @dataclass(slots=True)
 class PauseState:
-    """Whether an executor is paused, and which queues are paused. This object is reused when the executor restarts."""
+    """The pause state of an executor and its queues. This object is preserved across executor restarts."""
 
     paused: bool = False
     queues: frozenset[str] = frozenset()

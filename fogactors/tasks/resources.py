@@ -25,7 +25,7 @@ MIN_RETRY_S: Final = 1.0
 MAX_RETRY_S: Final = 30.0
 """The minimum and maximum delay between attempts to open a resource, in seconds."""
 CLOSE_S: Final = 10.0
-"""The deadline for closing all resources."""
+"""The timeout in seconds for closing all resources."""
 
 T = TypeVar("T")
 
@@ -33,7 +33,7 @@ _log: Final = logging.getLogger("fogactors.resources")
 
 
 class Resource(Generic[T]):
-    """A resource of a service. `@service.resource` creates it from a generator function that yields one value.
+    """A resource shared by a service's tasks. `@service.resource` creates it from a generator that yields one value.
 
     Attributes:
         name: The name of the generator function.
@@ -62,7 +62,7 @@ class Resource(Generic[T]):
 
     @property
     def value(self) -> T:
-        """The open resource of the running event loop. Raises `ConfigError` if no worker has opened it."""
+        """The resource's value for the running event loop. Raises `ConfigError` if no worker has opened it."""
         import asyncio
 
         try:
@@ -195,7 +195,7 @@ async def _open_with_retry(resource: Resource[Any], stack: AsyncExitStack) -> No
 
 @asynccontextmanager
 async def _in_threads(function: Callable[[], Generator[T]]) -> AsyncGenerator[T]:
-    """Open and close a synchronous resource in threads, because both may block."""
+    """Open and close a synchronous resource in worker threads, because either operation may block."""
     import anyio.to_thread
 
     held = contextmanager(function)()

@@ -23,10 +23,10 @@ if TYPE_CHECKING:
 
 
 MIN_DELAY_S: Final = 0.1
-"""The shortest retry delay. Jitter can produce 0, which would retry a task that fails immediately in a tight loop."""
+"""The minimum retry delay in seconds. Without it, jitter could make a failing task retry in a tight loop."""
 
 MIN_STEP_S: Final = 1.0
-"""The TTL of the shortest delay queue. A task that is early by at most this many seconds runs immediately."""
+"""The TTL of the shortest delay queue, in seconds. A task that is due within this time runs immediately."""
 MAX_DELAY_S: Final = 31_536_000.0
 """The longest delay, one year. Larger values are rejected early because they could overflow a `datetime`."""
 
@@ -145,7 +145,7 @@ class RetryPolicy(Struct, frozen=True):
             raise TaskDefinitionError(f"RetryPolicy: attempts must be at least 1, not {self.attempts}")
         if not 0 < self.first_s <= self.max_s <= MAX_DELAY_S:
             raise TaskDefinitionError(
-                f"RetryPolicy: 0 < first_s <= max_s <= {MAX_DELAY_S:.0f} must hold, "
+                f"RetryPolicy: the delays must satisfy 0 < first_s <= max_s <= {MAX_DELAY_S:.0f}, "
                 f"not first_s={self.first_s}, max_s={self.max_s}"
             )
         if not 1 <= self.factor < math.inf:
@@ -222,7 +222,7 @@ def step_for(rest_s: float, steps: Sequence[int]) -> int:
 
 
 def close_enough(rest_s: float) -> bool:
-    """Return whether a task that is early by `rest_s` seconds may run now.
+    """Return whether a task that is due in `rest_s` seconds may run now.
 
     The tolerance is fixed at one second. A delay of less than a day takes twelve republishes on average. A tolerance
     of 10% would save only two of them, and a task scheduled for tomorrow could run two hours early.

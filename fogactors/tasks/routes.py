@@ -11,7 +11,7 @@ from fogactors.wire.work import work_delay_queue, work_queue, work_topology
 
 
 class Route(NamedTuple):
-    """The path to a queue: a message published to `exchange` with `key` arrives in `queue`."""
+    """A route to a queue. A message published to `exchange` with the routing key `key` arrives in `queue`."""
 
     exchange: str
     key: str
@@ -24,11 +24,11 @@ class TaskRoutes:
 
     Attributes:
         tiers: The tier names, lightest first.
-        name: The service or task queue. It uses `work.<name>` for the lightest tier and `work.<name>.<tier>` for the
-            others. An empty name selects the system's tier queues, which `@task` uses.
-        exchange: The exchange of the named queues.
-        declared: Whether the named queues are part of the configured topology, without the `work.` prefix.
-        levels: Whether all priorities share one queue, which the broker sorts.
+        name: The name of the service or task queue. Its queues are `work.<name>` for the lightest tier and
+            `work.<name>.<tier>` for the others. An empty name selects the system's tier queues, which `@task` uses.
+        exchange: The exchange that the queues are bound to, if `name` is set.
+        declared: Whether the queues are defined in the configured topology. If so, they have no `work.` prefix.
+        levels: Whether all priorities share one queue, in which the broker orders messages by priority.
     """
 
     tiers: tuple[str, ...]
@@ -39,7 +39,7 @@ class TaskRoutes:
 
     @property
     def priorities(self) -> tuple[Priority, ...]:
-        """The priorities that have a queue, most urgent first."""
+        """The priorities that have a separate queue, from highest to lowest."""
         return ("normal",) if self.levels else PRIORITIES
 
     @property
@@ -56,14 +56,14 @@ class TaskRoutes:
         return sum(parts, Topology())
 
     def of(self, priority: Priority, tier: str) -> Route:
-        """Return the route of tasks with this priority and tier."""
+        """Return the route for tasks with the given priority and tier."""
         if not self.name:
             return Route(TASKS, task_key(priority, tier, self.tiers[0]), task_queue(priority, tier, self.tiers[0]))
         queue = work_queue(self._base_name(tier), "normal" if self.levels else priority, declared=self.declared)
         return Route(self.exchange, queue, queue)
 
     def retry_routing_key(self, queue: str) -> str:
-        """Return the routing key that returns a delayed message to `queue`."""
+        """Return the routing key that sends a message back to `queue` after a delay."""
         return work_delay_queue(queue) if self.name else due_queue(queue)
 
     def _base_name(self, tier: str) -> str:

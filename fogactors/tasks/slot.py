@@ -28,13 +28,13 @@ current: Final[ContextVar[TaskSlot | None]] = ContextVar("fogactors place", defa
 
 
 class TaskSlot:
-    """The slot of one running task.
+    """The executor slot that a running task occupies.
 
     Args:
         held: The task that occupies the slot.
-        leave: Releases the task's slot, or withdraws its request for one. It is called in the executor's event loop.
-        take: Requests a slot, and returns an event that is set when the task gets one or releases it again. It is
-            called in the executor's event loop.
+        leave: A callback that releases the slot or withdraws a pending request. It runs in the executor's event loop.
+        take: A callback that requests a slot. It runs in the executor's event loop, and returns an event that is set
+            when the slot is granted or the request is withdrawn.
         loop: The executor's event loop.
 
     Attributes:
@@ -61,7 +61,7 @@ class TaskSlot:
         """Release the slot while `wait` runs, and return the result of `wait`. Several waits may run concurrently.
 
         If `wait` raises an error, such as a timeout, the error propagates before the slot is reacquired, because the
-        awaited task may still be using it. The current task gets a slot again as soon as one is free.
+        awaited task may still be using the slot. The current task reacquires a slot as soon as one is free.
         """
         is_here = asyncio.get_running_loop() is self._loop  # This is false in a thread that uses the blocking API.
         call: Callable[[Callable[[], object]], object] = _call if is_here else self._loop.call_soon_threadsafe

@@ -37,7 +37,7 @@ current_store: Final[ContextVar[StepClient | None]] = ContextVar("fogactors step
 
 
 class StepClient:
-    """The store client that the steps in one executor share.
+    """The store client shared by all steps in one executor.
 
     Args:
         store: The store that holds the step results.
@@ -46,7 +46,7 @@ class StepClient:
         timings: Internal timeouts and intervals.
 
     Attributes:
-        users: The IDs of unsettled tasks that have steps.
+        users: The IDs of tasks that have run steps and are not yet settled.
     """
 
     def __init__(self, store: Store, ttl_s: float, max_bytes: int, timings: Timings) -> None:
@@ -65,12 +65,12 @@ class StepClient:
         return await _with_retry(name, self._wait_s, partial(self._store.steps.put, task_id, name, value, self._ttl_s))
 
     async def expire(self, task_id: str, ttl_s: float) -> None:
-        """Shorten the retention of a successful task's steps to `ttl_s` seconds."""
+        """Set the stored steps of a successful task to expire in `ttl_s` seconds."""
         with suppress(StoreError):  # If this fails, the steps expire at their original time.
             await self._store.steps.expire(task_id, ttl_s)
 
     def from_thread(self, method: Callable[..., Awaitable[T]], *args: str) -> T:
-        """Run one of the methods above in the executor's event loop, and wait for it."""
+        """Run an async method of this client in the executor's event loop, and wait for its result."""
         # `anyio.from_thread` would reject a thread that has exceeded its time limit, but its step must still be stored.
         return LoopCall(self._loop, method, *args).result(2 * self._wait_s)
 
@@ -167,7 +167,7 @@ class Step:
             value = self._encode_result(returned)
             if self._store is not None and len(value) > self._store.max_bytes:
                 limit = f"more than {self._store.max_bytes} ([store] result_inline_bytes)"
-                raise ValueError(f"it has {len(value)} bytes, {limit}; return a reference to the data instead")
+                raise ValueError(f"it is {len(value)} bytes, {limit}; return a reference to the data instead")
         except BAD_VALUE as error:
             text = f"step {self._name!r} ran, but its result cannot be stored: {reason(error)}"
             raise TaskResultError(text) from error
@@ -183,7 +183,7 @@ class Step:
 
 
 def _codec_for(function: Function, call: partial[Any]) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]:
-    """Return the encoder and decoder of a step's result. Raises `TaskDefinitionError` if no result could be decoded."""
+    """Return the encoder and decoder for a step's result. Raises `TaskDefinitionError` for an unsupported type."""
     if inspect.ismethod(method := call.func) and (decode := getattr(method, "step_decoder", None)):
         return to_json, lambda stored: decode(method.__self__, stored, call)
     decoder = Decoder(function, lambda: function.typed("the result", function.hint(function.returns)))

@@ -85,7 +85,7 @@ class Limit(Struct, frozen=True):
 
     Attributes:
         at_once: The maximum number of concurrent attempts, or 0 for no limit.
-        interval_s: The minimum number of seconds between two starts, or 0 for no limit.
+        interval_s: The minimum number of seconds between the starts of consecutive attempts, or 0 for no limit.
         per: The path to a parameter or to one of its fields. Each distinct value is limited separately.
     """
 
@@ -95,7 +95,7 @@ class Limit(Struct, frozen=True):
 
     @classmethod
     def parse(cls, options: DefinitionOptions, parameters: Collection[str]) -> Limit | None:
-        """Return the limit that the options of `@task` describe, if any. Raises `ValueError`."""
+        """Build a limit from the `@task` options, or return `None` if they specify no limit. Raises `ValueError`."""
         at_once, rate, per = options.get("at_once"), options.get("rate"), options.get("per")
         if at_once is None and rate is None:
             if per is not None:
@@ -160,7 +160,7 @@ class SubmitOptions(_CommonOptions, total=False):
 
 
 class TaskOptions(Struct, frozen=True, kw_only=True):
-    """The settings with which a task is submitted. See `TaskDef.options` for a description of each.
+    """The options used to submit a task. See `TaskDef.options` for a description of each.
 
     Raises:
         TaskDefinitionError: A value is invalid.
@@ -254,7 +254,7 @@ class TaskDef(Generic[P, R]):
     limit: Limit | None = None
     """The limit defined by the `at_once`, `rate` and `per` options, if any."""
     _args_shape: Any = dict
-    """The JSON type of well-formed arguments."""
+    """The type that the JSON arguments must decode to in order to be well-formed."""
 
     def __init__(self, function: Function, name: str, module: str, mode: Mode, settings: TaskOptions) -> None:
         self.fn: Callable[P, Any] = function.fn
@@ -448,9 +448,9 @@ class TaskDef(Generic[P, R]):
             raise TaskArgumentError(f"task {self.name}: {error}") from error
 
     def mismatch(self, raw: Raw | bytes) -> str | None:
-        """Return the reason why well-formed arguments do not match this version of the task, or `None`.
+        """Return why the arguments do not match this version of the task's signature, or `None` if they match.
 
-        Another version may accept them. Malformed arguments match no version, so the attempt reports them instead.
+        Another version may accept them. Malformed arguments also return `None`, and are reported when the task runs.
         """
         try:
             self.decode_args(raw)
@@ -461,7 +461,7 @@ class TaskDef(Generic[P, R]):
         return None
 
     def limit_key(self, raw: Raw) -> str:
-        """Return the key that groups calls under one limit, or `""` without `per`. Raises `TaskArgumentError`."""
+        """Return the key that groups calls for a `per` limit, or `""` if there is none. Raises `TaskArgumentError`."""
         if self.limit is None or not self.limit.per:
             return ""
         try:
@@ -485,7 +485,7 @@ class TaskDef(Generic[P, R]):
         return args, kwargs
 
     def encode_result(self, value: object) -> Raw:
-        """Return a result as JSON. Raises `TaskResultError` if it cannot be encoded or would change when decoded."""
+        """Encode a result as JSON. Raises `TaskResultError` if it cannot be encoded or does not round-trip."""
         try:
             return Raw(self._result.encode_result(value))
         except Exception as error:  # A method of the value may raise any exception.
@@ -500,7 +500,7 @@ class TaskDef(Generic[P, R]):
 
 
 class TaskCall(Generic[R]):
-    """A call that has not been submitted yet. It holds a task, with its options, and the JSON-encoded arguments."""
+    """A task call that has not been submitted yet. It holds the task, its options and the JSON-encoded arguments."""
 
     __slots__ = ("args", "task")
 
@@ -569,7 +569,7 @@ class Registry:
         return tuple(self._tasks[name] for name in self.names())
 
     def names(self) -> tuple[str, ...]:
-        """Return all names, sorted."""
+        """Return the names of all tasks in sorted order."""
         return tuple(sorted(self._tasks))
 
     def import_modules(self, names: Iterable[str]) -> None:
@@ -651,8 +651,8 @@ class TaskDecorator:
             priority: `high`, `normal` (the default) or `low`.
             tier: The name of the resource tier that runs the task. Defaults to the smallest tier that can provide
                 `cpu` and `memory_mb`.
-            cpu: The number of CPU cores to reserve for each attempt. A task that specifies no requirements gets one
-                slot's share of the lightest tier. `cpu=True` is an alias for `process=True`.
+            cpu: The number of CPU cores to reserve for each attempt. A task that specifies no requirements reserves
+                the resources of one slot in the lightest tier. `cpu=True` is an alias for `process=True`.
             memory_mb: The memory to reserve for each attempt, in MiB. With `process=True`, this is also a hard limit,
                 which covers the worker process, its imports and any programs that it starts. A process that exceeds
                 the limit is killed, and the attempt fails with the reason `memory_limit`. Without `process=True`,
@@ -672,7 +672,7 @@ class TaskDecorator:
                 handle of the first submission instead of creating a new task.
             unique_s: How long duplicates are prevented after the first submission, in seconds. Defaults to
                 `[store] idempotency_ttl_s`.
-            registry: The registry to add the task to, instead of the decorator's own.
+            registry: The registry to add the task to. Defaults to the decorator's registry.
 
         Returns:
             The task, or a decorator that creates the task if `fn` is omitted.
@@ -709,6 +709,7 @@ class TaskDecorator:
 
 
 task: Final = TaskDecorator(default_registry)
+"""The decorator that defines a task outside a service. See `TaskDecorator` for its options."""
 
 
 def _mode(name: str, function: Function, module: str, process: bool) -> Mode:
@@ -730,7 +731,8 @@ def _mode(name: str, function: Function, module: str, process: bool) -> Mode:
 def _import_name(module: str) -> str:
     """Return the name under which other processes import a module.
 
-    Other processes cannot import the main script as `__main__`. Notebooks and interactive sessions have no other name.
+    Other processes cannot import the main script as `__main__`, so its module name is looked up. Notebooks and
+    interactive sessions do not have an importable name.
     """
     if module not in ("__main__", "__mp_main__"):
         return module

@@ -28,11 +28,11 @@ ThreadSlot = Callable[[Callable[[], Any]], Awaitable[Any]]
 """A reserved thread. Call it with a function to run that function in the thread."""
 
 current_scope: Final[ContextVar[ThreadScope | None]] = ContextVar("fogactors thread scope", default=None)
-"""The scope of the current worker thread. The thread's calls into the event loop inherit it."""
+"""The cancel scope of the current worker thread. Calls from that thread into the event loop inherit it."""
 
 
 class ThreadCall:
-    """One call of a function in a thread. Python cannot kill a thread, so the call may outlive the wait for it.
+    """A function call that runs in a thread. Threads cannot be killed, so it may continue after the caller gives up.
 
     The thread calls `run`. The constructor and all other methods are called from the event loop.
     """
@@ -77,7 +77,7 @@ class ThreadCall:
                 self._loop.call_soon_threadsafe(on_exit)
 
     def abandon(self, on_abandoned: Callable[[], Callable[[], None]]) -> bool:
-        """Stop waiting for the call, and return whether it is still running. A call that has not started never will.
+        """Stop waiting for the call, and return whether it is still running. If it has not started, it is skipped.
 
         If the call is still running, `on_abandoned` is called immediately. It returns a callback, which runs in the
         event loop when the call finishes.
@@ -105,15 +105,15 @@ class ThreadPool:
     """A pool of reusable threads that grows to match the number of concurrent calls.
 
     The threads are started through anyio so that `anyio.from_thread` works in tasks. Individual calls bypass anyio,
-    because its dispatch overhead is several times the duration of a short call. The pool has no size limit: the run
-    queue limits tasks, and a `ThreadLimiter` limits each handler.
+    because its dispatch overhead is several times the duration of a short call. The pool has no size limit, because
+    concurrency is limited by the run queue for tasks and by a `ThreadLimiter` for each handler.
     """
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._context = copy_context()
         self._calls: SimpleQueue[tuple[Context, ThreadCall, asyncio.Future[None]] | None] = SimpleQueue()
-        """The pending calls. Each `None` makes one thread exit."""
+        """The queue of pending calls. A `None` item tells one thread to exit."""
         self._threads: set[asyncio.Task[None]] = set()
         self._free = 0
         self._finished: deque[asyncio.Future[None]] = deque()
@@ -191,7 +191,7 @@ class ThreadPool:
 
 
 class ThreadLimiter:
-    """A limit on the concurrent threads of one handler.
+    """A limit on the number of threads that one handler can use at a time.
 
     A call that times out keeps its slot until its thread exits; otherwise hung threads would accumulate. For the same
     reason, the limiter outlives the actor and the pool that run the handler.
@@ -267,7 +267,7 @@ class ThreadScope:
         with self._scope:
             with self._child:  # Entering a scope links it to its parent.
                 pass
-            # With `abandon_on_cancel`, the thread would use an internal scope of anyio instead of this one.
+            # Do not use `abandon_on_cancel`, because anyio would then replace this scope with an internal one.
             return await anyio.to_thread.run_sync(call, limiter=limiter or anyio.CapacityLimiter(math.inf))
         raise asyncio.CancelledError  # The scope was cancelled before the thread started.
 
@@ -280,7 +280,7 @@ class ThreadScope:
         self.deliver_soon(loop)
 
     def deliver_soon(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Deliver the cancellation, if any, once the tasks that are already scheduled have started."""
+        """Deliver any pending cancellation after the currently scheduled asyncio tasks have started."""
         if self._scope.cancel_called:
             loop.call_soon(self._deliver)
 

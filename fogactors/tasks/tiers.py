@@ -52,7 +52,7 @@ class Tier:
 
     @property
     def share(self) -> Amount:
-        """The amount reserved for a task that specifies no requirements."""
+        """The CPU and memory reserved for a task that specifies no requirements."""
         return Amount(self.cpu / self.slots, self.memory_mb / self.slots)
 
 
@@ -90,7 +90,7 @@ class Tiers:
         raise NoTierFits(f"there is no tier {name!r}; available tiers: {', '.join(self.names)}")
 
     def smaller_than(self, name: str) -> tuple[Tier, ...]:
-        """Return the smaller tiers, largest first. An executor of this tier may also run their tasks."""
+        """Return the tiers smaller than `name`, largest first. An executor for `name` may also run their tasks."""
         at = self.names.index(self.get(name).name)
         return tuple(reversed(self._tiers[:at]))
 
@@ -106,13 +106,13 @@ class Tiers:
         )
 
     def select(self, tier: str | None, cpu: float | None, memory_mb: float | None) -> str:
-        """Return the name of a task's tier: the given one, or the smallest that fits. Raises `NoTierFits`."""
+        """Return `tier` if it is given, or else the name of the smallest tier that fits. Raises `NoTierFits`."""
         tier = tier or self.smallest_for(cpu, memory_mb).name
         self.amount(tier, cpu, memory_mb)
         return tier
 
     def amount(self, tier: str, cpu: float | None, memory_mb: float | None) -> Amount:
-        """Return a task's requirements, using the tier's share for any that are unspecified. Raises `NoTierFits`."""
+        """Return the CPU and memory to reserve for a task, defaulting to one slot of the tier. Raises `NoTierFits`."""
         home = self.get(tier)
         share = home.share
         amount = Amount(share.cpu if cpu is None else cpu, share.memory_mb if memory_mb is None else memory_mb)

@@ -1,4 +1,4 @@
-"""The time limits of tasks: how long one may wait, and how long an attempt may run."""
+"""Limits on how long a task may wait and how long an attempt may run."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from fogactors.tasks.retry import MAX_DELAY_S
 from fogactors.wire.topology import CONSUMER_TIMEOUT_S
 
 SETTLE_MARGIN_S: Final = 60.0
-"""Seconds reserved between a task's time limit and the consumer timeout, to kill the task and settle its result.
+"""Seconds between the maximum time limit and the consumer timeout, reserved for killing a task and saving its result.
 
 RabbitMQ 4.0 checks the timeout once a minute.
 """
 
 TIME_LIMIT_S: Final = 1500.0
-"""The default time limit of one attempt."""
+"""The default time limit for one attempt, in seconds."""
 
 DRAIN_S: Final = 20.0
 """The default number of seconds that running tasks may continue after their worker is asked to stop."""
 
 UNKNOWN_FOR_S: Final = 3600.0
-"""The default time that a task waits for an executor that recognizes it. This is longer than a rolling deploy."""
+"""The default number of seconds to wait for an executor that recognizes a task. It allows for a rolling deploy."""
 
 
 def utc_now() -> datetime:

@@ -1,7 +1,7 @@
-"""The trace and the correlation ID of the current work, which messages inherit from the code that publishes them.
+"""The current trace context and correlation ID, which are propagated to every message that is published.
 
-The trace is a `traceparent` of W3C Trace Context (https://www.w3.org/TR/trace-context/). Tasks, events and calls are
-published inside `sending` and run inside `handling`. By default these only propagate the `traceparent`;
+The trace is a W3C Trace Context `traceparent` (https://www.w3.org/TR/trace-context/). Tasks, events and calls are
+published inside `sending` and run inside `handling`. By default, these only propagate the `traceparent`;
 `fogactors.contrib.otel` installs a tracer that records spans. Worker processes import this module at startup, so keep
 its imports to a minimum.
 """
@@ -18,12 +18,12 @@ from fogactors.messages import ErrorInfo, EventMessage, RpcRequest, TaskMessage
 
 Traceable = TaskMessage | EventMessage | RpcRequest
 Span = AbstractContextManager[Callable[[ErrorInfo], None]]
-"""One operation on a message. It yields a function that records a failure which is not raised."""
+"""A context manager for one operation on a message. It yields a function for recording an error without raising it."""
 
 NO_SPAN: Final[Span] = nullcontext(lambda _: None)
 
 _FORMAT: Final = re.compile(r"(?!ff)([0-9a-f]{2})-((?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2})(-.*)?")
-"""A `traceparent`. The groups are the version; the trace ID, parent ID and flags; and any fields of later versions."""
+"""The `traceparent` pattern. It captures (1) the version, (2) the IDs and flags, and (3) any additional fields."""
 
 _current: ContextVar[str | None] = ContextVar("fogactors traceparent", default=None)
 
@@ -64,7 +64,7 @@ _tracer = Tracer()
 
 
 def install(tracer: Tracer) -> None:
-    """Replace the tracer of this process."""
+    """Set the tracer for this process, replacing the current one."""
     global _tracer
     _tracer = tracer
 

@@ -7,12 +7,12 @@ from fogactors.wire.topology import RETRY_STEPS_S
 
 
 def next_delay_s(waited_s: float) -> int:
-    """Return the next delay, in seconds, of a message that has already waited `waited_s` for a matching worker."""
+    """Return how many seconds to delay a message that has already waited `waited_s` for a matching worker."""
     return step_for(waited_s / 4, RETRY_STEPS_S)
 
 
 def unmatched(mismatch: str, waited_s: float) -> str:
-    """Return the error message for the dead letter of a message that matched no worker's signature."""
+    """Return the dead-letter error text for a message whose arguments did not match the signature on any worker."""
     return f"no worker accepted it for {duration(waited_s)}; {mismatch}" if waited_s else mismatch
 
 

@@ -1,4 +1,4 @@
-"""The worker behind `@task`, `Service` and `TaskQueue`: an executor and the actor that receives its commands."""
+"""The worker used by `@task`, `Service` and `TaskQueue`. It consists of an executor and a control actor."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def build_worker(
     """Return the specs of an executor and its control actor.
 
     Args:
-        role: The name by which commands address the worker.
+        role: The role name that commands use to address the worker.
         config: The executor's tier, routes and limits.
         bus: The connection that both actors use.
         store: The store client.
@@ -64,7 +64,7 @@ def build_worker(
         "inspect": lambda control, _: ask(control, Inspect()),
         **(commands or {}),
     }
-    # The broker may deliver this many tasks at once. A smaller pool would delay small tasks that fit the tier.
+    # The broker may deliver this many tasks at once. A smaller pool would make small tasks wait despite free capacity.
     pool = partial(create_pool, 3 * (config.prefetch(tiers) + len(tiers.smaller_than(config.tier))))
     factory = partial(TierExecutor, config, bus, store, registry, tiers, pool, PauseState(), memory)
     return (

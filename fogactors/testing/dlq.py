@@ -1,4 +1,4 @@
-"""The dead letters of a system under test."""
+"""Helpers for inspecting dead letters in tests."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class DeadLetters(Sequence[DeadLetter]):
         return self._all()[index]
 
     def __repr__(self) -> str:
-        # Failed assertions print this. It omits the bodies because payloads are never logged.
+        # This text appears in assertion failures. It omits message bodies, because payloads must never be logged.
         return f"<dead letters: {', '.join(map(_brief, self._all())) or 'none'}>"
 
     async def wait_for(

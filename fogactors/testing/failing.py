@@ -14,7 +14,7 @@ from fogactors.timings import Timings
 
 
 class Failures:
-    """The injected errors for the next attempts of each task.
+    """The errors to inject into each task's upcoming attempts.
 
     An error is consumed when the task's function would be called. A delivery that is requeued, cancelled or not yet due
     does not consume one.
@@ -30,7 +30,7 @@ class Failures:
         self._armed.setdefault(name, deque()).extend([error] * times)
 
     def raise_next(self, name: str) -> None:
-        """Raise the next error of this task, if there is one. May be called from any thread."""
+        """Raise the next injected error for a task, if there is one. This method is thread-safe."""
         try:
             error = self._armed[name].popleft()
         except (KeyError, IndexError):
@@ -39,12 +39,12 @@ class Failures:
         raise error.with_traceback(None) if isinstance(error, Exception) else error
 
     def unused(self) -> dict[str, int]:
-        """Return the number of unused errors by task."""
+        """Return the number of injected errors that have not been raised yet, keyed by task name."""
         return {name: len(errors) for name, errors in self._armed.items() if errors}
 
 
 class FailingRegistry(Registry):
-    """A view of another registry whose task functions check for an injected failure first."""
+    """A registry wrapper that checks for an injected failure before calling each task function."""
 
     def __init__(self, registry: Registry, failures: Failures) -> None:
         super().__init__()

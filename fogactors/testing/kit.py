@@ -87,7 +87,7 @@ class Fog:
         broker: The embedded broker. Use `broker.faults` to inject failures.
         store: The embedded store.
         submitter: The submitter that `submit` uses.
-        recorder: A recorder with every event since the system started.
+        recorder: An event recorder that holds every event since the system started.
         bus: The submitter's connection to the broker.
         tiers: The configured tiers.
         dead_letters: The dead letters that the reaper has stored.
@@ -166,7 +166,7 @@ class Fog:
     async def run_schedules(
         self, *, days: float = 0, hours: float = 0, minutes: float = 0, seconds: float = 0, timeout: float = 5.0
     ) -> list[TaskResult]:
-        """Advance the clock through a period, stopping at each due time until the scheduled runs finish.
+        """Advance the clock by the given period, pausing at each due time until the scheduled runs finish.
 
         Schedules run only during this call, so they do not interfere with other tests. Time skipped with `advance` is
         treated as an outage of all workers. To submit due runs without waiting for them, call
@@ -177,7 +177,7 @@ class Fog:
             hours: Hours to advance.
             minutes: Minutes to advance.
             seconds: Seconds to advance.
-            timeout: Real seconds to wait for each run. Defaults to 5.
+            timeout: The maximum wait for each run, in seconds of real time. Defaults to 5.
 
         Returns:
             The results of the runs, ordered by due time.
@@ -353,7 +353,7 @@ async def fog(
 
     Args:
         tiers: The tiers to declare.
-        serve: The names of the tiers that get an executor. Defaults to `light` only.
+        serve: The names of the tiers to start an executor for. Defaults to `light` only.
         roles: The roles to start. Defaults to `dlq-reaper` and `tier-executor`.
         registry: The task registry. Defaults to the global registry.
         wrap_bus: A function that receives a role's name and bus, and returns the bus that the role should use.
@@ -401,7 +401,7 @@ async def fog(
         broker.declare(fog_topology(tuple(tier.name for tier in tiers)))
 
         def skip_for_rate(seconds: float) -> bool:
-            # An executor holds a task during a short wait, so the broker would never become idle.
+            # Skip short waits here. The executor holds on to the task during them, so the broker never becomes idle.
             if not skip_delays or seconds > 2 * AHEAD_S:
                 return False
             clock.advance(seconds)

@@ -1,4 +1,4 @@
-"""Record events and wait for them, so that tests need no sleeps."""
+"""Record events and wait for them, so that tests do not need to sleep."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ E = TypeVar("E")
 
 
 class EventRecorder:
-    """A recorder of all events in an actor system.
+    """A test helper that records every event in an actor system.
 
     For example::
 
@@ -85,7 +85,7 @@ class EventRecorder:
             count: The number of matches to wait for. Defaults to 1.
             timeout: The maximum wait in seconds. Defaults to 5.
             where: A predicate that the event must satisfy.
-            fields: Values that the event's fields must equal.
+            fields: The expected values of the event's fields.
 
         Returns:
             The `count`-th matching event.

@@ -88,7 +88,7 @@ class Behavior:
 
 
 class Script:
-    """A factory of scripted children, with a journal of their starts and stops.
+    """A factory that creates scripted children and records their starts and stops.
 
     For example::
 

@@ -1,4 +1,4 @@
-"""The store of the test kit."""
+"""The in-memory store used by the test kit."""
 
 from __future__ import annotations
 
@@ -17,14 +17,15 @@ from fogactors.wire.codec import decode
 
 
 class KitKeyspace(Keyspace):
-    """A keyspace with inspection methods, in which skipped time counts for rate limits and idempotency keys.
+    """A keyspace for tests that adds inspection methods and applies skipped time to rate limits and idempotency keys.
 
     Everything else expires in real time, because leases and heartbeats are renewed in real time.
 
     Args:
         clock: Returns monotonic seconds.
         skipped_s: Returns the total number of seconds that the test has skipped.
-        skip: Receives the seconds that a task must wait for its rate limit, and returns whether it skipped them.
+        skip: Called with the number of seconds that a rate-limited task must wait. Returns whether the wait was
+            skipped.
     """
 
     __slots__ = ("_aged_s", "_skip", "_skipped_s")
@@ -80,7 +81,7 @@ class KitKeyspace(Keyspace):
             self.execute("DEL", name if what == "leases" else prefix + name)
 
     def mark_crashed(self, worker: str) -> None:
-        """Rename a worker's unfinished starts, so that it cannot release them and they count as crashes."""
+        """Simulate a worker crash by renaming the records of its running attempts, so that it cannot release them."""
         for key in self.keys("fog:attempt:starts:*"):
             for start in self.execute("SMEMBERS", key):
                 if start.startswith(f"{worker}:".encode()):
@@ -101,7 +102,7 @@ class KitKeyspace(Keyspace):
                 return super().execute(*command)
 
     def _age(self, key: str) -> None:
-        """Move the times of a limit or an idempotency key back by the time that was skipped since its last use."""
+        """Backdate the timestamps of a limit or idempotency key by the time skipped since it was last used."""
         if not key.startswith((limits.STATE, claim_key(""))):
             return
         seconds = self._skipped_s() - self._aged_s.get(key, 0.0)

@@ -29,7 +29,10 @@ MAX_SESSIONS: Final = 1000
 MAX_FAILURES_PER_MINUTE: Final = 10
 """The number of failed logins per minute after which an address is rate limited."""
 UNGUESSABLE_LENGTH: Final = 24
-"""Correct secrets at least this long bypass the rate limit, so clients at the same address cannot lock a user out."""
+"""The minimum length of a password or token that bypasses the rate limit when it is correct.
+
+This prevents other clients at the same address from locking a user out.
+"""
 
 HEADERS: Final = {
     "content-security-policy": (
@@ -74,7 +77,7 @@ class Access:
         return bool(self._logins)
 
     def user(self, request: Request) -> ConsoleUser | None:
-        """Return the user of a request's session."""
+        """Return the signed-in user for a request, or `None` if there is no valid session."""
         until, user = self._sessions.get(request.cookies.get(_cookie_name(request), ""), (0.0, None))
         return user if time.time() < until else None
 
@@ -109,7 +112,7 @@ class Access:
             request = Request(scope)
             user = self.user(request)
             if user:
-                request.state.on_login()  # This lifts the listener's limits from the connection.
+                request.state.on_login()  # Remove the limits that apply to anonymous connections.
 
             async def send_with_headers(message: Message) -> None:
                 if message["type"] == "http.response.start":
@@ -153,7 +156,7 @@ class Access:
 
 
 def _cookie_name(request: Request) -> str:
-    """Return a name that depends on the port in the browser's URL, because all ports of a host share their cookies."""
+    """Return the session cookie name. It depends on the port, because browsers share cookies across a host's ports."""
     return f"fogactors_console_{zlib.crc32(request.headers.get('host', '').encode()):08x}"
 
 

@@ -27,7 +27,7 @@ from fogactors.web.monitor import DeadLetterFilter, Monitor
 from fogactors.web.pages import Query, parsed
 
 SHOWN: Final = 20
-"""The maximum number of IDs in a preview, and of notes in a report."""
+"""The maximum number of IDs shown in a preview, and the maximum number of notes shown in a report."""
 BATCH: Final = 100
 
 
@@ -36,7 +36,7 @@ class Subject:
     """A kind of item that actions apply to.
 
     Attributes:
-        noun: The name of an item in the preview.
+        noun: The word used for an item in the preview.
         page: The path of the page that lists the items.
         matching: A function that returns the IDs of all items that match the page's filter.
     """
@@ -105,7 +105,7 @@ async def _cancel(monitor: Monitor, job: BulkJob, ids: Sequence[str]) -> None:
     for id_ in ids:
         row, dead_letter = await monitor.index.task(id_), await monitor.store.dlq.get(id_)
         generation = dead_letter.latest_generation if dead_letter else 0
-        # Results expire from the store long before they leave the history, and the store would then allow cancelling.
+        # Check the history, because the store would accept a cancellation once a finished task's result has expired.
         if row is not None and row["state"] in FINAL_STATES and row["generation"] >= generation:
             job.note(f"{id_} has already finished: {row['state']}")
             continue

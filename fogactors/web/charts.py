@@ -24,7 +24,7 @@ class Chart(Struct, frozen=True):
 
 
 async def charts_of(monitor: Monitor, window_s: int) -> list[Chart]:
-    """Return the charts of the last `window_s` seconds."""
+    """Return the charts for the last `window_s` seconds."""
     now, step_s = monitor.now(), max(1, window_s // POINTS // BUCKET_S) * BUCKET_S
     times = list(range(int(now - window_s) // step_s * step_s, int(now) + 1, step_s))
     totals = await monitor.index.totals(times[0], step_s=step_s)
@@ -36,7 +36,7 @@ async def charts_of(monitor: Monitor, window_s: int) -> list[Chart]:
         return [found.get(time) for time in times]
 
     def counts(column: str, rows: Iterable[Row] = totals) -> list[float | None]:
-        # Counts from before the start of the history are unknown, not zero.
+        # Counts for times before the history begins are unknown rather than zero.
         return [it or (0 if time >= known_since else it) for time, it in zip(times, values(column, rows), strict=True)]
 
     def rates(column: str, rows: Iterable[Row] = totals) -> list[float | None]:

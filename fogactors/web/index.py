@@ -39,7 +39,7 @@ FINE_S: Final = 4000
 COARSE_S: Final = 240
 """Totals older than `FINE_S` are merged to this resolution, which matches the six-hour chart."""
 SETTLE_S: Final = 30.0
-"""Seconds to allow for a change to appear in the history and the broker's statistics."""
+"""The grace period, in seconds, for a change to appear in the history and in the broker's statistics."""
 
 FINAL_STATES: Final[tuple[str, ...]] = get_args(TaskState)
 FAILURES: Final = ("failed", "expired", "worker_lost")
@@ -98,7 +98,7 @@ total(count) FILTER (WHERE state IN ('retrying', 'crashed')) AS retried, total(r
 sum(wait_s) / sum(runs) AS wait_s, max(max_wait_s) AS max_wait_s,
 sum(run_s) / sum(runs) AS run_s, max(max_run_s) AS max_run_s
 """
-# Executors do not report flows as running. A flow is running while one of its steps is unfinished or has just finished.
+# Executors do not report running flows, so treat a flow as running if a step is unfinished or has just finished.
 _RUNNING_FLOWS: Final = f"""
 SELECT id FROM tasks AS flow WHERE rank < 2 AND state IN ('running', 'unknown') AND id GLOB '*{FLOW}'
     AND EXISTS (SELECT 1 FROM tasks WHERE parent = flow.id AND state != 'unknown' AND (rank < 2 OR at >= ?))
@@ -165,7 +165,7 @@ def _condition(word: str) -> tuple[str, list[str]]:
 def _open_database() -> sqlite3.Connection:
     """Open a temporary database: in a file if SQLite can write one, otherwise in memory."""
     try:
-        # SQLite creates the file only when its cache overflows, which could be days from now.
+        # Test writing now, because SQLite creates the file only when its cache overflows, which could take days.
         with closing(sqlite3.connect("")) as trial:
             trial.executescript("PRAGMA cache_size = 1; CREATE TABLE trial AS SELECT zeroblob(200000)")
     except sqlite3.OperationalError:
@@ -176,7 +176,7 @@ def _open_database() -> sqlite3.Connection:
 
 
 class Index:
-    """The tasks and attempts of the history.
+    """A searchable index of the tasks and attempts in the history.
 
     Attributes:
         first: The position of the oldest chunk in the log.
@@ -230,7 +230,8 @@ class Index:
 
     def _task_row(self, position: int, it: Record) -> tuple[Any, ...]:
         rank = 0 if it.state == "queued" else 2 if it.state in FINAL_STATES else 1
-        at = min(it.at.timestamp(), position / 1e6)  # A fast clock must not pin a task to the top of the list.
+        # Cap the timestamp so that a node whose clock is ahead cannot keep a task at the top of the list.
+        at = min(it.at.timestamp(), position / 1e6)
         due, started = it.due and it.due.timestamp(), it.started and it.started.timestamp()
         return (
             *(it.id, it.name, it.queue, it.parent, it.traceparent or "", it.created.timestamp(), position),
@@ -267,7 +268,7 @@ class Index:
     # -- Queries
 
     async def search(self, wanted: TaskFilter, now: float) -> list[Row]:
-        """Return one page of the tasks that match."""
+        """Return one page of matching tasks."""
         where, values = wanted.where(now)
         order = {"newest": "at DESC", "oldest": "at", "longest": "run_s DESC"}[wanted.sort]
         run_s = "CASE state WHEN 'running' THEN ? ELSE at END - started AS run_s"
@@ -275,7 +276,7 @@ class Index:
         return await self._rows(query, now, *values, (wanted.page - 1) * ROWS)
 
     async def counts(self, wanted: TaskFilter, now: float) -> dict[str, int]:
-        """Return the number of matching tasks in each state, ignoring the filter's own state."""
+        """Return the number of matching tasks in each state, ignoring any state given in the filter."""
         where, values = msgspec.structs.replace(wanted, state="").where(now)
         rows = await self._rows(f"SELECT state, count(*) FROM tasks WHERE {where} GROUP BY state", *values)
         return {row[0]: row[1] for row in sorted(rows, key=lambda row: STATES.index(row[0]))}
@@ -287,11 +288,11 @@ class Index:
         return await self._run(lambda: [id_ for (id_,) in self._db.execute(query, (*values, _array(states)))])
 
     async def task(self, id_: str) -> Row | None:
-        """Return a task in its latest state."""
+        """Return the latest record for a task, or `None` if the task is unknown."""
         return next(iter(await self._rows("SELECT * FROM tasks WHERE id = ?", id_)), None)
 
     async def attempts(self, id_: str) -> list[Row]:
-        """Return the last record of each run of a task, oldest first."""
+        """Return the latest record for each of a task's attempts, oldest first."""
         rows = await self._rows("SELECT * FROM attempts WHERE id = ? ORDER BY at DESC LIMIT 400", id_)
         return list({row["started"] or row["at"]: row for row in reversed(rows)}.values())
 

@@ -1,4 +1,4 @@
-"""The console's view of an installation. It polls in the background, so that an unavailable server blocks no page."""
+"""The console's view of an installation. It polls in the background, so pages load even if a server is unavailable."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ from fogactors.wire.codec import decode
 
 WATCHED_S: Final = 1.0
 UNWATCHED_S: Final = 15.0
-"""The polling intervals in seconds while a page is open and while no page is open."""
+"""The polling interval in seconds: `WATCHED_S` while a page is open, and `UNWATCHED_S` otherwise."""
 CATCH_UP_S: Final = 0.4
 """Seconds that a page waits for the index before it reports that the history is still loading."""
 CHARTED: Final = 5
-"""How many of the longest queues have their lengths recorded for the chart."""
+"""The number of queues to include in the queue length chart. The longest queues are chosen."""
 
 
 class DeadLetterFilter(Paged, frozen=True):
@@ -82,9 +82,9 @@ class Monitor:
     Attributes:
         snapshot: The data that `fogactors status` shows, or `None` until the first poll completes.
         executors: The node, role and inspection reply of each executor.
-        lengths: The lengths of the longest queues over time, each with its Unix time.
-        changes: The state changes of the broker and the store, each with its Unix time, newest first.
-        errors: The reason why each outdated part of the view could not be updated, keyed by the part's name.
+        lengths: Timestamped samples of the longest queues' lengths.
+        changes: Timestamped broker and store state changes, newest first.
+        errors: An error message for each part of the view that could not be refreshed, keyed by the part's name.
     """
 
     def __init__(self, settings: Settings, bus: Bus, store: Store, *, is_guest: bool) -> None:
@@ -113,7 +113,7 @@ class Monitor:
         self._signatures: tuple[float, dict[str, Signature]] = (-math.inf, {})
 
     def now(self) -> float:
-        """Return the Unix time by the store's clock."""
+        """Return the current Unix time according to the store's clock."""
         return self.store.clock.now().timestamp()
 
     @property
@@ -158,7 +158,7 @@ class Monitor:
                 await self._wake.wait()
 
     async def _read_status(self) -> None:
-        bus = self.bus if self.bus.is_open else None  # A new connection attempt reports why the broker is unavailable.
+        bus = self.bus if self.bus.is_open else None  # If closed, try a new connection so that its error is reported.
         snapshot = self.snapshot = await read_status(self.settings, self.snapshot, bus, self.store)
         now = self.now()
         if snapshot.queues:
@@ -213,7 +213,8 @@ class Monitor:
                 return
 
     async def _compare(self) -> None:
-        if anyio.current_time() >= self._cancellations_at:  # Read cancellations rarely, because there may be 100,000.
+        # There may be 100,000 cancellations, so read them infrequently.
+        if anyio.current_time() >= self._cancellations_at:
             self._cancellations_at = anyio.current_time() + UNWATCHED_S
             await self.index.mark_cancelled(await self.store.cancelled())
         if self.errors or self.snapshot is None or self.snapshot.queues is None:

@@ -29,7 +29,7 @@ WINDOWS_S: Final = {"5m": 300, "15m": 900, "1h": 3600, "6h": 6 * 3600, "24h": 24
 STORE_S: Final = 1.0
 """The timeout for store queries on pages that are still useful without the store."""
 BODY_BYTES: Final = 65_536
-"""The maximum number of bytes shown of a dead letter. Longer arguments cannot be edited in the console."""
+"""The maximum number of bytes of a dead letter to display. Longer arguments cannot be edited in the console."""
 
 
 def parsed(query: Query, kind: type[T]) -> T:

@@ -28,7 +28,7 @@ class Redactor:
         self._hides_short = lru_cache(4096)(self._matches)
 
     def hides(self, task: str, key: str) -> bool:
-        """Return whether a key is hidden. If the task name is empty, the patterns of all tasks apply."""
+        """Return whether a key is hidden. If the task name is empty, every pattern applies regardless of its task."""
         return (self._hides_short if len(key) < 100 else self._matches)(task, key)
 
     def _matches(self, task: str, key: str) -> bool:
@@ -52,7 +52,7 @@ class Redactor:
         return raw.decode(errors="replace")
 
     def _masked(self, task: str, raw: bytes, depth: int = 0) -> bytes:
-        if depth > MAX_DEPTH:  # Each level holds a copy of the data.
+        if depth > MAX_DEPTH:  # Limit memory use, because each nesting level copies the data.
             raise RecursionError
         parts = _split(raw)
         for key, part in parts.items():
@@ -87,7 +87,10 @@ def _respelled(string: re.Match[bytes]) -> bytes:
 
 
 def _split(raw: bytes) -> dict[str | int, bytes]:
-    """Return the members of an object or array, or nothing for a scalar. Decoding them could change numbers."""
+    """Split a JSON object or array into its raw members. Return an empty dictionary for a scalar.
+
+    The members are not decoded, because decoding could alter numbers.
+    """
     match raw.lstrip()[:1]:
         case b"{":
             return {key: bytes(part) for key, part in msgspec.json.decode(raw, type=dict[str, Raw]).items()}

@@ -1,4 +1,4 @@
-"""The `console` role: an actor that serves the pages, alongside a link to the broker.
+"""The `console` role, which consists of a web server actor and a broker connection.
 
 `monitor` collects the data that the pages show, and `index` makes the history searchable. `access` checks each request,
 and `site` routes it either to `pages`, which only read data, or to `actions`, which make changes.
@@ -37,7 +37,7 @@ CLOSE_S: Final = 2
 """Seconds that requests are given to finish during shutdown."""
 CONNECT_S: Final = 3.0
 MAX_ANONYMOUS_BYTES: Final = 32 * 1024
-"""The maximum number of bytes read before a login: enough for the largest headers and the login form."""
+"""The maximum number of bytes to read before login. This is enough for the largest headers and the login form."""
 
 
 class _Server(uvicorn.Server):
@@ -46,13 +46,13 @@ class _Server(uvicorn.Server):
         yield  # The program handles signals itself.
 
     def create_protocol(self, on_login: Callable[[], None]) -> asyncio.Protocol:
-        """Return the protocol for one connection. Its requests find `on_login` in their `state`."""
+        """Return the protocol for one connection. `on_login` is exposed to each request as `request.state.on_login`."""
         protocol: Any = self.config.http_protocol_class
         return protocol(config=self.config, server_state=self.server_state, app_state={"on_login": on_login})
 
 
 class LinkStarter(Actor[Any]):
-    """An actor that starts the link once the broker is reachable, because a link's first start must succeed."""
+    """An actor that waits for the broker before starting the link, because a failed first start is not retried."""
 
     def __init__(self, bus: Bus, link: SupervisorSpec) -> None:
         self._bus = bus
@@ -69,7 +69,7 @@ class LinkStarter(Actor[Any]):
 
 
 class WebConsole(Actor[Any]):
-    """The web server. It is not restarted with the link, because it is needed most while the broker is unavailable."""
+    """The web server actor. It keeps running when the broker link restarts, so the console works during an outage."""
 
     def __init__(self, settings: Settings, bus: Bus, store: Store, listener: socket.socket, *, is_guest: bool) -> None:
         self._monitor = Monitor(settings, bus, store, is_guest=is_guest)
@@ -150,7 +150,8 @@ async def serving_console(program: Program, settings: Settings, *, is_guest: boo
         tree = await program.system.start(
             SupervisorSpec(id=TREE, exceeded="pause", backoff=context.backoff, children=(web,))
         )
-        await tree.ask(StartChild(starter))  # Start it afterward, because it immediately calls its supervisor.
+        # Add the starter once the supervisor is running, because it calls the supervisor immediately.
+        await tree.ask(StartChild(starter))
         host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(config.host, config.host)  # noqa: S104 - browsers block these
         host = f"[{host}]" if ":" in host else host
         url = config.url or f"{'https' if config.cert_file else 'http'}://{host}:{listener.getsockname()[1]}"
@@ -159,7 +160,7 @@ async def serving_console(program: Program, settings: Settings, *, is_guest: boo
 
 
 def _check(settings: Settings) -> None:
-    """Validate the certificate. The global checks cannot, because other roles have no access to the console's key."""
+    """Validate the TLS certificate. This is not a global check, because other roles cannot read the console's key."""
     config = settings.console
     if config.cert_file or config.key_file:
         try:
@@ -169,7 +170,7 @@ def _check(settings: Settings) -> None:
 
 
 def _listen(host: str, ports: tuple[int, ...]) -> socket.socket:
-    """Listen on the first of these ports that is free."""
+    """Listen on the first free port in `ports`."""
     try:
         return bind(host, ports[0])
     except OSError as error:

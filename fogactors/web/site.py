@@ -68,7 +68,7 @@ class ConsoleApp:
         emit: The function that receives log events.
 
     Attributes:
-        closing: An event that closes all streams when it is set.
+        closing: An event that is set to close all server-sent event streams.
     """
 
     def __init__(self, monitor: Monitor, background: TaskGroup, emit: Callable[[object], None]) -> None:
@@ -175,7 +175,7 @@ class ConsoleApp:
                 except (FogError, HTTPException):
                     return  # The browser marks the page as out of date and reconnects.
                 yield b"data: %b\n\n" % msgspec.json.encode(template.render(values, is_live=True))
-                # Wait long enough that an expensive search uses at most a fifth of the time.
+                # Scale the delay so that an expensive search runs at most 20% of the time.
                 with anyio.move_on_after(max(UPDATE_S, 4 * (anyio.current_time() - started_at))):
                     await self.closing.wait()
         finally:

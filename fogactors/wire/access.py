@@ -63,10 +63,10 @@ broker and Redis, and `redis-admin` administers only Redis."""
 ACCESS_ROLES: Final[tuple[AccessRole, ...]] = get_args(AccessRole)
 
 TAG: Final = "fogactors"
-"""The tag on users that fogactors created. The management API ignores it. It distinguishes a leftover user whose login
-was renamed from a user that was created manually."""
+"""The tag that marks users created by fogactors. It grants no management API access. It distinguishes obsolete users,
+left behind when a login is renamed, from users that were created manually."""
 NOTHING: Final = "^$"
-"""A permission that matches no name."""
+"""A permission pattern that matches nothing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +78,7 @@ class Grant:
         read: The queues that it consumes from, and the exchanges that it binds its own queues to.
         declares: The name prefixes of queues that it creates, binds and consumes from.
         inspects: The name prefixes of queues whose existence it checks. RabbitMQ requires a permission on the queue
-            for this check, so the role gets write permission.
+            for this check, so the role is granted write permission.
         tasks: Whether it consumes from the task queues of its tiers.
         control: Whether it has private queues, named `ctl.<user>.*`.
         everything: Whether it has all permissions in the virtual host.
@@ -102,8 +102,8 @@ class Grant:
 _RETRY: Final = tuple(retry_exchange(step) for step in RETRY_STEPS_S)
 _ALL: Final = ".*"
 
-# Redis selectors name commands, never categories: `@write` includes commands that return data, such as XCLAIM, and
-# categories grow with each release. Redis also checks each command that a script calls.
+# The Redis selectors list individual commands rather than categories. `@write` includes commands that return data, such
+# as XCLAIM, and categories grow with each release. Redis also checks each command that a script calls.
 _CONNECT: Final = "+ping +select +time +client|setname"
 _SCRIPTS: Final = "~fog:* ~rabbitmq:* +evalsha +script|load"
 _HEARTBEATS: Final = ("~fog:beat:* +get +mget +set +del", "~fog:beats +smembers +sadd +srem", "+multi +exec")
@@ -140,7 +140,7 @@ _GET_DEAD_LETTER: Final = "~fog:dlq:* +hget +type +zscore"
 _MANAGE_DEAD_LETTERS: Final = (_GET_DEAD_LETTER, "~fog:dlq:* +get +hmget +zrange +del +hdel +hset +zadd +zrem")
 _SCHEDULES: Final = "~fog:schedule:* +hget +zrange +del +hset +zadd +zrem"
 _ADMINISTER: Final = (
-    # The commands of all other roles, and those for inspection and backups. No role has FLUSHALL, CONFIG or ACL.
+    # This covers every other role's commands, plus inspection and backups. No role may run FLUSHALL, CONFIG or ACL.
     "~* +del +exists +keys +memory|usage +pexpire +pttl +scan +ttl +type +unlink +get +incr +mget +set",
     "~* +hdel +hexists +hget +hgetall +hincrby +hlen +hmget +hset +hsetnx +lindex +llen +lpop +lrange +rpush",
     "~* +sadd +scard +sismember +smembers +srem +xadd +xlen +xrange +xtrim",
@@ -251,10 +251,10 @@ class User:
         name: The login name.
         roles: The roles that determine the user's permissions.
         tiers: The tiers that a tier-executor serves. Defaults to all tiers. The user may also read the queues of
-            lighter tiers, because executors help with their tasks.
+            lighter tiers, because executors also run tasks from those tiers.
         password: The plain-text password. It is empty for a user that does not log in.
-        services: The services, task queues and event groups that the user serves. Defaults to all of them. A name
-            includes the names below it, so `shop` includes `shop.orders`.
+        services: The services, task queues and event groups that the user serves. Defaults to all of them. Names are
+            hierarchical, so `shop` includes `shop.orders`.
         writes: Additional application-declared exchanges that the user may publish to.
         reads: Additional application-declared exchanges and queues that the user may read from.
         password_sha256: The password hash for Redis, used if `password` is empty.
@@ -295,7 +295,7 @@ class Permissions:
     binds: Mapping[str, str] = field(default_factory=dict[str, str])
 
     def may_inspect(self, name: str) -> bool:
-        """Return whether a passive declare is allowed. RabbitMQ 4.3 requires permission to write or to read."""
+        """Return whether a passive declare is allowed. RabbitMQ 4.3 requires read or write permission for it."""
         return any(re.search(pattern, name) is not None for pattern in (self.write, self.read))
 
 
@@ -338,7 +338,7 @@ def permissions(user: User, tiers: Sequence[str]) -> Permissions:
 
 
 def _binds(user: User) -> dict[str, str]:
-    """Return the routing keys with which the user may bind queues, by exchange.
+    """Map each exchange to the routing keys that the user may bind queues with.
 
     The routing keys of published messages cannot be restricted. RabbitMQ does not check them for messages that arrive
     through another exchange, and a user who may create a queue may also create an exchange.
@@ -366,7 +366,7 @@ def _family(prefix: str, services: tuple[str, ...] = ()) -> str:
 
 
 def _named(services: tuple[str, ...]) -> str:
-    """Return a pattern that matches these names and the names below them, or any name if `services` is empty."""
+    """Return a pattern that matches these names and their dotted descendants, or any name if `services` is empty."""
     return f"({'|'.join(map(_quoted, services))})(\\..+)?" if services else ".+"
 
 
@@ -388,7 +388,7 @@ def tags(user: User) -> tuple[str, ...]:
 def topology_for_roles(
     topology: Topology, roles: Sequence[AccessRole], tiers: Sequence[str], served: Sequence[str]
 ) -> Topology:
-    """Return the exchanges and queues that these roles use and may check.
+    """Return the exchanges and queues that these roles use and are permitted to inspect.
 
     Args:
         topology: The complete topology.

@@ -36,7 +36,7 @@ class _Head(Struct):
 
 
 class _Plan:
-    """The decoders of a message type, and its fields that need conversion."""
+    """The decoders for a message type, and the fields that need conversion."""
 
     __slots__ = ("from_json", "from_msgpack", "label", "name", "raws", "schema", "times")
 
@@ -63,7 +63,7 @@ class _Plan:
 
 
 def _mentions(annotation: Any, wanted: type) -> bool:
-    """Return whether a field's type is `wanted`, or a union or `Annotated` of it. A sequence of it does not count."""
+    """Return whether a field's type is `wanted`, alone or inside a union or `Annotated`. Sequences do not match."""
     if annotation is wanted:
         return True
     return get_origin(annotation) not in (list, tuple) and any(_mentions(each, wanted) for each in get_args(annotation))
@@ -116,7 +116,7 @@ def decode(body: bytes | bytearray | memoryview, type: type[M], content_type: st
     for name in plan.times:
         at: datetime | None = getattr(message, name)
         if at is not None and at.tzinfo is not UTC:
-            # Convert now, because a time in year 1 with an offset can be decoded, but not encoded or compared.
+            # Convert to UTC now, because a time in year 1 with an offset can be decoded but not encoded or compared.
             msgspec.structs.force_setattr(message, name, _utc(at, plan, name))
     return message
 

@@ -41,7 +41,7 @@ def _dead_letters_automatically(queue: Queue) -> bool:
 
 
 def _targets(topology: Topology) -> dict[str, list[str]]:
-    """Return the queues that the dead letters of each queue may reach.
+    """Map each queue to the queues that its dead letters may be routed to.
 
     A queue is omitted if it dead-letters to the default exchange with the original routing key, which only the
     publisher knows.
@@ -66,7 +66,7 @@ def _targets(topology: Topology) -> dict[str, list[str]]:
 
 
 def _keys(topology: Topology) -> dict[str, list[str]]:
-    """Return the routing keys with which messages may enter each queue, as patterns."""
+    """Map each queue to the routing key patterns that can route messages to it."""
     keys = defaultdict[str, list[str]](list)
     for binding in topology.bindings:
         keys[binding.queue].append(binding.key)

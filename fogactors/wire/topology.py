@@ -54,8 +54,8 @@ RETRY_STEPS_S: Final = (1, 4, 16, 64, 256, 1024, 4096, 16384, 65536)
 
 TASK_DELIVERY_LIMIT: Final = 20
 """The number of redeliveries after which the broker dead-letters a task. The broker also counts redeliveries after lost
-connections, which can be frequent during broker problems. This limit is only a fallback, because executors keep an
-exact count of crashes."""
+connections, which can be frequent while the broker is unstable. This limit is only a fallback, because executors keep
+an exact count of crashes."""
 
 CONSUMER_TIMEOUT_S: Final = 1800.0
 """Seconds that an executor may hold a task before the broker redelivers it. This is RabbitMQ's default, but it is also
@@ -71,10 +71,10 @@ EVENTS_MAX_LENGTH: Final = 100_000
 not block publishers."""
 
 RPC_PREFIX: Final = "rpc."
-"""The prefix of call queues: `rpc.<service>`."""
+"""The prefix for remote call queues: `rpc.<service>`."""
 
 WORK_PREFIX: Final = "work."
-"""The prefix of the broker queues for application task queues: `work.<name>`. See `fogactors.wire.work`."""
+"""The name prefix for the broker queues that back a task queue: `work.<name>`. See `fogactors.wire.work`."""
 WORK_MAX_LENGTH: Final = 10_000
 """The default length limit of a task queue. Additional tasks are rejected."""
 WORK_MAX_ON_DISK: Final = 1_000_000
@@ -151,7 +151,7 @@ class QueueFamily:
 
     @property
     def queue(self) -> Queue:
-        """A queue that represents the family."""
+        """A placeholder queue that represents any member of the family."""
         return Queue(f"{self.prefix}*", policy=self.policy)
 
 
@@ -194,7 +194,7 @@ class Topology:
 
 
 def command_exchange(command: Command) -> str:
-    """Return the only exchange from which a role accepts this command. The broker checks who may write to it."""
+    """Return the exchange on which this command must arrive. Its write permission controls who may send the command."""
     return TASK_CONTROL if command in ("cancel", "where") else CONTROL
 
 
@@ -221,12 +221,12 @@ def due_queue(queue: str) -> str:
 
 
 def is_delay_queue(queue: str) -> bool:
-    """Return whether this is the delay queue `due.<queue>` of a task queue."""
+    """Return whether the name refers to a task queue's delay queue, `due.<queue>`."""
     return queue.startswith(_DUE_PREFIX)
 
 
 def retry_exchange(step: int) -> str:
-    """Return the exchange whose queue, of the same name, delays a message for `step` seconds.
+    """Return the name of the exchange and queue that delay a message for `step` seconds.
 
     Publish with `due_queue(destination)` as the routing key. Raises `SpecError` if `step` is not in `RETRY_STEPS_S`.
     """
@@ -251,7 +251,7 @@ def fog_topology(
     tasks_max_length: int = WORK_MAX_LENGTH,
     consumer_timeout_s: float = CONSUMER_TIMEOUT_S,
 ) -> Topology:
-    """Return the topology of the whole system.
+    """Return the complete fogactors topology.
 
     Args:
         tiers: The tier names, from lightest to heaviest.

@@ -75,7 +75,7 @@ def declared_work(
     levels: bool = False,
     consumer_timeout_s: float = CONSUMER_TIMEOUT_S,
 ) -> Topology:
-    """Return the part of the topology for a declared task queue.
+    """Return the queues and bindings for a declared task queue.
 
     Args:
         name: The name of the task queue.

@@ -35,7 +35,7 @@ from fogactors.wire.work import priority_of, work_delay_queue, work_queue, work_
 T = TypeVar("T")
 
 _BY_QUEUE_NAME: Final = Exchange("queues.direct", "direct")
-"""A substitute for the default exchange, which the bus rejects because it grants write access to every queue."""
+"""A substitute for the default exchange, which is not allowed because it grants write access to every queue."""
 _PROPERTIES: Final = ("content_type", "correlation_id", "message_id", "priority", "reply_to", "type")
 """The properties that have the same name and type in pika, `Message` and `Delivery`."""
 
@@ -48,7 +48,7 @@ class MessageQueueClient:
 
     Args:
         url: The broker URL. It has the same defaults as in `EventBus`.
-        connection_name: The connection name that the broker shows. Defaults to the program's name.
+        connection_name: The connection name displayed by the broker. Defaults to the program's name.
         heartbeat: Ignored. A background thread sends heartbeats, even while a callback blocks.
         blocked_connection_timeout: The timeout for each publish, in seconds. Defaults to 300.
         owner: A blocking object whose connection this client shares. By default, the client opens a new connection.
@@ -181,7 +181,10 @@ class MessageQueueClient:
         return not self._call(lambda session: session.bus.check(Topology(queues=(Queue(queue),))))
 
     def _task_queues(self, name: str) -> dict[messages.Priority, str]:
-        """Return the broker's queues for the `TaskQueue` with this name, if any. A delay queue identifies one."""
+        """Return the broker queue name for each priority of a `TaskQueue`, or an empty dict if it does not exist.
+
+        A `TaskQueue` is detected by checking whether its delay queue exists.
+        """
         for declared in (False, True):
             if self._exists(work_delay_queue(work_queue(name, declared=declared))):
                 has_priorities = self._exists(work_queue(name, "high", declared=declared))
@@ -420,7 +423,7 @@ class ClientMixin(Facade[T]):
 
 
 class _Connection(Facade[Session]):
-    """The connection of a standalone client."""
+    """The broker connection used by a standalone `MessageQueueClient`."""
 
     def __init__(self, url: str, name: str) -> None:
         super().__init__()
@@ -465,7 +468,7 @@ def _view(delivery: Delivery, *names: str, **extra: object) -> SimpleNamespace:
 
 
 def _message(body: bytes, properties: object) -> Message:
-    """Create a message with the given `pika.BasicProperties`, rejecting those that would be lost."""
+    """Create a message from a body and `pika.BasicProperties`. Unsupported properties raise `ConfigError`."""
     given = {name: value for name, value in vars(properties).items() if value is not None} if properties else {}
     persistent, expiration_ms = given.pop("delivery_mode", None) != 1, given.pop("expiration", None)
     if unsupported := sorted(given.keys() - _PROPERTIES):

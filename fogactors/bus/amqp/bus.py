@@ -46,13 +46,13 @@ HEARTBEAT_S: Final = 30
 """The heartbeat interval. The event loop can be blocked for 30 s without losing the connection. Heartbeats detect a
 frozen broker within 90 s, and the kernel detects an unreachable host within 7 s."""
 CLOSE_S: Final = 1.0
-"""The timeout for the broker to confirm a connection close. The link that owns the bus allows 3 s in total."""
+"""How long to wait for the broker to confirm that a connection is closed. `BusLink` allows 3 s for the whole close."""
 DECLARE_TIMEOUT_S: Final = 60.0
-"""The timeout for declaring one queue, exchange or binding, which a majority of the cluster must store."""
+"""The timeout for declaring one queue, exchange or binding. A majority of the nodes must store each declaration."""
 SENDING_MAX: Final = 1000
-"""The maximum number of messages from `send` that may wait for the broker. Additional messages are dropped."""
+"""The maximum number of messages that `send` buffers while waiting for the broker. Additional messages are dropped."""
 FIRST_CONFIRM_S: Final = 5.0
-"""The timeout for the first confirm on a new connection. It is longer than a queue's leader election takes."""
+"""The timeout for the first confirm on a new connection. It allows enough time for a queue to elect a leader."""
 
 
 class AmqpBus:

@@ -41,7 +41,7 @@ BACKLOG_BYTES: Final = 256 * 1024
 """The size limit of the write buffer. Above it, publishers wait, so that memory use stays bounded if the broker stops
 reading."""
 SILENT_TICKS: Final = 5
-"""The number of half heartbeat intervals without data from the broker after which the connection is aborted. Counting
+"""The connection is aborted after this many ticks (half heartbeat intervals) without data from the broker. Counting
 ticks instead of elapsed time prevents a blocked event loop from dropping a healthy connection."""
 TCP_USER_TIMEOUT_MS: Final = 4000
 """How long the kernel waits for a TCP acknowledgment before it reports an error. This is short enough for publishers to
@@ -96,7 +96,7 @@ class AmqpChannel:
         self.purpose = purpose
         self.close_reason = connection.close_reason
         self.closed: asyncio.Future[None] = connection.loop.create_future()
-        """Done when the broker has confirmed that the channel is closed."""
+        """Completes when the broker confirms that the channel is closed."""
         self.number = connection.add(self)
         self._replies: deque[asyncio.Future[Frame | CloseReason | None]] = deque()
         # The incoming message.
@@ -119,7 +119,7 @@ class AmqpChannel:
         return await self.wait_reply(timeout)
 
     async def wait_reply(self, timeout: float = REPLY_TIMEOUT_S) -> Any:
-        """Return the next reply. The broker replies in the order of the calls."""
+        """Return the next reply. The broker replies in the order that the methods were sent."""
         future: asyncio.Future[Frame | CloseReason | None] = self.connection.loop.create_future()
         self._replies.append(future)
         timer = start_timeout(self.connection.loop.time() + timeout, resolve, future, None)
@@ -136,7 +136,7 @@ class AmqpChannel:
     # -- closing
 
     def start_closing(self, reason: CloseReason = BY_CLIENT) -> None:
-        """Close the channel without waiting for the broker. Does nothing if it is closed."""
+        """Close the channel without waiting for the broker. Do nothing if it is already closed."""
         if self.close_reason is None:
             self.mark_closed(reason)
             self.send(commands.Channel.Close(200, "", 0, 0))
@@ -215,7 +215,7 @@ class AmqpConnection(asyncio.Protocol):
         self.close_code = 0
         """The broker's error code if it closed the connection."""
         self.closed: asyncio.Future[None] = self.loop.create_future()
-        """Done when the socket is closed."""
+        """Completes when the socket is closed."""
         self.version: tuple[int, int] = (0, 0)
         self.frame_max = 0
         self.is_blocked = False
@@ -383,7 +383,7 @@ class AmqpConnection(asyncio.Protocol):
 
 
 def resolve(future: asyncio.Future[Any], result: Any) -> None:
-    """Set a result unless the future is done.
+    """Set a future's result, unless the future is already done.
 
     Errors are also set as results. If they were set as exceptions, asyncio would log them as "never retrieved" whenever
     the waiting task is cancelled at the same moment.
@@ -410,7 +410,7 @@ def start_timeout(due: float, callback: Callable[..., None], *args: Any) -> asyn
 
 
 class Timeouts:
-    """The deadlines of many futures, which share one timer because a timer costs more than a future.
+    """A set of deadlines for futures. They share a single timer, because timers are more expensive than futures.
 
     As with `start_timeout`, deadlines that pass while the event loop is blocked are extended by one second.
     """

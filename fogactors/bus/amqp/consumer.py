@@ -1,4 +1,4 @@
-"""Consuming: subscriptions, deliveries and their acks."""
+"""AMQP consumers, deliveries and acknowledgments."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from fogactors.wire.topology import is_delay_queue
 CLOSE_S: Final = 3.0
 """The timeout for the broker to confirm that a consumer is cancelled or closed."""
 CONSUMER_TAG: Final = "fogactors"
-"""The tag of every consumer. It need not be unique, because each channel has only one consumer."""
+"""The consumer tag that all consumers use. It need not be unique, because each channel has only one consumer."""
 
 _DELIVER: Final = commands.Basic.Deliver.index.to_bytes(4)
 _CANCEL: Final = commands.Basic.Cancel.index.to_bytes(4)
@@ -126,7 +126,7 @@ class AmqpConsumer(AmqpChannel):
 
 
 class AmqpDelivery:
-    """A `fogactors.bus.base.Delivery`."""
+    """The AMQP implementation of `fogactors.bus.base.Delivery`."""
 
     def __init__(self, consumer: AmqpConsumer, method: bytes, header: bytes, body: bytes) -> None:
         self._consumer = consumer
@@ -187,7 +187,7 @@ class AmqpDelivery:
         count = self._headers.get("x-delivery-count") if has_headers(self._header) else None
         if isinstance(count, int) and count >= 0:
             return count
-        # The header is missing on a first delivery. RabbitMQ 4.3 also omits it after a requeue that it does not count.
+        # The header is missing on a first delivery. RabbitMQ 4.3 also omits it after an uncounted requeue.
         return None if self.redelivered else 0
 
     @property
@@ -224,7 +224,7 @@ class AmqpDelivery:
             self._consumer.reject(self._tag, requeue=True)
 
     def _mark_settled(self) -> bool:
-        """Record an attempt to settle, and return whether it is the first attempt and the channel is still open."""
+        """Mark the delivery as settled. Return true if it was unsettled and the channel is still open."""
         consumer = self._consumer
         if self._is_settled or consumer.close_reason is not None:
             consumer.stats.stale_settles += 1
@@ -235,7 +235,7 @@ class AmqpDelivery:
 
 
 class Acks:
-    """The acks of a channel that have not been sent to the broker yet.
+    """A channel's pending acks, which have not been sent to the broker yet.
 
     An ack with `multiple` settles its tag and all lower tags, so it may be sent only when all of those are settled.
     Tags are consecutive and start at 1.

@@ -26,7 +26,7 @@ BODY: Final = 3
 PROTOCOL_HEADER: Final = b"AMQP\x00\x00\x09\x01"
 HEARTBEAT: Final = b"\x08\x00\x00\x00\x00\x00\x00\xce"
 INITIAL_FRAME_MAX: Final = 8192
-"""Size limit of a frame, in bytes, before both sides negotiate one (RabbitMQ's `initial_frame_max`)."""
+"""The maximum frame size in bytes until a limit is negotiated (RabbitMQ's `initial_frame_max`)."""
 
 _HEAD: Final = Struct(">BHI")
 _END: Final = b"\xce"
@@ -34,7 +34,7 @@ _JSON_TYPE: Final = b"\x10application/json"
 
 
 class FrameError(Exception):
-    """The peer sent something that is not AMQP 0-9-1."""
+    """The peer sent data that is not valid AMQP 0-9-1."""
 
     code: Final = 501
     """The AMQP reply code for a frame error."""
@@ -48,7 +48,7 @@ class FrameReader:
         self._rest = b""
 
     def feed(self, data: bytes) -> Iterator[tuple[int, int, bytes]]:
-        """Yield `(type, channel, payload)` for each frame that is complete. Raises `FrameError`."""
+        """Yield `(type, channel, payload)` for each complete frame. Raises `FrameError`."""
         buffer = self._rest + data if self._rest else data
         at, size, unpack = 0, len(buffer), _HEAD.unpack_from
         while size - at >= 7:  # The buffer holds the next frame's type, channel and size.
@@ -109,7 +109,7 @@ _ALWAYS: Final = _FLAGS["content_type"] | _FLAGS["delivery_mode"] | _FLAGS["mess
 
 
 def publish_frames(channel: int, exchange: str, key: str, message: Message, message_id: str, mandatory: bool) -> bytes:
-    """Return the two frames before the body. Raises `ValueError` or `OverflowError` for text over 255 bytes."""
+    """Return the method and header frames. Raises `ValueError` or `OverflowError` for strings over 255 bytes."""
     flags = _ALWAYS
     properties = _short(message.content_type) + (b"\x02" if message.persistent else b"\x01")
     # The properties must be written in the order that the specification defines.
@@ -170,7 +170,7 @@ def has_headers(header: bytes) -> bool:
 
 
 def read_properties(header: bytes) -> dict[str, Any]:
-    """Return the properties in the payload of a content header, without those that cannot be decoded.
+    """Decode the message properties in a content header, skipping any that cannot be decoded.
 
     The broker does not validate properties, so they may contain invalid UTF-8 or values of unknown types. Timestamps
     are skipped because nothing uses them, and some publishers send microseconds, which overflow `datetime`.

@@ -17,7 +17,7 @@ from fogactors.bus.hosts import Hosts
 from fogactors.errors import AccessRefused, BusError, BusUnavailable
 
 CLIENT: Final[FieldTable] = {"product": "fogactors", "up_protocol": 2}
-"""The properties that identify our clients. `fogactors up` rejects clients with a different `up_protocol`."""
+"""The client properties sent at login. `fogactors up` rejects clients with a different `up_protocol`."""
 CAPABILITIES: Final[FieldTable] = {
     "authentication_failure_close": True,
     "basic.nack": True,
@@ -25,9 +25,9 @@ CAPABILITIES: Final[FieldTable] = {
     "consumer_cancel_notify": True,
     "publisher_confirms": True,
 }
-"""The RabbitMQ extensions to AMQP that we support. The broker uses only those that a client lists."""
+"""The RabbitMQ protocol extensions that this client supports. The broker enables only those that a client lists."""
 HOST_TIMEOUT_S: Final = 2.0
-"""The timeout for connecting to one host while other hosts remain to be tried."""
+"""The connection timeout for each host, as long as there are other hosts left to try."""
 
 T = TypeVar("T")
 

@@ -53,7 +53,7 @@ class Publish:
 
 
 class Publisher(AmqpChannel):
-    """The channel that all publishes of a bus share."""
+    """The shared channel on which a bus publishes messages with confirms."""
 
     def __init__(self, connection: AmqpConnection) -> None:
         super().__init__(connection, "open a channel to publish")
@@ -155,7 +155,7 @@ class Publisher(AmqpChannel):
     def on_closed(self, reason: CloseReason) -> None:
         pending = (*self._unconfirmed.values(), *self._waiting)
         self._unconfirmed.clear()
-        self._waiting.clear()  # Otherwise they would still be sent on the closed channel.
+        self._waiting.clear()  # Otherwise, the waiting publishes would be sent on the closed channel.
         for it in pending:
             resolve(it.outcome, _closure_error(it, reason))
 
@@ -163,7 +163,7 @@ class Publisher(AmqpChannel):
 class Sender(AmqpChannel):
     """The channel for fire-and-forget messages.
 
-    It does not use confirms, which cost the broker and the client as much as the messages themselves.
+    It does not use confirms, because processing a confirm costs as much as processing the message itself.
     """
 
     def __init__(self, connection: AmqpConnection) -> None:
@@ -190,8 +190,8 @@ class Sender(AmqpChannel):
 def _closure_error(it: Publish, reason: CloseReason) -> BusError | bool:
     """Return the error for a publish whose channel was closed, or false if another publish was the cause.
 
-    The broker identifies the cause only in its reply text. An error that identifies no publish fails every sent
-    publish. Otherwise, the publish that caused it would be retried forever, closing the shared channel each time.
+    The broker identifies the cause only in its reply text. If the text does not match a specific publish, all sent
+    publishes fail. Otherwise, the faulty publish would be retried forever, closing the shared channel each time.
     """
     text, message, size = reason.text, it.message, _SIZE.search(reason.text)
     match reason.code:

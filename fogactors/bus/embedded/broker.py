@@ -97,7 +97,7 @@ class MemoryBroker:
                     self._drop_all("the broker has stopped")
 
     async def _run_loops(self) -> None:
-        async with self._loop_lock, anyio.create_task_group() as tasks:  # The other users wait to take over.
+        async with self._loop_lock, anyio.create_task_group() as tasks:  # Overlapping `running` blocks wait here.
             tasks.start_soon(self._timers.run, name="timers of the embedded broker")
             tasks.start_soon(self._idle.run, name="delays of the embedded broker")
 
@@ -106,7 +106,7 @@ class MemoryBroker:
     def keep(self, journal: Journal) -> None:
         """Restore the state saved in a journal, and save all further changes to it.
 
-        Declare the program's queues first, so that they get the current policies instead of the saved ones.
+        Declare the application's queues first, so that their current policies take precedence over the saved ones.
         """
         log = QueueLog(journal, self._timers.clock)
         topology = log.topology()
@@ -118,7 +118,7 @@ class MemoryBroker:
         exchanges, queues = filter(is_ours, topology.exchanges), filter(is_ours, topology.queues)
         self.declare(Topology(tuple(exchanges), tuple(queues), families=topology.families))
         for binding in topology.bindings:
-            if binding.exchange in self._exchanges and self._has_target(binding):  # Both ends must still exist.
+            if binding.exchange in self._exchanges and self._has_target(binding):  # Source and target must both exist.
                 self._exchanges[binding.exchange].bind(binding)
         self._log = log
         for queue in self._queues.values():
@@ -149,7 +149,7 @@ class MemoryBroker:
         return None if queue.is_transient or queue.name.startswith(RPC_PREFIX) else self._log
 
     def _restored_queue(self, name: str) -> MemoryQueue | MemoryStream:
-        """Return the queue for saved messages, declaring it if necessary."""
+        """Return the queue into which saved messages are restored, declaring it if necessary."""
         if name not in self._queues:
             self.declare(Topology(queues=(Queue(name),)))
         return self._queues[name]
@@ -207,13 +207,13 @@ class MemoryBroker:
             routes.bind(binding)
 
     def missing(self, topology: Topology) -> list[str]:
-        """Return one line for each exchange and queue that does not exist."""
+        """Return a description of each exchange and queue in the topology that is missing from the broker."""
         lines = [f"exchange {each.name!r}" for each in topology.exchanges if each.name not in self._exchanges]
         lines += [f"queue {each.name!r}" for each in topology.queues if each.name not in self._queues]
         return [f"{line} is missing" for line in lines]
 
     def topology(self) -> Topology:
-        """Return the exchanges, queues and bindings that outlive their connections."""
+        """Return the durable exchanges, queues and bindings, which remain after clients disconnect."""
         return Topology(
             tuple(Exchange(name, each.type) for name, each in self._exchanges.items() if not each.auto_delete),
             tuple(Queue(name, each.type) for name, each in self._queues.items() if not each.is_transient),
@@ -229,7 +229,7 @@ class MemoryBroker:
         return not (is_transient or self._exchanges[binding.exchange].auto_delete)
 
     def depths(self) -> dict[str, QueueDepth]:
-        """Return the depths of all queues and streams by name."""
+        """Return the message counts for all queues and streams, keyed by name."""
         return {name: queue.depth() for name, queue in self._queues.items()}
 
     def head(self, name: str) -> Message | None:
@@ -256,7 +256,7 @@ class MemoryBroker:
         return self._exchanges.get(name)
 
     def delete_exchange(self, name: str) -> None:
-        """Delete an exchange with its bindings, if it exists."""
+        """Delete an exchange and its bindings, if it exists."""
         routes = self._exchanges.pop(name, None)
         if routes is not None:
             for binding in routes.bindings:
@@ -287,7 +287,7 @@ class MemoryBroker:
         self._timers.wake()
 
     def next_change(self) -> anyio.Event:
-        """Return an event that is set at the next publish, settle, expiry or new consumer.
+        """Return an event that is set on the next state change: a publish, settlement, expiry or subscription.
 
         To wait for the broker to reach a state, get the event, check the state, and then wait for the event.
         """
@@ -306,7 +306,7 @@ class MemoryBroker:
         return found.messages()
 
     def delete_queue(self, name: str) -> None:
-        """Delete a queue with its messages, and notify its consumers. Raises `QueueMissing`."""
+        """Delete a queue and its messages, and notify its consumers. Raises `QueueMissing`."""
         queue = self.queue(name)
         del self._queues[name]
         self._unbind_all(name, to_exchange=False)
@@ -406,7 +406,7 @@ class MemoryBroker:
         return got[0]
 
     def declare_exclusive(self, connection: MemoryConnection, name: str, policy: Policy) -> str:
-        """Create a queue for this connection only, and return its name. An empty name lets the broker choose one."""
+        """Create an exclusive queue and return its name. If `name` is empty, the broker generates one."""
         name = name or f"amq.gen-{next(self._ids)}"
         existing = self._queues.get(name)
         if existing is None:
@@ -480,7 +480,7 @@ class MemoryBroker:
         return tuple(found)
 
     def _dead_letter(self, dead_letter: PendingDeadLetter) -> bool:
-        """Route a dead letter and return whether all targets accepted it. As in RabbitMQ, having no target fails."""
+        """Route a dead letter. Return true if it has at least one target and all targets accept it, as in RabbitMQ."""
         old = dead_letter.stored
         names = self._route(dead_letter.exchange, dead_letter.key, old.message) or ()
         for name in names:

@@ -1,4 +1,4 @@
-"""The connections of the embedded broker, with their subscriptions and deliveries."""
+"""Connections, subscriptions and deliveries in the embedded broker."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class StoredMessage:
 
 
 class MemoryDelivery:
-    """An implementation of `fogactors.bus.base.Delivery`. It copies fields because plain attributes are fastest."""
+    """The embedded implementation of `fogactors.bus.base.Delivery`. Message fields are copied for faster access."""
 
     def __init__(self, subscription: MemoryConsumer, tag: int, stored: StoredMessage) -> None:
         message, source = stored.message, subscription.source
@@ -146,7 +146,7 @@ class MemoryConsumer:
         return bool(self._unsettled)
 
     def assign(self, stored: StoredMessage) -> MemoryDelivery:
-        """Count a message against the prefetch. The queue calls `deliver` once its own state is consistent."""
+        """Reserve a prefetch slot for a message. The queue calls `deliver` after it has updated its own state."""
         self._tag += 1
         self._unsettled[self._tag] = stored
         self.connection.stats.delivered += 1
@@ -180,7 +180,7 @@ class MemoryConsumer:
         return was
 
     def return_unsettled(self) -> None:
-        """Return unsettled messages to the queue, in the order of their delivery."""
+        """Requeue the unsettled messages in the order they were delivered."""
         stored, self._unsettled = list(self._unsettled.values()), {}
         if stored:
             self.source.returned(stored)
@@ -223,7 +223,7 @@ class MemoryConnection:
             each.source.resumed(each)
 
     def terminate(self, reason: str, *, by_client: bool) -> None:
-        """Close the connection. Stop all its consumers before requeuing, so that none of them gets a redelivery."""
+        """Close the connection. Its consumers are stopped first, so that they do not receive the requeued messages."""
         self.reason = reason
         self.lost = not by_client
         subscriptions, self.subscriptions = list(self.subscriptions), {}

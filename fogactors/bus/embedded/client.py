@@ -26,7 +26,7 @@ from fogactors.errors import BusError, BusUnavailable, QueueMissing
 from fogactors.wire.topology import Binding, Policy, Topology
 
 _YIELD_EVERY: Final = 16
-"""The number of publishes between yields to the event loop. A yield takes longer than a publish."""
+"""The number of publishes between yields to the event loop. Yielding every time would cost more than publishing."""
 
 _names = count(1)
 
@@ -34,8 +34,8 @@ _names = count(1)
 class MemoryBus:
     """A connection to a `MemoryBroker`. Implements `fogactors.bus.base.Bus`, which describes the methods.
 
-    Deliveries happen within the call that causes them (a publish, a settle, a consume), so the first may arrive before
-    `consume` returns.
+    Messages are delivered synchronously, during the publish, settle or consume call that triggers the delivery. The
+    first message may therefore arrive before `consume` returns.
 
     Args:
         broker: The broker to connect to. Several clients may share it.
@@ -140,7 +140,7 @@ class MemoryBus:
         return self._broker.queue(queue, self._require()).info()
 
     async def purge(self, queue: str) -> int:
-        """Delete a queue's ready messages and return their number. Raises `BusError` for a stream."""
+        """Delete a queue's ready messages and return how many were deleted. Raises `BusError` for a stream."""
         return self._broker.queue(queue, self._require()).purge()
 
     async def delete(self, queue: str) -> None:
@@ -162,7 +162,7 @@ class MemoryBus:
     async def open_exclusive(
         self, name: str, bindings: tuple[tuple[str, str], ...], *, max_length: int | None = None
     ) -> str:
-        """Create a queue for this connection only.
+        """Create a queue that is exclusive to this connection.
 
         Raises:
             AccessRefused: A queue with this name exists and does not belong to this connection.
@@ -181,7 +181,7 @@ class MemoryBus:
         return connection
 
     async def _wait_connection(self, message: Message, timeout: float) -> tuple[MemoryConnection, float]:
-        """Wait for a connection, and return it with the number of seconds left of `timeout`."""
+        """Wait for a connection, and return it together with the remaining timeout in seconds."""
         with self._broker.publish_waits(), anyio.move_on_after(timeout) as scope:
             await self.wait_open()
         try:

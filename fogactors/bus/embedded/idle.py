@@ -17,10 +17,11 @@ from fogactors.bus.embedded.queue import MemoryQueue, MessageSource, Pump
 from fogactors.core.timers import Timers
 
 IDLE_S: Final = 0.001
-"""How long the broker must be unchanged, in real seconds. This exceeds the gap between an ack and the next publish."""
+"""How long the broker must be inactive, in real seconds. This exceeds the usual gap between an ack and a publish."""
 
 IDLE_TURNS: Final = 5
-"""Event loop iterations that must also pass without a change. On a busy machine, none may run during `IDLE_S`."""
+"""The number of event loop iterations that must also pass without activity. On a busy machine, `IDLE_S` can elapse
+before the loop runs at all."""
 
 
 class IdleSkipper:
@@ -40,7 +41,7 @@ class IdleSkipper:
         self._publishing = 0
 
     def __enter__(self) -> None:
-        """Prevent skips while a publish waits."""
+        """Prevent the clock from skipping ahead while a publish is waiting."""
         self._publishing += 1
 
     def __exit__(self, *_: object) -> None:

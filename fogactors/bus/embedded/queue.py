@@ -1,4 +1,4 @@
-"""A queue of the embedded broker, which behaves like a RabbitMQ quorum queue."""
+"""The embedded broker's queue implementation, which behaves like a RabbitMQ quorum queue."""
 
 from __future__ import annotations
 
@@ -23,10 +23,11 @@ if TYPE_CHECKING:
     from fogactors.bus.embedded.log import QueueLog
 
 PRIORITIES = 32
-"""Quorum queues of RabbitMQ 4.3 have message priorities 0 to 31."""
+"""The number of priority levels. Quorum queues in RabbitMQ 4.3 support priorities 0 to 31."""
 IN_MEMORY = 2_000
 IN_MEMORY_BYTES = 8 * 1024 * 1024
-"""How much a journaled queue keeps in memory: messages per priority, and total bytes. The rest is only on disk."""
+"""A journaled queue keeps at most `IN_MEMORY` messages per priority, and this many bytes in total, in memory. The
+remaining messages are stored only on disk."""
 _LOW_WATER = 0.8
 """A full queue accepts publishes again when it shrinks to this fraction of its limit (`LOW_LIMIT` in rabbit_fifo)."""
 _IN_FLIGHT = 1_000
@@ -85,7 +86,7 @@ class Pump:
             self.changed()
 
     def next_change(self) -> anyio.Event:
-        """Return an event that is set at the next publish, settle, expiry or new consumer."""
+        """Return an event that is set on the next state change: a publish, settlement, expiry or subscription."""
         if self._change is None:
             self._change = anyio.Event()
         return self._change
@@ -132,14 +133,14 @@ class ReadyList:
         self._length += 1
 
     def peek(self) -> StoredMessage | None:
-        """Return the message that `pop` removes, or `None` if there is none in memory."""
+        """Return the next message without removing it, or `None` if there is none in memory."""
         if self._returned:
             return self._returned[0]
         first = self._priorities[self._filled.bit_length() - 1] if self._filled else None
         return first[0] if first else None
 
     def pop(self) -> StoredMessage:
-        """Remove the message that `peek` returns."""
+        """Remove and return the next message."""
         if self._returned:
             self._length -= 1
             return self._returned.popleft()
@@ -167,7 +168,7 @@ class ReadyList:
     # -- messages on disk
 
     def has_capacity(self, priority: int) -> bool:
-        """Return whether the next message of a priority should stay in memory."""
+        """Return whether another message with this priority can be kept in memory."""
         is_next = priority not in self._on_disk
         return is_next and len(self._priorities[priority]) < IN_MEMORY and self._bytes < IN_MEMORY_BYTES
 
@@ -180,7 +181,7 @@ class ReadyList:
         self._length += len(on_disk) - before
 
     def to_read(self) -> Iterator[tuple[int, list[int]]]:
-        """Yield each priority that is running low in memory, with the IDs to read. The caller must call `push_read`."""
+        """Yield `(priority, IDs to read)` for priorities with few messages in memory. Call `push_read` for each one."""
         for priority, ids in self._on_disk.items():
             left = len(self._priorities[priority])
             is_short = not left or (left < IN_MEMORY // 2 and self._bytes < IN_MEMORY_BYTES // 2)
@@ -285,7 +286,7 @@ def is_cycle(deaths: tuple[Death, ...], target: str) -> bool:
 
 
 class MessageSource:
-    """The common base of queues and streams.
+    """The base class for queues and streams.
 
     Attributes:
         taken: The total number of messages received. In a stream, this is the next offset.
@@ -430,7 +431,7 @@ class MemoryQueue(MessageSource):
 
     @property
     def is_on_disk(self) -> bool:
-        """Whether a long backlog is kept only on disk. Queues that drop their oldest messages stay short instead."""
+        """Whether the queue offloads a long backlog to disk. Queues that drop their oldest messages never do this."""
         drops = self._policy.max_length is not None and self._policy.overflow != "reject-publish"
         return self.log is not None and not drops
 
@@ -472,7 +473,7 @@ class MemoryQueue(MessageSource):
                 self._unused(self)
 
     def used(self) -> None:
-        """Restart the timer that deletes the queue if it has no consumers."""
+        """Reset the expiry timer, which deletes the queue after a period without consumers."""
         if self._policy.expires_ms is not None:
             self._unused_at = self._timers.clock() + self._policy.expires_ms / 1000
             self._timers.call_at(self._unused_at, self._check_unused)
@@ -646,7 +647,7 @@ class MemoryQueue(MessageSource):
 
     @property
     def head(self) -> Message | None:
-        """The message that is delivered next, if it is in memory."""
+        """The next message to be delivered, if it is in memory."""
         stored = self._ready.peek()
         return stored and stored.message
 

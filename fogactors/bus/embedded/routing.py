@@ -50,7 +50,7 @@ def _fits(pattern: tuple[str, ...], words: tuple[str, ...]) -> bool:
 
 
 def headers_key(arguments: dict[str, Any]) -> str:
-    """Return the key that stores a binding to a headers exchange, which is its arguments encoded as JSON."""
+    """Return the lookup key for a headers exchange binding: the binding's arguments, encoded as JSON."""
     return msgspec.json.encode(arguments, order="deterministic").decode()
 
 
@@ -72,7 +72,7 @@ def headers_match(key: str, headers: dict[str, Any]) -> bool:
 
 
 Targets = tuple[list[str], list[str]]
-"""The names of the queues and of the exchanges that receive a message."""
+"""The queue names and exchange names that a message is routed to."""
 
 
 class Router:
@@ -95,7 +95,7 @@ class Router:
         self._cache.clear()
 
     def route(self, key: str, message: Message) -> Targets:
-        """Return each target of a message once, in binding order. The caller must not modify the result."""
+        """Return a message's targets in binding order, without duplicates. The caller must not modify the result."""
         targets = self._cache.get(key)
         if targets is not None:
             return targets

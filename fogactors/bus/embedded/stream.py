@@ -1,4 +1,4 @@
-"""A stream of the embedded broker: an append-only log that consumers do not change."""
+"""The embedded broker's stream implementation: an append-only log. Consuming does not remove messages."""
 
 from __future__ import annotations
 

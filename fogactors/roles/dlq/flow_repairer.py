@@ -54,8 +54,8 @@ class FlowRepairer(Actor[None]):
 
     async def _due(self) -> list[str]:
         if not self._bus.is_open:
-            return []  # A publish would wait for the link, which is waiting for this actor to stop.
-        # The heartbeat reports an unavailable store.
+            return []  # Publishing would deadlock, because the broker link is waiting for this actor to stop.
+        # Ignore store outages here, because the heartbeat already reports them.
         with anyio.move_on_after(self._timings.store_timeout_s), suppress(StoreError):
             return await self._store.flows.due(CONCURRENCY)
         return []

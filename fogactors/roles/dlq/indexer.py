@@ -99,9 +99,9 @@ class DLQIndexer(Actor[Step]):
         self._position: int | None = None
         """The last known position of the index."""
         self._unverified_since: float | None = None
-        """The time at which reading started from that position, or `None` once the stream has delivered a record."""
+        """When reading started from `_position`, or `None` once the stream has delivered a record."""
         self._rewound = False
-        """Whether a recreated stream is being read from the start, so that its offsets may precede the position."""
+        """Whether a recreated stream is being read from the start, in which case offsets may precede `_position`."""
         self._unavailable = False
         self._skipped = 0
 
@@ -125,13 +125,13 @@ class DLQIndexer(Actor[Step]):
                     self.ctx.emit(DeadLetterIndexUnavailable(at=self._now(), worker=self._worker, error=str(error)))
 
     def _post(self, step: Step) -> None:
-        with suppress(ActorError):  # Use the mailbox directly, because a ref could reach the next incarnation.
+        with suppress(ActorError):  # Use the mailbox directly, because a ref could reach a restarted actor.
             self.ctx.mailbox.put_nowait(step)
 
     # -- reading
 
     async def _check_position(self) -> None:
-        """Compare our position with the index's. Raises `StoreError`, `BusError`."""
+        """Compare the cached stream position with the one stored in the index. Raises `StoreError` or `BusError`."""
         position = await self._call_store(self._store.dlq.position())
         if self._consumer is None:
             await self._open(position)
@@ -148,7 +148,7 @@ class DLQIndexer(Actor[Step]):
             self._position = position
 
     async def _work(self) -> None:
-        """Apply the buffered records. Raises `BusError` or `StoreError`; after the latter, they remain buffered."""
+        """Apply the buffered records. Raises `BusError`, or `StoreError` (which leaves the records buffered)."""
         while self._waiting:
             batch = list(self._waiting)
             if self._unverified_since is not None:
@@ -240,7 +240,7 @@ class DLQIndexer(Actor[Step]):
     # -- expiry
 
     async def _sweep(self) -> None:
-        """Remove dead letters that have expired from the stream, and purge those whose reason has a shorter retention.
+        """Remove index entries that have expired from the stream or exceeded the retention period for their reason.
 
         Raises `StoreError`. Dead letters that are not processed in time are left for the next sweep.
         """

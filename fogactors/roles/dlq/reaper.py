@@ -18,7 +18,7 @@ Every dead letter is published to the `dlq.parked` stream before it is acknowled
 | Acknowledge | None. |
 
 The reaper also records the results that were published to `results.pending` while the store was unavailable, and
-applies the limits of the task history.
+enforces the task history limits.
 """
 
 from __future__ import annotations
@@ -71,12 +71,12 @@ UNANNOUNCED: Final = "result.untold"
 `reply_to`. Executors do not use this type, because they announce their results before publishing them there."""
 
 Step = Callable[[], Awaitable[None]]
-"""Work for the reaper. If it raises `BusError`, it is retried later."""
+"""A unit of work for the reaper. A step that raises `BusError` is retried later."""
 
 
 @dataclass(slots=True, eq=False)
 class _Held:
-    """A message from `dlq` and its progress. After a failed publish, processing resumes at the failed step."""
+    """A `dlq` message and its processing state. After a failed publish, processing resumes at the failed step."""
 
     delivery: Delivery
     dead_letter: DeadLetter | None = None
@@ -150,7 +150,7 @@ class DLQReaper(ConsumerActor):
     def _read(self, delivery: Delivery) -> DeadLetter:
         now = self._now()
         dead_letter = from_delivery(delivery, now, self._worker)
-        # If the writer's clock is off by years, the dead letter would expire immediately or never.
+        # If the sender's clock were off by years, the dead letter would expire immediately or never.
         keep_s = self._dlq.policy(dead_letter.reason).retention_s or self._dlq.retention_s
         if not 0 <= (now - dead_letter.last).total_seconds() < keep_s:
             dead_letter.last = now
@@ -174,7 +174,7 @@ class DLQReaper(ConsumerActor):
     async def _finish(self, result: TaskResult, reply_to: str | None) -> None:
         """Record the result, or publish it to `results.pending`. Raises `BusError` if both fail.
 
-        In the second case it is not announced, because the store may already have another result.
+        A result published to `results.pending` is not announced yet, because the store may already have another one.
         """
         recorded = await self._record(result)
         if recorded is None:
@@ -204,7 +204,7 @@ class DLQReaper(ConsumerActor):
                 # A reaper may have marked it as replayed and then crashed before publishing the update.
                 at, by = known.since or at, known.by
             elif record is not None and record.generation > dead_letter.generation:
-                pass  # A reaper crashed after publishing the replay, which has finished. Only the mark is missing.
+                pass  # The replay has already finished, but a reaper crashed before marking it as replayed.
             elif record is not None and record.generation == dead_letter.generation and record.state == "succeeded":
                 return  # The executor crashed before recording the failure, and another executor ran the task.
             else:
@@ -224,7 +224,7 @@ class DLQReaper(ConsumerActor):
             replay = replay_of(dead_letter, not_before=due, now=now)
         except FogError:  # The body is no longer available.
             return None
-        # Only tasks count their replays, so a policy would replay any other message forever.
+        # Only tasks have a replay counter, so a policy would replay any other message forever.
         return replay if replay.is_task else None
 
     def _emit_replayed(self, dead_letter: DeadLetter, at: datetime) -> None:
@@ -244,7 +244,7 @@ class DLQReaper(ConsumerActor):
 
     def _take_result(self, delivery: Delivery) -> None:
         self._results.append(delivery)
-        if len(self._results) == 1:  # With more results buffered, the step is already scheduled.
+        if len(self._results) == 1:  # If other results were already buffered, the step is already scheduled.
             self.put(self._record_results)
 
     async def _record_results(self) -> None:
@@ -263,7 +263,7 @@ class DLQReaper(ConsumerActor):
         self._results[: len(batch)] = remaining
         if len(remaining) == len(batch):
             self.ctx.send_after(self._timings.retry_s, self._record_results)
-        elif self._results:  # New results, and those that the breaker rejected during its trial call.
+        elif self._results:  # Some results are new, or were rejected while the circuit breaker was half-open.
             self.put(self._record_results)
 
     async def _record_pending(self, delivery: Delivery) -> bool:
@@ -306,13 +306,13 @@ class DLQReaper(ConsumerActor):
         await publish_dead_letter(self._open_bus(), exchange, dead_letter, timeout=self._publish_s)
 
     def _open_bus(self) -> Bus:
-        if not self.bus.is_open:  # A publish would wait for the link, which waits for this actor to stop.
+        if not self.bus.is_open:  # Publishing would deadlock, because the link is waiting for this actor to stop.
             raise BusUnavailable("the connection is lost")
         return self.bus
 
 
 class HistoryKeeper(Actor[None]):
-    """The actor that sets the limits of the history, and writes the reaper's records to it."""
+    """The actor that applies the task history limits and writes the reaper's history records."""
 
     def __init__(self, context: RoleContext, config: HistoryConfig, writer: HistoryWriter) -> None:
         self._store = context.store

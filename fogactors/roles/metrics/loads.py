@@ -16,7 +16,7 @@ LOAD_S: Final = 0.5
 
 
 async def loads_of(system: ActorSystem, executors: tuple[str, ...]) -> list[Load]:
-    """Return the loads of the executors at these paths, in order. Omit any that are down or too busy to reply."""
+    """Return the load of each executor, in order. Executors that are down or too busy to reply are omitted."""
     loads: dict[str, Load] = {}
 
     async def ask(path: str) -> None:

@@ -1,7 +1,7 @@
 """Publish a process's metrics to `metrics.topic`: the node's load, the tasks in each tier, and the running totals.
 
-The reporter does not depend on a link, and starts without a broker. A report that cannot be sent is dropped, because
-the next one contains the same information. While the broker is unavailable, each report makes one connection attempt.
+The reporter can start without a broker connection. A report that cannot be sent is dropped, because the next one
+contains the same information. While the broker is unavailable, the reporter tries to connect once per report.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ SEND_S: Final = 3.0
 LAST_S: Final = 1.0
 """The timeout in seconds for the final report at shutdown."""
 CLOSE_S: Final = 0.5
-"""The timeout in seconds for closing the connection. It and `LAST_S` must fit in the time left after a full drain."""
+"""The timeout in seconds for closing the connection. `LAST_S + CLOSE_S` must fit in the time left after a drain."""
 
 
 class MetricsLost(Struct, frozen=True, kw_only=True):
@@ -84,7 +84,7 @@ class Reporter(Actor[Any]):
     async def on_start(self) -> None:
         self._unsubscribe = self.ctx.system.events.subscribe(self._totals.count)
         self._last = self.ctx.now()
-        psutil.cpu_percent()  # This measures since the thread's previous call, so the first value is meaningless.
+        psutil.cpu_percent()  # CPU usage is measured since the previous call, so discard the first value.
 
     async def run(self) -> None:
         interval_s = self._config.interval_s

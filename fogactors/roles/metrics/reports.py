@@ -1,4 +1,4 @@
-"""The latest report from every process that is still reporting.
+"""Track the latest metrics report from each live process.
 
 The event loop adds reports, and the thread that serves `/metrics` reads them.
 """
@@ -40,7 +40,7 @@ class MetricsServer(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class ReceivedReport:
-    """A report, its process totals, and its arrival time in seconds on the sink's clock."""
+    """A received report, with its process totals and its arrival time in seconds (measured by the sink)."""
 
     report: NodeMetrics
     process: ProcessTotals
@@ -53,7 +53,7 @@ class ReceivedReport:
 
 
 class Reports:
-    """The last report of each process.
+    """A collection that holds the latest report from each process.
 
     Args:
         tiers: The tier names allowed in reports. Names become labels, so arbitrary names would create an unbounded
@@ -109,7 +109,7 @@ class Reports:
         return "accepted"
 
     def reject(self) -> ReportOutcome:
-        """Count a message as rejected because it is not a usable report."""
+        """Count a message that is not a valid report as rejected."""
         self.counts["rejected"] += 1
         return "rejected"
 
@@ -134,7 +134,7 @@ class Reports:
             and len(set(tiers)) == len(tiers)
             and len(set(queue_totals)) == len(queue_totals)
             and sorted(process.bounds_s) == process.bounds_s
-            # Compare the bounds as labels. Two identical labels would duplicate a series and invalidate the page.
+            # Compare the bounds as formatted labels, because a duplicate series would make the scrape invalid.
             and len({f"{bound:g}" for bound in process.bounds_s}) == len(process.bounds_s) <= MAX_BUCKETS
             and all(len(histogram.counts) == len(process.bounds_s) + 1 for histogram in histograms)
         )

@@ -63,7 +63,7 @@ class MetricsEndpoint(Actor[Any]):
 
 
 class MetricsSink(ConsumerActor):
-    """The consumer of the reports."""
+    """The actor that consumes metrics reports."""
 
     def __init__(self, bus: Bus, reports: Reports) -> None:
         super().__init__(bus)

@@ -33,7 +33,7 @@ from fogactors.tasks.events import (
 from fogactors.tasks.schedules.rules import RunsMissed, RunsSkipped
 
 BOUNDS_S: Final = (0.005, 0.025, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0)
-"""The histogram bounds in seconds, ranging from the overhead of a queue to the default time limit of a task."""
+"""The histogram bucket bounds in seconds, ranging from typical queue latency to the default task time limit."""
 
 _EXECUTOR: Final = "/executor"
 _WATCHER: Final = "/node-sentinel/watcher"
@@ -118,7 +118,7 @@ class Totals:
                 self.store_unavailable.add(event.worker)
             case ResultStoreRecovered():
                 self.store_unavailable.discard(event.worker)
-            case HeartbeatLost():  # This is how a process with no results to record detects a store outage.
+            case HeartbeatLost():  # An idle process detects a store outage only through its heartbeat.
                 self.store_unavailable.add(_HEARTBEAT)
             case HeartbeatRecovered():
                 self.store_unavailable.discard(_HEARTBEAT)
@@ -162,6 +162,6 @@ def _histogram() -> Histogram:
 
 
 def _add(histogram: Histogram, seconds: float) -> None:
-    inside = seconds if seconds > 0 else 0.0  # Clock skew between machines can make a wait negative.
+    inside = seconds if seconds > 0 else 0.0  # Clock skew between machines can make a duration negative.
     histogram.counts[bisect_left(BOUNDS_S, inside)] += 1
     histogram.sum_s += inside

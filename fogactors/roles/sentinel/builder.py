@@ -33,15 +33,15 @@ STORE_S: Final = 5.0
 POLL_S: Final = 1.0
 """The interval in seconds between polls that query only the port mappers and Redis."""
 BOOT_POLL_S: Final = 2.0
-"""The interval in seconds between status calls while the broker boots. Each call competes with it for CPU time."""
+"""The interval in seconds between status calls during boot. Each call competes with the broker for CPU time."""
 PAUSE_FACTOR: Final = 2.0
-"""The minimum ratio of a pause to the duration of the preceding status call. On a busy machine, a call uses seconds of
-CPU time that the brokers need."""
+"""The minimum delay between status calls, as a multiple of the previous call's duration. On a busy machine, each call
+takes seconds of CPU time away from the brokers."""
 MAX_PAUSE_S: Final = 10.0
 MAX_DISAGREEMENTS: Final = 3
-"""The number of consecutive polls in which a peer may report different members."""
+"""The maximum number of consecutive polls in which a peer's member list may differ from this node's."""
 MAX_UNRESPONSIVE: Final = 3
-"""The number of consecutive status timeouts after which a settled node is checked with a purely local query."""
+"""The number of consecutive status timeouts that triggers a local-only responsiveness check of a settled node."""
 ANNOUNCEMENT_TTL_S: Final = 60.0
 """The lifetime in seconds of an announcement that a node is blank or joining. The node renews it each time it polls its
 peers, which can take almost a minute on a busy machine."""
@@ -56,12 +56,12 @@ class NotFormed(FogError):
 
 
 def blank_lease(node: str) -> str:
-    """Return the lease key that announces a blank node. Its holder is the node itself, and later the node it joins."""
+    """Return the lease key that marks a node as blank. The holder is the node itself, or the peer it is joining."""
     return f"fog:cluster:blank:{node}"
 
 
 class ClusterBuilder(SentinelActor):
-    """The actor that executes the plan. State that must survive a crash is kept by the node, its data or its peers."""
+    """The actor that executes the plan. It can crash safely, because durable state is kept on disk or in RabbitMQ."""
 
     def __init__(self, state: SentinelState) -> None:
         super().__init__(state)
@@ -103,7 +103,7 @@ class ClusterBuilder(SentinelActor):
                 # for a join that failed to find its cluster, and would be killed on every start.
                 data.clear_joining()
                 data.unmark("growing")
-                data.unmark("joining")  # This comes last, because `clear_joining` does nothing without the marker.
+                data.unmark("joining")  # Do this last, because `clear_joining` does nothing without the marker.
                 data.set_incarnation(number)
                 await self._announce(None)
                 await self._start()
@@ -247,28 +247,28 @@ class ClusterBuilder(SentinelActor):
         boots = server == "starting" and (data != "kept" or booting_s < timings.slow_boot_s)
         starts = server == "stopped" and data == "kept" and not failed
         if is_complete or ((boots or starts) and not self._state.data.marked("recover")):
-            self._peers = ()  # no decision depends on them
+            self._peers = ()  # The plan does not need the peers in this state.
         elif fresh or time.monotonic() - self._peers_asked_at >= timings.peer_poll_s or not self._is_poll_expensive():
             self._peers = await inspect_peers(self._state.ctl, config.peers, config.epmd_port)
             self._peers_asked_at = time.monotonic()
         return self._peers
 
     def _is_poll_expensive(self) -> bool:
-        """Return whether the last peer poll ran a RabbitMQ tool, as it does for each peer with a running Erlang VM."""
+        """Return whether the last poll ran a RabbitMQ CLI tool, which happens if any peer's Erlang VM is running."""
         return any(peer.reachability in ("up", "refused") for peer in self._peers)
 
     async def _store(self, peers: tuple[plan.Peer, ...], data: str, server: str) -> plan.StoreView | None:
         """Return the state in Redis, or `None` if it is unavailable. A blank node also requests the bootstrap lease."""
         state, config, store = self._state, self._state.config, self._state.store
         if server != "stopped":
-            return plan.StoreView()  # no decision depends on it
+            return plan.StoreView()  # The plan does not need the store in this state.
         if data == "kept":
             return plan.StoreView(incarnation=await self._incarnations.latest(config.peers, config.epmd_port))
         try:
             with anyio.fail_after(STORE_S):
                 if not any(peer.reachability == "up" for peer in peers):
                     state.master = await store.acquire(CLUSTER_MASTER, state.node, config.lease_s)
-                elif state.master is not None:  # there is a cluster, and one of its members is the master
+                elif state.master is not None:  # A cluster already exists, so leave the lease to its members.
                     await store.release(state.master)
                     state.master = None
                 self._latest = await self._incarnations.in_redis()
@@ -363,7 +363,7 @@ class ClusterBuilder(SentinelActor):
             try:
                 theirs = await state.ctl.status(peer)
             except CtlFailed:
-                theirs = None  # it has just stopped, and our own node is about to notice
+                theirs = None  # The peer has just stopped, and the local node will detect that shortly.
             if theirs is None or state.node not in theirs.running or theirs.members != own.members:
                 self._disagreements += 1
                 if self._disagreements > MAX_DISAGREEMENTS:

@@ -23,11 +23,11 @@ from fogactors.errors import StoreError, StoreRejected
 from fogactors.roles.sentinel.state import SentinelState
 
 QUERY_TIMEOUT_S: Final = 2.0
-"""The maximum time in seconds that Redis may delay a cluster poll or the start of a node that has data."""
+"""The timeout in seconds for Redis queries, so that Redis cannot stall a cluster poll or a node's startup."""
 
 
 def incarnation_key(node: str) -> str:
-    """Return the key of the set of a node's incarnations. Only the largest is valid; the others are removed soon."""
+    """Return the Redis key for a node's set of incarnation numbers. The largest is current; the rest are pruned."""
     return f"fog:incarnation:{node}"
 
 
@@ -71,7 +71,7 @@ class Incarnations:
         return max(round(self._state.now().timestamp() * 1000), latest + 1, self._state.data.incarnation() + 1)
 
     async def save_to_cluster(self) -> None:
-        """Store our data's number in the cluster, once for each number. Raises `CtlFailed`."""
+        """Save the local incarnation number in the cluster, unless it is already saved. Raises `CtlFailed`."""
         own = self._state.data.incarnation()
         if own != self._in_cluster:
             await self._state.ctl.set_parameter(self._parameter, str(own))

@@ -1,7 +1,7 @@
 """Keep this node registered as a member in Redis, and hold or wait for the master lease.
 
-The lease holder removes members whose heartbeat has stopped. Redis may be unavailable indefinitely, because nothing in
-this module affects a broker.
+The lease holder removes members whose heartbeat has stopped. Nothing in this module affects the brokers, so they can
+tolerate a Redis outage of any length.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from fogactors.store import CLUSTER_MASTER, CLUSTER_MEMBERS
 
 STORE_S: Final = 5.0
 RETRY_S: Final = 1.0
-"""The retry interval in seconds while Redis is unavailable. It is short, so that a master is soon elected again."""
+"""The retry interval in seconds while Redis is unavailable. It is short, so that a new master is elected quickly."""
 
 
 class LeaseKeeper(SentinelActor):
@@ -30,7 +30,7 @@ class LeaseKeeper(SentinelActor):
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
         state = self._state
-        if exit.kind == "stopped" and state.master is not None:  # Spare the next holder the wait for the expiry.
+        if exit.kind == "stopped" and state.master is not None:  # Release the lease early for a faster handover.
             with anyio.move_on_after(2.0, shield=True):
                 try:
                     await state.store.release(state.master)
@@ -78,7 +78,7 @@ class LeaseKeeper(SentinelActor):
         if state.master is None or not state.server.running:
             return
         if not state.has_started:
-            await state.store.renew(state.master)  # This node is bootstrapping the cluster, so no other node may.
+            await state.store.renew(state.master)  # Keep the lease while bootstrapping, to exclude other nodes.
         # The node is partitioned or its broker is paused. Let the lease expire, so that a node with a majority acquires
         # it. Do not release it immediately, because a cluster that is adding a member briefly looks the same.
         elif await state.store.holder(CLUSTER_MASTER) != state.node:

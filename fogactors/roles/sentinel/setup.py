@@ -19,7 +19,7 @@ DEFAULT_USER: Final = "guest"
 """RabbitMQ's default user, whose password is public."""
 DEFINITIONS: Final = ".fog-definitions.json"
 LATE_S: Final = 60.0
-"""The maximum time in seconds to wait for all nodes before declaring queues. A node could be missing for a week."""
+"""The maximum time in seconds to wait for missing nodes. After that, queues are declared without them."""
 
 
 class ClusterSetup(SentinelActor):

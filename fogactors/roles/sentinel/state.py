@@ -95,7 +95,7 @@ class ShutdownStep(_NodeEvent, frozen=True, kw_only=True):
 
 
 class ClusterChanged(_NodeEvent, frozen=True, kw_only=True):
-    """A `ClusterChange` that this sentinel has seen. `member` is the node that it concerns."""
+    """This sentinel observed a `ClusterChange`. `member` is the affected node."""
 
     condition: ClusterCondition
     active: bool
@@ -221,5 +221,5 @@ class SentinelActor(Actor[Any]):
         raise StopRequested
 
     async def _tick(self) -> float:
-        """Do any pending work. Return the seconds until the next tick, which a state change can bring forward."""
+        """Do any pending work and return the delay in seconds until the next tick. A state change ends the delay."""
         raise NotImplementedError

@@ -51,7 +51,7 @@ class ServerKeeper(SentinelActor):
 class Stopper(SentinelActor):
     """The actor that prepares the server for shutdown.
 
-    It waits until no other node is stopping and no queue needs this node for its majority, and then drains the node.
+    It waits until no other node is stopping and this node can stop without any queue losing quorum, then drains it.
     Each step has a deadline, after which the shutdown continues anyway.
     """
 
@@ -78,7 +78,7 @@ class Stopper(SentinelActor):
         state, wait_s = self._state, self._state.config.stop_wait_s
         holder: str | None = None
         replied_at = anyio.current_time()
-        outage_s = min(state.timings.stop_lease_wait_s, wait_s / 2)  # the other half is for the quorum check
+        outage_s = min(state.timings.stop_lease_wait_s, wait_s / 2)  # Leave half of the time for the quorum check.
         while anyio.current_time() < deadline:
             try:
                 with anyio.fail_after(STORE_S):
@@ -105,10 +105,10 @@ class Stopper(SentinelActor):
             await anyio.sleep(self._lease_s / 3)
 
     async def _quorum_without_us(self, timeout: float) -> None:
-        """Wait until no queue needs this node for its majority.
+        """Wait until this node can stop without any queue losing quorum.
 
-        The tool does the waiting, but it must be retried, because it fails immediately if a queue does not respond, for
-        example during a leader election.
+        RabbitMQ's command blocks until then, but fails immediately if a queue does not respond, for example during a
+        leader election. It is therefore retried.
         """
         deadline = anyio.current_time() + timeout
         while True:

@@ -1,7 +1,7 @@
 """`node-sentinel` runs and monitors one RabbitMQ node, and forms, joins or repairs its cluster.
 
 Every branch pauses after repeated failures instead of escalating, because an error here must not stop a healthy broker.
-The server is not an actor. It runs until it exits by itself, or until its turn to stop comes after a SIGTERM.
+The server is not an actor. It runs until it exits by itself or is stopped in the last step of a graceful shutdown.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ ROLE: Final = "node-sentinel"
 
 
 class BusBranchStarter(SentinelActor):
-    """The actor that adds the branch that needs a broker connection, once the broker accepts logins."""
+    """The actor that starts the broker-dependent subtree once the broker accepts logins."""
 
     def __init__(self, state: SentinelState, branch: SupervisorSpec) -> None:
         super().__init__(state)

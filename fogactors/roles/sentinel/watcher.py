@@ -1,4 +1,4 @@
-"""Report cluster changes: missing nodes, alarms, partitions, and queues that are about to lose their majority.
+"""Report cluster changes: missing nodes, alarms, partitions, and queues that are at risk of losing quorum.
 
 The watcher queries the peers' port mappers, which is cheap, and asks the builder to poll immediately when a reply
 changes. All other information comes from the builder's last poll.
@@ -25,14 +25,14 @@ from fogactors.wire.codec import encode
 from fogactors.wire.topology import CLUSTER
 
 CHANGE_TYPE: Final = "cluster.changed"
-"""The AMQP type on `cluster.fanout`."""
+"""The AMQP message type for changes published to `cluster.fanout`."""
 EVENTS_CHANNEL: Final = "fog:cluster:events"
 PROBE_INTERVAL_S: Final = 2.0
 NOTIFY_S: Final = 2.0
 
 
 class Condition(NamedTuple):
-    """A currently active condition of the cluster."""
+    """An active cluster problem, such as a missing node or an alarm."""
 
     what: ClusterCondition
     node: str
@@ -40,7 +40,7 @@ class Condition(NamedTuple):
 
 
 def conditions_of(status: Status, nodes: tuple[str, ...], critical: str, own: str) -> frozenset[Condition]:
-    """Return the conditions implied by the status of node `own`. `critical` lists the queues that need this node."""
+    """Return the active conditions in the status from node `own`. `critical` lists queues that need it for quorum."""
     conditions = [Condition("node_down", node) for node in sorted({*nodes, *status.members} - status.running)]
     conditions += [Condition("alarm", node, resource) for node, resource in sorted(status.alarms)]
     conditions += [
@@ -101,9 +101,9 @@ class Watcher(SentinelActor):
         return None if has_majority else Status(members=frozenset(nodes), running=running)
 
     async def _critical(self, status: Status) -> str | None:
-        """Return the queues that need this node for their majority, or `None` if the tool failed.
+        """Return the queues that would lose quorum if this node stopped, or `None` if the check failed.
 
-        The check runs only while a node is missing. Otherwise a queue can only lack a replica that is being added.
+        The check runs only while a node is down. At other times, a replica is missing only while it is being added.
         """
         if set(self._state.config.nodes) <= status.running or len(status.running) < majority(len(status.members)):
             return ""
@@ -125,7 +125,7 @@ class Watcher(SentinelActor):
 
 
 class Announcer(SentinelActor):
-    """Publishes the watcher's changes on `cluster.fanout` while there is a connection."""
+    """The actor that publishes cluster changes to `cluster.fanout` while the broker is connected."""
 
     def __init__(self, state: SentinelState, bus: Bus) -> None:
         super().__init__(state)
@@ -142,6 +142,6 @@ class Announcer(SentinelActor):
                 pass  # One subscriber's queue went down with its node, but all the others received the message.
             except BusError:
                 break  # Retry on the next tick. The link reports a lost connection.
-            if unsent and unsent[0] is change:  # the oldest may have been dropped meanwhile
+            if unsent and unsent[0] is change:  # The oldest change may have been dropped during the publish.
                 unsent.popleft()
         return PROBE_INTERVAL_S

@@ -1,4 +1,4 @@
-"""The embedded store of `fogactors up`, `memory://` URLs and the test kit.
+"""The embedded store, which is used by `fogactors up`, `memory://` URLs and the test kit.
 
 It implements a subset of Redis and runs the same Lua scripts, so it contains no logic that is specific to tasks.
 

@@ -1,4 +1,4 @@
-"""The Redis commands of the embedded store, as specified at https://redis.io/commands.
+"""The Redis commands that the embedded store implements, as specified at https://redis.io/commands.
 
 These are the data commands that the ACLs in `fogactors.wire.access` allow. Each function is named after its command and
 returns a RESP2 reply: `bytes`, `int`, `None`, a list, or `str` for a status. Options that are not implemented raise
@@ -19,7 +19,7 @@ from msgspec import msgpack
 from fogactors.store.embedded.data import Collection, Database, ReplyError
 
 Effect = Literal["reads", "writes", "allocates"]
-"""A full store rejects only the commands that allocate memory."""
+"""How a command affects the data. A full store rejects only the commands that allocate memory."""
 F = TypeVar("F", bound=Callable[..., Any])
 
 COMMANDS: Final[dict[bytes, tuple[Callable[..., Any], Effect]]] = {}
@@ -56,7 +56,7 @@ def _integer(text: bytes, minimum: int = -(2**63)) -> int:
 
 
 def _sum(stored: bytes | None, increment: bytes) -> int:
-    """Add to a stored integer, which is 0 if it does not exist. The result must fit in 64 bits."""
+    """Increment a stored integer, treating a missing value as 0. The result must fit in 64 bits."""
     return _integer(b"%d" % (_integer(b"0" if stored is None else stored) + _integer(increment)))
 
 
@@ -265,7 +265,7 @@ def _with_scores(entries: Iterable[tuple[float, bytes]]) -> list[bytes]:
 
 
 def _score_rank(zset: Collection, bound: bytes, *, is_upper: bool) -> int:
-    """Return the position at which a score range starts, or before which it stops. `(` marks an exclusive bound."""
+    """Return the start index or exclusive end index of a score range. A `(` prefix marks an exclusive bound."""
     score = _float(bound.removeprefix(b"("))
     if bound.startswith(b"(") == is_upper:
         return zset.order.bisect_left((score,))
@@ -273,7 +273,7 @@ def _score_rank(zset: Collection, bound: bytes, *, is_upper: bool) -> int:
 
 
 def _lex_rank(zset: Collection, bound: bytes, *, is_upper: bool) -> int:
-    """Return the position of a bound among members that all have the same score."""
+    """Return the index of a lexicographic range bound. All members must have the same score."""
     if bound in (b"-", b"+"):
         return 0 if bound == b"-" else len(zset.fields)
     if not bound.startswith((b"(", b"[")):

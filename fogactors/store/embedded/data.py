@@ -1,4 +1,4 @@
-"""The keys of the embedded store, their expiry and their journal records.
+"""Key storage, expiry and journaling for the embedded store.
 
 A string is a `bytes` object. Every other Redis type is a collection of fields, and each field is journaled separately,
 so the cost of a write does not depend on the size of the collection. Journal keys are decoded as Latin-1.
@@ -42,8 +42,8 @@ class Collection:
     """A hash, set, sorted set, list or stream.
 
     Attributes:
-        fields: Hash values by field, `None` by set member, scores by sorted set member, list items by sequence number,
-            or chunk numbers by stream ID.
+        fields: The contents. A hash maps fields to values, a set maps members to `None`, a sorted set maps members to
+            scores, a list maps sequence numbers to items, and a stream maps entry IDs to chunk numbers.
         order: The sorted fields of a list or stream, or the sorted `(score, member)` pairs of a sorted set.
     """
 
@@ -198,7 +198,7 @@ class Database:
     def _schedule(self, key: bytes, at: float) -> None:
         self.expiries[key] = at
         heapq.heappush(self._expiry_heap, (at, key))
-        # Renewing or deleting a key leaves a stale pair in the heap. An occasional rebuild is cheaper than a search.
+        # Renewing or deleting a key leaves a stale heap entry. An occasional rebuild is cheaper than removing each one.
         if len(self._expiry_heap) > 2 * len(self.expiries) + 1000:
             self._expiry_heap = sorted((due, each) for each, due in self.expiries.items())
 

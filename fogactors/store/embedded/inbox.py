@@ -1,4 +1,4 @@
-"""The client-side buffer of a subscription to the embedded store."""
+"""The client-side notification buffer for an embedded store subscription."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ MAX_UNREAD: Final = 10_000
 
 
 class Inbox:
-    """An asynchronous iterator over the notifications of one channel."""
+    """An asynchronous iterator that yields the notifications published on one channel."""
 
     def __init__(self, channel: str) -> None:
         self.channel = channel

@@ -22,7 +22,7 @@ Subscriber = Callable[[str, str], None]
 
 
 class Keyspace:
-    """The data that the clients of an embedded store share, with switches that simulate Redis failures.
+    """The data held by an embedded store, with flags for simulating Redis failures.
 
     Use it from one event loop at a time. Other threads may call `execute` and `transact` on transient keys.
 
@@ -35,7 +35,7 @@ class Keyspace:
         drop_notifications: Silently discards notifications, as when a subscriber is reconnecting.
     """
 
-    # Slots make an assignment to a misspelled switch an error.
+    # With `__slots__`, assigning to a misspelled flag raises an error.
     __slots__ = (
         "__weakref__", "_clock", "_epoch", "_has_written", "_lock", "_lua", "_outbox", "_subscribers", "_unsaved",
         "_wall_clock", "database", "drop_notifications", "full", "unavailable",
@@ -58,11 +58,11 @@ class Keyspace:
         self._wall_clock = True
 
     def keep(self, journal: Journal) -> None:
-        """Load the data of the previous process from a journal, and save all further changes there."""
+        """Load previously saved data from a journal, and save all further changes to it."""
         self.database.keep(journal)
 
     def update_time(self) -> None:
-        """Read the clock. Requests do this themselves; call it before changing `database` directly."""
+        """Refresh the current time. Requests do this automatically; call it before changing `database` directly."""
         self.database.now = self._clock() + self._epoch
 
     # -- Requests
@@ -70,8 +70,8 @@ class Keyspace:
     def submit(self, commands: Sequence[Sequence[bytes]], respond: Callable[[Any], None], *, durable: bool) -> None:
         """Run a client's commands atomically, and then send the notifications and the response.
 
-        Both wait until the journal has saved this request and all earlier ones, so that no client observes a write
-        that a crash could undo. If saving fails, only the requests that wrote something fail.
+        Both are delayed until the journal has saved this request and all earlier ones, so that no client observes a
+        write that a crash could undo. If saving fails, only the requests that modified data fail.
 
         Args:
             commands: The name and the arguments of each command.

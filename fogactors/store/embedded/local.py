@@ -1,4 +1,4 @@
-"""The transport to a keyspace in the same process."""
+"""The transport for an in-process keyspace."""
 
 from __future__ import annotations
 

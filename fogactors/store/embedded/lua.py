@@ -26,7 +26,7 @@ return function(source) return setfenv(assert(loadstring('local KEYS, ARGV = ...
 """
 _JSON_NULL: Final = object()
 _parse_json: Final = json.JSONDecoder(parse_int=float).decode
-"""As in cjson, every number is a float, and one that is out of range is infinite."""
+"""A JSON parser that matches cjson: every number is a float, and out-of-range numbers become infinite."""
 
 
 class LuaSandbox:
@@ -92,7 +92,7 @@ class LuaSandbox:
             raise ReplyError(f"ERR cannot decode JSON: {error}") from error
 
     def _from_json(self, document: Any) -> Any:
-        """Convert a JSON document to Lua values. It may be nested too deeply for recursion."""
+        """Convert a JSON document to Lua values. This avoids recursion, because the document may be deeply nested."""
         root = self._table()
         pending: list[tuple[Any, bytes | int, Any]] = [(root, 1, document)]
         while pending:

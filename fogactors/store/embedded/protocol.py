@@ -1,11 +1,11 @@
 """The protocol between `fogactors up` and its store clients.
 
 A client sends `HEADER`, whose first byte distinguishes it from an AMQP client on the same port. All further data is in
-frames, each prefixed with its length in four bytes. The client's first frame is the password, and the reply to it has
-the ID 0. All other frames are MessagePack. Requests are pipelined, and replies can arrive out of order.
+frames, each with a four-byte length prefix. The client's first frame contains the password, and the server replies
+with ID 0. All other frames are MessagePack. Requests are pipelined, and replies can arrive out of order.
 
-The commands are those of Redis. RESP and redis-py are not used, because importing that library would add about 0.1 s
-to every CLI command.
+Requests contain Redis commands. The protocol does not use RESP or redis-py, because importing that library would add
+about 0.1 s to every CLI command.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ MAX_REQUEST_BYTES: Final = 64 * 1024 * 1024
 
 
 class StoreRequest(Struct, array_like=True):
-    """Commands to run atomically. If `channels` is set, it first replaces the connection's subscriptions."""
+    """A request to run commands atomically. If set, `channels` first replaces the connection's subscriptions."""
 
     id: int
     commands: list[list[bytes]]

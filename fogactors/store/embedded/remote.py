@@ -1,4 +1,4 @@
-"""The transport to the keyspace of `fogactors up` in another process."""
+"""The transport that connects to the embedded store in a separate `fogactors up` process."""
 
 from __future__ import annotations
 
@@ -125,7 +125,8 @@ class _StoreClientProtocol(asyncio.Protocol):
         if self.failure:
             future.set_result(self.failure)
             return future
-        # The timer outlives a cancelled caller, so a dead connection is replaced even if all callers time out sooner.
+        # The timer keeps running if the caller is cancelled, so that a dead connection is replaced even if all callers
+        # use shorter timeouts.
         timer = self._loop.call_later(REPLY_TIMEOUT_S, self.abort, f"no reply within {REPLY_TIMEOUT_S:g} s")
         self._pending[request_id] = future, timer
         if not self._transport.is_closing():

@@ -1,4 +1,4 @@
-"""The server through which other processes use the store of `fogactors up`."""
+"""The server that exposes the embedded store in `fogactors up` to other processes."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ from fogactors.store.schedules import Schedule
 from fogactors.wire.codec import decode
 
 _KINDS: Final = ("flow", "result", "cancelled", "claim", "attempt", "steps", "limit", "group", "schedule")
-"""Flows come first, because replaying them overwrites the results of their steps."""
+"""The entry kinds in conversion order. Flows come first, because replaying a flow overwrites its step results."""
 _FLOW_WINDOW: Final = 2000
 """The maximum number of steps that a flow had in flight in version 2."""
 _RPC_QUEUE: Final = "rpc.fogactors.store"
@@ -37,7 +37,7 @@ _RPC_QUEUE: Final = "rpc.fogactors.store"
 
 
 class _FlowChange(Struct):
-    """An entry in the log of a flow. Its `type` determines which fields are set."""
+    """An entry in a flow's change log. Its `type` determines which fields are set."""
 
     type: str
     head: FlowHead | None = None
@@ -49,7 +49,7 @@ class _FlowChange(Struct):
 
 
 async def upgrade(journal: Journal, keyspace: Keyspace) -> None:
-    """Convert the old entries of a journal. Call it after `keyspace.keep` and before the broker reads the journal.
+    """Convert old journal entries. Call this after `keyspace.keep` and before the broker reads the journal.
 
     Raises:
         ConfigError: An entry is unreadable, or the journal cannot be written.
@@ -162,5 +162,6 @@ def _index_history(journal: Journal, keyspace: Keyspace) -> None:
         put("list", b"fog:history:index:sizes", number.to_bytes(8), b"%d %d" % (last, size + OVERHEAD_BYTES))
         total += size + OVERHEAD_BYTES
     keyspace.execute("HSET", "fog:history:index:state", "last", last, "bytes", total)
-    # Version 2 did not save the limits. The defaults must not trim the history before the reaper sets them.
+    # Version 2 did not save the history limits. Set very high ones, so that nothing is trimmed before the reaper sets
+    # the configured limits.
     keyspace.execute("HSET", "fog:history:limits", "keep_s", 2**32, "max_bytes", 2**50)

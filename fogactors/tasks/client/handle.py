@@ -1,4 +1,4 @@
-"""The handle of a submitted task, which provides access to its result, status and cancellation."""
+"""The handle used to get a submitted task's result, check its status or cancel it."""
 
 from __future__ import annotations
 
@@ -157,8 +157,8 @@ class Handle(str, Generic[R]):
     async def status(self) -> TaskStatus:
         """Look up the current status of the task.
 
-        If the task is unfinished and no worker holds it, the lookup takes about a second. Such a task is queued,
-        delayed or does not exist. A task that a worker holds is found even if the store is unavailable.
+        If the task is unfinished and no worker holds it, the lookup takes about a second. In that case, the task is
+        queued, is delayed or does not exist. If a worker holds the task, the lookup works even during a store outage.
 
         Returns:
             The task's state and progress.
@@ -202,8 +202,8 @@ class Handle(str, Generic[R]):
         """Cancel the task, whether it is queued, delayed or running.
 
         When this method returns, the task is recorded as `cancelled` and will not start. A running task is stopped,
-        unless it is a synchronous function in a thread. Threads cannot be stopped, which the returned `note` points
-        out. A task that has already finished keeps its result. It is safe to call this method more than once.
+        unless it is a synchronous function in a thread. Threads cannot be stopped, and the returned `note` reports
+        this. A task that has already finished keeps its result. It is safe to call this method more than once.
 
         Returns:
             The outcome of the cancellation, including the task's state and the worker that held it.

@@ -25,7 +25,7 @@ POLL_S: Final = 0.05
 
 
 class IdempotencyKeys:
-    """The idempotency keys of one submitter.
+    """A helper that enforces idempotency keys for one submitter.
 
     Args:
         store: The store that holds the claims.
@@ -65,7 +65,7 @@ class IdempotencyKeys:
             raise TaskDefinitionError(
                 f"task {task.name}: idempotency_key must be a string of 1 to {KEY_LIMIT} characters, not {key!r:.60}"
             )
-        # Names and scopes cannot contain spaces, so different ones never produce the same string.
+        # Task names and scopes cannot contain spaces, so joining them with spaces is unambiguous.
         scoped = f"{self._scope} {task.name} {key}" if self._scope else f"{task.name} {key}"
         ttl_s = task.unique_s or self._ttl_s
         claim = await self._claim(scoped, task.id, ttl_s)

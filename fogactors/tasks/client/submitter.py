@@ -57,9 +57,9 @@ R = TypeVar("R")
 MAX_IN_FLIGHT: Final = 200
 """The maximum number of unconfirmed publishes in `submit_many`."""
 CLOSE_S: Final = 3.0
-"""The deadline for closing the reply queue."""
+"""The timeout in seconds for closing the reply queue."""
 CLOCK_S: Final = 30.0
-"""The interval between readings of the store's clock, in seconds."""
+"""How often to read the store's clock, in seconds."""
 CLOCK_WAIT_S: Final = 1.0
 """The timeout in seconds for the first clock reading, which happens before anything is submitted."""
 
@@ -73,7 +73,7 @@ class Submitter:
             handle = await submitter.submit(shrink, path)
             thumbnail = await handle.result(timeout=30)
 
-    The ID of each task starts with the ID of its submitter, so the store knows which submitter to notify of the result.
+    Each task ID is prefixed with the submitter's ID, so the store knows which submitter to notify of the result.
 
     Args:
         bus: The broker connection.
@@ -84,9 +84,9 @@ class Submitter:
         idempotency_ttl_s: How long an idempotency key is remembered, in seconds. Defaults to one day.
         result_ttl_s: How long the result of a cancelled task is kept, in seconds.
         now: A function that returns the current time. Defaults to the store's clock.
-        routes: The queues to submit to. Defaults to the tier queues. The name of the routes is also the namespace for
+        routes: The queues to submit to. Defaults to the tier queues. `routes.name` is also used as the namespace for
             idempotency keys.
-        max_body: The maximum size of an encoded task, in bytes. Use it to set a lower limit than that of the bus.
+        max_body: The maximum size of an encoded task, in bytes. Use it to set a limit below the bus's own limit.
         history: Whether to add a `queued` record to the task history for each submission. Defaults to `False`.
         timings: Internal timeouts and intervals, which tests can override.
     """
@@ -144,7 +144,7 @@ class Submitter:
         self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
     ) -> bool | None:
         self._is_closed = True
-        for waits in self._waiting.values():  # Otherwise they would poll a closed store until their timeout.
+        for waits in self._waiting.values():  # Otherwise, waiters would poll the closed store until they time out.
             for scope in waits.values():
                 scope.cancel()
         with anyio.move_on_after(CLOSE_S, shield=True):
@@ -312,7 +312,7 @@ class Submitter:
 
     @property
     def flows(self) -> FlowStore:
-        """The part of the store that holds flows."""
+        """The store interface for reading and writing flows."""
         return self._store.flows
 
     def submission(self, flow: Flow[R]) -> Submission[R]:
@@ -491,7 +491,7 @@ class Submitter:
             )
             size = len(message.body)
             if self._max_body is not None and size > self._max_body:
-                text = f"task {task.name} has {size} bytes, more than {self._max_body} (max_body)"
+                text = f"task {task.name} is {size} bytes, more than {self._max_body} (max_body)"
                 raise MessageTooLarge(f"{text}; submit a reference to the data instead", unsent=message)
             await self._bus.publish(exchange, key, message, mandatory=True, timeout=self._publish_timeout_s)
         if self._history is not None:

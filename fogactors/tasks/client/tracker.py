@@ -73,7 +73,7 @@ class TaskStatus(Struct, kw_only=True, frozen=True, omit_defaults=True):
         """Whether the task has reached a final state."""
         return self.state in get_args(TaskState)
 
-    has_ended = is_finished  # The former name.
+    has_ended = is_finished  # An alias for backward compatibility.
 
 
 class Tracker:
@@ -217,7 +217,7 @@ class Tracker:
         return await self._store.cancel(result, ttl_s=self._result_ttl_s, keep_s=max(CANCEL_KEEP_S, self._result_ttl_s))
 
     async def _is_replayed(self, record: TaskResult) -> bool:
-        """Return whether the task was replayed since this result, so that it may be queued or running again."""
+        """Return whether the task was replayed after this result was recorded, and so may be queued or running."""
         dead_letter = await self._store.dlq.get(record.task_id)
         return dead_letter is not None and dead_letter.latest_generation > record.generation
 
@@ -232,7 +232,7 @@ class Tracker:
 
 
 def _held(reply: ControlReply) -> HeldTaskStatus | None:
-    """Return the task status in an executor's reply, or `None` if it is absent or in another version's format."""
+    """Return the task status from an executor's reply, or `None` if it is missing or has an incompatible format."""
     try:
         found: Any = msgspec.json.decode(bytes(reply.data or b"null"), type=HeldTaskStatus | None)
     except (msgspec.DecodeError, ValueError, RecursionError):

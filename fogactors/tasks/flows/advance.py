@@ -39,7 +39,7 @@ flow does not fill its queue, which holds 10,000 tasks."""
 PUBLISH_S: Final = 5.0
 
 GATHERED: Final = "the results of a gather are kept with its flow; read them with service.flow(id).result()"
-"""The result note of a flow whose last step is a gather. The list itself could exceed the result size limit."""
+"""The note stored in place of the result when a flow ends with a gather, since the list could exceed the size limit."""
 _ABANDONED: Final = ErrorInfo(
     type="PartiallySubmitted", message="the submitter stopped before the flow was complete; submit it again"
 )
@@ -85,8 +85,8 @@ class Advancer:
                 elif taken.steps:
                     await self._publish_all(flow_id, taken.steps)
                 published += len(taken.steps)
-                # More than one window can be published only if steps have finished. In that case, their executors
-                # continue to advance the flow.
+                # A full window of steps has to finish before more can be published. The executors that finish those
+                # steps continue to advance the flow, so this call can stop after one window.
                 if not taken.has_more or published >= WINDOW:
                     return taken.in_flight
         except FogError as error:
@@ -110,7 +110,7 @@ class Advancer:
         if published:
             await self.store.flows.confirm(flow_id, published)
         for number, error in errors.items():
-            if not isinstance(error, (MessageTooLarge, WireError)):  # These two are permanent, so they fail the step.
+            if not isinstance(error, (MessageTooLarge, WireError)):  # These errors are permanent and fail the step.
                 raise error
             step_id, info = f"{flow_id}.{number}", error_info(error)
             failed = TaskResult(task_id=step_id, name="", state="failed", error=info, finished=now)

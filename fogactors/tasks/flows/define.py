@@ -1,6 +1,6 @@
 """The `chain` and `gather` functions, and the plan that converts a flow into nodes for the store.
 
-They correspond to Celery's chain and chord. `errors="return"` corresponds to `return_exceptions` in `asyncio.gather`.
+They correspond to Celery's chain and chord. `errors="return"` works like `return_exceptions` in `asyncio.gather`.
 """
 
 from __future__ import annotations
@@ -197,7 +197,7 @@ def _checked(step: object) -> TaskCall[Any] | PartialCall[Any] | _Chain[Any] | _
 
 
 class Planned(NamedTuple):
-    """A node without its message. A step has a `call`, and may have a `parameter` for the previous result."""
+    """A flow node whose message is not built yet. Steps have a `call` and, optionally, a `parameter` for the input."""
 
     node: FlowNode
     call: TaskCall[Any] | PartialCall[Any] | None = None
@@ -205,7 +205,7 @@ class Planned(NamedTuple):
 
 
 class _Output(NamedTuple):
-    """The last node of a part of a flow. `types` maps each possible result type to a step that returns it."""
+    """The final node of a subflow. `types` maps each possible result type to a step that returns that type."""
 
     node: int
     types: dict[Any, str]
@@ -288,7 +288,7 @@ def _parameter(step: PartialCall[Any], before: _Output) -> str | None:
     for name in step.open:
         if name != receiver and task.parameters[name].is_required:
             how = "call" if receiver is None else "partial"
-            raise FlowDefinitionError(f"step {task.name} has no argument {name!r}; pass it with .{how}({name}=...)")
+            raise FlowDefinitionError(f"step {task.name} is missing argument {name!r}; pass it with .{how}({name}=...)")
     if receiver is None:
         return None
     declared = wanted = task.parameters[receiver].type

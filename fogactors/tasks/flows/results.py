@@ -1,4 +1,4 @@
-"""Paginated reading of step and gather results, for the next step or for the flow's handle."""
+"""Read step and gather results one page at a time, for use by the next step or the flow's handle."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from fogactors.store.flows import START, ResultPage
 T = TypeVar("T")
 
 ReadPage = Callable[[int, int], Awaitable[ResultPage | None]]
-"""`FlowStore.results`, bound to one flow."""
+"""A function that reads one page of a flow's results. It is `FlowStore.results` with the flow ID already bound."""
 
 current_results: Final[ContextVar[Callable[[], AsyncIterator[Any]]]] = ContextVar("fogactors results")
-"""A function that reads the current step's `Results`. It cannot be passed in the arguments, which are JSON."""
+"""A function that reads the current step's `Results`. This is a context variable because arguments must be JSON."""
 
 
 class Outcome(Struct, Generic[T], frozen=True):
@@ -78,7 +78,7 @@ async def read_value(read: ReadPage, node: int) -> bytes:
 
 
 async def read_items(read: ReadPage, node: int) -> AsyncGenerator[bytes]:
-    """Yield the JSON of each result of a node.
+    """Yield each of a node's results as JSON.
 
     Raises:
         TaskResultError: A value could not be stored, or the flow has expired.

@@ -26,7 +26,7 @@ R = TypeVar("R")
 
 ABORT_S: Final = 3.0
 MAX_STEP_BYTES: Final = 512 * 1024
-"""The maximum size of a step. A batch with a step of this size still fits in one request to the embedded store."""
+"""The maximum step size in bytes. It ensures that a batch always fits in one request to the embedded store."""
 
 
 class Submission(Generic[R]):
@@ -101,7 +101,7 @@ class Submission(Generic[R]):
         await advancer.advance(head.id)
 
     async def abort(self, error: BaseException) -> None:
-        """Mark the flow as failed. If the store is unavailable, the flow fails later as abandoned."""
+        """Mark the flow as failed. If the store is unavailable, the flow is later detected as abandoned and fails."""
         advancer = self._advancer
         if self._has_started:
             with anyio.move_on_after(ABORT_S, shield=True), suppress(StoreError):
@@ -123,6 +123,6 @@ class Submission(Generic[R]):
         body = encode(task)
         if len(body) > MAX_STEP_BYTES:
             raise MessageTooLarge(
-                f"step {task.name} has {len(body)} bytes, more than {MAX_STEP_BYTES}; submit a reference to the data"
+                f"step {task.name} is {len(body)} bytes, more than {MAX_STEP_BYTES}; submit a reference to the data"
             )
         return replace(node, task=Raw(body))

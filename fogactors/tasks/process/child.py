@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 _PR_SET_PDEATHSIG: Final = 1
 _DESCRIPTORS: Final = 65_536
-"""The upper bound of the file descriptors to close. The process's actual limit may be a thousand times higher."""
+"""The file descriptor number at which to stop closing. The process's actual limit may be a thousand times higher."""
 
 
 def main() -> None:
@@ -70,8 +70,8 @@ def main() -> None:
 def _exit_with_parent(parent: int) -> None:
     """Ask the kernel to kill this process when its parent exits.
 
-    The kernel treats the thread that started this process as the parent, which is the event loop's thread. On systems
-    other than Linux, the process exits after it finishes its current task.
+    The kernel tracks the parent thread that started this process, which is the event loop's thread. On systems other
+    than Linux, this process exits after it finishes its current task.
     """
     if sys.platform == "linux":
         import ctypes

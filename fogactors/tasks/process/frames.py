@@ -70,7 +70,7 @@ class Done(Struct, frozen=True, array_like=True, tag="done"):
 
 
 class Mismatched(Struct, frozen=True, array_like=True, tag="mismatched"):
-    """The reply when the arguments do not match the child's code, which may be newer than its parent's."""
+    """The reply when the arguments do not match the task's signature. The child may run newer code than its parent."""
 
     reason: str
 

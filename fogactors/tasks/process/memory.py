@@ -1,8 +1,8 @@
 """Memory limits for worker processes, including any subprocesses that they start.
 
 Memory is measured in two ways. The total resident set size (RSS) is read 4 to 20 times per second. This takes
-microseconds and never underestimates usage, because it counts shared memory once per process. Only when the RSS exceeds
-the limit is the proportional set size (PSS) read. The PSS divides shared memory among the processes, but the kernel
+microseconds and never underestimates usage, because it counts shared memory once per process. The proportional set size
+(PSS) is read only when the RSS exceeds the limit. The PSS divides shared memory among the processes, but the kernel
 needs 10 ms per GiB to compute it.
 
 The kernel's `RLIMIT_DATA` is not suitable. It counts address space rather than memory, applies to each process
@@ -78,7 +78,7 @@ class ProcessTree:
 
 
 class MemoryWatch:
-    """A monitor for the memory limit of one running task. The limit is in MiB and covers the whole process tree."""
+    """A monitor that enforces a running task's memory limit. The limit is in MiB and covers the whole process tree."""
 
     def __init__(self, tree: ProcessTree, name: str, limit_mb: float, timings: Timings) -> None:
         self._min_s, self._max_s = timings.memory_check_min_s, timings.memory_check_max_s

@@ -51,7 +51,7 @@ _REAP_S: Final = 5.0
 
 
 class _Child:
-    """A worker process and the pipes to it."""
+    """A worker process and the pipes used to communicate with it."""
 
     def __init__(self, process: Process, timings: Timings) -> None:
         self.timings = timings
@@ -99,8 +99,8 @@ class _Child:
     def should_recycle(self, memory_mb: float) -> bool:
         """Return whether the process retains too much memory from earlier tasks to run the next one.
 
-        `memory_mb` is the next task's limit. The threshold is half of the memory that a fresh process would have
-        available under that limit.
+        `memory_mb` is the next task's limit. The process is recycled if its retained memory takes up more than half of
+        the headroom that a fresh process would have under that limit.
         """
         headroom_mb = memory_mb - self.fresh_mb
         return 0 < headroom_mb < 2 * (self.tree.resident_mb() - self.fresh_mb)
@@ -171,7 +171,7 @@ class ProcessPool:
         await self.close()
 
     def pids(self) -> tuple[int, ...]:
-        """Return the sorted PIDs of all processes. Each process leads a process group with the same ID."""
+        """Return the sorted PIDs of all worker processes. Each PID is also the ID of that worker's process group."""
         return tuple(sorted(child.process.pid for child in self._children))
 
     async def run(

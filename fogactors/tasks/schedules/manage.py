@@ -125,7 +125,7 @@ class ScheduleClient:
             ScheduleError: The schedule does not exist.
         """
         due = await self.now()
-        due = due.replace(microsecond=due.microsecond or 1)  # The fraction keeps the ID distinct from regular runs.
+        due = due.replace(microsecond=due.microsecond or 1)  # Microseconds distinguish this ID from regular run IDs.
 
         def request(schedule: Schedule, now: datetime) -> None:
             if schedule.last is None or schedule.last.due != due:  # Otherwise, this is a retry after a lost reply.
@@ -191,7 +191,7 @@ class ScheduleClient:
         return existed
 
     async def now(self) -> datetime:
-        """Return the store's time. This machine's own clock may be wrong by years."""
+        """Return the current time from the store's clock, because the local clock may be wrong."""
         if not self._store.clock.is_shared:
             await self._store.read_clock()
         return self._now()

@@ -23,7 +23,7 @@ from fogactors.store.schedules import Definition, Schedule, ScheduleRun
 from fogactors.tasks.schedules.timing import describe, due_since, next_due
 
 ON_TIME_S: Final = 60
-"""Seconds after its due time at which a run counts as missed. This is longer than a worker takes to restart."""
+"""How many seconds late a run can be before it counts as missed. This allows enough time for a worker to restart."""
 PUBLISH: Final = timedelta(seconds=5)
 """How long a worker has to publish the outbox before any worker may publish it again."""
 CHECK_RESULT: Final = timedelta(seconds=10)
@@ -113,7 +113,7 @@ def unfinished(schedule: Schedule) -> ScheduleRun | None:
 
 
 def define(schedule: Schedule | None, schedule_id: str, definition: Definition, now: datetime) -> Schedule:
-    """Create or update a schedule. An existing schedule keeps its paused state, its runs and any overdue due time."""
+    """Create or update a schedule. An update preserves the paused state, existing runs and any overdue run."""
     upcoming = next_due(definition.timing, now)
     if schedule is None:
         return Schedule(id=schedule_id, definition=definition, next_due=upcoming, wake=now)
@@ -137,13 +137,13 @@ def confirm(schedule: Schedule, published: Collection[datetime]) -> None:
 
 
 def longest_run_s(definition: Definition, time_limit_s: float) -> float:
-    """Return the maximum seconds until a run has a result. `time_limit_s` applies if the task has no time limit."""
+    """Return the longest a run can take to finish, in seconds. `time_limit_s` is the task's default time limit."""
     attempts = definition.task.max_attempts
     return QUEUED_S + attempts * (definition.task.time_limit or time_limit_s) + (attempts - 1) * definition.retry_s
 
 
 def advance(schedule: Schedule, now: datetime, events: list[ScheduleEvent]) -> bool:
-    """Claim the due times up to now and fill the outbox. Return whether the caller must publish the outbox.
+    """Claim all runs that are due and fill the outbox. Return whether the caller must publish the outbox.
 
     Args:
         schedule: The schedule to change.
@@ -214,7 +214,7 @@ def _enqueue(schedule: Schedule, claimed: list[datetime], now: datetime, events:
 
 
 def _startable(schedule: Schedule) -> tuple[datetime, ...]:
-    """Return the due times whose runs may start now."""
+    """Return the due times of the runs that may start now."""
     ready = (*filter(None, [schedule.requested]), *(() if schedule.is_paused else schedule.waiting))
     if schedule.definition.timing.overlap == "allow":
         return ready

@@ -50,7 +50,7 @@ CONFIRM: Final = DECLARATION / 4
 CONCURRENCY: Final = 8
 """The maximum number of schedules that a worker advances concurrently."""
 GRACE_S: Final = 1.0
-"""How long a worker waits for the scheduler during startup and shutdown."""
+"""How many seconds a worker waits for the scheduler during startup and shutdown."""
 
 
 @dataclass(kw_only=True)
@@ -86,7 +86,7 @@ class Scheduler:
         self._watching_since: datetime | None = None
 
     def reset_timeouts(self) -> None:
-        """Restart the timeouts for other workers and for runs, since neither can report progress during an outage."""
+        """Reset the timeouts used to detect lost workers and runs, which cannot report progress during an outage."""
         self._watching_since = None
 
     async def declare(self) -> None:
@@ -96,7 +96,7 @@ class Scheduler:
                 await self._advance(schedule_id, await self.client.now(), may_claim=False)
 
     async def tick(self, finished: Collection[str] = ()) -> float:
-        """Advance the schedules that are due, and return the seconds until the next tick. Errors become log events.
+        """Advance the schedules that are due, and return the seconds until the next tick. Errors are only logged.
 
         Args:
             finished: The IDs of additional schedules to process because one of their runs has finished.
@@ -259,7 +259,7 @@ class Scheduler:
 
 
 class SchedulerActor(Actor[Any]):
-    """The timer for a `Scheduler`. It also ticks when a local run finishes, so that the next one starts immediately."""
+    """An actor that calls `Scheduler.tick` on a timer, and also when a local run finishes so the next can start."""
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler

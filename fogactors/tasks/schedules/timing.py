@@ -32,7 +32,7 @@ LONGEST_S: Final = 366 * 86_400
 MISSED_LIMIT: Final = 1000
 """The upper limit for `missed_max`. It is needed because waiting due times are stored in the schedule's record."""
 COUNT_LIMIT: Final = 20_000
-"""The maximum number of due times to count for a cron expression. More would block the event loop for too long."""
+"""The maximum number of due times to count for a cron expression. Counting more would stall the event loop."""
 SEARCH_YEARS: Final = 50
 
 
@@ -89,7 +89,7 @@ def _check_cron(timing: Timing) -> None:
     if len(fields) != 5:
         raise ScheduleError(f"cron expression {timing.cron!r} must have five fields: minute, hour, day, month, weekday")
     try:
-        for at, field in enumerate(fields):  # Check each field alone, or cronsim reports February 30 as an invalid day.
+        for at, field in enumerate(fields):  # Check fields separately, or cronsim rejects February 30 as a bad day.
             CronSim("* " * at + field + " *" * (4 - at), now)
     except CronSimError as error:
         raise ScheduleError(f"invalid cron expression {timing.cron!r}: {str(error).lower()}") from None
@@ -122,7 +122,7 @@ def due_since(timing: Timing, first: datetime, now: datetime, max_count: int) ->
     def up_to_now(after: datetime) -> Iterator[datetime]:
         return takewhile(lambda due: due <= now, due_times(timing, after))
 
-    # The window grows backwards, so that the cost does not depend on the length of an outage.
+    # Search backward from now in a growing window, so that the cost does not depend on the length of an outage.
     start, window, latest = now, timedelta(minutes=1), deque[datetime]()
     while start > first and len(latest) < max_count:
         start, window = max(first, now - window), 2 * window
@@ -156,7 +156,7 @@ def _cron_times(cron: str, zone: tzinfo, after: datetime) -> Iterator[datetime]:
             wall += timedelta(minutes=1)
         for instant in instants[:1] if is_fixed else instants:
             heapq.heappush(found, instant)
-        # The second pass of a repeated hour stays in the heap until the first pass is over.
+        # Times in the second occurrence of a repeated hour stay in the heap until the first occurrence is over.
         while instants and found and found[0] <= instants[0]:
             if (due := heapq.heappop(found)) > after:
                 after = due

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 BODY_MAX: Final = 16 * 1024 * 1024
 """The maximum size of a message in bytes, equivalent to RabbitMQ's `max_message_size`."""
 UNLIMITED: Final = 2**31
-"""The prefetch count of a consumer that does not specify one."""
+"""The prefetch count to use when a consumer does not specify one."""
 DELIVERY_BATCH: Final = 100
 """The maximum number of deliveries to a `no_ack` consumer per event loop iteration."""
 READ_S: Final = 0.002
@@ -77,7 +77,7 @@ class ProtocolError(Exception):
 
 
 class ServerChannel:
-    """A channel of an AMQP client. Its methods raise `ProtocolError` for invalid requests."""
+    """The server-side state of one AMQP channel. Its methods raise `ProtocolError` for invalid requests."""
 
     def __init__(self, connection: ServerConnection, number: int) -> None:
         self._connection = connection
@@ -130,7 +130,7 @@ class ServerChannel:
         self._when_saved(terminate)
 
     def _close_by_client(self) -> None:
-        """Confirm the client's close. The channel number may be reused, so this channel must not send anything else."""
+        """Confirm the client's close request, then stop sending, because the channel number may be reused."""
         self._is_closed = True
         self.send(commands.Channel.CloseOk())
         self._connection.remove(self._number)

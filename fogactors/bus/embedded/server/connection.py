@@ -41,7 +41,7 @@ OPEN_S: Final = 10.0
 CLOSE_S: Final = 3.0
 """The timeout for a client to confirm that the connection is closed."""
 SILENT_TICKS: Final = 4
-"""The number of half heartbeat intervals without data from the client after which its connection is closed."""
+"""A connection is closed after this many ticks (half heartbeat intervals) without data from the client."""
 UNREAD_BYTES: Final = 1024 * 1024
 """Deliveries to a client pause while more than this many bytes are waiting for it to read."""
 
@@ -95,7 +95,7 @@ async def serve(
 
 
 class ServerConnection(asyncio.Protocol):
-    """The connection of one AMQP client.
+    """A connection from an AMQP client.
 
     All frames in an incoming chunk are handled in one pass, and the replies from one event loop iteration are sent in
     one write. Invalid input from a client can at worst close that client's connection.
@@ -229,7 +229,7 @@ class ServerConnection(asyncio.Protocol):
                 raise ProtocolError(503, f"COMMAND_INVALID - a client cannot send {method.name}")
 
     def _log_in(self, kind: int, number: int, payload: bytes) -> None:
-        if self._is_closing:  # Each connection gets one attempt.
+        if self._is_closing:  # Allow only one login attempt per connection.
             self._close()
             return
         if (kind, number, int.from_bytes(payload[:4])) != (METHOD, 0, commands.Connection.StartOk.index):
