@@ -1,4 +1,4 @@
-"""The cross-checks, as a table: one change to the defaults, and what is found."""
+"""Tests of the consistency checks between settings."""
 
 import json
 import subprocess
@@ -14,12 +14,12 @@ from tests.support.errors import Mentions
 
 
 def changed(**tables) -> Settings:
-    """The defaults with some keys changed: `changed(executor={"drain_s": 5.0})`."""
+    """Return the default settings with some keys changed, as in `changed(executor={"drain_s": 5.0})`."""
     base = Settings()
     return replace(base, **{table: replace(getattr(base, table), **keys) for table, keys in tables.items()})
 
 
-def test_defaults_are_fine():
+def test_defaults_pass_all_checks():
     assert check(Settings()) == []
 
 
@@ -36,7 +36,7 @@ def test_defaults_are_fine():
         ({"bus": {"max_body_bytes": 65_535}}, "warning", "store.result_inline_bytes", 65536),
     ],
 )
-def test_found(tables, level, key, says):
+def test_inconsistent_settings_are_reported(tables, level, key, says):
     finding = check(changed(**tables))[0]
     assert (finding.level, finding.key) == (level, key)
     assert finding.text == Mentions(says)
@@ -55,11 +55,11 @@ def test_found(tables, level, key, says):
         {"bus": {"max_body_bytes": 65_536}},
     ],
 )
-def test_the_limit_itself_is_fine(tables):
+def test_boundary_values_are_accepted(tables):
     assert check(changed(**tables)) == []
 
 
-def test_tiers_out_of_order_are_found():
+def test_misordered_tiers_are_reported():
     assert [each.key for each in check(replace(Settings(), tiers=Settings().tiers[::-1]))] == [
         "tiers.medium.cpu",
         "tiers.medium.memory_mb",
@@ -68,12 +68,12 @@ def test_tiers_out_of_order_are_found():
     ]
 
 
-def test_errors_come_first():
+def test_errors_are_listed_before_warnings():
     found = check(changed(store={"result_ttl_s": 1.0}, shutdown={"timeout_s": 1.0}, tasks={"modules": ("no.such",)}))
     assert [each.level for each in found] == ["error", "error", "warning"]
 
 
-def test_modules_that_cannot_be_imported(tmp_path, monkeypatch):
+def test_import_failures_are_reported(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     for name, code in {
         "check_fine": "",
@@ -92,7 +92,7 @@ def test_modules_that_cannot_be_imported(tmp_path, monkeypatch):
     assert check(changed(tasks={"modules": ("check_absent",)}))[0] == Finding("error", "tasks.modules", texts[3])
 
 
-def test_a_task_that_outlasts_what_the_broker_allows_is_found():
+def test_time_limit_above_consumer_timeout_is_reported():
     registry = Registry()
     task(name="fine", time_limit=1740, registry=registry)(lambda: None)
     task(name="slow", time_limit=7200, registry=registry)(lambda: None)
@@ -128,7 +128,7 @@ def fine(event: Event[int], db: Connection = use(database)): ...
 
 
 @pytest.mark.parametrize("arguments", [["--import", "jobs"], ["jobs:shop"]], ids=["module", "service"])
-def test_check_reports_everything_that_can_never_run(arguments, tmp_path):
+def test_check_reports_all_unrunnable_definitions(arguments, tmp_path):
     (tmp_path / "jobs.py").write_text(UNRUNNABLE)
     command = [sys.executable, "-m", "fogactors", "check", "--json", *arguments]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)

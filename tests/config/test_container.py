@@ -1,4 +1,4 @@
-"""The memory limit of containers, as the kernel shows it, and what of it tasks get."""
+"""Tests of reading a container's memory limit from the kernel and calculating the share for tasks."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ NO_LIMIT = "9223372036854771712\n"
         *("v1-container", "v1", "v1-without-a-limit", "not-linux"),
     ],
 )
-def test_the_smallest_limit_of_the_control_groups_is_found(tmp_path: Path, groups, files, limit_mb):
+def test_smallest_cgroup_limit_is_used(tmp_path: Path, groups, files, limit_mb):
     if groups is not None:
         (tmp_path / "proc/self").mkdir(parents=True)
         (tmp_path / "proc/self/cgroup").write_text(groups)
@@ -47,10 +47,10 @@ def test_the_smallest_limit_of_the_control_groups_is_found(tmp_path: Path, group
     ("asked_mb", "limit_mb", "tasks_mb"),
     [(0, None, 0), (800, None, 800), (0, 1024, 832), (800, 1024, 800), (1024, 1024, 832), (0, 128, 96)],
 )
-def test_tasks_share_what_the_executor_leaves_of_its_container(asked_mb, limit_mb, tasks_mb):
+def test_task_memory_excludes_executor_overhead(asked_mb, limit_mb, tasks_mb):
     assert task_memory_mb(asked_mb, limit_mb) == tasks_mb
 
 
-def test_an_executor_says_that_its_container_is_too_small_for_its_tier():
+def test_executor_warns_if_container_is_too_small():
     assert low_memory_warning("heavy", 1024, None) == low_memory_warning("heavy", 1024, 1216) == ""
     assert low_memory_warning("heavy", 1024, 1215) == Mentions(1216)

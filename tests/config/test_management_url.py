@@ -1,4 +1,4 @@
-"""Where the management API of the broker is."""
+"""Tests of how the URL of the broker's management API is chosen."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ from tests.support.errors import Mentions
         ("amqps://shop:x@[::1]:5671/?cafile=ca.pem", "https://shop:x@[::1]:15671?cafile=ca.pem"),
     ],
 )
-def test_by_default_it_is_beside_the_first_broker(url: str, expected: str):
+def test_management_url_defaults_to_first_broker_host(url: str, expected: str):
     settings = load(None, {"FOGACTORS_BUS__URL": url, "FOGACTORS_STORE__URL": "redis://r"}, default_ok=True)
     assert management_urls(settings)[0] == expected
 
 
-def test_the_setting_wins():
+def test_explicit_management_url_overrides_default():
     given = {"BUS__URL": "amqp://a", "BUS__MANAGEMENT_URL": "http://b:1", "STORE__URL": "redis://r"}
     settings = load(None, {f"FOGACTORS_{key}": value for key, value in given.items()}, default_ok=True)
     assert management_urls(settings)[0] == "http://b:1"
 
 
 @pytest.mark.asyncio
-async def test_the_api_of_another_broker_answers_when_the_first_is_down(monkeypatch):
+async def test_management_api_fails_over_to_next_broker(monkeypatch):
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}")

@@ -51,7 +51,7 @@ def test_old_names_follow_normal_precedence(text, env, source):
         ("coord = 1", {}, ["[coord]"]),
     ],
 )
-def test_errors_name_what_the_user_wrote(text, env, names):
+def test_errors_use_setting_names_as_written(text, env, names):
     message = error(text, env)
     assert [name for name in names if name not in message] == []
 
@@ -81,7 +81,7 @@ def test_stack_avoids_names_that_older_images_reject():
     assert [key for key in RENAMED.values() if sample.source(key) != "default" or env_name(key) in variables] == []
 
 
-def test_copy_of_old_sample_loads_with_one_warning(caplog):
+def test_old_sample_config_loads_with_one_warning(caplog):
     copy = Path(shutil.copy(Path(__file__).with_name("old_actors.toml"), Path.cwd()))
     for _ in range(2):
         assert load(copy, {}, default_ok=False) == Settings()

@@ -1,4 +1,4 @@
-"""Settings: what is read, in which order, and the one line that says what is wrong."""
+"""Tests of loading settings: sources, precedence and error messages."""
 
 import re
 import socket
@@ -41,11 +41,11 @@ def error(text: str = "", env: dict[str, str] | None = None) -> str:
 # -- the sample
 
 
-def test_sample_says_the_defaults():
+def test_sample_matches_defaults():
     assert load(SAMPLE, {}, default_ok=False) == read(UNCOMMENTED) == Settings()
 
 
-def test_sample_has_every_key_with_a_comment():
+def test_sample_documents_every_key():
     table, commented, keys = "", False, []
     for line in UNCOMMENTED.splitlines():
         if line.startswith("["):
@@ -57,36 +57,46 @@ def test_sample_has_every_key_with_a_comment():
     assert keys == [key for key, _ in Settings().items()]
 
 
-def test_sample_names_each_default_rightly():
-    """The default in a comment is the value below it."""
+def test_sample_comments_state_correct_defaults():
+    """The default stated in each comment must equal the value below it."""
     pairs = re.findall(r"Default: (.*?)(?: \(\d+ .iB\))?\.\n\w+ = (.*)\n", UNCOMMENTED)
     assert len(pairs) == len(list(Settings().items()))
     for said, written in pairs:
         assert tomllib.loads(f"x = {said}") == tomllib.loads(f"x = {written}"), said
 
 
+def test_example_variables_in_the_sample_header_are_accepted():
+    header = SAMPLE.read_text().split("\n[", 1)[0]
+    examples = re.findall(r"(FOGACTORS_\w+)=(\S+)", header)
+    assert examples
+    Path("secret").write_text("a-sufficiently-long-secret\n")
+    for name, value in examples:
+        settings = load(SAMPLE, {name: "secret" if name.endswith("_FILE") else value}, default_ok=False)
+        assert settings != Settings(), f"{name} has no effect"
+
+
 # -- where values come from
 
 
-def test_defaults_without_a_file():
+def test_defaults_are_used_without_file():
     settings = load(None, {}, default_ok=True)
     assert settings == Settings()
     assert settings.tiers == DEFAULT_TIERS
     assert set(settings.provenance.values()) == {"default"}
 
 
-def test_no_file_where_one_is_needed():
+def test_missing_required_file_is_rejected():
     with raises(ConfigError, source="actors.toml"):
         load(None, {}, default_ok=False)
 
 
 @pytest.mark.parametrize("default_ok", [True, False])
-def test_named_file_must_exist(default_ok):
+def test_explicitly_specified_file_must_exist(default_ok):
     with raises(ConfigError, source="other.toml"):
         load(Path("other.toml"), {}, default_ok=default_ok)
 
 
-def test_environment_wins_over_the_file_and_the_file_over_defaults():
+def test_environment_overrides_file_and_file_overrides_defaults():
     settings = read("[executor]\ndrain_s = 5\nlook_ahead = 3", {"FOGACTORS_EXECUTOR__DRAIN_S": "7.5"})
     assert (settings.executor.drain_s, settings.executor.look_ahead, settings.executor.watchdog_s) == (7.5, 3, 10)
     assert settings.source("executor.drain_s") == "FOGACTORS_EXECUTOR__DRAIN_S"
@@ -106,12 +116,12 @@ def test_environment_wins_over_the_file_and_the_file_over_defaults():
         ("FOGACTORS_TASKS__MODULES", "", ()),
     ],
 )
-def test_environment_by_type(variable, text, value):
+def test_environment_values_are_parsed_by_type(variable, text, value):
     settings = load(None, {variable: text}, default_ok=True)
     assert value in [each for key, each in settings.items() if env_name(key) == variable]
 
 
-def test_secret_file():
+def test_value_is_read_from_secret_file():
     Path("secret").write_bytes(b"memory://a:b@c\r\n")
     settings = read(env={"FOGACTORS_BUS__URL_FILE": "secret"})
     assert settings.bus.url == "memory://a:b@c"
@@ -123,18 +133,18 @@ def test_other_variables_are_ignored():
     assert load(None, env, default_ok=True) == Settings()
 
 
-def test_tiers_of_the_file_replace_the_defaults():
+def test_configured_tiers_replace_defaults():
     settings = read(f"[tiers.small]\n{TIER}[tiers.very_big]\n{TIER}", {"FOGACTORS_TIERS__VERY_BIG__SLOTS": "9"})
     assert [(tier.name, tier.slots) for tier in settings.tiers] == [("small", 1), ("very_big", 9)]
 
 
-def test_environment_completes_a_tier():
+def test_environment_can_supply_missing_tier_settings():
     assert (
         read("[tiers.light]\ncpu = 1\nslots = 1", {"FOGACTORS_TIERS__LIGHT__MEMORY_MB": "64"}).tiers[0].memory_mb == 64
     )
 
 
-def test_node_name_defaults_to_one_word_of_the_host_name(monkeypatch):
+def test_node_name_defaults_to_short_hostname(monkeypatch):
     monkeypatch.setattr(socket, "gethostname", lambda: "fog1.example.org")
     assert Settings().node.name == "fog1"
 
@@ -147,12 +157,12 @@ def test_settings_are_frozen():
         settings.provenance["executor.drain_s"] = "me"
 
 
-def test_byte_order_mark_is_no_error():
+def test_byte_order_mark_is_accepted():
     Path("actors.toml").write_bytes(b"\xef\xbb\xbf[log]\r\nlevel = 'debug'\r\n")
     assert load(None, {}, default_ok=True).log.level == "debug"
 
 
-# -- what is refused
+# -- invalid settings
 
 
 @pytest.mark.parametrize(
@@ -218,7 +228,7 @@ def test_byte_order_mark_is_no_error():
         ),
     ],
 )
-def test_refused_in_the_file(text, message):
+def test_invalid_file_settings_are_rejected(text, message):
     assert error(text) == Mentions("actors.toml", message)
 
 
@@ -231,14 +241,14 @@ def test_refused_in_the_file(text, message):
         (b"[log]\nlevel = '\xff'", "line 2: not UTF-8"),
     ],
 )
-def test_malformed_file_names_the_line(content, message):
+def test_malformed_file_error_includes_line_number(content, message):
     Path("actors.toml").write_bytes(content)
     with pytest.raises(ConfigError) as caught:
         load(None, {}, default_ok=True)
     assert str(caught.value) == Mentions("actors.toml", message)
 
 
-def test_unreadable_file():
+def test_unreadable_file_is_reported():
     with raises(ConfigError, "Is a directory"):
         load(Path("/"), {}, default_ok=True)
 
@@ -266,7 +276,7 @@ def test_unreadable_file():
         ),
     ],
 )
-def test_refused_in_the_environment(env, message):
+def test_invalid_environment_settings_are_rejected(env, message):
     assert error("", {f"FOGACTORS_{name}": value for name, value in env.items()}) == Mentions(message)
 
 
@@ -279,7 +289,7 @@ def test_refused_in_the_environment(env, message):
         ("", {"FOGACTORS_LOG__LEVL": "info"}, "", "FOGACTORS_LOG__LEVL"),
     ],
 )
-def test_error_has_key_and_source(text, env, key, source):
+def test_error_includes_key_and_source(text, env, key, source):
     with raises(ConfigError, key=key, source=source):
         read(text, env)
 
@@ -290,7 +300,7 @@ URL = {"FOGACTORS_URL": "amqp://up:s3cret@127.0.0.1:4711"}
 
 
 @pytest.mark.parametrize("text", ["", SAMPLE.read_text()])
-def test_one_variable_names_broker_and_store_where_nothing_else_does(text):
+def test_shared_url_is_default_for_broker_and_store(text):
     settings = read(text, URL)
     assert {settings.bus.url, settings.store.url} == set(URL.values())
     assert {settings.source("bus.url"), settings.source("store.url")} == set(URL)
@@ -303,17 +313,17 @@ def test_one_variable_names_broker_and_store_where_nothing_else_does(text):
         ('[bus]\nurl = "amqp://u:p@r"\n[store]\nurl = "redis://u:p@s"', {}),
     ],
 )
-def test_settings_that_name_broker_or_store_win_over_it(text, env):
+def test_broker_and_store_urls_override_shared_url(text, env):
     settings = read(text, URL | env)
     assert (settings.bus.url, settings.store.url) == ("amqp://u:p@r", "redis://u:p@s")
 
 
-def test_it_leaves_a_program_alone_that_chose_the_broker_inside():
+def test_shared_url_is_ignored_with_embedded_broker():
     settings = read("", URL | {"FOGACTORS_BUS__URL": "memory://shop"})
     assert (settings.bus.url, settings.store.url) == ("memory://shop", "memory://")
 
 
-def test_it_can_name_a_rabbitmq_beside_a_redis():
+def test_shared_url_combines_with_separate_store_url():
     settings = read("", {"FOGACTORS_URL": "amqp://u:p@r", "FOGACTORS_STORE__URL": "redis://u:p@s"})
     assert (settings.bus.url, settings.store.url) == ("amqp://u:p@r", "redis://u:p@s")
 
@@ -336,10 +346,10 @@ def test_it_can_name_a_rabbitmq_beside_a_redis():
         (1.5, "1.5"),
     ],
 )
-def test_masked(value, text):
+def test_passwords_are_masked(value, text):
     assert masked(value) == text
 
 
-def test_no_password_in_a_message():
+def test_errors_do_not_contain_passwords():
     assert "s3cret" not in error("[executor]\ndrain_s = 'amqp://u:s3cret@h'")
     assert "s3cret" not in error("[store]\nurl = 'u:s3cret@h'")

@@ -1,4 +1,4 @@
-"""`[dlq]` and a table within it for each reason."""
+"""Tests of `[dlq]` and its nested table for each dead letter reason."""
 
 from dataclasses import fields, is_dataclass
 from typing import get_args
@@ -27,12 +27,12 @@ def read(folder, text, env=None):
     return load(None, env or {}, default_ok=False)
 
 
-def test_every_reason_has_a_table():
+def test_every_dead_letter_reason_has_config_table():
     tables = [each.name for each in fields(DlqConfig) if is_dataclass(getattr(DlqConfig(), each.name))]
     assert tables == list(get_args(Reason))
 
 
-def test_a_table_within_a_table_is_read_and_keeps_its_other_defaults(folder):
+def test_nested_table_overrides_only_specified_keys(folder):
     text = "[dlq]\nretention_s = 86_400\n[dlq.failed]\nreplay_after_s = 60\n[dlq.expired]\nretention_s = 3600\n"
     settings = read(folder, text, {"FOGACTORS_DLQ__FAILED__MAX_REPLAYS": "3"})
     assert settings.dlq == DlqConfig(
@@ -64,20 +64,20 @@ def test_a_table_within_a_table_is_read_and_keeps_its_other_defaults(folder):
         ),
     ],
 )
-def test_refused(folder, text, message):
+def test_invalid_dlq_settings_are_rejected(folder, text, message):
     with pytest.raises(ConfigError) as raised:
         read(folder, text)
     assert str(raised.value) == Mentions("actors.toml", message)
 
 
-def test_an_unknown_reason_in_the_environment():
+def test_unknown_reason_in_environment_is_rejected():
     with pytest.raises(ConfigError) as raised:
         load(None, {"FOGACTORS_DLQ__FAILD__MAX_REPLAYS": "1"}, default_ok=True)
     assert str(raised.value) == Mentions("unknown", "setting", "FOGACTORS_DLQ__FAILED__MAX_REPLAYS")
 
 
 @pytest.mark.asyncio
-async def test_the_reaper_and_the_stream_go_by_it():
+async def test_reaper_and_stream_use_dlq_settings():
     settings = Settings(dlq=DlqConfig(retention_s=60, failed=DlqPolicy(replay_after_s=1.0, max_replays=2)))
     assert [each.policy.max_age_s for each in topology_of(settings).queues if each.name == DLQ_STREAM] == [60]
     async with connect(settings, "test") as clients:

@@ -1,4 +1,4 @@
-"""`[tls]`: one switch, and every URL is one over TLS."""
+"""Tests of `[tls]`, which switches every URL to TLS with one setting."""
 
 from pathlib import Path
 
@@ -31,9 +31,9 @@ BOTH = TlsSettings(enabled=True, ca_file="/run/my ca.pem", cert_file="/run/c.pem
         (BOTH, "amqp://a/v", "amqps://a/v?cafile=/run/my%20ca.pem&certfile=/run/c.pem&keyfile=/run/k.pem"),
     ],
 )
-def test_urls(tls, plain, secure):
+def test_urls_are_converted_to_tls(tls, plain, secure):
     assert with_tls(plain, tls) == secure
-    assert with_tls(secure, tls) == secure  # a child is given the URL of its parent, and the switch as well
+    assert with_tls(secure, tls) == secure  # A child process inherits both the converted URL and the setting.
 
 
 @pytest.fixture
@@ -46,7 +46,7 @@ REMOTE = {"FOGACTORS_BUS__URL": "amqp://a/v", "FOGACTORS_STORE__URL": "redis://r
 
 
 @pytest.mark.usefixtures("here")
-def test_the_switch_and_the_login_go_into_the_same_urls():
+def test_urls_combine_tls_options_and_credentials():
     Path("ca.pem").touch()
     env = {"TLS__CA_FILE": "ca.pem", "NODE__USER": "worker1", "USERS__WORKER1__PASSWORD": "a/b"}
     settings = load(None, REMOTE | {f"FOGACTORS_{key}": value for key, value in env.items()}, default_ok=True)
@@ -63,7 +63,7 @@ def test_the_switch_and_the_login_go_into_the_same_urls():
         ({"KEY_FILE": "c.pem"}, "[tls] cert_file"),
     ],
 )
-def test_what_is_wrong_is_one_line(env, said):
+def test_invalid_tls_settings_are_rejected(env, said):
     Path("c.pem").touch()
     with pytest.raises(ConfigError) as caught:
         load(None, REMOTE | {f"FOGACTORS_TLS__{key}": value for key, value in env.items()}, default_ok=True)

@@ -1,4 +1,4 @@
-"""`[exchanges]`, `[queues]` and `[policies]`: what becomes of them, and what is refused."""
+"""Tests of how `[exchanges]`, `[queues]` and `[policies]` are validated and converted to a topology."""
 
 import re
 import tomllib
@@ -42,7 +42,7 @@ def queue_in(topology: Topology, name: str) -> Queue:
 
 
 def own(text: str, **env: str) -> Topology:
-    """What is declared, without the system's."""
+    """Return the configured topology, excluding the built-in objects."""
     system, whole = fog_topology(), topology_of(read(text, **env))
     return Topology(
         tuple(each for each in whole.exchanges if each not in system.exchanges),
@@ -72,7 +72,7 @@ def commented_sample() -> str:
     return "\n".join(line.removeprefix("#").removeprefix(" ") for line in lines)
 
 
-def test_the_sample_has_every_key_with_its_default():
+def test_sample_documents_every_key_and_default():
     text = commented_sample()
     read(text)
     tables = tomllib.loads(text)
@@ -87,10 +87,10 @@ def test_the_sample_has_every_key_with_its_default():
     assert {key: tuple(value) if isinstance(value, list) else value for key, value in said.items()} == defaults
 
 
-# -- what becomes of them
+# -- valid settings
 
 
-def test_users_of_a_queue_of_tasks():
+def test_task_queue_permissions_cover_all_priorities():
     settings = read(
         '[exchanges.t]\ntype = "direct"\npublishers = ["brain"]\n'
         '[queues.q]\npriority = "bands"\nbindings = ["t q"]\nreaders = ["worker"]\n'
@@ -109,7 +109,7 @@ def test_nothing_is_declared_by_default():
     assert topology_of(Settings()) == fog_topology()
 
 
-def test_names_with_dots_bindings_and_limits():
+def test_dotted_names_bindings_and_limits_are_declared():
     found = own(
         SHOP
         + '[queues."shop.orders"]\nmax_length = 5\nmessage_ttl_s = 0.25\n'
@@ -159,11 +159,11 @@ def test_names_with_dots_bindings_and_limits():
         ),
     ],
 )
-def test_the_policy_of_a_queue(text, policy):
+def test_queue_settings_map_to_policy(text, policy):
     assert queue(text) == Queue("q", policy=policy)
 
 
-def test_a_queue_in_which_messages_wait_sends_them_to_another():
+def test_retry_queue_dead_letters_to_its_target():
     found = own(f'{SHOP}[queues.work]\n[queues."retry.work"]\nmessage_ttl_s = 300\nretry_to = "work"\n')
     assert queue_in(found, "retry.work").policy == Policy(
         overflow="reject-publish",
@@ -174,7 +174,7 @@ def test_a_queue_in_which_messages_wait_sends_them_to_another():
     )
 
 
-def test_a_queue_of_tasks_is_one_for_each_band():
+def test_task_queue_declares_one_queue_per_priority():
     text = f'{SHOP}[queues."research.tasks"]\nmax_length = 7\n'
     bound = 'bindings = ["shop.tasks research.tasks"]\n'
     found = own(f'{text}priority = "bands"\n{bound}')
@@ -187,11 +187,11 @@ def test_a_queue_of_tasks_is_one_for_each_band():
     assert (unlimited.max_length, unlimited.overflow) == (None, "reject-publish")
 
 
-def test_a_stream():
+def test_stream_is_declared_with_max_age():
     assert queue('type = "stream"\nmax_age_s = 60') == Queue("q", "stream", Policy(max_age_s=60))
 
 
-def test_a_policy_for_names_that_begin_alike_and_what_a_queue_takes_from_it():
+def test_queues_inherit_prefix_policy():
     found = own(
         '[policies."events.audit."]\nmax_length = 9\n[policies."audit."]\nmessage_ttl_s = 3\nmax_length = 2\n'
         '[queues."audit.all"]\nmax_length = 4\n[queues."audit.stream"]\ntype = "stream"\n[queues.other]\n'
@@ -202,7 +202,7 @@ def test_a_policy_for_names_that_begin_alike_and_what_a_queue_takes_from_it():
     assert queue_in(found, "audit.stream").policy == queue_in(found, "other").policy == Policy()
 
 
-def test_definitions_have_them_and_narrow_policies_take_precedence():
+def test_definitions_include_custom_topology_and_prefer_narrow_policies():
     text = SHOP + '[queues.q]\nbindings = ["all"]\n[policies."events.audit."]\nmax_length = 9\n'
     made = definitions(topology_of(read(text)), "/shop")
     assert {"q", "tasks.normal"} <= {each["name"] for each in made["queues"]}
@@ -213,7 +213,7 @@ def test_definitions_have_them_and_narrow_policies_take_precedence():
     assert (narrow["pattern"], narrow["definition"]["max-length"]) == (r"^events\.audit\.", 9)
 
 
-def test_a_variable_changes_a_limit():
+def test_environment_overrides_queue_limit():
     text, name = '[queues."shop.orders"]\nmax_length = 5\n', "FOGACTORS_QUEUES__SHOP_ORDERS__MAX_LENGTH"
     settings = read(text, QUEUES__SHOP_ORDERS__MAX_LENGTH="7")
     assert queue_in(topology_of(settings), "shop.orders").policy.max_length == 7
@@ -223,7 +223,7 @@ def test_a_variable_changes_a_limit():
     assert message == Mentions(name, '[queues."shop.orders"] max_length', 0, '"-1"')
 
 
-def test_users_may_use_what_lets_them():
+def test_publishers_subscribers_and_readers_get_permissions():
     settings = read(
         '[exchanges."shop.events"]\ntype = "topic"\npublishers = ["shop"]\nsubscribers = ["audit"]\n'
         '[queues."audit.events"]\nreaders = ["audit"]\n'
@@ -240,7 +240,7 @@ def test_users_may_use_what_lets_them():
     assert not re.fullmatch(audit.configure, "audit.events")
 
 
-# -- what is refused
+# -- invalid settings
 
 Q = f"{SHOP}[queues.q]\n"
 
@@ -382,15 +382,15 @@ Q = f"{SHOP}[queues.q]\n"
         ),
     ],
 )
-def test_refused(text, message):
+def test_invalid_topology_is_rejected(text, message):
     assert error(text) == Mentions(message)
 
 
-def test_the_systems_own_exchange_may_be_named_as_it_is():
+def test_builtin_exchange_can_be_redeclared_with_same_type():
     assert own('[exchanges.dlx]\ntype = "topic"\n') == Topology()
 
 
-def test_retries_that_a_consumer_asks_for_may_come_back():
+def test_retry_cycle_without_delivery_limit_is_allowed():
     own(
         f"{Q}bindings = ['shop.events #']\ndead_letter_exchange = 'dlx'\n"
         "[queues.'retry.q']\nbindings = ['dlx #']\nmessage_ttl_s = 5\nretry_to = 'q'"

@@ -1,4 +1,4 @@
-"""`[users]` and `[node] user`: who logs in, and as whom this process does."""
+"""Tests of `[users]`, which defines the accounts, and `[node] user`, which selects the account of this process."""
 
 from pathlib import Path
 
@@ -31,7 +31,7 @@ def error(text: str = "", **env: str) -> str:
     return message
 
 
-def test_a_password_comes_from_a_secret_file():
+def test_password_is_read_from_secret_file():
     Path("secret").write_text("open sesame\n")
     settings = read(USERS__WORKER1__PASSWORD_FILE="secret")
     found = {user.name: user for user in users_of(settings)}
@@ -40,26 +40,26 @@ def test_a_password_comes_from_a_secret_file():
     assert {user.name for user in found.values() if user.password} == {"worker1"}
 
 
-def test_a_login_is_what_the_servers_call_it():
+def test_login_overrides_user_name():
     settings = read(USERS__WORKER1__LOGIN="fog-worker", USERS__WORKER1__PASSWORD="x")
     assert "fog-worker" in {user.name for user in users_of(settings)}
 
 
-def test_a_file_that_names_users_names_all_and_leaves_out_what_has_a_default():
+def test_configured_users_replace_defaults_and_require_only_roles():
     settings = read('[users.me]\nroles = ["admin"]\n')
     [me] = settings.users
     assert (me.name, me.roles, me.tiers, me.login, me.password) == ("me", ("admin",), (), "", "")
     assert error("[users.me]\n") == Mentions("actors.toml", "[users.me] roles")
 
 
-def test_the_user_of_the_node_goes_into_urls_that_name_nobody():
+def test_node_credentials_are_added_to_urls():
     settings = read(REMOTE, NODE__USER="worker2", USERS__WORKER2__PASSWORD="p@ss/word")
     assert settings.bus.url == "amqp://worker2:p%40ss%2Fword@a,b:5673/%2Ffog"
     assert settings.bus.management_url == "http://worker2:p%40ss%2Fword@a:15672"
     assert settings.store.url == "redis://worker2:p%40ss%2Fword@r:6379/0"
 
 
-def test_a_url_that_names_somebody_keeps_it_and_so_does_one_that_needs_nobody():
+def test_urls_with_credentials_and_memory_urls_are_unchanged():
     text = REMOTE.replace("amqp://", "amqp://other:x@")
     settings = read(text, NODE__USER="worker2", USERS__WORKER2__PASSWORD="p")
     assert settings.bus.url == "amqp://other:x@a,b:5673/%2Ffog"
@@ -91,10 +91,10 @@ def test_a_url_that_names_somebody_keeps_it_and_so_does_one_that_needs_nobody():
         ("[users.a]\nroles = ['admin']\npassword = 17\n", {}, "[users.a] password: expected text"),
     ],
 )
-def test_what_is_wrong_is_one_line(text, env, said):
+def test_invalid_user_settings_are_rejected(text, env, said):
     assert error(text, **env) == Mentions(said)
     assert "17" not in error(text, **env)
 
 
-def test_tiers_of_ones_own_need_no_change_of_the_users_that_have_no_password():
+def test_custom_tiers_do_not_invalidate_users_without_passwords():
     assert read("[tiers.tiny]\ncpu = 1\nmemory_mb = 64\nslots = 1\n").users == DEFAULT_USERS
