@@ -1,18 +1,21 @@
-"""What a message costs on a real RabbitMQ: our bus and our executor beside plain aio-pika, on quorum queues.
+"""Compare the per-message cost of the fogactors bus and executor with plain aio-pika, on RabbitMQ quorum queues.
 
-Run it, in less than two minutes:
+The benchmark takes less than two minutes:
 
     .venv/bin/python -m tests.services run -- .venv/bin/python bench/bus.py [--json] [--rounds 4] [--messages 6000]
 
-or with `FOGACTORS_TEST_AMQP_URL` and `FOGACTORS_TEST_REDIS_URL` set. The rivals take turns within one run and the
-figures are medians of the rounds, because a shared machine's speed drifts by more than they differ. CPU time is this
-process's own: on a small machine the broker's share decides the rate, and only the CPU time says what the client costs.
+To use existing servers, set `FOGACTORS_TEST_AMQP_URL` and `FOGACTORS_TEST_REDIS_URL` and run the script directly.
 
-* publish: persistent, mandatory, confirmed one by one; so many at a time.
-* submit: the same by a `Submitter`, which makes the whole message of a task.
-* drain: the queue is full at the start; the same prefetch, each message acked when it is done. The executor does all
-  that a task needs: it chooses, runs an `async` function, records the result and the history, acks. With the feed it
-  also sends the result to `results.topic`; `in threads` runs a plain function.
+The implementations alternate within a run, and the results are medians over all rounds, because the speed of a shared
+machine varies more than the implementations do. CPU time covers only this process. On a small machine the broker limits
+the throughput, so only CPU time shows the cost of the client.
+
+* publish: Publish persistent, mandatory messages with individual confirms, at the given concurrency.
+* submit: Publish in the same way through a `Submitter`, which also builds the complete task message.
+* drain: Consume a full queue with the same prefetch, and acknowledge each message after processing it. The executor
+  does all the work for a task: it selects the task, runs an `async` function, records the result and the history, and
+  acknowledges the message. With the feed enabled, it also publishes the result to `results.topic`. The `in threads`
+  variant runs a synchronous function.
 """
 
 from __future__ import annotations
@@ -61,9 +64,9 @@ LEAST = {
     ("drain", "executor, memory store"): 1.9,
     ("drain", "executor, Redis"): 1.5,
 }
-"""For `--check`: how many times our CPU time must fit into that of plain aio-pika, about two thirds of what it does."""
+"""The minimum ratio of aio-pika's CPU time to ours for `--check`. Each is about two thirds of the measured ratio."""
 
-# Queues of our own on the system's exchanges: a broker that is in use keeps what is in its own queues.
+# Bind dedicated queues to the system's exchanges, so that the benchmark does not disturb queues that are in use.
 TIER = f"bench-{secrets.token_hex(3)}"
 NOOP = f"{TIER}.noop"
 PLAIN_NOOP = f"{TIER}.plain_noop"
@@ -162,7 +165,8 @@ async def drain_round(rivals: Rivals, who: str, count: int) -> Figure:
     else:
         figure = await drain_executor(rivals.bus, rivals.stores[who], count, feed=who == FED)
         assert await rivals.bus.purge(FEED) == (count if who == FED else 0)
-    # Not 0: on a busy machine the last acks before a channel closes were seen to be lost, with plain aio-pika too.
+    # Allow a few leftover messages. On a busy machine, the last acks before a channel closes can be lost, even with
+    # plain aio-pika.
     back = await rivals.bus.purge(QUEUE)
     assert back < PREFETCH, f"{who}: {back} of {count} were not acked"
     return figure
@@ -246,7 +250,7 @@ async def drain_executor(bus: AmqpBus, store: Store, count: int, *, feed: bool, 
         return await measure(work, count)
 
 
-# -- the run
+# -- running the benchmark
 
 
 async def bench(amqp_url: str, redis_url: str, rounds: int, count: int) -> dict[str, dict[str, Any]]:
@@ -267,7 +271,11 @@ async def bench(amqp_url: str, redis_url: str, rounds: int, count: int) -> dict[
 
 
 def report(figures: dict[tuple[str, str], list[Figure]]) -> dict[str, dict[str, Any]]:
-    """Medians; `ratio` of rates and `cpu_ratio` of CPU times to plain aio-pika in the same round: above 1 is better."""
+    """Return the median results.
+
+    `ratio` compares throughput, and `cpu_ratio` compares CPU time, with plain aio-pika in the same round. For both, a
+    value above 1 is better than aio-pika.
+    """
     rows: dict[str, dict[str, Any]] = {}
     for (what, who), each in figures.items():
         pairs = list(zip(each, figures[what, PLAIN], strict=True))
@@ -310,7 +318,7 @@ def main() -> int:
     if not amqp_url or not redis_url:
         print("no broker or no Redis: python -m tests.services run -- python bench/bus.py", file=sys.stderr)
         return 0
-    gc.set_threshold(GC_AFTER)  # as in `fogactors worker`
+    gc.set_threshold(GC_AFTER)  # Use the same threshold as `fogactors worker`.
     rows = anyio.run(bench, amqp_url, redis_url, options.rounds, options.messages, backend_options={"use_uvloop": True})
     slow = [
         f"{what}, {who}: {rows[what][who]['cpu_ratio']} times less CPU than {PLAIN}, and it must be {least} times"

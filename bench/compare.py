@@ -1,11 +1,13 @@
-"""What a task costs a worker of fogactors, and one of Celery, Dramatiq, Taskiq, FastStream and Repid.
+"""Compare the per-task cost of a fogactors worker with Celery, Dramatiq, Taskiq, FastStream and Repid.
 
     make bench [ARGS="--rounds 5 --write"]
 
-Each worker runs as its own documentation advises (`bench/rivals/`), against the same RabbitMQ and Redis, and finds its
-queue full of tasks that do nothing. What can record results does. They take turns, and the figures are medians: a
-shared machine's speed drifts by more than some of them differ. Measured is from the time when a third of the tasks is
-done until all are: `rate` in tasks a second, `CPU` as the time of all of a worker's processes for one task.
+Each worker is configured as its documentation recommends (see `bench/rivals/`), uses the same RabbitMQ and Redis, and
+starts with a queue full of no-op tasks. Libraries that can record results do so. The workers run in turn, and the
+results are medians, because the speed of a shared machine varies more than some of the libraries do.
+
+Measurement starts once a third of the tasks have finished, and stops when all have. `rate` is in tasks per second, and
+`CPU` is the CPU time per task, summed over all of the worker's processes.
 """
 
 from __future__ import annotations
@@ -42,7 +44,11 @@ DEADLINE_S = 120.0
 
 @dataclass(frozen=True)
 class Rival:
-    """`command`: starts its worker, after its Python. `tasks`: how many it gets, so that each takes some seconds."""
+    """A library to benchmark.
+
+    `command` contains the Python arguments that start its worker. `tasks` is the number of tasks to submit, chosen so
+    that a run takes a few seconds.
+    """
 
     package: str
     module: str
@@ -61,7 +67,7 @@ class Rival:
 
 
 MANY = ("--concurrency", "100")
-"""What our guide advises for short async tasks; Taskiq runs as many by default."""
+"""The concurrency that the fogactors guide recommends for short async tasks. It is also Taskiq's default."""
 
 RIVALS = (
     Rival(
@@ -100,7 +106,7 @@ def worker(rival: Rival, environment: dict[str, str]) -> Iterator[psutil.Process
 
 
 def cpu_s(worker: psutil.Process) -> float:
-    """Return the CPU time of a worker with all of its processes."""
+    """Return the total CPU time of a worker and its child processes."""
     times = [each.cpu_times() for each in (worker, *worker.children(recursive=True))]
     return sum(each.user + each.system for each in times)
 
@@ -140,7 +146,7 @@ async def compare(rivals: list[Rival], rounds: int) -> dict[str, list[Figure]]:
     bus = AmqpBus(os.environ["FOGACTORS_TEST_AMQP_URL"], name="bench")
     await bus.open()
     await bus.declare(fog_topology())
-    await bus.declare(Topology(queues=(Queue("bench-repid"),)))  # AMQP 1.0 cannot make one
+    await bus.declare(Topology(queues=(Queue("bench-repid"),)))  # Repid's AMQP 1.0 client cannot declare a queue.
     figures: dict[str, list[Figure]] = {rival.package: [] for rival in rivals}
     try:
         for number in range(rounds):
@@ -160,7 +166,7 @@ async def compare(rivals: list[Rival], rounds: int) -> dict[str, list[Figure]]:
 
 
 def versions() -> dict[str, str]:
-    """Return the version of each package, ours included."""
+    """Return the version of each package, including fogactors."""
     ask = "import sys; from importlib.metadata import version; print(*map(version, sys.argv[1:]))"
     theirs = [rival.package for rival in RIVALS if not rival.is_ours]
     said = subprocess.run([THEIR_PYTHON, "-c", ask, *theirs], capture_output=True, text=True, check=True).stdout
@@ -182,7 +188,7 @@ def table(figures: dict[str, list[Figure]]) -> str:
 
 
 def picture(figures: dict[str, list[Figure]]) -> str:
-    """Draw the rates as bars."""
+    """Draw a bar chart of the throughput."""
     rates = {who: statistics.median(each.per_s for each in found) for who, found in figures.items() if found}
     most, height = max(rates.values()), 28
     rows: list[str] = []

@@ -1,4 +1,4 @@
-"""Measure the console after 100,000 tasks, of which 10,000 are dead letters: first paint in Chromium, and memory.
+"""Measure the console's first paint in Chromium and its memory usage, after 100,000 tasks, of which 10,000 fail.
 
 .venv/bin/python -m tests.services run -- .venv/bin/python bench/console.py
 """
@@ -24,7 +24,7 @@ PAINT = "performance.getEntriesByName('first-contentful-paint')[0]?.startTime"
 
 
 async def run_tasks(fog: Fog) -> str:
-    """Run the tasks, and return the id of one that failed."""
+    """Run the tasks, and return the ID of one that failed."""
     await fog.role("dlq-reaper")
     await start_worker(fog, "--concurrency", "200", "--tier", "light")
     async with shopping(fog.services) as submitter, connected(fog.services) as bus:
@@ -55,7 +55,7 @@ async def main(fog: Fog) -> None:
         await visitor.sees("/", "10,000 dead letters")
     lists = ("/tasks", "/tasks?q=order%3Dorder-7", "/tasks?sort=longest", "/letters", "/letters?q=order-70")
     async with browsing(url) as page:
-        await page.goto(f"/?token={TOKEN}")  # the start of Chromium does not count
+        await page.goto(f"/?token={TOKEN}")  # Exclude Chromium's startup time from the measurement.
         for path in (
             "/",
             *lists,

@@ -1,9 +1,10 @@
-"""How fast actors are in one process: tell and ask beside asyncio.Queue, and how long a restart takes.
+"""Compare in-process `tell` and `ask` with `asyncio.Queue`, and measure how long an actor takes to restart.
 
-Run it: `.venv/bin/python bench/core.py [--json] [--rounds 7]`, less than 30 s. The rivals take turns within one run,
-because a shared machine's speed drifts by more than they differ; the figures are medians of the rounds. Both consumers
-get the same: one message at a time, and the loop goes on as soon as there is another. CPU time is the process's own, so
-that a busy neighbour does not count.
+Run `.venv/bin/python bench/core.py [--json] [--rounds 7]`, which takes less than 30 seconds.
+
+The implementations alternate within a run, and the results are medians over all rounds, because the speed of a shared
+machine varies more than the implementations do. Both consumers process one message at a time and continue as soon as
+the next is available. CPU time covers only this process, so other load on the machine does not count.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ CAPACITY = 1000
 
 
 class Counting(Actor[int]):
-    """Counts, sets an event at the last message, answers asks, and crashes on None."""
+    """An actor that counts messages, sets an event after the last one, replies to asks, and crashes on `None`."""
 
     def __init__(self) -> None:
         self.seen = 0
@@ -46,7 +47,7 @@ class Counting(Actor[int]):
 
 
 async def measure(work: Callable[[], Awaitable[None]], count: int) -> tuple[float, float]:
-    """Messages per second by the wall, and CPU microseconds per message."""
+    """Return the messages per second of wall-clock time, and the CPU time per message in microseconds."""
     gc.collect()
     wall, cpu = time.perf_counter(), time.process_time()
     await work()
@@ -135,7 +136,7 @@ async def ask_round(system: ActorSystem) -> tuple[float, float]:
 
 
 async def restart_round(system: ActorSystem) -> list[float]:
-    """Milliseconds from the message that makes it crash to the next incarnation being up, one after another."""
+    """Crash an actor repeatedly, and return the time from each fatal message to the restart, in milliseconds."""
     started = asyncio.Event()
     unsubscribe = system.events.subscribe(
         lambda event: started.set() if isinstance(event, ActorStarted) and event.incarnation > 1 else None

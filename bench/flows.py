@@ -1,11 +1,11 @@
-"""What a large `gather` costs: tasks that do nothing, into one that counts their results. One worker, as a process.
+"""Measure a large `gather` of no-op tasks, followed by a task that counts their results, on one worker process.
 
     .venv/bin/python bench/flows.py [10000 100000]                                           # on `fogactors up`
     .venv/bin/python -m tests.services run -- .venv/bin/python bench/flows.py [10000 100000]   # on RabbitMQ and Redis
 
-* submit, result: seconds from the start until `submit` returns, and until the result is there.
-* CPU: seconds of the submitter and the worker together, which depend less on what else the machine does.
-* submitter, worker, store: the most memory that each has used so far, in MiB. The store is Redis or `fogactors up`.
+* submit, result: The seconds from the start until `submit` returns, and until the result is available.
+* CPU: The combined CPU seconds of the submitter and the worker. This is less sensitive to other load on the machine.
+* submitter, worker, store: The peak memory usage of each process so far, in MiB. The store is Redis or `fogactors up`.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def cpu_s(worker: psutil.Process) -> float:
 
 
 def start_services(stack: ExitStack) -> Callable[[], int]:
-    """Point the environment at a broker and a store. Return a function that gives the store's peak memory."""
+    """Configure the environment for a broker and a store, and return a function that reads the store's peak memory."""
     if store := os.environ.get("FOGACTORS_TEST_REDIS_URL"):
         os.environ["FOGACTORS_STORE__URL"] = store
         os.environ["FOGACTORS_BUS__URL"] = os.environ["FOGACTORS_TEST_AMQP_URL"]

@@ -1,9 +1,9 @@
-"""Measure what the history costs an executor, for tasks that do nothing: the worst case.
+"""Measure an executor's overhead for recording the task history. No-op tasks are used as the worst case.
 
     .venv/bin/python -m tests.services run -- .venv/bin/python bench/history.py [--rounds 30]
 
-Rounds with and without it take turns, and the result is the median of the pairs: the machine's speed drifts by more
-than they differ.
+Rounds with and without the history alternate, and the result is the median over all pairs, because the machine's speed
+varies by more than the overhead.
 """
 
 from __future__ import annotations
@@ -39,5 +39,5 @@ async def main(rounds: int) -> None:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=30)
-    gc.set_threshold(GC_AFTER)  # as in `fogactors worker`
+    gc.set_threshold(GC_AFTER)  # Use the same threshold as `fogactors worker`.
     anyio.run(main, parser.parse_args().rounds, backend_options={"use_uvloop": True})

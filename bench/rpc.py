@@ -1,14 +1,18 @@
-"""What a call costs on a real RabbitMQ: RPCClient and RPCServer beside the same pattern in plain aio-pika.
+"""Compare the per-call cost of `RPCClient` and `RPCServer` with the same pattern in plain aio-pika, on RabbitMQ.
 
-Run it, in less than a minute:
+The benchmark takes less than a minute:
 
     .venv/bin/python -m tests.services run -- .venv/bin/python bench/rpc.py [--json] [--rounds 5] [--calls 2000]
 
-or with `FOGACTORS_TEST_AMQP_URL` set. Both do the same: requests persistent, mandatory and confirmed, in a quorum queue
-behind an exchange; answers confirmed, in an exclusive queue behind it; the request acked after its answer was sent; a
-prefetch of 100; JSON; client and server in one process with connections of their own. Plain aio-pika does no more than
-that: no types, no timeouts, no deadline, no check that somebody serves. The rivals take turns within one run and the
-figures are medians of the rounds, because a shared machine's speed drifts by more than they differ.
+To use an existing broker, set `FOGACTORS_TEST_AMQP_URL` and run the script directly.
+
+Both implementations send persistent, mandatory, confirmed requests through an exchange to a quorum queue, and confirmed
+replies through the same exchange to an exclusive queue. Both use JSON and a prefetch of 100, and acknowledge a request
+after sending its reply. The client and the server run in one process with separate connections. The aio-pika version
+does nothing else: it has no type checks, timeouts or deadlines, and does not check that a server exists.
+
+The implementations alternate within a run, and the results are medians over all rounds, because the speed of a shared
+machine varies more than the implementations do.
 """
 
 from __future__ import annotations
@@ -44,13 +48,13 @@ Call = Callable[[int, int], Awaitable[int]]
 
 @dataclass(frozen=True)
 class Figure:
-    """`per_s`: calls a second, `CONCURRENCY` at a time; `cpu_us`: of this process, client and server, for one."""
+    """A measurement of calls per second at `CONCURRENCY`, and of the client's and server's CPU time per call."""
 
     per_s: float
     cpu_us: float
 
 
-# -- the rivals
+# -- implementations
 
 
 @asynccontextmanager
@@ -138,11 +142,11 @@ async def plain(url: str) -> AsyncGenerator[Call]:
 RIVALS = (PLAIN, OURS)
 
 
-# -- the run
+# -- running the benchmark
 
 
 async def one_by_one(rivals: dict[str, Call], calls: int) -> dict[str, float]:
-    """The median of calls one after the other, in ms. The rivals take turns call by call."""
+    """Return the median latency of sequential calls, in milliseconds. The implementations alternate after each call."""
     took: dict[str, list[float]] = {who: [] for who in rivals}
     gc.collect()
     for number in range(calls):
@@ -171,7 +175,7 @@ async def at_once(call: Call, calls: int) -> Figure:
 
 async def bench(url: str, rounds: int, calls: int) -> dict[str, dict[str, float]]:
     figures: dict[str, list[Figure]] = {who: [] for who in RIVALS}
-    async with ours(url) as our_call, plain(url) as plain_call:  # ours first: it makes the exchange
+    async with ours(url) as our_call, plain(url) as plain_call:  # `ours` goes first because it creates the exchange.
         rivals = {PLAIN: plain_call, OURS: our_call}
         await one_by_one(rivals, 20)
         p50 = await one_by_one(rivals, calls // 2)
@@ -205,7 +209,7 @@ def main() -> int:
     if not url:
         print("no broker: python -m tests.services run -- python bench/rpc.py", file=sys.stderr)
         return 0
-    gc.set_threshold(GC_AFTER)  # as in `fogactors worker`
+    gc.set_threshold(GC_AFTER)  # Use the same threshold as `fogactors worker`.
     rows = anyio.run(bench, url, options.rounds, options.calls, backend_options={"use_uvloop": True})
     if options.json:
         print(json.dumps(rows, indent=2))

@@ -1,9 +1,9 @@
-"""How the rate and the memory of workers depend on how many tasks wait, and on how many workers there are.
+"""Measure how worker throughput and memory usage depend on the queue length and the number of workers.
 
     .venv/bin/python -m tests.services run -- .venv/bin/python bench/scale.py [--queued 1000000] [--workers 4]
 
-Each row is the time for 20,000 tasks that do nothing and record their result, out of a queue with so many. All workers,
-RabbitMQ and Redis share this machine, so more workers than cores gain nothing here.
+Each row measures 20,000 no-op tasks that record their results, taken from a queue of the given length. The workers,
+RabbitMQ and Redis all share this machine, so running more workers than cores does not increase the throughput.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ WARM_UP = 5_000
 
 
 async def measure(bus: AmqpBus, environment: dict[str, str], queued: int, workers: int) -> tuple[float, list[float]]:
-    """Return tasks a second, and the memory of each worker in MiB."""
+    """Return the tasks per second, and the memory usage of each worker in MiB."""
     submit = [sys.executable, "ours.py", str(queued + WARM_UP)]
     await asyncio.to_thread(subprocess.run, submit, cwd=HERE / "rivals", env=environment, check=True)
     with ExitStack() as stack:

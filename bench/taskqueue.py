@@ -1,15 +1,19 @@
-"""What a task costs on a real RabbitMQ: TaskQueue beside the same pattern in plain aio-pika.
+"""Compare the per-task cost of `TaskQueue` with the same pattern in plain aio-pika, on RabbitMQ.
 
-Run it, in less than a minute:
+The benchmark takes less than a minute:
 
     .venv/bin/python -m tests.services run -- .venv/bin/python bench/taskqueue.py [--json] [--rounds 5] [--tasks 2000]
 
-or with `FOGACTORS_TEST_AMQP_URL` set (and `FOGACTORS_TEST_REDIS_URL` for the row with a store). All do the same: tasks
-persistent, mandatory and confirmed, in a quorum queue behind a direct exchange; a handler that returns at once, and an
-ack after it; a prefetch of 100; JSON; submitter and worker in one process with connections of their own. Plain aio-pika
-does no more than that: one queue, no priorities, no retries, no dead letters, no limits. `with store` also records each
-result in Redis, and is there to show what that costs. The rivals take turns within one run and the figures are medians
-of the rounds, because a shared machine's speed drifts by more than they differ.
+To use existing servers, set `FOGACTORS_TEST_AMQP_URL` and run the script directly. The `with store` row also needs
+`FOGACTORS_TEST_REDIS_URL`; it shows the cost of recording each result in Redis.
+
+All implementations send persistent, mandatory, confirmed tasks through a direct exchange to a quorum queue. They use
+JSON and a prefetch of 100, and acknowledge each task after a no-op handler returns. The submitter and the worker run in
+one process with separate connections. The aio-pika version does nothing else: it has one queue and no priorities,
+retries, dead letters or limits.
+
+The implementations alternate within a run, and the results are medians over all rounds, because the speed of a shared
+machine varies more than the implementations do.
 """
 
 from __future__ import annotations
@@ -43,11 +47,11 @@ DEADLINE_S = 60.0
 PLAIN, OURS, STORED = "aio-pika", "fogactors", "with store"
 
 Run = Callable[[int], Awaitable[None]]
-"""Submits one task, and returns when the broker has it."""
+"""A function that submits one task and returns once the broker has confirmed it."""
 
 
 class Done:
-    """Counts handled tasks. A task may be handled before its submit returns."""
+    """A counter of handled tasks. A task can be handled before the call that submitted it returns."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -73,13 +77,13 @@ class Rival:
 
 @dataclass(frozen=True)
 class Figure:
-    """`per_s`: tasks a second, submitted `CONCURRENCY` at a time and handled; `cpu_us`: of this process for one."""
+    """A measurement of tasks submitted and handled per second at `CONCURRENCY`, and of the CPU time per task."""
 
     per_s: float
     cpu_us: float
 
 
-# -- the rivals
+# -- implementations
 
 
 @asynccontextmanager
@@ -134,11 +138,14 @@ async def plain(url: str) -> AsyncGenerator[Rival]:
         await queue.delete(if_unused=False, if_empty=False)
 
 
-# -- the run
+# -- running the benchmark
 
 
 async def one_by_one(rivals: dict[str, Rival], tasks: int) -> dict[str, float]:
-    """The median from submit to handled and confirmed, one after the other, in ms. They take turns task by task."""
+    """Return the median time from submitting a task until it is confirmed and handled, in milliseconds.
+
+    Tasks run sequentially, and the implementations alternate after each task.
+    """
     took: dict[str, list[float]] = {who: [] for who in rivals}
     gc.collect()
     for number in range(tasks):
@@ -210,7 +217,7 @@ def main() -> int:
     if not url:
         print("no broker: python -m tests.services run -- python bench/taskqueue.py", file=sys.stderr)
         return 0
-    gc.set_threshold(GC_AFTER)  # as in `fogactors worker`
+    gc.set_threshold(GC_AFTER)  # Use the same threshold as `fogactors worker`.
     rows = anyio.run(
         bench,
         url,

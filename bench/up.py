@@ -1,13 +1,13 @@
-"""What tasks cost on one machine without RabbitMQ and Redis: `fogactors up`, and a worker as another process.
+"""Measure `fogactors up` with a separate worker process, on one machine without RabbitMQ or Redis.
 
-Run it, in a minute, or with a million tasks that wait in some minutes:
+The benchmark takes about a minute, or several minutes with a million queued tasks:
 
     .venv/bin/python bench/up.py [--json] [--tasks 30000] [--queued 1000000]
 
-* submit to result: one task at a time, half of them take no longer.
-* tasks/s: from the first submit to the last result, with `submit_many` and a worker of 100 tasks at a time.
-* memory: of `fogactors up` behind them.
-* queued: its memory while so many tasks wait, and how long it takes to start with them after kill -9.
+* submit to result: The median latency when tasks are submitted one at a time.
+* tasks/s: The throughput from the first submission to the last result, with `submit_many` and a concurrency of 100.
+* memory: The memory usage of `fogactors up` after those tasks.
+* queued: The memory usage of `fogactors up` with that many queued tasks, and its restart time after `kill -9`.
 """
 
 from __future__ import annotations
@@ -36,14 +36,14 @@ WAYS = {
     "--sync full": ("--data", "{data}"),
 }
 IN_MEMORY = 9_000
-"""Without a journal 10,000 tasks may wait in a queue."""
+"""The number of tasks to use in memory mode. Without a journal, a queue holds at most 10,000 tasks."""
 CALLS = 200
 AT_ONCE = 20_000
 
 
 @contextmanager
 def running(*words: str, until: str) -> Iterator[psutil.Process]:
-    """Run a command of fogactors, and wait for a line on its standard error."""
+    """Run a fogactors command, and wait until a line on its standard error contains `until`."""
     process = subprocess.Popen([sys.executable, "-m", "fogactors", *words], cwd=HERE, stderr=subprocess.PIPE, text=True)
     assert process.stderr is not None
     try:
@@ -61,7 +61,7 @@ def memory_mib(process: psutil.Process) -> int:
 
 
 async def measure(tasks: int) -> tuple[float, float]:
-    """Return the median from submit to result in ms, and tasks a second."""
+    """Return the median latency from submission to result in milliseconds, and the tasks per second."""
     from ours import bench, noop
 
     async with bench:
@@ -86,7 +86,7 @@ async def submit(tasks: int) -> None:
 
 
 def flow(tasks: int) -> dict[str, dict[str, float]]:
-    """Measure each way with a worker."""
+    """Benchmark each configuration in `WAYS` with a worker."""
     rows: dict[str, dict[str, float]] = {}
     for way, words in WAYS.items():
         with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
@@ -101,13 +101,13 @@ def flow(tasks: int) -> dict[str, dict[str, float]]:
 
 
 def queued(tasks: int) -> dict[str, float]:
-    """Measure how many tasks wait that no worker takes."""
+    """Measure memory usage and restart time with `tasks` queued tasks and no worker."""
     with tempfile.TemporaryDirectory() as folder:
         os.environ["FOGACTORS_RUNTIME_DIR"] = folder
         words = ("up", "--data", f"{folder}/data", "--sync", "normal")
         with running(*words, until="up is up") as up:
             with running("worker", "ours:bench", until="is up"):
-                pass  # programs submit only where a service has had a worker
+                pass  # Clients submit to `fogactors up` only if the service has had a worker there.
             anyio.run(submit, tasks, backend_options={"use_uvloop": True})
             used = memory_mib(up)
             up.kill()

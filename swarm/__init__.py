@@ -1,1 +1,1 @@
-"""What an operator does with the stack on a Docker Swarm, through the docker client."""
+"""Commands that manage the stack on Docker Swarm through the Docker client."""

@@ -1,4 +1,4 @@
-"""`python -m swarm COMMAND`, which `make up` and the like call."""
+"""The entry point for `python -m swarm COMMAND`, which `make up` and the other stack targets run."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""Back up what the stack cannot restore itself, Redis' data and the broker's definitions, and restore it.
+"""Back up and restore the state that the stack cannot recreate: the Redis data and the broker definitions.
 
-Messages are not copied: each is on three hosts, and a copy would be out of date at once. Nor is `.env`: the operator
-decides where to keep passwords. Backups run on the host with Redis, because its volume is there.
+A backup does not include messages, because they are replicated on three hosts and a copy would be outdated immediately.
+It does not include `.env` either, because the operator decides where to keep passwords. Backups must run on the host
+that has the Redis volume.
 """
 
 from __future__ import annotations
@@ -34,10 +35,10 @@ _RESTORED: Final[Mapping[str, tuple[str, ...]]] = {
     "bindings": ("vhost", "source", "destination_type", "destination", "routing_key", "arguments"),
     "parameters": ("component", "vhost", "name"),
 }
-"""The restored parts of the definitions, each with the fields that identify an entry. Users and permissions are not
-restored: the sentinel makes them from the present secrets."""
+"""The sections of the definitions that are restored, each with the fields that identify an entry. Users and permissions
+are not restored, because the sentinel creates them from the current secrets."""
 _OURS: Final = "fog."
-"""Policies with this prefix are made from the present settings by the sentinel or `topology apply`."""
+"""The prefix of the policies that the sentinel or `topology apply` creates from the current settings."""
 EXPORT: Final = ("rabbitmqctl", "-q", "export_definitions", "-")
 IMPORT: Final = ("rabbitmqctl", "-q", "import_definitions")
 _SAVE_S: Final = 600.0
@@ -59,9 +60,9 @@ sync
 if [ -d appendonlydir ]; then mv appendonlydir before-restore; fi
 mv new-appendonlydir appendonlydir
 """
-"""A script for sh that replaces the data in the folder `$1` with standard input, while Redis is down, and keeps the old
-data as `before-restore`. With `appendonly yes` Redis reads only the append-only files, so the copy becomes the first of
-them. A damaged copy changes nothing."""
+"""A shell script that replaces the Redis data in the directory `$1` with the snapshot on standard input. Redis must be
+stopped. The old data is kept as `before-restore`. With `appendonly yes`, Redis reads only the append-only files, so the
+snapshot is installed as their base file. If the snapshot is corrupt, the data is left unchanged."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,9 +70,9 @@ class Manifest:
     """The manifest of a backup.
 
     Args:
-        made: When, as RFC 3339 in UTC.
-        redis: The version of Redis.
-        files: Name to SHA-256.
+        made: The time of the backup, in RFC 3339 format and UTC.
+        redis: The Redis version.
+        files: The SHA-256 checksum of each file, by filename.
     """
 
     stack: str
@@ -81,20 +82,20 @@ class Manifest:
 
 
 def save(docker: Docker, stack: str, redis: str, broker: str, folder: Path) -> Manifest:
-    """Write a backup to a new folder. The folder appears only when the backup is complete.
+    """Write a backup to a new directory, which appears only once the backup is complete.
 
     Args:
-        redis: The id of Redis' container on this host.
-        broker: The id of a broker's container on this host.
+        redis: The ID of the Redis container on this host.
+        broker: The ID of a broker container on this host.
 
     Raises:
-        ConfigError: The folder exists or cannot be written.
-        DockerFailed: A container refuses.
+        ConfigError: The directory already exists or is not writable.
+        DockerFailed: A command in one of the containers failed.
     """
     work = folder.with_name(f".{folder.name}.new")
     try:
         if folder.exists():
-            raise ConfigError(f"{folder} is there already; name another with --out")
+            raise ConfigError(f"{folder} already exists; choose another directory with --out")
         work.mkdir(mode=0o700, parents=True)
         version = _save_redis(docker, redis, work / _RDB)
         with _private(work / _DEFINITIONS) as file:
@@ -105,7 +106,7 @@ def save(docker: Docker, stack: str, redis: str, broker: str, folder: Path) -> M
             file.write(json.dumps(asdict(copy), indent=2).encode() + b"\n")
         work.rename(folder)
     except OSError as error:
-        raise ConfigError(f"{folder} cannot be written: {error.strerror or error}") from None
+        raise ConfigError(f"cannot write {folder}: {error.strerror or error}") from None
     finally:
         with suppress(OSError):
             for path in work.glob("*"):
@@ -115,25 +116,25 @@ def save(docker: Docker, stack: str, redis: str, broker: str, folder: Path) -> M
 
 
 def _private(path: Path) -> Any:
-    """Create a file that only its owner can read: it has results of tasks and hashes of passwords."""
+    """Create a file that only its owner can read, because backups contain task results and password hashes."""
     return os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb")
 
 
 def _save_redis(docker: Docker, container: str, path: Path) -> str:
-    """Make a snapshot, check it in the container, copy it to `path`, and return Redis' version."""
+    """Take a snapshot, verify it in the container, copy it to `path`, and return the Redis version."""
     before = redis_info(docker, container)
-    in_redis(docker, container, "BGSAVE", "SCHEDULE")  # after a running rewrite of the append-only files
+    in_redis(docker, container, "BGSAVE", "SCHEDULE")  # SCHEDULE defers the save if an AOF rewrite is in progress.
     deadline = time.monotonic() + _SAVE_S
     while True:
         now = redis_info(docker, container)
-        # Redis counts a save when it begins.
+        # Redis increments `rdb_saves` when a save starts, not when it finishes.
         if now["rdb_saves"] != before["rdb_saves"] and now["rdb_bgsave_in_progress"] == "0":
             break
         if time.monotonic() > deadline:
-            raise DockerFailed(f"Redis has not saved its data within {_SAVE_S:g} s")
+            raise DockerFailed(f"Redis did not save its data within {_SAVE_S:g} s")
         time.sleep(_POLL_S)
     if now["rdb_last_bgsave_status"] != "ok":
-        raise DockerFailed("Redis cannot save: its log says why; is there disk and memory for a copy?")
+        raise DockerFailed("Redis failed to save a snapshot; check its log and the host's free disk space and memory")
     docker.run("exec", container, "redis-check-rdb", "/data/dump.rdb", timeout=_SAVE_S)
     with _private(path) as file:
         docker.run("exec", container, "cat", "/data/dump.rdb", stdout=file, timeout=_COPY_S)
@@ -147,37 +148,40 @@ def _digest(path: Path) -> str:
 
 
 def read_manifest(folder: Path) -> Manifest:
-    """Return the manifest of a backup. Raises `ConfigError` when the backup is incomplete or damaged."""
+    """Return the manifest of a backup. Raises `ConfigError` if the backup is incomplete or corrupt."""
     try:
         found: dict[str, Any] = json.loads((folder / _MANIFEST).read_bytes())
         copy = Manifest(**found)
         for name in (_RDB, _DEFINITIONS):
             if _digest(folder / name) != copy.files[name]:
-                raise ConfigError(f"{folder / name} is not as it was made: its checksum differs")
+                raise ConfigError(f"{folder / name} is corrupt: its checksum does not match the manifest")
     except OSError as error:
-        raise ConfigError(f"{folder} is no whole copy: {error.filename}: {error.strerror}") from None
+        raise ConfigError(f"{folder} is not a complete backup: {error.filename}: {error.strerror}") from None
     except (ValueError, TypeError, KeyError):
-        raise ConfigError(f"{folder / _MANIFEST} is no manifest of a copy") from None
+        raise ConfigError(f"{folder / _MANIFEST} is not a valid backup manifest") from None
     return copy
 
 
 def restore_redis(docker: Docker, service: str, container: str, folder: Path) -> None:
-    """Stop Redis, replace its data by the copy's, and start it again, also after an error. Raises `DockerFailed`.
+    """Stop Redis, replace its data with the backup, and restart it even if the restore fails.
 
     Args:
-        service: Redis' service, with the stack's name.
-        container: Its container on this host, whose volume gets the data.
+        service: The name of the Redis service, including the stack prefix.
+        container: The Redis container on this host. The data is restored to its volume.
+
+    Raises:
+        DockerFailed: Redis did not stop in time, or a Docker command failed.
     """
     [found] = docker.inspect("container", container)
     [volume] = [each["Name"] for each in found["Mounts"] if each["Destination"] == "/data"]
-    image = found["Image"]  # by its digest, so exactly the running version
+    image = found["Image"]  # This is a digest, so it identifies exactly the running version.
     docker.run("service", "scale", "--detach", f"{service}=0")
     try:
         deadline = time.monotonic() + _STOP_S
         running = ("ps", "--quiet", "--no-trunc", "--filter", f"id={container}", "--filter", "status=running")
         while docker.run(*running).strip():
             if time.monotonic() > deadline:
-                raise DockerFailed(f"Redis has not stopped within {_STOP_S:g} s; nothing was changed")
+                raise DockerFailed(f"Redis did not stop within {_STOP_S:g} s; its data was not changed")
             time.sleep(_POLL_S)
         program = ("run", "--rm", "--interactive", "--network", "none", "--entrypoint", "sh")
         words = (*program, "--volume", f"{volume}:/data", image, "-c", PUT, "sh", "/data")
@@ -188,8 +192,11 @@ def restore_redis(docker: Docker, service: str, container: str, folder: Path) ->
 
 
 def restore_broker(docker: Docker, container: str, folder: Path) -> None:
-    """Add the copy's queues, exchanges, bindings, policies and parameters that the broker lacks. Raises
-    `DockerFailed`."""
+    """Restore the queues, exchanges, bindings, policies and parameters that are missing from the broker.
+
+    Raises:
+        DockerFailed: The definitions could not be exported or imported.
+    """
     missing = missing_from(in_broker(docker, container, *EXPORT), (folder / _DEFINITIONS).read_text())
     if not json.loads(missing):
         return
@@ -200,10 +207,10 @@ def restore_broker(docker: Docker, container: str, folder: Path) -> None:
 
 
 def missing_from(existing: str, copy: str) -> bytes:
-    """Return the definitions of the copy that the broker lacks; both are exported definitions.
+    """Return the definitions that are in the backup but not on the broker. Both arguments are JSON exports.
 
-    RabbitMQ's own import would leave existing queues unchanged, but overwrite policies, parameters and the attributes
-    of virtual hosts.
+    Importing the entire backup would leave existing queues unchanged, but it would overwrite policies, parameters and
+    the attributes of virtual hosts.
     """
     live, kept = read_json(existing), read_json(copy)
     missing: dict[str, list[Any]] = {}

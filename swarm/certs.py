@@ -1,7 +1,7 @@
-"""Make a private certificate authority and the servers' certificate with the `openssl` command.
+"""Create a private certificate authority (CA) and the server certificate with the `openssl` command.
 
-A library is not worth it: every host with Docker has openssl. Keys are on the elliptic curve P-256, because TLS
-handshakes are several times faster with it than with RSA on small machines.
+Every Docker host has `openssl`, so no library is needed. The keys use the P-256 elliptic curve, because its TLS
+handshakes are several times faster than RSA handshakes on small machines.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from typing import Final
 from fogactors.errors import ConfigError, FogError
 
 NAMES: Final = ("rabbitmq1", "rabbitmq2", "rabbitmq3", "redis", "localhost", "127.0.0.1")
-"""The servers' names in URLs; clients verify them."""
+"""The hostnames that appear in server URLs. Clients verify them against the certificate."""
 CA_DAYS: Final = 3650
 SERVER_DAYS: Final = 825
-"""Some clients refuse certificates that are valid for longer."""
+"""Some clients reject certificates with a longer validity period."""
 _RENEW_DAYS: Final = 30
 _CALL_S: Final = 60.0
 
@@ -46,7 +46,7 @@ distinguished_name = none
 
 @dataclass(frozen=True, slots=True)
 class Certs:
-    """The certificates in a folder. `made` are the new files, `ends` is when the servers' certificate expires."""
+    """The certificates in a directory. `made` lists the new files, and `ends` is the server certificate's expiry."""
 
     folder: str
     made: tuple[str, ...]
@@ -55,19 +55,21 @@ class Certs:
 
 
 def create_certs(folder: Path, hosts: Iterable[str] = (), *, days: int = SERVER_DAYS, renew: bool = False) -> Certs:
-    """Make the missing files in `folder`: the CA once, the servers' certificate also when it expires within 30 days,
-    lacks one of the names (`NAMES` and `hosts`), or with `renew`. Only their owner can read the keys.
+    """Create the CA and the server certificate in `folder` if they are missing.
+
+    The server certificate is also replaced if it expires within 30 days, if it lacks a name in `NAMES` or `hosts`, or
+    if `renew` is true. The private keys are readable only by their owner.
 
     Raises:
-        ConfigError: A name is invalid, the folder cannot be written, or half of a CA is missing.
-        FogError: openssl refuses.
+        ConfigError: A name is invalid, the directory is not writable, or the CA's key or certificate is missing.
+        FogError: An `openssl` command failed.
     """
     names = tuple(dict.fromkeys((*NAMES, *hosts)))
     kinds = [f"{'IP' if _is_address(name) else 'DNS'}:{_checked(name)}" for name in names]
     made: list[str] = []
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        # Files are moved when all of them are complete: half a CA would be useless.
+        # Work in a temporary directory, so that a failure does not leave a key without its certificate.
         with tempfile.TemporaryDirectory(dir=folder, prefix=".new-") as temp_dir:
             work = Path(temp_dir)
             (work / "openssl.cnf").write_text(_EXTENSIONS.format(names=", ".join(kinds)))
@@ -90,7 +92,7 @@ def create_certs(folder: Path, hosts: Iterable[str] = (), *, days: int = SERVER_
                 _openssl(work, "verify", "-CAfile", str((folder / "ca.crt").resolve()), "server.crt")
                 made += _move(work, folder, ("server.key", "server.crt"))
     except OSError as error:
-        raise ConfigError(f"{folder} cannot be written: {error.strerror or error}") from None
+        raise ConfigError(f"cannot write {folder}: {error.strerror or error}") from None
     ends = _openssl(folder, "x509", "-in", "server.crt", "-noout", "-enddate").strip().partition("=")[2]
     return Certs(str(folder), tuple(made), _names(folder), ends)
 
@@ -105,22 +107,22 @@ def _is_address(name: str) -> bool:
 
 def _checked(name: str) -> str:
     if not _is_address(name) and not re.fullmatch(r"[A-Za-z0-9*][A-Za-z0-9.-]{0,252}", name):
-        raise ConfigError(f"{name!r} is neither a host's name nor an address")
+        raise ConfigError(f"{name!r} is not a valid hostname or IP address")
     return name
 
 
 def _reject_incomplete_ca(folder: Path) -> None:
-    """Raise `ConfigError` rather than replace a CA: that would invalidate the certificates that it has signed."""
+    """Raise `ConfigError` instead of replacing a CA, which would invalidate the certificates that it has signed."""
     left = [name for name in ("ca.key", "ca.crt", "server.key", "server.crt") if (folder / name).exists()]
     if left:
         raise ConfigError(
-            f"{folder} has {', '.join(left)} but not both ca.key and ca.crt, which are needed now; bring them, or move "
-            f"the folder away to begin with a new CA"
+            f"{folder} contains {', '.join(left)}, but signing requires both ca.key and ca.crt; restore them, or move "
+            f"the directory elsewhere to create a new CA"
         )
 
 
 def _serves(folder: Path, names: Sequence[str]) -> bool:
-    """Return whether the servers' certificate has its key, this CA and these names, and does not expire soon."""
+    """Return whether the server certificate matches its key, the CA and `names`, and is not about to expire."""
     if not (folder / "server.crt").exists() or not (folder / "server.key").exists():
         return False
     try:
@@ -152,12 +154,12 @@ def _move(work: Path, folder: Path, files: Iterable[str]) -> list[str]:
 
 
 def _openssl(folder: Path, *words: str) -> str:
-    """Run openssl and return its output. The folder's `openssl.cnf`, if any, replaces the distribution's."""
+    """Run `openssl` and return its output. An `openssl.cnf` in `folder` is used instead of the system configuration."""
     config = folder / "openssl.cnf"
     environment = {**os.environ, "OPENSSL_CONF": str(config.resolve()) if config.exists() else os.devnull}
     try:
-        done = subprocess.run(  # noqa: S603 - words of ours
-            ["openssl", *words],  # noqa: S607 - the one on PATH
+        done = subprocess.run(  # noqa: S603 - this module builds the arguments
+            ["openssl", *words],  # noqa: S607 - intentionally looked up on PATH
             cwd=folder,
             env=environment,
             stdin=subprocess.DEVNULL,
@@ -168,10 +170,10 @@ def _openssl(folder: Path, *words: str) -> str:
             check=False,
         )
     except FileNotFoundError:
-        raise ConfigError("there is no program openssl; install it (Debian: apt install openssl)") from None
+        raise ConfigError("openssl was not found; install it (on Debian: apt install openssl)") from None
     except subprocess.TimeoutExpired:
-        raise FogError(f"openssl {words[0]}: did not end within {_CALL_S:g} s") from None
+        raise FogError(f"openssl {words[0]} timed out after {_CALL_S:g} s") from None
     if done.returncode != 0:
         lines = [line.strip() for line in (done.stderr + done.stdout).splitlines() if line.strip()]
-        raise FogError(f"openssl {words[0]} ended with {done.returncode}: {(lines or ['it said nothing'])[0][:300]}")
+        raise FogError(f"openssl {words[0]} exited with code {done.returncode}: {(lines or ['no output'])[0][:300]}")
     return done.stdout

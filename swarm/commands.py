@@ -1,4 +1,4 @@
-"""The commands: prepare, deploy, watch and back up the stack on a Docker Swarm. `make up` and the like call them."""
+"""The commands that prepare, deploy, monitor and back up the Swarm stack. `make up` and related targets run them."""
 
 from __future__ import annotations
 
@@ -43,26 +43,26 @@ _REDIS_INFO_KEYS: Final = (
     "aof_last_write_status",
 )
 
-EnvFile = Annotated[Path, typer.Option("--env", metavar="FILE", help="Logins and passwords of the stack.")]
-StackName = Annotated[str, typer.Option("--stack", metavar="NAME", help="The stack's name in docker.")]
-Certs = Annotated[Path, typer.Option("--certs", metavar="FOLDER", help="The CA and the servers' certificate.")]
-StackFile = Annotated[Path, typer.Option("--file", metavar="FILE", help="The stack; its overrides lie beside it.")]
-Wait = Annotated[float, typer.Option("--wait", metavar="SECONDS", min=0, help="How long to wait; 0: not at all.")]
+EnvFile = Annotated[Path, typer.Option("--env", metavar="FILE", help="File with the stack's usernames and passwords.")]
+StackName = Annotated[str, typer.Option("--stack", metavar="NAME", help="Name of the stack in Docker.")]
+Certs = Annotated[Path, typer.Option("--certs", metavar="FOLDER", help="Directory of the CA and server certificate.")]
+StackFile = Annotated[Path, typer.Option("--file", metavar="FILE", help="Stack file. Overrides are in its directory.")]
+Wait = Annotated[float, typer.Option("--wait", metavar="SECONDS", min=0, help="How long to wait. 0 skips waiting.")]
 
 ENV: Final = Path(".env")
 STACK: Final = Path("swarm/stack.yml")
 CERTS: Final = Path("certs")
 
-swarm = typer.Typer(help="Prepare, deploy and look after the stack on a Docker Swarm.", no_args_is_help=True)
+swarm = typer.Typer(help="Prepare, deploy and manage the stack on Docker Swarm.", no_args_is_help=True)
 
 
 def _docker() -> Docker:
-    """Return the client that DOCKER names, or the one on PATH."""
+    """Return the Docker client that the `DOCKER` variable specifies, or `docker` on `PATH`."""
     return Docker(os.environ.get("DOCKER") or "docker")
 
 
 def _report(text: str) -> None:
-    """Print progress beside the output."""
+    """Print a progress message to standard error."""
     print(printable(text), file=sys.stderr)
 
 
@@ -75,32 +75,32 @@ def secrets(
     stack: StackName = "fog",
     renew: Annotated[
         list[str] | None,
-        typer.Option("--renew", metavar="NAME", help="Replace this one, e.g. MQ_ADMIN_PASS; repeatable."),
+        typer.Option("--renew", metavar="NAME", help="Password to regenerate, e.g. MQ_ADMIN_PASS. Can be repeated."),
     ] = None,
     json: Json = False,
 ) -> None:
-    """Add strong passwords to .env where it has none, and print their names, never their values.
+    """Generate the passwords that are missing from .env.
 
-    `deploy` makes secrets of them."""
+    Prints the names of the new passwords, but never their values. `deploy` turns them into Docker secrets."""
     values = values_of(read_env(env), os.environ)
     existing: frozenset[str] = frozenset()
     try:
         existing = _docker().names("secret")
     except DockerFailed as error:
-        _report(f"no swarm was asked which secrets it has: {error}")
+        _report(f"could not check the swarm for existing secrets: {error}")
     new = missing(stack, values, existing, renew=renew or ())
     for name in new:
         if name in os.environ:
-            raise ConfigError(f"{name} is set in the environment, which counts more than {env}; unset it first")
+            raise ConfigError(f"{name} is set in the environment, which overrides {env}; unset it first")
     copy = add_values(env, new)
     warned = warnings({**values, **new})
     if json:
         kept = [name for name in PASSWORDS if name not in new]
         print_json({"file": str(env), "copy": copy and str(copy), "made": list(new), "kept": kept, "warnings": warned})
         return
-    print(f"{env}: {len(new)} made, {len(PASSWORDS) - len(new)} kept" + (f" ({', '.join(new)})" if new else ""))
+    print(f"{env}: {len(new)} generated, {len(PASSWORDS) - len(new)} kept" + (f" ({', '.join(new)})" if new else ""))
     if copy:
-        print(f"the old file is {copy}")
+        print(f"saved the previous file as {copy}")
     for line in warned:
         print(line)
 
@@ -111,41 +111,41 @@ def certs(
     host: Annotated[
         list[str] | None,
         typer.Option(
-            "--host", metavar="NAME", help="One more name or address of the servers, e.g. 10.0.0.11; repeatable."
+            "--host", metavar="NAME", help="Additional server hostname or address, e.g. 10.0.0.11. Can be repeated."
         ),
     ] = None,
     days: Annotated[
-        int, typer.Option("--days", min=1, max=3650, help="How long the servers' certificate is valid.")
+        int, typer.Option("--days", min=1, max=3650, help="Number of days for which the server certificate is valid.")
     ] = SERVER_DAYS,
-    renew: Annotated[bool, typer.Option("--renew", help="Make a new servers' certificate with the same CA.")] = False,
+    renew: Annotated[bool, typer.Option("--renew", help="Issue a new server certificate from the same CA.")] = False,
     json: Json = False,
 ) -> None:
-    """Make a private CA and the servers' certificate for FOG_TLS=on, and renew the certificate before it expires.
+    """Create a private CA and a server certificate for FOG_TLS=on, or renew a certificate that is about to expire.
 
-    Clients need ca.crt; keep ca.key off the servers, or off this machine until the next renewal."""
+    Clients need ca.crt. Keep ca.key off the servers; it is not needed on this machine until the next renewal."""
     found = create_certs(certs, host or (), days=days, renew=renew)
     if json:
         print_json(found)
         return
     print(f"{found.folder}: {', '.join(found.made) if found.made else 'nothing to do'}")
-    print(f"the servers' certificate is for {', '.join(found.names)}, until {found.ends}")
+    print(f"the server certificate is valid for {', '.join(found.names)}, until {found.ends}")
 
 
 @swarm.command()
 def label(
-    master: Annotated[str, typer.Option("--manager-master", metavar="NODE", help="For rabbitmq1 and Redis.")] = "",
-    rep1: Annotated[str, typer.Option("--manager-rep1", metavar="NODE", help="For rabbitmq2.")] = "",
-    rep2: Annotated[str, typer.Option("--manager-rep2", metavar="NODE", help="For rabbitmq3.")] = "",
-    worker1: Annotated[str, typer.Option("--worker1", metavar="NODE", help="For tasks of the light tier.")] = "",
-    worker2: Annotated[str, typer.Option("--worker2", metavar="NODE", help="For those of medium and heavy.")] = "",
+    master: Annotated[str, typer.Option("--manager-master", metavar="NODE", help="Node for rabbitmq1 and Redis.")] = "",
+    rep1: Annotated[str, typer.Option("--manager-rep1", metavar="NODE", help="Node for rabbitmq2.")] = "",
+    rep2: Annotated[str, typer.Option("--manager-rep2", metavar="NODE", help="Node for rabbitmq3.")] = "",
+    worker1: Annotated[str, typer.Option("--worker1", metavar="NODE", help="Node for the light tier.")] = "",
+    worker2: Annotated[str, typer.Option("--worker2", metavar="NODE", help="Node for medium and heavy tiers.")] = "",
     stack: StackName = "fog",
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only print the changes.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the changes without applying them.")] = False,
     json: Json = False,
 ) -> None:
-    """Label the swarm's nodes, so that each broker stays with its volume.
+    """Label the swarm's nodes so that each broker stays on the host that has its volume.
 
-    Without options, managers and workers are chosen by name, and labelled nodes keep their labels. A NODE is a name or
-    an id. While the stack runs, one broker can be moved at a time."""
+    By default, labeled nodes keep their labels, and other managers and workers are chosen in name order. NODE is a node
+    name or ID. While the stack is running, you can move only one broker at a time."""
     places = ("manager-master", "manager-rep1", "manager-rep2", "worker1", "worker2")
     asked = dict(zip(places, (master, rep1, rep2, worker1, worker2), strict=True))
     client = _docker()
@@ -164,7 +164,7 @@ def label(
         words = [f"{key}={value}" for key, value in each.add.items()] + [f"without {key}" for key in each.remove]
         print(f"{each.node}: {', '.join(words)}")
     if not changes and not warned:
-        print("all labels are there already")
+        print("all labels are already set")
 
 
 @swarm.command()
@@ -173,13 +173,13 @@ def doctor(
     file: StackFile = STACK,
     stack: StackName = "fog",
     hosts: Annotated[
-        bool, typer.Option("--hosts/--no-hosts", help="Ask each host for its disk and ports, by a job on it.")
+        bool, typer.Option("--hosts/--no-hosts", help="Run a job on each host to check its disk space and ports.")
     ] = True,
     json: Json = False,
 ) -> None:
-    """Check the swarm before a deploy: managers, labels, engines, CPU, memory, disk, ports, passwords.
+    """Check the swarm's managers, labels, Docker versions, CPU, memory, disk space, ports and passwords.
 
-    Exits 1 when there is an error."""
+    Run this before you deploy. Exits with code 1 if it finds an error."""
     client = _docker()
     values = values_of(read_env(env), os.environ)
     needs = needs_of(read_stack(file, values))
@@ -193,16 +193,16 @@ def doctor(
             replies = ask_hosts(client, image, [node.name for node in found if node.ready], ports)
         except DockerFailed as error:
             replies = {}
-            _report(f"the hosts could not be asked: {error}")
+            _report(f"could not query the hosts: {error}")
     findings = examine(found, needs, replies, running)
     if not switched_on(values, "FOG_TLS"):
         findings += unencrypted_management_warning(needs)
     lacking = [name for name in PASSWORDS if name not in values]
     if lacking:
-        text = f"{', '.join(lacking)} missing; `make up` adds them, or `make secrets` now"
+        text = f"missing passwords: {', '.join(lacking)}; `make secrets` or `make up` generates them"
         findings.append(Finding("warning", str(env), text))
     for name, value in values.items():
-        level = "error" if placeholders({name: value}) else "warning"  # `deploy` refuses placeholders
+        level = "error" if placeholders({name: value}) else "warning"  # `deploy` rejects placeholders.
         findings += [Finding(level, str(env), text) for text in warnings({name: value})]
     errors = sum(each.level == "error" for each in findings)
     if json:
@@ -228,10 +228,10 @@ def deploy(
     doctor: Annotated[bool, typer.Option("--doctor/--no-doctor", help="Check the nodes first.")] = True,
     json: Json = False,
 ) -> None:
-    """Deploy the stack, or its changes, and wait until all of it is up.
+    """Deploy the stack or apply changes to it, and wait until all services are running.
 
-    Secrets are made of .env: missing passwords are added, and placeholders such as "changeme" are refused. For a
-    changed broker image or configuration use `update`."""
+    Docker secrets are created from .env. Missing passwords are generated, and placeholders such as "changeme" are
+    rejected. To change the broker image or configuration, use `update` instead."""
     client = _docker()
     given = values_of(read_env(env), os.environ)
     check_passwords(given)
@@ -246,7 +246,7 @@ def deploy(
     states = (
         wait_converged(client, stack, list(read.services), wait, _report) if wait else service_states(client, stack)
     )
-    removed = _prune(client, stack) if wait else []  # a stack that may not be up may be rolled back
+    removed = _prune(client, stack) if wait else []  # Until the stack is up, a rollback may need the old secrets.
     _print_states(states, json=json, more={"secrets_made": wanted.secrets, "removed": removed})
 
 
@@ -256,13 +256,14 @@ def update(
     file: StackFile = STACK,
     certs: Certs = CERTS,
     stack: StackName = "fog",
-    step: Annotated[float, typer.Option("--step", metavar="SECONDS", min=1, help="How long each step may take.")] = 600,
+    step: Annotated[float, typer.Option("--step", metavar="SECONDS", min=1, help="Timeout for each step.")] = 600,
     json: Json = False,
 ) -> None:
-    """Update a running stack without interruption, e.g. to another FOG_VERSION.
+    """Update a running stack without downtime, for example to another FOG_VERSION.
 
-    One broker at a time, each after all members run and all queues have all their replicas, then Redis, the executors
-    tier by tier, and the rest. Run it on a host with a broker. Exits 1 when a step fails; it can be repeated."""
+    The brokers are updated one at a time, each once all members are running and all queues are fully replicated. Redis,
+    each executor tier and the remaining services follow. Run this on a host that has a broker. If a step fails, the
+    command exits with code 1, and you can safely run it again."""
     client = _docker()
     values = _with_passwords(client, env, stack)
     wanted = stacks.prepare(client, stack, read_stack(file, values), values, certs)
@@ -272,13 +273,15 @@ def update(
 
 
 def _check_nodes(client: Docker, read: Stack, stack: str) -> None:
-    """Print what is wrong with the nodes. Raises `ConfigError` for an error before the first deploy; later ones must be
-    possible while a host is down."""
+    """Print any problems with the nodes.
+
+    Errors raise `ConfigError` only on the first deployment, because later deployments must work while a host is down.
+    """
     findings = examine(nodes(client), needs_of(read))
     errors = [f"{each.about} {each.text}" for each in findings if each.level == "error"]
     if errors and not service_names(client, stack):
         more = f" (and {len(errors) - 1} more; see `make doctor`)" if len(errors) > 1 else ""
-        raise ConfigError(f"{errors[0]}{more}; --no-doctor deploys all the same")
+        raise ConfigError(f"{errors[0]}{more}; use --no-doctor to deploy anyway")
     for each in findings:
         _report(f"{each.level}: {each.about} {each.text}")
 
@@ -289,29 +292,29 @@ def _with_passwords(client: Docker, env: Path, stack: str) -> dict[str, str]:
     new = missing(stack, values, client.names("secret"))
     if new:
         copy = add_values(env, new)
-        _report(f"{env}: {len(new)} passwords were missing and have been added: {', '.join(new)}")
+        _report(f"{env}: generated {len(new)} missing passwords: {', '.join(new)}")
         if copy:
-            _report(f"the old file is {copy}")
+            _report(f"saved the previous file as {copy}")
     for line in warnings(values):
         _report(line)
     return {**values, **new}
 
 
 def _prune(client: Docker, stack: str) -> list[str]:
-    """Remove superseded secrets and configs, and return their names. Problems are only printed: the stack is up."""
+    """Remove superseded secrets and configs, and return their names. Errors are only printed, as the stack is up."""
     try:
         removed, problems = prune(client, stack)
     except DockerFailed as error:
         removed, problems = [], [str(error)]
     if removed:
-        _report(f"removed, because nothing uses them any more: {', '.join(removed)}")
+        _report(f"removed unused secrets and configs: {', '.join(removed)}")
     for each in problems:
-        _report(f"an old secret or config was not removed: {each}")
+        _report(f"could not remove an old secret or config: {each}")
     return removed
 
 
 def _print_states(states: list[ServiceState], *, json: bool, more: dict[str, object] | None = None) -> None:
-    """Print a row for each service, with the problems below. As JSON, `more` stands before them."""
+    """Print a table of the services, followed by their problems. JSON output also includes the fields in `more`."""
     if json:
         print_json(states if more is None else {**more, "services": states})
         return
@@ -325,32 +328,32 @@ def _print_states(states: list[ServiceState], *, json: bool, more: dict[str, obj
             print_line(f"{each.name}: {each.problem}")
 
 
-# -- look after it
+# -- manage
 
 
 @swarm.command()
 def status(stack: StackName = "fog", json: Json = False) -> None:
-    """Show the stack's services: how many tasks run, where, and what is wrong.
+    """Show the replica count, hosts and problems of each service in the stack.
 
-    Exits 1 unless all are up."""
+    Exits with code 1 unless all services are up."""
     states = service_states(_docker(), stack)
     if not states:
-        raise ConfigError(f"there is no stack {stack!r}; `make up` makes it")
+        raise ConfigError(f"stack {stack!r} does not exist; run `make up` to deploy it")
     _print_states(states, json=json)
     raise typer.Exit(0 if all(state.is_converged for state in states) else 1)
 
 
 @swarm.command()
 def scale(
-    services: Annotated[list[str], typer.Argument(metavar="SERVICE=N...", help="E.g. fog-node-1=3.")],
+    services: Annotated[list[str], typer.Argument(metavar="SERVICE=N...", help="Replica counts, e.g. fog-node-1=3.")],
     file: StackFile = STACK,
     stack: StackName = "fog",
     wait: Wait = 120.0,
     json: Json = False,
 ) -> None:
-    """Set the number of a tier's executors.
+    """Set the number of executors in a tier.
 
-    The next deploy keeps it."""
+    Later deployments preserve this number."""
     client = _docker()
     wanted: dict[str, int] = {}
     for text in services:
@@ -366,22 +369,24 @@ def scale(
 @swarm.command()
 def logs(
     service: Annotated[
-        str | None, typer.Argument(metavar="SERVICE", help="By default all, one after the other.")
+        str | None, typer.Argument(metavar="SERVICE", help="Service to show. Defaults to each service in turn.")
     ] = None,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Also print new lines; needs a SERVICE.")] = False,
-    tail: Annotated[int, typer.Option("--tail", min=0, metavar="LINES", help="Last lines of each task.")] = 100,
-    since: Annotated[str, typer.Option("--since", metavar="TIME", help="E.g. 10m, or 2026-05-01T12:00:00.")] = "",
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Stream new lines. Requires SERVICE.")] = False,
+    tail: Annotated[int, typer.Option("--tail", min=0, metavar="LINES", help="Lines to show per container.")] = 100,
+    since: Annotated[
+        str, typer.Option("--since", metavar="TIME", help="Show logs since this time, e.g. 10m or 2026-05-01T12:00:00.")
+    ] = "",
     stack: StackName = "fog",
 ) -> None:
-    """Print the logs of the stack's containers, from all hosts, as docker shows them."""
+    """Print the Docker logs of the stack's containers on all hosts."""
     client = _docker()
     names = [name.removeprefix(f"{stack}_") for name in service_names(client, stack)]
     if service is not None and service not in names:
         raise ConfigError(
-            f"there is no service {service!r} in the stack {stack!r}; there are {', '.join(names) or 'none'}"
+            f"service {service!r} does not exist in stack {stack!r}; available services: {', '.join(names) or 'none'}"
         )
     if service is None and follow:
-        raise ConfigError(f"--follow needs a service: {', '.join(names)}")
+        raise ConfigError(f"--follow requires a service; choose one of {', '.join(names)}")
     words = ["--tail", str(tail), *(["--since", since] if since else []), *(["--follow"] if follow else [])]
     codes = [client.attach("service", "logs", *words, f"{stack}_{name}") for name in ([service] if service else names)]
     raise typer.Exit(1 if any(codes) else 0)
@@ -390,25 +395,25 @@ def logs(
 @swarm.command()
 def down(
     stack: StackName = "fog",
-    wait: Annotated[float, typer.Option("--wait", metavar="SECONDS", min=1, help="How long it may take.")] = 330.0,
+    wait: Annotated[float, typer.Option("--wait", metavar="SECONDS", min=1, help="Timeout for the removal.")] = 330.0,
     json: Json = False,
 ) -> None:
     """Stop the stack and remove its services and network.
 
-    Volumes, and so messages and results, are kept, and so are secrets and labels: `deploy` restores everything except
-    the numbers that `scale` set."""
+    Secrets, labels and volumes are kept, including the messages and results in the volumes. `deploy` restores
+    everything except the replica counts that were set with `scale`."""
     removed = stacks.down(_docker(), stack, wait, _report)
     if json:
         print_json({"removed": removed})
     else:
-        print(f"{stack}: removed; its volumes are kept" if removed else f"{stack}: there is no such stack")
+        print(f"{stack}: removed; its volumes were kept" if removed else f"{stack}: no such stack")
 
 
 @swarm.command()
 def rabbitmq(file: StackFile = STACK, stack: StackName = "fog", json: Json = False) -> None:
-    """Show the brokers' cluster: members, alarms, queues that lack replicas.
+    """Show the broker cluster's members and alarms, and any queues that are missing replicas.
 
-    Run it on a host with a broker. Exits 1 unless the cluster is whole."""
+    Run this on a host that has a broker. Exits with code 1 unless the cluster is healthy."""
     client = _docker()
     brokers = read_stack(file, {}).brokers
     view = broker_view(client, container_of(client, stack, brokers), len(brokers))
@@ -419,16 +424,16 @@ def rabbitmq(file: StackFile = STACK, stack: StackName = "fog", json: Json = Fal
         print_line(f"members  {', '.join(view.members)}")
         print_line(f"running  {', '.join(view.running)}")
         print_line(f"queues   {view.queues} replicated")
-        for line in lacking or ["whole: all members run, and all queues have all their replicas"]:
+        for line in lacking or ["healthy: all members are running, and all queues are fully replicated"]:
             print_line(line)
     raise typer.Exit(1 if lacking else 0)
 
 
 @swarm.command()
 def redis(stack: StackName = "fog", json: Json = False) -> None:
-    """Check that Redis answers, and show its memory and uptime.
+    """Check that Redis responds, and show its memory usage and uptime.
 
-    Run it on the host with Redis."""
+    Run this on the Redis host."""
     client = _docker()
     container = container_of(client, stack, ["redis"])
     reply = in_redis(client, container, "PING")
@@ -441,21 +446,22 @@ def redis(stack: StackName = "fog", json: Json = False) -> None:
     raise typer.Exit(0 if reply == "PONG" else 1)
 
 
-# -- copies
+# -- backups
 
 
 @swarm.command()
 def backup(
     out: Annotated[
-        Path | None, typer.Option("--out", "-o", metavar="FOLDER", help="Instead of backups/<time>; it must be new.")
+        Path | None, typer.Option("--out", "-o", metavar="FOLDER", help="Directory to create. Default: backups/<time>.")
     ] = None,
     file: StackFile = STACK,
     stack: StackName = "fog",
     json: Json = False,
 ) -> None:
-    """Copy what the stack cannot restore itself: Redis' data and the broker's definitions.
+    """Back up the Redis data and the broker definitions.
 
-    Run it on the host with Redis; nothing stops. Messages are on three hosts already; copy .env yourself."""
+    Run this on the Redis host. All services keep running. The backup does not include messages, which are already
+    replicated on three hosts, or .env, which you must back up separately."""
     client = _docker()
     folder = out or Path("backups") / datetime.now(UTC).strftime("%Y%m%dT%H%M%SZ")
     redis = container_of(client, stack, ["redis"])
@@ -470,25 +476,26 @@ def backup(
 
 @swarm.command()
 def restore(
-    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="Made by `backup`.")],
-    yes: Annotated[bool, typer.Option("--yes", help="Replace Redis' present data.")] = False,
-    only: Annotated[Literal["redis", "rabbitmq"] | None, typer.Option(help="One of the two; else both.")] = None,
+    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="Directory created by `backup`.")],
+    yes: Annotated[bool, typer.Option("--yes", help="Confirm replacing the current Redis data.")] = False,
+    only: Annotated[Literal["redis", "rabbitmq"] | None, typer.Option(help="Restore only this server.")] = None,
     file: StackFile = STACK,
     stack: StackName = "fog",
     json: Json = False,
 ) -> None:
-    """Restore a copy of Redis' data and the broker's definitions.
+    """Restore the Redis data and the broker definitions from a backup.
 
-    Redis stops for some seconds, and then has only the copy's data; tasks flow meanwhile. At the broker, missing queues
-    and the like are added, and existing ones stay unchanged. Users come from .env, not from the copy."""
+    Redis stops for a few seconds, and all its data is replaced with the backup. Tasks continue to run. On the
+    broker, missing queues and other definitions are added, and existing ones are left unchanged. Users come from .env,
+    not from the backup."""
     copy = copies.read_manifest(folder)
     if only != "rabbitmq" and not yes:
-        raise ConfigError(f"this replaces all data in Redis with those of {copy.made}; confirm with --yes")
+        raise ConfigError(f"this replaces all data in Redis with the backup from {copy.made}; confirm with --yes")
     client = _docker()
     done: list[str] = []
     if only != "rabbitmq":
         redis = container_of(client, stack, ["redis"])
-        _report(f"Redis stops, and starts with the data of {copy.made}")
+        _report(f"restarting Redis with the backup from {copy.made}")
         copies.restore_redis(client, f"{stack}_redis", redis, folder)
         wait_converged(client, stack, ["redis"], _REDIS_UP_S, _report)
         done.append("redis")
@@ -499,4 +506,4 @@ def restore(
     if json:
         print_json({"restored": done, "made": copy.made})
     else:
-        print(f"restored {' and '.join(done)} of {copy.made}")
+        print(f"restored {' and '.join(done)} from the backup of {copy.made}")

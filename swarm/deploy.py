@@ -1,4 +1,4 @@
-"""Deploy the stack, update it while it serves, scale it, and remove it."""
+"""Deploy, scale and remove the stack, and perform rolling updates."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ from swarm.secrets import CERTIFICATES, cookie_in_use, create, of_certs, of_hash
 from swarm.stack import Stack, switched_on
 
 _DEPLOY_S: Final = 300.0
-"""Docker asks a registry for the digest of each image."""
+"""The timeout for a deployment. It is long because Docker queries the registry for the digest of each image."""
 _NO_HOST: Final = "no suitable node"
-"""Docker's words for a task without a host: the host is down, or no host has the label."""
+"""Docker's error for a task that it cannot schedule, because the host is down or no host has the required label."""
 
 Reporter = Callable[[str], None]
 
@@ -40,9 +40,9 @@ class Deployment:
     """The input of `docker stack deploy`.
 
     Args:
-        variables: What the stack's files expand; no password is among them.
-        secrets: The names of the secrets that were created for it.
-        replicas: The number of tasks of each scaled service, which docker would reset.
+        variables: The variables to substitute in the stack files. They never include passwords.
+        secrets: The names of the secrets that were created for this deployment.
+        replicas: The replica count of each scaled service, which Docker would otherwise reset.
     """
 
     name: str
@@ -53,12 +53,12 @@ class Deployment:
 
 
 def prepare(docker: Docker, name: str, stack: Stack, values: Mapping[str, str], certs: Path) -> Deployment:
-    """Create the secrets that the stack lacks, and return what to deploy.
+    """Create any missing secrets, and return the deployment.
 
     Raises:
         ConfigError: A password or certificate is missing, or the cookie differs from that of the running brokers, which
             would split the cluster.
-        DockerFailed: Docker refuses.
+        DockerFailed: A Docker command failed.
     """
     wanted = of_values(name, values) + of_hashes(name, values)
     if set(stack.secrets) & CERTIFICATES.keys():
@@ -66,14 +66,14 @@ def prepare(docker: Docker, name: str, stack: Stack, values: Mapping[str, str], 
     wanted = [secret for secret in wanted if secret.key in stack.secrets]
     unknown = [key for key in stack.secrets if key not in {secret.key for secret in wanted}]
     if unknown:
-        raise ConfigError(f"{stack.files[0]}: nothing makes the secret {unknown[0]}")
+        raise ConfigError(f"{stack.files[0]}: unknown secret {unknown[0]}; no password or certificate provides it")
     existing = docker.inspect("service", *service_names(docker, name))
     names = {secret.key: secret.name for secret in wanted}
     cookie = cookie_in_use(existing)
     if cookie not in (None, names.get("erlang_cookie")):
         raise ConfigError(
-            f"the running brokers have another cookie, {cookie}; bring the .env that it was made from, or stop the "
-            f"stack first (`make down`)"
+            f"the running brokers use a different Erlang cookie ({cookie}); use the .env file that it was created "
+            f"from, or stop the stack first with `make down`"
         )
     created = create(docker, wanted)
     passed = {key: value for key, value in values.items() if key in LOGINS or key.startswith(PREFIX)}
@@ -91,7 +91,7 @@ def deploy(docker: Docker, wanted: Deployment, services: Collection[str] | None 
     """Run `docker stack deploy` and return its output. Raises `DockerFailed`.
 
     Args:
-        services: Deploy only these.
+        services: The services to deploy, or `None` for all services.
     """
     with tempfile.TemporaryDirectory(prefix="fog-stack-") as temp_dir:
         folder, stack = Path(temp_dir), wanted.stack
@@ -112,22 +112,24 @@ def deploy(docker: Docker, wanted: Deployment, services: Collection[str] | None 
 
 
 def scale(docker: Docker, name: str, stack: Stack, wanted: Mapping[str, int]) -> None:
-    """Set the number of tasks of services. Raises `ConfigError` for a service that must have one, `DockerFailed`."""
+    """Set the replica counts of services. Raises `ConfigError` if one is not scalable, or `DockerFailed`."""
     for service in wanted:
         if service not in stack.scalable:
-            raise ConfigError(f"{service} cannot be scaled; these can: {', '.join(stack.scalable)}")
+            raise ConfigError(f"{service} cannot be scaled; the scalable services are {', '.join(stack.scalable)}")
     docker.run("service", "scale", "--detach", *(f"{name}_{service}={n}" for service, n in wanted.items()))
 
 
 def down(docker: Docker, name: str, timeout: float, report: Reporter = lambda _: None) -> bool:
-    """Remove the stack's services and network, and wait until they and this host's containers are gone, so that the
-    stack can be deployed again at once. Volumes, secrets and labels stay.
+    """Remove the stack's services and networks, but keep its volumes, secrets and labels.
+
+    This waits until the services, the networks and this host's containers are gone, so that the stack can be redeployed
+    immediately.
 
     Returns:
-        False when there was no such stack.
+        Whether the stack existed.
 
     Raises:
-        DockerFailed: Something is left after `timeout` seconds.
+        DockerFailed: Some objects still exist after `timeout` seconds.
     """
     label = f"label={NAMESPACE}={name}"
     deadline = time.monotonic() + timeout
@@ -142,14 +144,14 @@ def down(docker: Docker, name: str, timeout: float, report: Reporter = lambda _:
         shown = ", ".join(f"{len(each)} {what}" for what, each in left.items() if each)
         if time.monotonic() >= deadline:
             raise DockerFailed(
-                f"not gone within {timeout:g} s: {shown}; `docker stack rm {name}` once more, or look at them"
+                f"{shown} remain after {timeout:g} s; inspect them, or run `docker stack rm {name}` again"
             )
         if first:
             report(f"removing {shown}")
         if first and services:
             docker.run("stack", "rm", name, timeout=_DEPLOY_S)
         elif networks and not services:
-            with suppress(DockerFailed):  # refused while a stopping container still uses the network
+            with suppress(DockerFailed):  # This fails while a stopping container still uses the network.
                 docker.run("network", "rm", *networks)
         first = False
         time.sleep(docker.poll_s)
@@ -159,28 +161,28 @@ def down(docker: Docker, name: str, timeout: float, report: Reporter = lambda _:
 
 
 def update(docker: Docker, wanted: Deployment, step_s: float, report: Reporter = lambda _: None) -> list[ServiceState]:
-    """Deploy the brokers one by one, then Redis, the executors tier by tier, and all the rest.
+    """Update the brokers one at a time, then Redis, then each executor tier, and finally the remaining services.
 
-    A plain `docker stack deploy` changes three brokers at once. They take turns by a lease, but do not wait until all
-    queues have their replicas back; each step here does.
+    A plain `docker stack deploy` updates all three brokers at once. They use a lease to restart in turn, but they do
+    not wait for every queue to regain its replicas. This function waits for that after each broker.
 
-    The first broker or Redis that does not come back ends the update, and the services after it keep running unchanged.
-    A tier that does not come back does not stop the others; the error at the end names it.
+    If a broker or Redis fails to restart, the update stops, and the later services keep running unchanged. If a tier
+    fails to restart, the update continues, and the error that is raised at the end names that tier.
 
     Args:
-        step_s: How long each step may take, in seconds.
+        step_s: The timeout for each step, in seconds.
 
     Raises:
-        ConfigError: The cluster is not whole, so no broker may be stopped. One broker that is down is allowed, and is
-            updated first.
+        ConfigError: The cluster is degraded, so it is unsafe to stop a broker. As an exception, a single broker may be
+            down; that broker is updated first.
         DockerFailed: A step failed.
     """
-    # Why Redis comes after the brokers and before the executors, when a password is renewed: Redis accepts the new one
-    # from its restart on, the brokers when one with the new secrets holds the master lease. From then on both refuse
-    # new connections with the old one. Redis first: executors and reaper would be without it while three brokers
-    # restart, and old sentinels would lose the lease. Executors first: Redis would refuse the new ones, and docker
-    # would roll them back to a password that the brokers no longer know. In this order only sentinels are without Redis
-    # for a while, which they do not need to serve.
+    # The order matters when a password changes. Redis accepts the new password once it restarts, and the brokers accept
+    # it once a sentinel with the new secrets holds the master lease. After that, both reject new connections that use
+    # the old password. If Redis were updated first, the executors and the reaper could not use it while three brokers
+    # restart, and the old sentinels would lose the lease. If the executors were updated first, Redis would reject them,
+    # and Docker would roll them back to a password that the brokers no longer accept. With the order used here, only
+    # the sentinels temporarily lose access to Redis, and the brokers can serve clients without it.
     stack = wanted.stack
     before = service_states(docker, wanted.name)
     brokers = _order(docker, wanted, before, report)
@@ -194,16 +196,16 @@ def update(docker: Docker, wanted: Deployment, step_s: float, report: Reporter =
                 _wait_cluster(docker, wanted, step_s, report)
         except DockerFailed as error:
             left = ", ".join(steps[number:] or stack.scalable)
-            raise DockerFailed(f"{service}: {error}; {left} and all else have not been touched") from error
+            raise DockerFailed(f"{service}: {error}; {left} and the remaining services were not updated") from error
     return _update_roles(docker, wanted, step_s, {each.name for each in before if each.running < each.wanted}, report)
 
 
 def _order(docker: Docker, wanted: Deployment, before: Sequence[ServiceState], report: Reporter) -> list[str]:
-    """Return the brokers in the order of their updates. Raises `ConfigError` when none may be stopped."""
+    """Return the brokers in update order. Raises `ConfigError` if it is unsafe to stop any of them."""
     brokers = wanted.stack.brokers
     absent = [name for name in brokers if name not in {each.name for each in before}]
     if absent:
-        raise ConfigError(f"cannot update the stack: it has no {', '.join(absent)}; run `make up` first")
+        raise ConfigError(f"cannot update the stack: missing services {', '.join(absent)}; run `make up` first")
     first = None
     try:
         view = _view(docker, wanted)
@@ -215,22 +217,25 @@ def _order(docker: Docker, wanted: Deployment, before: Sequence[ServiceState], r
         missing = [str(error)]
     if first is None:
         raise ConfigError(
-            f"the brokers' cluster is not whole, so none may be stopped: {'; '.join(missing)}; `make up` "
-            "changes all of them anyway, without waiting for replicas"
+            f"cannot stop a broker while the cluster is degraded: {'; '.join(missing)}; use `make up` "
+            "to update all brokers anyway, without waiting for replicas"
         )
     (state,) = [each for each in before if each.name == first]
     if not state.running and _NO_HOST in state.problem:
         raise ConfigError(
-            f"{first} does not run, and no host can have it: {state.problem}; bring its host back, or give its place "
-            "to another with `make label`"
+            f"{first} is not running and cannot be scheduled: {state.problem}; restore its host, or assign its "
+            "placement to another host with `make label`"
         )
-    report(f"{first} does not run, so it is the first")
+    report(f"{first} is not running, so it is updated first")
     return [first, *(name for name in brokers if name != first)]
 
 
 def _only_broker_down(wanted: Deployment, view: BrokerView) -> str | None:
-    """Return the broker that can be updated although the cluster is not whole: only this one is down, the others have a
-    majority, and all missing replicas are its own. The update may be its repair."""
+    """Return the broker that is safe to update even though the cluster is degraded, or `None`.
+
+    It must be the only broker that is down, the others must have a majority, and all missing replicas must belong to
+    it. Updating this broker is allowed because the update may be what fixes it.
+    """
     brokers = wanted.stack.brokers
     down = [name for name in brokers if _node(wanted, name) not in view.running]
     if len(down) != 1 or 2 * len(view.running) <= len(brokers) or view.partitions:
@@ -244,12 +249,13 @@ def _node(wanted: Deployment, broker: str) -> str:
 
 
 def _view(docker: Docker, wanted: Deployment) -> BrokerView:
-    """Ask the broker on this host for the cluster's state, or through its container the other brokers: a mistake in
-    rabbitmq.conf hits the one on the operator's host first.
+    """Query the cluster state from the broker on this host, or else from the other brokers through its container.
+
+    The fallback is needed because a mistake in `rabbitmq.conf` affects the broker on the operator's host first.
 
     Raises:
-        ConfigError: No broker's container runs on this host.
-        DockerFailed: No broker answers.
+        ConfigError: No broker container is running on this host.
+        DockerFailed: No broker responded.
     """
     brokers = wanted.stack.brokers
     container = container_of(docker, wanted.name, brokers)
@@ -259,51 +265,51 @@ def _view(docker: Docker, wanted: Deployment) -> BrokerView:
         for broker in brokers:
             with suppress(DockerFailed):
                 return broker_view(docker, container, len(brokers), node=_node(wanted, broker))
-        raise DockerFailed(f"none answers: {error}") from error
+        raise DockerFailed(f"no broker responded: {error}") from error
 
 
 def _wait_cluster(docker: Docker, wanted: Deployment, timeout: float, report: Reporter) -> None:
-    """Wait until the brokers' cluster is whole. Raises `DockerFailed` with what is missing after `timeout` seconds."""
+    """Wait until the broker cluster is healthy. Raises `DockerFailed` with the problems after `timeout` seconds."""
     deadline, reported = time.monotonic() + timeout, ""
     while True:
         asked_at = time.monotonic()
         try:
             missing = "; ".join(_view(docker, wanted).lacking(len(wanted.stack.brokers)))
-        except (DockerFailed, ConfigError) as error:  # the broker of this host may be the one that restarts
+        except (DockerFailed, ConfigError) as error:  # The broker on this host may be the one that is restarting.
             missing = str(error)
         if not missing:
             return
         if time.monotonic() >= deadline:
-            raise DockerFailed(f"the brokers' cluster is not whole after {timeout:g} s: {missing}")
+            raise DockerFailed(f"the broker cluster is still degraded after {timeout:g} s: {missing}")
         if missing != reported:
             report(f"waiting for the cluster: {missing}")
             reported = missing
-        # The tools take seconds of processor time, which the restarting broker needs on a busy machine.
+        # Each query uses seconds of CPU time. Back off so that a busy machine has time left for the restarting broker.
         time.sleep(max(3 * docker.poll_s, 2 * (time.monotonic() - asked_at)))
 
 
 def _update_roles(
     docker: Docker, wanted: Deployment, step_s: float, down: set[str], report: Reporter
 ) -> list[ServiceState]:
-    """Update the executors tier by tier, then all the rest. Raises `DockerFailed` after everything has been tried.
+    """Update each executor tier and then the remaining services. Raises `DockerFailed` only after trying all of them.
 
     Args:
-        down: Services that lacked tasks before the update. Their hosts may be down for a week, so they are awaited
-            last.
+        down: The services that were missing tasks before the update. Their hosts may stay down for a long time, so this
+            function waits for them last.
     """
     late: dict[str, str] = {}
     for tier in wanted.stack.scalable:
-        # Not all tiers at once: no task would run while they start.
+        # Update one tier at a time. Otherwise, no task would run while the executors start.
         report(tier)
         try:
             deploy(docker, wanted, [tier])
             if tier not in down:
                 wait_converged(docker, wanted.name, [tier], step_s, report)
         except DockerFailed as error:
-            report(f"{tier}: {error}; the others go on")
+            report(f"{tier}: {error}; continuing with the other services")
             late[tier] = str(error)
-    report("all else")
-    rest = [name for name in wanted.stack.services if name not in late]  # docker would try a late one once more
+    report("other services")
+    rest = [name for name in wanted.stack.services if name not in late]  # Docker would otherwise retry a failed tier.
     waiting = [name for name in wanted.stack.scalable if name in down and name not in late]
     states: list[ServiceState] = []
     try:
@@ -311,13 +317,13 @@ def _update_roles(
         states = wait_converged(docker, wanted.name, [name for name in rest if name not in waiting], step_s, report)
         _wait_cluster(docker, wanted, step_s, report)
     except DockerFailed as error:
-        late["all else"] = str(error)
-    if waiting and "all else" not in late:
+        late["other services"] = str(error)
+    if waiting and "other services" not in late:
         try:
             states += wait_converged(docker, wanted.name, waiting, step_s, report)
         except DockerFailed as error:
             late[", ".join(waiting)] = str(error)
     if late:
         output = [f"{name}: {error}" for name, error in late.items()]
-        raise DockerFailed("; ".join(output if "all else" in late else [*output, "all else was updated"]))
+        raise DockerFailed("; ".join(output if "other services" in late else [*output, "other services were updated"]))
     return sorted(states, key=lambda each: each.name)

@@ -1,7 +1,7 @@
-"""Docker as the stack's commands see it: the client, the swarm's nodes, and a stack's services.
+"""A wrapper for the Docker client, and queries for the swarm's nodes and the stack's services.
 
-The client runs as a process: each call has a deadline, and an error is one line. The engine's API would not do, because
-the client knows its contexts and registry logins, and `docker stack deploy` exists nowhere else.
+The client runs as a subprocess. Each call has a timeout, and errors are reduced to one line. The Engine API is not an
+alternative, because only the client supports contexts, registry logins and `docker stack deploy`.
 """
 
 from __future__ import annotations
@@ -21,23 +21,23 @@ from fogactors.errors import FogError
 NAMESPACE: Final = "com.docker.stack.namespace"
 """The label that holds the stack's name."""
 _CALL_S: Final = 60.0
-"""A slow machine answers any simple question within this time, too."""
+"""The default timeout for a Docker command. It is long enough for any simple query, even on a slow machine."""
 _SHOWN: Final = 300
 _RESTARTS: Final = ("Image", "Args", "Env", "Configs", "Secrets")
-"""Parts of a container's description whose change makes a new task."""
+"""The fields of a container spec that cause Docker to replace the task when they change."""
 
 
 class DockerFailed(FogError):
-    """The docker client failed."""
+    """An error from the Docker client."""
 
 
 @dataclass(frozen=True, slots=True)
 class Docker:
-    """The docker client. Every method raises `DockerFailed`.
+    """The Docker client. Every method raises `DockerFailed` on failure.
 
     Args:
-        program: Its name or path.
-        environment: Its variables, instead of those of this process.
+        program: The name or path of the executable.
+        environment: The environment variables for the client. Defaults to those of this process.
         poll_s: The interval between status queries while waiting, in seconds.
     """
 
@@ -53,45 +53,45 @@ class Docker:
         extra: Mapping[str, str] | None = None,
         timeout: float = _CALL_S,
     ) -> str:
-        """Return what the client prints, or write it to the file `stdout`.
+        """Run the client and return its output, or write the output to the file `stdout`.
 
-        Errors contain neither `stdin` nor `extra`, the additional variables of the environment.
+        `extra` contains additional environment variables. Error messages never include `stdin` or `extra`.
         """
         shown = f"docker {' '.join(words[:3])}"
         try:
-            process = subprocess.Popen(  # noqa: S603 - the docker client, whose words are ours
+            process = subprocess.Popen(  # noqa: S603 - this package builds the arguments
                 [self.program, *words],
                 stdin=subprocess.PIPE if isinstance(stdin, bytes) else stdin or subprocess.DEVNULL,
                 stdout=subprocess.PIPE if stdout is None else stdout,
                 stderr=subprocess.PIPE,
                 env={**self.environment, **(extra or {})},
-                start_new_session=True,  # so that its children can be killed with it
+                start_new_session=True,  # This allows killing the client together with its child processes.
             )
         except FileNotFoundError:
-            text = f"there is no program {self.program!r}; install Docker Engine 20.10 or newer with its client"
+            text = f"{self.program!r} was not found; install Docker Engine 20.10 or newer, including the client"
             raise DockerFailed(text) from None
         except OSError as error:
-            raise DockerFailed(f"{self.program} cannot be run: {error.strerror}") from None
+            raise DockerFailed(f"cannot run {self.program}: {error.strerror}") from None
         try:
             out, err = process.communicate(stdin if isinstance(stdin, bytes) else None, timeout=timeout)
         except subprocess.TimeoutExpired:
-            raise DockerFailed(f"{shown}: no answer within {timeout:g} s; is the engine busy or hung?") from None
+            raise DockerFailed(f"{shown} timed out after {timeout:g} s; Docker Engine may be busy or hung") from None
         finally:
             if process.poll() is None:
-                with process, suppress(ProcessLookupError):  # leaving `process` closes the pipes and waits
+                with process, suppress(ProcessLookupError):  # On exit, `process` closes its pipes and waits.
                     os.killpg(process.pid, signal.SIGKILL)
         if process.returncode != 0:
-            # The last line has the reason; those before it are progress.
+            # The last line contains the error. Earlier lines are progress output.
             lines = [line.strip() for line in (err or b"").decode(errors="replace").splitlines() if line.strip()]
-            reason = (lines[-1] if lines else "it said nothing")[:_SHOWN]
-            raise DockerFailed(f"{shown} ended with {process.returncode}: {reason}")
+            reason = (lines[-1] if lines else "no error output")[:_SHOWN]
+            raise DockerFailed(f"{shown} exited with code {process.returncode}: {reason}")
         return (out or b"").decode(errors="replace")
 
     def inspect(self, kind: str, *names: str) -> list[dict[str, Any]]:
-        """Describe objects of one kind, such as `node`, `service` or `secret`; all of them must exist."""
+        """Inspect objects of one kind, such as `node`, `service` or `secret`. All of them must exist."""
         if not names:
             return []
-        # `docker inspect --type` knows neither secrets nor configs.
+        # `docker inspect --type` does not support secrets or configs.
         words = (kind, "inspect") if kind in ("secret", "config") else ("inspect", "--type", kind)
         text = self.run(*words, *names)
         try:
@@ -100,12 +100,12 @@ class Docker:
             raise DockerFailed(f"docker {words[0]}: expected JSON, got {text.strip()[:_SHOWN]!r}") from None
 
     def attach(self, *words: str) -> int:
-        """Run the client on our own terminal, without a deadline, and return its exit code."""
+        """Run the client on the current terminal without a timeout, and return its exit code."""
         try:
             with subprocess.Popen([self.program, *words], env=self.environment) as process:  # noqa: S603 - as in `run`
                 return process.wait()
         except OSError as error:
-            raise DockerFailed(f"{self.program} cannot be run: {error.strerror}") from None
+            raise DockerFailed(f"cannot run {self.program}: {error.strerror}") from None
 
     def names(self, kind: str, *words: str) -> frozenset[str]:
         """Return the names of all objects of a kind, such as `secret`."""
@@ -113,7 +113,7 @@ class Docker:
 
 
 def _part(found: Mapping[str, Any], *keys: str) -> Mapping[str, Any]:
-    """Return a table in what docker describes; empty where docker leaves it out or says null."""
+    """Return a nested mapping from `docker inspect` output, or an empty mapping if it is missing or null."""
     for key in keys:
         found = found.get(key) or {}
     return found
@@ -127,11 +127,11 @@ class SwarmNode:
     """A node of the swarm.
 
     Args:
-        ready: It runs and takes tasks.
-        reachable: False for a manager that the other managers do not see.
-        engine: The version of Docker Engine, e.g. 27.3.1.
-        cpus: Cores.
-        memory_mb: MiB.
+        ready: Whether the node is up and accepts tasks.
+        reachable: False if the node is a manager that the other managers cannot reach.
+        engine: The Docker Engine version, such as 27.3.1.
+        cpus: The number of CPU cores.
+        memory_mb: The total memory, in MiB.
     """
 
     id: str
@@ -147,7 +147,7 @@ class SwarmNode:
 
 
 def nodes(docker: Docker) -> list[SwarmNode]:
-    """Return all nodes, managers first, by name. Raises `DockerFailed`, also where this host is no manager."""
+    """Return all nodes, managers first, sorted by name. Raises `DockerFailed`, e.g. if this host is not a manager."""
     ids = docker.run("node", "ls", "--quiet").split()
     found = [_node(each) for each in docker.inspect("node", *ids)]
     return sorted(found, key=lambda node: (not node.manager, node.name))
@@ -176,13 +176,13 @@ def _node(found: Mapping[str, Any]) -> SwarmNode:
 
 @dataclass(frozen=True, slots=True)
 class ServiceState:
-    """A service of the stack.
+    """The state of a service in the stack.
 
     Args:
-        running: Tasks that run with the service's present description; during an update the old ones do not count.
-        update: The state of the last update in docker's words: `updating`, `completed`, `paused`,
-            `rollback_completed` and so on; empty when there was none.
-        problem: The error of the newest task that failed, while tasks are missing.
+        running: The number of tasks that run with the current service spec. During an update, old tasks do not count.
+        update: The state of the last update as Docker reports it, such as `updating`, `completed`, `paused` or
+            `rollback_completed`. It is empty if the service was never updated.
+        problem: The error of the most recently failed task, if the service is missing tasks.
     """
 
     name: str
@@ -199,7 +199,7 @@ class ServiceState:
 
     @property
     def failed(self) -> bool:
-        """Return whether docker has given the update up, so that waiting is useless."""
+        """Return whether Docker has paused or rolled back the update, in which case waiting is pointless."""
         return self.update == "paused" or self.update.startswith("rollback")
 
     def __str__(self) -> str:
@@ -208,12 +208,12 @@ class ServiceState:
 
 
 def service_names(docker: Docker, stack: str) -> list[str]:
-    """Return the names of the stack's services, which begin with the stack's name. Raises `DockerFailed`."""
+    """Return the names of the stack's services, including the stack prefix. Raises `DockerFailed`."""
     return sorted(docker.names("service", "--filter", f"label={NAMESPACE}={stack}"))
 
 
 def service_states(docker: Docker, stack: str) -> list[ServiceState]:
-    """Return the state of each service; none when there is no such stack. Raises `DockerFailed`."""
+    """Return the state of each service, or an empty list if the stack does not exist. Raises `DockerFailed`."""
     services = docker.inspect("service", *service_names(docker, stack))
     if not services:
         return []
@@ -262,31 +262,31 @@ def wait_converged(
     timeout: float,
     report: Callable[[str], None] = lambda _: None,
 ) -> list[ServiceState]:
-    """Wait until all tasks of these services run, and return the services' states.
+    """Wait until all tasks of the given services are running, and return the states of those services.
 
     Args:
-        names: The services, without the stack's name.
-        timeout: Seconds.
-        report: Gets a line whenever the list of missing tasks changes.
+        names: The service names, without the stack prefix.
+        timeout: The maximum time to wait, in seconds.
+        report: A function that is called with a progress message whenever the list of missing tasks changes.
 
     Raises:
-        DockerFailed: Tasks are still missing at the end of the time, or docker has given an update up.
+        DockerFailed: Tasks are still missing after the timeout, or Docker paused or rolled back an update.
     """
     deadline, reported = time.monotonic() + timeout, ""
     while True:
         try:
             states = [state for state in service_states(docker, stack) if state.name in names]
             lacking = [str(state) for state in states if not state.is_converged]
-            lacking += [f"{name} is not there" for name in sorted(set(names) - {state.name for state in states})]
-        except DockerFailed as error:  # the managers elect a new leader when a host fails: that passes
+            lacking += [f"{name} (not found)" for name in sorted(set(names) - {state.name for state in states})]
+        except DockerFailed as error:  # Queries fail temporarily while the managers elect a new leader.
             states, lacking = [], [str(error)]
         if not lacking:
             return states
         text = "; ".join(lacking)
         if any(state.failed for state in states):
-            raise DockerFailed(f"an update was given up: {text}; `docker service ps` shows more")
+            raise DockerFailed(f"an update failed: {text}; run `docker service ps` for details")
         if time.monotonic() >= deadline:
-            raise DockerFailed(f"not up within {timeout:g} s: {text}; `docker service ps` shows more")
+            raise DockerFailed(f"services not ready after {timeout:g} s: {text}; run `docker service ps` for details")
         if text != reported:
             report(f"waiting for {text}")
             reported = text

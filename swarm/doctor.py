@@ -1,6 +1,7 @@
-"""Check whether a swarm can carry the stack, with pure functions of what docker and the hosts say.
+"""Check whether a swarm meets the stack's requirements.
 
-The limits are those of the measured stack; smaller hosts may do for a trial.
+The checks are pure functions of the data that Docker and the hosts report. The minimum sizes are those of the stack
+that was benchmarked; smaller hosts may be enough for a trial.
 """
 
 from __future__ import annotations
@@ -15,20 +16,20 @@ from swarm.host import HostInfo
 from swarm.stack import Stack
 
 ENGINE: Final = (20, 10)
-"""The oldest Docker Engine with jobs, and with templates in configs and secrets."""
+"""The oldest Docker Engine version that supports jobs, and templates in configs and secrets."""
 DISK_MB: Final = 10 * 1024
 RETRIES: Final = 8
-"""The largest `net.ipv4.tcp_retries2` without a warning. Linux gives up a connection to a dead host after 100 s with 8,
-after 13 s with 5, the value in docs/swarm.md, and after 15 minutes with its default, 15."""
+"""The largest `net.ipv4.tcp_retries2` that does not cause a warning. Linux drops a connection to a dead host after
+100 s with a value of 8, after 13 s with 5 (recommended in docs/swarm.md), and after 15 minutes with the default, 15."""
 _SPARE: Final = 0.9
-"""A machine with 4 GB reports less, because kernel and firmware reserve some."""
+"""The fraction of the required memory that a host must report. The kernel and firmware reserve some of the rest."""
 _LABEL: Final = re.compile(r"\s*node\.labels\.([\w.-]+)\s*==\s*(\S+)\s*")
 _ROLE: Final = re.compile(r"\s*node\.role\s*==\s*(\S+)\s*")
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A problem. With an `error` the stack will not start completely; a `warning` is a risk for later."""
+    """A detected problem. An `error` prevents part of the stack from starting, and a `warning` is a future risk."""
 
     level: Literal["error", "warning"]
     about: str
@@ -37,8 +38,10 @@ class Finding:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Need:
-    """The requirements of a service on its host: `ports` are published on the host itself, and a `pinned` service has a
-    volume there."""
+    """The requirements that a service has of its host.
+
+    `ports` are published directly on the host. A `pinned` service has a volume on the host.
+    """
 
     service: str
     constraints: tuple[str, ...]
@@ -68,7 +71,7 @@ def needs_of(stack: Stack) -> list[Need]:
 
 
 def eligible_nodes(need: Need, nodes: Iterable[SwarmNode]) -> list[SwarmNode]:
-    """Return the nodes that meet the constraints, also those that are not ready."""
+    """Return the nodes that meet the constraints, including nodes that are not ready."""
     return [node for node in nodes if all(_meets(each, node) for each in need.constraints)]
 
 
@@ -77,7 +80,7 @@ def _meets(constraint: str, node: SwarmNode) -> bool:
         return node.labels.get(found[1]) == found[2]
     if found := _ROLE.fullmatch(constraint):
         return found[1] == ("manager" if node.manager else "worker")
-    return True  # docker judges constraints that are unknown here
+    return True  # Leave any other kind of constraint to Docker.
 
 
 def examine(
@@ -89,8 +92,8 @@ def examine(
     """Return all problems, errors first.
 
     Args:
-        hosts: The answers of the hosts; None: they were not asked.
-        running: Deployed services, which occupy their ports themselves.
+        hosts: The information that each host reported, or `None` if the hosts were not queried.
+        running: The services that are already deployed. Their ports are expected to be in use.
     """
     found = [*_managers(nodes), *_engines(nodes), *_placement(nodes, needs), *_size(nodes, needs)]
     if hosts is not None:
@@ -99,14 +102,14 @@ def examine(
 
 
 def unencrypted_management_warning(needs: Iterable[Need]) -> list[Finding]:
-    """Return a warning when other hosts can open the brokers' management pages. For a stack without TLS."""
+    """Return a warning if a stack without TLS exposes the brokers' management UI to other hosts."""
     brokers = [need for need in needs if need.broker and need.ports]
     if not brokers:
         return []
     ports = ", ".join(str(port) for need in brokers for port in need.ports)
     text = (
-        f"management pages are served in plain text on ports {ports} of the hosts, so anybody on the LAN can read the "
-        "password of MQ_ADMIN_USER; set FOG_TLS=on after `make certs`, or close the ports in the hosts' firewalls"
+        f"the management UI is served in plain text on host ports {ports}, so anyone on the LAN can read the "
+        "password of MQ_ADMIN_USER; run `make certs` and set FOG_TLS=on, or block the ports in the hosts' firewalls"
     )
     return [Finding("warning", ", ".join(need.service for need in brokers), text)]
 
@@ -115,14 +118,14 @@ def _managers(nodes: Sequence[SwarmNode]) -> Iterator[Finding]:
     managers = [node for node in nodes if node.manager]
     for node in nodes:
         if not node.ready:
-            yield Finding("error", node.name, "takes no tasks: it is down, drained or paused")
+            yield Finding("error", node.name, "cannot run tasks: it is down, drained or paused")
         elif not node.reachable:
-            yield Finding("error", node.name, "is a manager that the others do not reach")
+            yield Finding("error", node.name, "is a manager that the other managers cannot reach")
     if len(managers) < 3:
         few = "one manager" if len(managers) == 1 else f"{len(managers)} managers"
-        yield Finding("warning", "swarm", f"has {few}: it takes three to survive the loss of one")
+        yield Finding("warning", "swarm", f"has {few}; three are required to tolerate the loss of one")
     elif len(managers) % 2 == 0:
-        text = f"has {len(managers)} managers, which survive no more losses than {len(managers) - 1} do"
+        text = f"has {len(managers)} managers, which tolerate no more failures than {len(managers) - 1} would"
         yield Finding("warning", "swarm", text)
 
 
@@ -130,10 +133,10 @@ def _engines(nodes: Sequence[SwarmNode]) -> Iterator[Finding]:
     for node in nodes:
         found = re.match(r"v?(\d+)\.(\d+)", node.engine)
         if found is None:
-            yield Finding("warning", node.name, f"says no version of Docker Engine that we can read: {node.engine!r}")
+            yield Finding("warning", node.name, f"reports an unrecognized Docker Engine version: {node.engine!r}")
         elif (int(found[1]), int(found[2])) < ENGINE:
             oldest = ".".join(f"{part:02}" for part in ENGINE)
-            yield Finding("error", node.name, f"has Docker Engine {node.engine}; {oldest} or newer is needed")
+            yield Finding("error", node.name, f"has Docker Engine {node.engine}; {oldest} or newer is required")
 
 
 def _placement(nodes: Sequence[SwarmNode], needs: Sequence[Need]) -> Iterator[Finding]:
@@ -142,23 +145,26 @@ def _placement(nodes: Sequence[SwarmNode], needs: Sequence[Need]) -> Iterator[Fi
         places = eligible_nodes(need, nodes)
         if not places:
             wanted = " and ".join(need.constraints)
-            yield Finding("error", need.service, f"has no host: none is {wanted}; `make label` sets the labels")
+            yield Finding("error", need.service, f"has no host that matches {wanted}; run `make label`")
         elif need.pinned and len(places) > 1:
             names = ", ".join(node.name for node in places)
-            text = f"may run on {names}: its volume is on one of them, and it would start without its data elsewhere"
+            text = f"can run on any of {names}, but would start without its data on a host that lacks its volume"
             yield Finding("error", need.service, text)
         if need.broker:
             for node in places:
                 brokers.setdefault(node.name, []).append(need.service)
     for name, services in brokers.items():
         if len(services) > 1:
-            text = f"has {', '.join(services)}: with this host the majority is lost, or half of it"
+            text = f"runs several brokers ({', '.join(services)}); if this host fails, the cluster can lose its quorum"
             yield Finding("warning", name, text)
 
 
 def _size(nodes: Sequence[SwarmNode], needs: Sequence[Need]) -> Iterator[Finding]:
-    """Check for 2 cores and 4 GB on hosts of brokers, 1 core and 2 GB on others, and for the sum of all memory
-    limits."""
+    """Check that each host has enough CPU cores and memory.
+
+    Broker hosts need 2 cores and 4 GB, and other hosts need 1 core and 2 GB. A host's memory must also cover the sum of
+    the memory limits of its services.
+    """
     for node in nodes:
         here = [need for need in needs if node in eligible_nodes(need, nodes)]
         if not here:
@@ -166,9 +172,9 @@ def _size(nodes: Sequence[SwarmNode], needs: Sequence[Need]) -> Iterator[Finding
         cores, memory_mb = (2, 4096) if any(need.broker for need in here) else (1, 2048)
         memory_mb = max(memory_mb, sum(need.memory_mb for need in here))
         if node.cpus < cores:
-            yield Finding("error", node.name, f"has {node.cpus:g} CPU cores; {cores} are needed")
+            yield Finding("error", node.name, f"has {node.cpus:g} CPU cores but needs {cores}")
         if node.memory_mb < memory_mb * _SPARE:
-            yield Finding("error", node.name, f"has {node.memory_mb} MiB of memory; {memory_mb} are needed")
+            yield Finding("error", node.name, f"has {node.memory_mb} MiB of memory but needs {memory_mb} MiB")
 
 
 def _disks(nodes: Sequence[SwarmNode], hosts: Mapping[str, HostInfo]) -> Iterator[Finding]:
@@ -176,9 +182,9 @@ def _disks(nodes: Sequence[SwarmNode], hosts: Mapping[str, HostInfo]) -> Iterato
         info = hosts.get(node.name)
         if info is None:
             if node.ready:
-                yield Finding("warning", node.name, "did not say how much disk it has and which ports are free")
+                yield Finding("warning", node.name, "did not report its free disk space and available ports")
         elif info.disk_free_mb < DISK_MB:
-            yield Finding("error", node.name, f"has {info.disk_free_mb} MiB of disk free; {DISK_MB} are needed")
+            yield Finding("error", node.name, f"has {info.disk_free_mb} MiB of free disk space but needs {DISK_MB} MiB")
 
 
 def _ports(
@@ -191,12 +197,12 @@ def _ports(
             info = hosts.get(node.name)
             for port in need.ports:
                 if info is not None and port in info.taken:
-                    text = f"port {port}, which {need.service} publishes, is taken by something else"
+                    text = f"port {port}, which {need.service} publishes, is already in use"
                     yield Finding("error" if need.pinned else "warning", node.name, text)
 
 
 def _tcp_retries(nodes: Sequence[SwarmNode], hosts: Mapping[str, HostInfo]) -> Iterator[Finding]:
     late = [node.name for node in nodes if (info := hosts.get(node.name)) and (info.tcp_retries2 or 0) > RETRIES]
     if late:
-        text = "keeps connections to a host that lost power for minutes, and finds it late when it is back; `sysctl -w "
-        yield Finding("warning", ", ".join(late), f"{text}net.ipv4.tcp_retries2=5`, and a file in /etc/sysctl.d")
+        text = "takes minutes to drop connections to a host that lost power, which delays reconnection; run `sysctl -w "
+        yield Finding("warning", ", ".join(late), f"{text}net.ipv4.tcp_retries2=5` and persist it in /etc/sysctl.d")

@@ -1,7 +1,7 @@
-"""Parse the text of a `.env` file by docker compose's rules, so that both read the same values.
+"""Parse a `.env` file by the rules of Docker Compose, so that these commands and Compose read the same values.
 
-The rules are documented at https://docs.docker.com/compose/how-tos/environment-variables/variable-interpolation/, and
-compose-go has the details. python-dotenv follows others: it does not expand `$NAME`, and takes `$$` as two characters.
+The rules are documented at https://docs.docker.com/compose/how-tos/environment-variables/variable-interpolation/ and
+implemented in compose-go. python-dotenv is incompatible: it does not expand `$NAME`, and it does not unescape `$$`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _BETWEEN: Final = re.compile(r"(?:\s|#[^\n]*)*")
 _NAME: Final = re.compile(r"(?:export[^\S\n]+)?([\w.\-\[\]]+)[^\S\n]*(?:([=:])[^\S\n]*|(?=\n|\Z))")
 _QUOTED: Final = re.compile(r"(['\"])((?:\\.|(?!\1)[^\\])*)\1", re.DOTALL)
 _AFTER_QUOTE: Final = re.compile(r"[^\S\n]*(?:#[^\n]*)?(?:\n|\Z)")
-# A # begins a comment only after a space, because passwords contain it.
+# A # starts a comment only after a space, because passwords can contain this character.
 _PLAIN: Final = re.compile(r"[^\n]*?(?=\s*(?:\n|\Z| #))")
 _ESCAPES: Final = {
     "'": {"'": "'"},
@@ -28,14 +28,14 @@ _BRACED: Final = re.compile(r"([A-Za-z_][A-Za-z0-9_]*)(?:(:?)([-+?])(.*))?")
 
 @dataclass(frozen=True, slots=True)
 class Assignment:
-    """One `NAME=value` of a file.
+    """A `NAME=value` assignment in a `.env` file.
 
     Args:
-        value: None for a name without `=` that the environment does not set either.
-        is_complete: False when the value refers to a variable that is not set, which leaves a gap in it.
-        line: Where it begins, from 1.
-        start: Index in the text of the name's first character.
-        end: Index behind the value, before any comment.
+        value: The expanded value, or `None` if the name has no `=` and is not set in the environment either.
+        is_complete: False if the value refers to an unset variable, which expands to an empty string.
+        line: The number of the line on which the assignment starts, counting from 1.
+        start: The offset of the first character of the name.
+        end: The offset just past the value, before any comment.
     """
 
     name: str
@@ -47,13 +47,13 @@ class Assignment:
 
 
 def parse(text: str, environment: Mapping[str, str]) -> Iterator[Assignment]:
-    """Yield the assignments of a file in their order; of two with one name the last counts.
+    """Yield the assignments in file order. If a name is assigned more than once, the last value wins.
 
     Args:
         environment: Variables that values may refer to. They take precedence over those of the file.
 
     Raises:
-        ValueError: The line and what is wrong with it. It never contains a part of a value.
+        ValueError: A line is invalid. The message includes the line number but never any part of a value.
     """
     values: dict[str, str] = {}
     variables = ChainMap(dict(environment), values)
@@ -87,19 +87,19 @@ def _end(pattern: re.Pattern[str], text: str, at: int) -> int:
 
 
 def _quoted(text: str, at: int, variables: Mapping[str, str], unset: list[str]) -> tuple[str, int]:
-    """Return the value and the index behind the closing quote."""
+    """Parse a quoted value, and return it with the offset just past the closing quote."""
     found = _QUOTED.match(text, at)
     if found is None:
-        raise ValueError("the quote is not closed")
+        raise ValueError("the closing quote is missing")
     if not _AFTER_QUOTE.match(text, found.end()):
-        raise ValueError("something follows the closing quote")
+        raise ValueError("unexpected text after the closing quote")
     escapes = _ESCAPES[found[1]]
     value = re.sub(r"\\(.)", lambda pair: escapes.get(pair[1], pair[0]), found[2], flags=re.DOTALL)
     return value if found[1] == "'" else _expanded(value, variables, unset), found.end()
 
 
 def _expanded(text: str, variables: Mapping[str, str], unset: list[str]) -> str:
-    """Replace `$NAME`, `${NAME}` and its forms with a default, and `$$`. Names that are not set go to `unset`."""
+    """Expand `$NAME`, `${NAME}` with its modifiers, and `$$`. Append the names of unset variables to `unset`."""
     parts: list[str] = []
     at = 0
     while found := _REFERENCE.search(text, at):
@@ -122,19 +122,19 @@ def _closing_brace(text: str, at: int) -> int:
         depth += 1 if found[0] == "{" else -1
         if depth == 0:
             return at + found.start()
-    raise ValueError("the ${ is not closed; write $$ where a dollar sign is meant")
+    raise ValueError("${ has no closing brace; write $$ for a literal dollar sign")
 
 
 def _braced(text: str, variables: Mapping[str, str], unset: list[str]) -> str:
-    """Return what stands for `${text}`."""
+    """Return the expansion of `${text}`."""
     found = _BRACED.fullmatch(text)
     if found is None:
-        raise ValueError("expected a variable's name after ${; write $$ where a dollar sign is meant")
+        raise ValueError("expected a variable name after ${; write $$ for a literal dollar sign")
     name, colon, operator, word = found.groups()
     value = variables.get(name)
     is_set = value is not None and not (colon and not value)
     if operator == "?" and not is_set:
-        raise ValueError("a variable that it requires is not set")
+        raise ValueError("the value requires a variable that is not set")
     if (operator == "-" and not is_set) or (operator == "+" and is_set):
         return _expanded(word, variables, unset)
     if operator is None and value is None:

@@ -1,7 +1,7 @@
-# FOG_NETWORK_ENCRYPTED=on: the overlay's own encryption (IPsec), for what the brokers tell each other. The hosts' kernels
-# must know ESP. A network cannot be changed while it is in use: `make down` first.
+# Overrides for FOG_NETWORK_ENCRYPTED=on. Overlay network encryption (IPsec) protects the traffic between brokers. The
+# host kernels must support ESP. A network cannot be changed while it is in use, so run `make down` first.
 version: "3.9"
-# Docker takes a network from here in place of that in stack.yml, and does not merge the two: so all of it is here.
+# Docker replaces the networks in stack.yml with these instead of merging them, so the definitions are repeated in full.
 networks:
   fog-brokers:
     name: fog-brokers

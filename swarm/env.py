@@ -1,6 +1,7 @@
-"""Read, check and extend `.env`, the logins and passwords of the stack. The shell-script scheduler's file works, too.
+"""Read, validate and update `.env`, which holds the stack's usernames and passwords.
 
-Values are never printed, not even in an error, and only the owner can read the file that is written.
+The `.env` file of the older shell-script scheduler is also supported. Passwords are never printed, even in errors, and
+the written file is readable only by its owner.
 """
 
 from __future__ import annotations
@@ -32,8 +33,8 @@ PASSWORDS: Final[Mapping[str, str]] = {
     "FOG_SUBMITTER_PASS": "submitter_password",
     "FOG_CONSOLE_TOKEN": "console_token",
 }
-"""Variable to the secret's key, which is also the name of its file in containers. Those with `FOG_` are new: each role
-has its own user."""
+"""The secret key for each password variable. The key is also the secret's filename in containers. The `FOG_` variables
+did not exist in the older scheduler; they give each role a separate user."""
 
 LOGINS: Final[Mapping[str, str]] = {
     "MQ_ADMIN_USER": "admin",
@@ -41,7 +42,7 @@ LOGINS: Final[Mapping[str, str]] = {
     "MQ_NODE2_WORKER": "worker2",
     "MQ_NODE3_WORKER": "worker3",
 }
-"""Variable to its default."""
+"""The default for each username variable."""
 
 _OTHERS: Final[tuple[str, ...]] = ("operator", "sentinel", "reaper", "metrics", "submitter", "redis")
 _LOGIN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
@@ -51,23 +52,24 @@ _PLACEHOLDER: Final = re.compile(
     r"|^(pass(word|wd|wort)?|passw0rd|secret|guest|admin|root|user|test|todo|default|redis|rabbitmq|fogactors)\d*$",
     re.IGNORECASE,
 )
-"""Values from examples, and common passwords. The patterns are too long or anchored to match a random password."""
+"""Matches example values and common passwords. Each pattern is long or anchored, so random passwords do not match."""
 _BITS: Final = 192
 
 
 def read_env(path: Path, environment: Mapping[str, str] = os.environ) -> dict[str, str]:
-    """Return the file's variables with the values that docker compose reads from it; none when there is no file.
+    """Return the variables in the file as Docker Compose would read them, or an empty dict if the file does not exist.
 
     Raises:
-        ConfigError: The file, the line and what is wrong with it, but no value. Compose reads a variable that is not
-            set as an empty text. In a variable of the stack this is refused: a password with a `$` would lose its end.
+        ConfigError: The file is invalid, or one of the stack's variables refers to an unset variable. Compose would
+            substitute an empty string, which would silently truncate a password that contains `$`. The message includes
+            the file and line but never a value.
     """
     found: dict[str, str] = {}
     for each in _assignments(path, _text(path), environment):
         if not each.is_complete and _is_ours(each.name):
             raise ConfigError(
-                f"{path}: line {each.line}: {each.name}: a variable that it refers to is not set; set it, or write $$ "
-                "where a dollar sign is meant"
+                f"{path}: line {each.line}: {each.name}: the value refers to a variable that is not set; set it, or "
+                "write $$ for a literal dollar sign"
             )
         if each.value is not None:
             found[each.name] = each.value
@@ -75,13 +77,13 @@ def read_env(path: Path, environment: Mapping[str, str] = os.environ) -> dict[st
 
 
 def _text(path: Path) -> str:
-    """Return the file's text, with any bytes that are not UTF-8 kept as they are: comments may have them."""
+    """Return the text of the file, preserving any bytes that are not valid UTF-8, which can occur in comments."""
     try:
         return path.read_bytes().decode("utf-8-sig", "surrogateescape")
     except FileNotFoundError:
         return ""
     except OSError as error:
-        raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
+        raise ConfigError(f"cannot read {path}: {error.strerror}") from None
 
 
 def _assignments(path: Path, text: str, environment: Mapping[str, str] = os.environ) -> list[Assignment]:
@@ -96,49 +98,54 @@ def _is_ours(name: str) -> bool:
 
 
 def values_of(file: Mapping[str, str], environment: Mapping[str, str]) -> dict[str, str]:
-    """Merge the variables: the environment wins over the file, as in docker's own tools, and unset logins get their
-    defaults. Raises `ConfigError` for a value that the servers would refuse."""
+    """Merge the variables from the file and the environment, and fill in the default usernames.
+
+    The environment takes precedence, as it does in Docker's tools.
+
+    Raises:
+        ConfigError: A value is one that the servers would reject.
+    """
     ours = {name: value for name, value in environment.items() if _is_ours(name)}
-    # An empty password is kept, and refused by `deploy`: replacing it would hide a mistake.
+    # Keep an empty password so that `deploy` rejects it. Replacing it would hide a mistake.
     given = {name: value for name, value in {**file, **ours}.items() if value or name in PASSWORDS}
-    # The executors' image has a version of its own, so that new tasks do not restart the brokers.
+    # The executor image has a separate version, so that deploying new task code does not restart the brokers.
     values = {**LOGINS, "FOG_TASKS_VERSION": given.get("FOG_VERSION", "latest"), **given}
     for name in PASSWORDS:
         value = values.get(name, "")
         if value.startswith("# "):
-            text = "the comment behind the = is its value, as docker compose reads it; put it on a line of its own"
+            text = "Docker Compose reads the comment after the = as the value; move the comment to a separate line"
             raise ConfigError(f"{name}: {text}")
         if re.search(r"[^\x21-\x7e]", value):
-            raise ConfigError(f"{name}: has a space, a control character or one outside ASCII; use others")
+            raise ConfigError(f"{name}: must not contain a space, a control character or a non-ASCII character")
     if len(values.get(COOKIE, "")) > 255:
-        raise ConfigError(f"{COOKIE}: is longer than the 255 characters that Erlang takes")
+        raise ConfigError(f"{COOKIE}: has {len(values[COOKIE])} characters, but Erlang allows at most 255")
     taken: dict[str, str] = dict.fromkeys(_OTHERS, "another user of the stack")
     for name in LOGINS:
         login = values[name]
         if not _LOGIN.fullmatch(login):
             raise ConfigError(f"{name}: expected at most 63 letters, digits, - and _, got {login!r}")
         if login in taken:
-            raise ConfigError(f"{name}: {login!r} is the login of {taken[login]} as well")
+            raise ConfigError(f"{name}: {login!r} is already the login of {taken[login]}")
         taken[login] = name
     return values
 
 
 def placeholders(values: Mapping[str, str]) -> list[str]:
-    """Return the names of the passwords that are empty or an example's value."""
+    """Return the names of the passwords that are empty or placeholders."""
     return [name for name in PASSWORDS if name in values and (not values[name] or _PLACEHOLDER.search(values[name]))]
 
 
 def check_passwords(values: Mapping[str, str]) -> None:
-    """Raise `ConfigError` when there are placeholders among the passwords."""
+    """Raise `ConfigError` if any password is empty or a placeholder."""
     if names := placeholders(values):
         renew = " ".join(f"--renew {name}" for name in names)
         raise ConfigError(
-            f"{', '.join(names)}: empty or a placeholder; `make secrets ARGS='{renew}'` makes strong passwords"
+            f"{', '.join(names)}: empty or a placeholder; generate strong passwords with `make secrets ARGS='{renew}'`"
         )
 
 
 def warnings(values: Mapping[str, str]) -> list[str]:
-    """Return a line for each password that could be guessed."""
+    """Return a warning for each weak password."""
     examples = placeholders(values)
     found: list[str] = []
     for name in PASSWORDS:
@@ -147,33 +154,33 @@ def warnings(values: Mapping[str, str]) -> list[str]:
             continue
         short = f"has fewer than {_SHORTEST} characters"
         what = "is empty" if not value else "is a placeholder" if name in examples else short
-        found.append(f"{name} {what}; `make secrets ARGS='--renew {name}'` makes a strong one")
+        found.append(f"{name} {what}; generate a strong password with `make secrets ARGS='--renew {name}'`")
     return found
 
 
 def generated(names: Iterable[str]) -> dict[str, str]:
-    """Return a new password for each name: 192 random bits in characters that never need quoting."""
+    """Return a new password for each name. Each has 192 random bits and never needs quoting."""
     return {name: secrets.token_urlsafe(_BITS // 8) for name in names}
 
 
 def add_values(path: Path, values: Mapping[str, str]) -> Path | None:
-    """Set variables in the file and leave all else in it as it is. A crash leaves the old file or the new one.
+    """Set variables in the file atomically, and leave the rest of its contents unchanged.
 
     Args:
-        values: Name to value, in characters that need no quoting. They replace the values that the file has for these
-            names, or are appended.
+        values: The new values by name. They must not need quoting. Existing assignments are replaced, and new ones are
+            appended.
 
     Returns:
-        The copy of the old file, beside it; None when there was none.
+        The path of a backup of the old file, in the same directory, or `None` if no backup was needed.
 
     Raises:
         ConfigError: The file cannot be read or written.
     """
     if not values:
         return None
-    target = path.resolve()  # a link stays a link, and the copy is where the file is
+    target = path.resolve()  # Preserve a symlink, and write the backup next to its target.
     old = _text(target)
-    text = old or "# Logins and passwords of the stack; keep it as a secret. docs/swarm.md says what each is for.\n"
+    text = old or "# Usernames and passwords for the stack. Keep this file secret. See docs/swarm.md for details.\n"
     present = [each for each in _assignments(path, old) if each.name in values]
     for each in reversed(present):
         text = f"{text[: each.start]}{each.name}={values[each.name]}{text[each.end :]}"
@@ -189,12 +196,12 @@ def add_values(path: Path, values: Mapping[str, str]) -> Path | None:
         _write(fresh, text.encode("utf-8", "surrogateescape"))
         fresh.replace(target)
     except OSError as error:
-        raise ConfigError(f"{path} cannot be written: {error.strerror or error}") from None
+        raise ConfigError(f"cannot write {path}: {error.strerror or error}") from None
     return copy
 
 
 def _copy(path: Path) -> Path:
-    """Copy the file to the first free name of `.env.bak1`, `.env.bak2` and so on."""
+    """Copy the file to the first unused name in the sequence `.env.bak1`, `.env.bak2` and so on."""
     number = 1
     while (copy := path.with_name(f"{path.name}.bak{number}")).exists():
         number += 1

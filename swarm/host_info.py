@@ -1,6 +1,7 @@
-"""Print what docker does not say of this host, as a line of JSON: `python host_info.py PORT...`.
+"""Print the host information that Docker does not report, as one line of JSON: `python host_info.py PORT...`.
 
-Runs as a job in the fogactors image, which has nothing of this package. So it uses only the standard library.
+This script runs as a job in the fogactors image, which does not include the `swarm` package, so it uses only the
+standard library.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ def _host_info(ports: Iterable[int]) -> dict[str, object]:
 
 def _is_taken(port: int) -> bool:
     with socket.socket() as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # closed connections do not occupy a port
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # Ignore connections in TIME_WAIT.
         try:
             probe.bind(("", port))
         except OSError as error:

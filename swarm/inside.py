@@ -1,4 +1,4 @@
-"""Run commands inside the stack's containers on this host: docker cannot reach those of other hosts."""
+"""Run commands in the stack's containers on this host. `docker exec` cannot reach containers on other hosts."""
 
 from __future__ import annotations
 
@@ -11,26 +11,28 @@ from fogactors.errors import ConfigError
 from swarm.docker import Docker, DockerFailed
 
 _BROKER: Final = 'HOME="${FOGACTORS_CLUSTER__DATA_DIR:-$HOME}" exec "$@"'
-"""HOME is where the sentinel put the cookie."""
+"""Runs a RabbitMQ tool with `HOME` set to the directory where the sentinel saved the Erlang cookie."""
 BROKER_FILE: Final = (
     'file=$(mktemp) || exit 1; trap \'rm -f "$file"\' EXIT; cat >"$file" || exit 1; '
     'HOME="${FOGACTORS_CLUSTER__DATA_DIR:-$HOME}" "$@" "$file" </dev/null'
 )
-"""Standard input becomes a file, whose name is the last word: the tools of 4.3 sometimes fail to read a pipe."""
+"""Like `_BROKER`, but saves standard input to a file and passes its name as the last argument, because the RabbitMQ 4.3
+tools sometimes fail to read from a pipe."""
 _REDIS: Final = (
     'REDISCLI_AUTH=$(cat "$FOGACTORS_USERS__REDIS__PASSWORD_FILE") || exit 1; export REDISCLI_AUTH; '
     'exec redis-cli --user "${FOGACTORS_USERS__REDIS__LOGIN:-redis}" ${REDIS_CLI_OPTIONS:-} "$@"'
 )
-"""The password never leaves the container, and no list of processes shows it."""
+"""Runs `redis-cli` so that the password never leaves the container or appears in a process list."""
 
 
 @dataclass(frozen=True, slots=True)
 class BrokerView:
-    """A broker's description of its cluster.
+    """The state of the cluster as one broker reports it.
 
     Args:
         queues: The number of quorum queues and streams.
-        short: Those that lack replicas, with the members that are down; none are listed when there are too few members.
+        short: The queues that are missing replicas, each with its offline members. The tuple is empty if a queue has
+            too few members but all of them are online.
     """
 
     members: tuple[str, ...]
@@ -41,34 +43,38 @@ class BrokerView:
     queues: int = 0
 
     def lacking(self, size: int) -> list[str]:
-        """Return a line for each reason why a cluster of `size` brokers is not whole."""
-        found = [f"{len(self.running)} of {size} brokers run"] if len(self.running) < size else []
-        found += [f"{node} is a member and does not run" for node in self.members if node not in self.running]
+        """Return a message for each problem that leaves a cluster of `size` brokers degraded."""
+        found = [f"{len(self.running)} of {size} brokers are running"] if len(self.running) < size else []
+        found += [f"member {node} is not running" for node in self.members if node not in self.running]
         found += [f"alarm: {each}" for each in self.alarms]
         found += [f"partition: {each}" for each in self.partitions]
         if self.short:
             names = ", ".join(list(self.short)[:3]) + (" ..." if len(self.short) > 3 else "")
-            found.append(f"{len(self.short)} of {self.queues} queues lack replicas ({names})")
+            found.append(f"{len(self.short)} of {self.queues} queues are missing replicas ({names})")
         return found
 
 
 def container_of(docker: Docker, stack: str, services: Iterable[str]) -> str:
-    """Return the id of this host's container of the first of these services that has one. Raises `ConfigError` when
-    none has, `DockerFailed`."""
+    """Return the container ID for the first of `services` that is running on this host.
+
+    Raises:
+        ConfigError: None of the services has a container on this host.
+        DockerFailed: The containers could not be listed.
+    """
     services = list(services)
     for service in services:
         label = f"label=com.docker.swarm.service.name={stack}_{service}"
         ids = docker.run("ps", "--quiet", "--no-trunc", "--filter", label, "--filter", "status=running").split()
         if ids:
             return ids[0]
-    raise ConfigError(f"no container of {', '.join(services)} runs on this host; run this on a host that has one")
+    raise ConfigError(f"no container for {', '.join(services)} is running here; run this on a host that has one")
 
 
 def in_broker(docker: Docker, container: str, *words: str, stdin: IO[bytes] | None = None) -> str:
-    """Run one of RabbitMQ's tools and return its output. Raises `DockerFailed`.
+    """Run a RabbitMQ command-line tool and return its output. Raises `DockerFailed`.
 
     Args:
-        stdin: A file to pass to the tool, which gets its name as the last word.
+        stdin: A file to copy into the container. The tool receives the path of the copy as its last argument.
     """
     if stdin is None:
         return docker.run("exec", container, "sh", "-c", _BROKER, "sh", *words)
@@ -76,21 +82,21 @@ def in_broker(docker: Docker, container: str, *words: str, stdin: IO[bytes] | No
 
 
 def in_redis(docker: Docker, container: str, *words: str) -> str:
-    """Run a command of Redis as its administrator. Raises `DockerFailed`, also for an error of Redis."""
+    """Run a Redis command as the Redis administrator. Raises `DockerFailed` if Docker or Redis reports an error."""
     return docker.run("exec", container, "sh", "-c", _REDIS, "sh", "-e", *words).strip()
 
 
 def redis_info(docker: Docker, container: str) -> dict[str, str]:
-    """Return the fields of Redis' INFO. Raises `DockerFailed`."""
+    """Return the fields of the Redis `INFO` reply. Raises `DockerFailed`."""
     lines = in_redis(docker, container, "INFO").splitlines()
     return dict(line.strip().split(":", 1) for line in lines if ":" in line)
 
 
 def broker_view(docker: Docker, container: str, size: int, *, node: str | None = None) -> BrokerView:
-    """Ask a broker for the state of its cluster of `size` nodes. Raises `DockerFailed`: the broker may be down.
+    """Query a broker for the state of its cluster of `size` nodes. Raises `DockerFailed` if the broker is down.
 
     Args:
-        node: Ask this one through the container, e.g. `rabbit@rabbitmq2`; by default the container's own.
+        node: The node to query from inside the container, such as `rabbit@rabbitmq2`. Defaults to the local node.
     """
     ctl = ("rabbitmqctl", *(("-n", node) if node else ()), "-q")
     status = in_broker(docker, container, *ctl, "cluster_status", "--formatter", "json")
@@ -100,29 +106,29 @@ def broker_view(docker: Docker, container: str, size: int, *, node: str | None =
 
 
 def view_of(status: Mapping[str, Any], queues: Sequence[Mapping[str, Any]], size: int) -> BrokerView:
-    """Summarise the output of `rabbitmqctl cluster_status` and `list_queues`."""
+    """Summarize the output of `rabbitmqctl cluster_status` and `list_queues`."""
     replicated = [each for each in queues if each["type"] in ("quorum", "stream")]
     short: dict[str, tuple[str, ...]] = {}
     for queue in replicated:
-        # A column that a queue does not have is an empty text.
+        # A column that does not apply to a queue is an empty string.
         members, online = set(queue.get("members") or ()), set(queue.get("online") or ())
         if len(members) < size or members - online:
             short[queue["name"]] = tuple(sorted(members - online))
-    partitions: Mapping[str, Sequence[str]] = status.get("partitions") or {}  # without any, it may be a list
+    partitions: Mapping[str, Sequence[str]] = status.get("partitions") or {}  # An empty value may be a list.
     return BrokerView(
         members=tuple(sorted(status["disk_nodes"])),
         running=tuple(sorted(status["running_nodes"])),
         alarms=tuple(f"{each.get('resource', '?')} on {each.get('node', '?')}" for each in status.get("alarms") or ()),
-        partitions=tuple(f"{node} does not see {', '.join(lost)}" for node, lost in partitions.items() if lost),
+        partitions=tuple(f"{node} cannot reach {', '.join(lost)}" for node, lost in partitions.items() if lost),
         short=short,
         queues=len(replicated),
     )
 
 
 def read_json(text: str) -> Any:
-    """Return what one of RabbitMQ's tools printed as JSON, behind any warnings. Raises `DockerFailed`."""
+    """Parse the JSON output of a RabbitMQ tool, skipping any warnings before it. Raises `DockerFailed`."""
     start = min((at for at in (text.find("{"), text.find("[")) if at >= 0), default=0)
     try:
         return json.loads(text[start:])
     except ValueError:
-        raise DockerFailed(f"a broker's tool printed no JSON: {text.strip()[:200]!r}") from None
+        raise DockerFailed(f"expected JSON from a RabbitMQ tool, got {text.strip()[:200]!r}") from None

@@ -1,7 +1,8 @@
-"""Label the swarm's nodes: which host keeps which broker's volume, and which hosts run tasks.
+"""Label the swarm's nodes to determine which host has each broker's volume and which hosts run tasks.
 
-Labels have values, `manager-master=true`, because placement constraints compare values. Labels without one, as the
-shell-script scheduler set them, place nothing.
+A placement, such as `manager-master`, is a set of labels that is assigned to one node. Each label has a value, as in
+`manager-master=true`, because placement constraints compare values. The older shell-script scheduler set labels without
+values, and those match no constraint.
 """
 
 from __future__ import annotations
@@ -21,22 +22,24 @@ PLACEMENTS: Final[Mapping[str, Mapping[str, str]]] = {
     "worker1": {"worker1": "true", "fog": "1"},
     "worker2": {"worker2": "true", "fog": "3"},
 }
-"""Place to its labels. Hosts with `fog=1` run tasks of the light tier, hosts with `fog=3` medium and heavy ones."""
+"""The labels of each placement. Hosts with `fog=1` run the light tier, and hosts with `fog=3` run the other two."""
 BROKERS: Final[Mapping[str, str]] = {
     MASTER: "rabbitmq1",
     "manager-rep1": "rabbitmq2",
     "manager-rep2": "rabbitmq3",
 }
-"""Place to the service of the broker that runs there."""
+"""The broker service that runs on each manager placement."""
 
 _MANAGER: Final = "manager-"
-_NO_TASKS: Final = "takes no tasks: it is down, drained or paused"
+_NO_TASKS: Final = "cannot run tasks: it is down, drained or paused"
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """Labels to add to a node and to remove from it. Docker needs its `id`, because two nodes may have the same name
-    after a host was set up again."""
+    """The labels to add to and remove from a node.
+
+    The node is identified by `id`, because two nodes can have the same name after a host is reinstalled.
+    """
 
     node: str
     id: str
@@ -46,20 +49,20 @@ class Change:
 
 
 def choose(found: Sequence[SwarmNode], asked: Mapping[str, str]) -> dict[str, SwarmNode]:
-    """Choose the node of each place.
+    """Choose a node for each placement.
 
-    A place that the operator does not ask for keeps its node; a free one goes to the first free manager or worker by
-    name. One node may have several manager places on request, as in a swarm of one machine for trials, but not both
-    worker places, because the label `fog` has one value.
+    A placement that is not in `asked` keeps its current node. An unassigned placement goes to the first available
+    manager or worker in name order. On request, one node can have several manager placements, as in a single-machine
+    trial. It cannot have both worker placements, because the `fog` label has only one value.
 
     Args:
-        asked: Place to node, by name or id.
+        asked: The name or ID of the requested node for each placement.
 
     Raises:
-        ConfigError: A node does not exist, is ambiguous or does not fit.
+        ConfigError: A node does not exist, is ambiguous or is unsuitable for its placement.
     """
     chosen = {place: _named(name, found) for place, name in asked.items()}
-    # A node that gets a new place loses its other places of the same kind.
+    # A node that receives a new placement loses its other placements of the same kind (manager or worker).
     new = {(_is_manager(place), node.id) for place, node in chosen.items() if place not in node.labels}
     for place in [place for place in PLACEMENTS if place not in asked]:
         holders = [node for node in found if place in node.labels and (_is_manager(place), node.id) not in new]
@@ -68,23 +71,23 @@ def choose(found: Sequence[SwarmNode], asked: Mapping[str, str]) -> dict[str, Sw
         if len(holders) > 1:
             shown = ", ".join(_called(node, found) for node in holders)
             one = holders[0]
-            raise ConfigError(f"{place} is on {shown}: say which one, e.g. --{place} {_word(one, found)}")
+            raise ConfigError(f"{place} is assigned to {shown}; choose one, e.g. --{place} {_word(one, found)}")
         if holders:
             chosen[place] = holders[0]
     for place, node in chosen.items():
         if _is_manager(place) and not node.manager:
-            text = f"{place} must be a manager, and {_called(node, found)} is none"
-            raise ConfigError(f"{text}: `docker node promote {_word(node, found)}`")
+            text = f"{place} requires a manager, but {_called(node, found)} is a worker"
+            raise ConfigError(f"{text}; run `docker node promote {_word(node, found)}`")
     for place in PLACEMENTS:
         if place not in chosen:
             chosen[place] = _free(place, found, chosen)
     if chosen["worker1"].id == chosen["worker2"].id:
-        raise ConfigError(f"worker1 and worker2 must be two nodes, and both are {_called(chosen['worker1'], found)}")
+        raise ConfigError(f"worker1 and worker2 need different nodes, but both use {_called(chosen['worker1'], found)}")
     return {place: chosen[place] for place in PLACEMENTS}
 
 
 def plan_labels(found: Sequence[SwarmNode], chosen: Mapping[str, SwarmNode]) -> list[Change]:
-    """Return the changes that give each place its node."""
+    """Return the label changes that assign each placement to its chosen node."""
     return [change for place in PLACEMENTS for change in _changes(place, chosen, found)]
 
 
@@ -108,7 +111,7 @@ def consequences(
 
 
 def _old(place: str, new: SwarmNode, found: Sequence[SwarmNode]) -> SwarmNode | None:
-    """Return the node that a place's broker leaves; None: it does not move."""
+    """Return the node that the placement's broker is moving from, or `None` if the broker is not moving."""
     held = [node for node in found if node.labels.get(place) == PLACEMENTS[place][place]]
     return held[0] if held and new.id not in {node.id for node in held} else None
 
@@ -119,50 +122,50 @@ def _check(moves: Mapping[str, SwarmNode], chosen: Mapping[str, SwarmNode], foun
     unavailable = _unavailable_broker(moves, chosen, found)
     if len(moves) > 1:
         more = [f" and {place} {way}" for place, way in zip(places[1:], ways[1:], strict=True)]
-        problem = f"{places[0]} would go {ways[0]}{''.join(more)} at once"
+        problem = f"{places[0]} would move {ways[0]}{''.join(more)} at the same time"
     elif unavailable and any(
         old.ready for old in moves.values()
-    ):  # moving only a broker that is down loses nothing more
-        problem = f"{places[0]} would go {ways[0]} while {unavailable}"
+    ):  # Moving a broker that is already down does not reduce availability further.
+        problem = f"{places[0]} would move {ways[0]} while {unavailable}"
     else:
         return
     raise ConfigError(
-        f"{problem}, and two brokers that begin without data have no majority to take them in; move one when "
-        "`make rabbitmq` says that the cluster is whole, and the next when it says so again"
+        f"{problem}, which would leave no majority for a broker without data to join; move one broker at a time, and "
+        "only when `make rabbitmq` reports a healthy cluster"
     )
 
 
 def _unavailable_broker(
     moves: Mapping[str, SwarmNode], chosen: Mapping[str, SwarmNode], found: Sequence[SwarmNode]
 ) -> str:
-    """Describe a broker that does not move and is down, as far as its node shows; empty: there is none."""
+    """Describe a broker that is not moving and whose node indicates that it is down, or return an empty string."""
     for place in BROKERS:
         node = chosen[place]
         if place not in moves and not node.ready:
-            return f"{place} is on {_called(node, found)}, which takes no tasks"
+            return f"{place} is on {_called(node, found)}, which cannot run tasks"
         if place not in moves and node.labels.get(place) != PLACEMENTS[place][place]:
-            return f"{place} has only now got {_called(node, found)}"
+            return f"{place} is only now being assigned to {_called(node, found)}"
     return ""
 
 
 def _of_move(place: str, old: SwarmNode, new: SwarmNode, found: Sequence[SwarmNode], stack: str) -> str:
     if old.name == new.name and not old.ready:
-        return ""  # the same host, set up again: there is no second volume
+        return ""  # The same host was reinstalled, so there is no outdated volume.
     broker = BROKERS[place]
     text = (
-        f"{broker} starts without data on {_called(new, found)}, and joins the others when they run; its volume on "
-        f"{_called(old, found)} is now out of date: run `docker volume rm {stack}_{broker}-data` there before {place} "
-        "returns to it"
+        f"{broker} will start without data on {_called(new, found)} and join the other brokers once they are running; "
+        f"its volume on {_called(old, found)} is now outdated, so run `docker volume rm {stack}_{broker}-data` there "
+        f"before you move {place} back"
     )
-    redis = "; Redis goes with it, and has no data there until `make restore`"
+    redis = "; Redis also moves, and has no data until you run `make restore`"
     return text + (redis if place == MASTER else "")
 
 
 def _remedy(place: str, node: SwarmNode, found: Sequence[SwarmNode]) -> str:
     others = [each for each in found if each.name == node.name and each.ready]
     if others:
-        return f"--{place} {others[0].id} gives it to the other {node.name}"
-    return f"--{place} NODE gives it to another"
+        return f"use --{place} {others[0].id} to assign it to the other node named {node.name}"
+    return f"use --{place} NODE to assign it to another node"
 
 
 def _is_manager(place: str) -> bool:
@@ -170,18 +173,18 @@ def _is_manager(place: str) -> bool:
 
 
 def _named(name: str, found: Sequence[SwarmNode]) -> SwarmNode:
-    """Find a node by its name or id; of several with the same name, the one that is up."""
+    """Find a node by name or ID. If several nodes have the name, return the one that is ready."""
     same = [node for node in found if name in (node.name, node.id)]
     if not same:
-        raise ConfigError(f"there is no node {name!r}; there are {', '.join(sorted({node.name for node in found}))}")
+        raise ConfigError(f"unknown node {name!r}; the nodes are {', '.join(sorted({node.name for node in found}))}")
     ready = [node for node in same if node.ready]
     if len(same) == 1 or len(ready) == 1:
         return (ready or same)[0]
     ids = " or ".join(sorted(node.id for node in ready or same))
     if ready:
-        raise ConfigError(f"{len(same)} nodes are called {name}, and more than one is up: say which by its id, {ids}")
-    text = f"{len(same)} nodes are called {name}, and none takes tasks"
-    raise ConfigError(f"{text}; `docker node rm` with the id of the one that is gone for good, {ids}")
+        raise ConfigError(f"{len(same)} nodes are named {name}, and more than one is up; specify one by ID: {ids}")
+    text = f"{len(same)} nodes are named {name}, and none of them can run tasks"
+    raise ConfigError(f"{text}; run `docker node rm` with the ID of the obsolete node: {ids}")
 
 
 def _called(node: SwarmNode, found: Sequence[SwarmNode]) -> str:
@@ -190,7 +193,7 @@ def _called(node: SwarmNode, found: Sequence[SwarmNode]) -> str:
 
 
 def _word(node: SwarmNode, found: Sequence[SwarmNode]) -> str:
-    """Return the node's name, or its id when another node has the same name."""
+    """Return the node's name, or its ID if another node has the same name."""
     return node.id if sum(each.name == node.name for each in found) > 1 else node.name
 
 
@@ -200,8 +203,8 @@ def _free(place: str, found: Sequence[SwarmNode], chosen: Mapping[str, SwarmNode
     free = [node for node in found if node.manager == manager and node.id not in taken]
     if not free:
         kind = "manager" if manager else "worker"
-        text = f"{place} has no node: this swarm has no {kind} that is free"
-        raise ConfigError(f"{text}; let another one join, or name one, e.g. --{place} {_word(found[0], found)}")
+        text = f"cannot assign {place}: the swarm has no unassigned {kind}"
+        raise ConfigError(f"{text}; add a node to the swarm, or specify one, e.g. --{place} {_word(found[0], found)}")
     return next((node for node in free if node.ready), free[0])
 
 
@@ -209,7 +212,7 @@ def _changes(place: str, chosen: Mapping[str, SwarmNode], found: Sequence[SwarmN
     node, wanted = chosen[place], PLACEMENTS[place]
     changes: list[Change] = []
     for other in found:
-        # The label `fog` of nodes without a place is kept: the operator may add machines to a tier.
+        # Nodes without a placement keep their `fog` label, because the operator may have added them to a tier.
         if other.id != node.id and place in other.labels:
             gone = tuple(key for key in wanted if key in other.labels and not _held(key, other, chosen))
             changes.append(Change(_called(other, found), other.id, place, {}, gone))

@@ -1,7 +1,7 @@
-"""Docker secrets of the stack: make them from `.env` and `certs/`, and remove old versions.
+"""Create the stack's Docker secrets from `.env` and `certs/`, and remove old versions.
 
-Neither a secret nor a config can be changed. New content gets a new name, `fog_<key>_<8 hex digits>`, and the new name
-makes docker update the services that use it.
+Secrets and configs are immutable, so new content gets a new name of the form `fog_<key>_<8 hex digits>`. The new name
+causes Docker to update the services that use it.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from swarm.docker import NAMESPACE, Docker, DockerFailed
 from swarm.env import COOKIE, PASSWORDS, generated
 
 CERTIFICATES: Final[Mapping[str, str]] = {"tls_ca": "ca.crt", "tls_cert": "server.crt", "tls_key": "server.key"}
-"""Key to the file in `certs/`."""
+"""The file in `certs/` for each secret key."""
 _VERSIONED: Final = re.compile(r"(.+)_[0-9a-f]{8}")
 _KINDS: Final = {"secret": "Secrets", "config": "Configs"}
 
 
 @dataclass(frozen=True, slots=True)
 class Secret:
-    """A docker secret. `key` is the name of its file below /run/secrets, `name` its name in docker."""
+    """A Docker secret. `key` is its filename in `/run/secrets`, and `name` is its name in Docker."""
 
     key: str
     name: str
@@ -42,12 +42,12 @@ def of_values(stack: str, values: Mapping[str, str]) -> list[Secret]:
     """Return a secret for each password. Raises `ConfigError` when one is missing."""
     lacking = [name for name in PASSWORDS if not values.get(name)]
     if lacking:
-        raise ConfigError(f"{', '.join(lacking)} missing; `make secrets` adds what is missing to .env")
+        raise ConfigError(f"missing passwords: {', '.join(lacking)}; run `make secrets` to add them to .env")
     return [_secret(stack, key, values[name].encode(), values) for name, key in PASSWORDS.items()]
 
 
 def of_hashes(stack: str, values: Mapping[str, str]) -> list[Secret]:
-    """Return a secret `<key>_sha256` for each password: Redis needs only the hashes of its users' passwords."""
+    """Return a `<key>_sha256` secret for each password. Redis needs only the hashes of its users' passwords."""
     return [
         _secret(stack, f"{key}_sha256", hashlib.sha256(values[name].encode()).hexdigest().encode(), values)
         for name, key in PASSWORDS.items()
@@ -55,26 +55,26 @@ def of_hashes(stack: str, values: Mapping[str, str]) -> list[Secret]:
 
 
 def of_certs(stack: str, folder: Path, values: Mapping[str, str]) -> list[Secret]:
-    """Return the CA's certificate, the servers' and its key. Raises `ConfigError` when a file is missing."""
+    """Return secrets for the CA certificate, server certificate and key. Raises `ConfigError` if a file is missing."""
     found: list[Secret] = []
     for key, file in CERTIFICATES.items():
         try:
             content = (folder / file).read_bytes()
         except OSError as error:
             reason = error.strerror or str(error)
-            raise ConfigError(f"{folder / file}: {reason}; `make certs` makes it") from None
+            raise ConfigError(f"{folder / file}: {reason}; run `make certs` to create it") from None
         found.append(_secret(stack, key, content, values))
     return found
 
 
 def _secret(stack: str, key: str, content: bytes, values: Mapping[str, str]) -> Secret:
-    # Keyed by the cookie: with a plain hash, anybody who sees the names could guess passwords offline.
+    # Use an HMAC keyed with the cookie. With a plain hash, anyone who sees the names could guess passwords offline.
     digest = hmac.new(values[COOKIE].encode(), key.encode() + b"\0" + content, hashlib.sha256).hexdigest()
     return Secret(key, f"{stack}_{key}_{digest[:8]}", content)
 
 
 def create(docker: Docker, wanted: Iterable[Secret]) -> list[str]:
-    """Create the secrets that the swarm lacks, and return their names. Raises `DockerFailed`."""
+    """Create the secrets that do not exist yet, and return their names. Raises `DockerFailed`."""
     existing = docker.names("secret")
     created: list[str] = []
     for secret in wanted:
@@ -87,27 +87,27 @@ def create(docker: Docker, wanted: Iterable[Secret]) -> list[str]:
 def missing(
     stack: str, values: Mapping[str, str], existing: Iterable[str], *, renew: Iterable[str] = ()
 ) -> dict[str, str]:
-    """Return new values for the passwords that are missing, and for those to `renew`.
+    """Generate values for the passwords that are missing or listed in `renew`.
 
     Args:
         existing: The names of the swarm's secrets.
 
     Raises:
-        ConfigError: The swarm has a secret for a missing password, so somebody's `.env` has the password. A new one
-            would lock out the clients of the running servers.
+        ConfigError: The swarm already has a secret for a missing password, which means that another `.env` file
+            contains it. A new password would lock clients out of the running servers.
     """
     renew, existing = set(renew), list(existing)
     unknown = sorted(renew - PASSWORDS.keys())
     if unknown:
-        raise ConfigError(f"there is no password {unknown[0]}; there are {', '.join(PASSWORDS)}")
+        raise ConfigError(f"unknown password {unknown[0]}; expected one of {', '.join(PASSWORDS)}")
     lacking = [name for name in PASSWORDS if not values.get(name) and name not in renew]
     for name in lacking:
         pattern = re.compile(rf"{re.escape(stack)}_{PASSWORDS[name]}_[0-9a-f]{{8}}")
         other = next((each for each in existing if pattern.fullmatch(each)), None)
         if other is not None:
             raise ConfigError(
-                f"{name} is missing, but the swarm has the secret {other}: bring the .env that it was made from, or "
-                f"replace it with `make secrets ARGS='--renew {name}'`"
+                f"{name} is missing, but the swarm already has the secret {other}; use the .env file that it was "
+                f"created from, or replace it with `make secrets ARGS='--renew {name}'`"
             )
     return generated([name for name in PASSWORDS if name in renew or name in lacking])
 
@@ -126,16 +126,17 @@ def cookie_in_use(services: Iterable[Mapping[str, Any]]) -> str | None:
 
 
 def prune(docker: Docker, stack: str) -> tuple[list[str], list[str]]:
-    """Remove the stack's superseded secrets and configs, once the new ones are in use: otherwise a swarm would keep
-    every password that it ever had.
+    """Remove the stack's superseded secrets and configs once the new versions are in use.
+
+    Without this, the swarm would keep every old password forever.
 
     Returns:
-        The names of those removed, and an error for each that docker did not remove.
+        The names of the removed objects, and an error message for each object that could not be removed.
 
     Raises:
-        DockerFailed: Docker does not list them.
+        DockerFailed: The services, secrets or configs could not be listed.
     """
-    services = docker.inspect("service", *sorted(docker.names("service")))  # services of other stacks may use them, too
+    services = docker.inspect("service", *sorted(docker.names("service")))  # Other stacks may use the secrets too.
     removed: list[str] = []
     problems: list[str] = []
     for kind in _KINDS:
@@ -154,10 +155,10 @@ def prune(docker: Docker, stack: str) -> tuple[list[str], list[str]]:
 def superseded(
     kind: str, stack: str, existing: Sequence[Mapping[str, Any]], services: Sequence[Mapping[str, Any]]
 ) -> list[str]:
-    """Return the names of inspected secrets or configs that can go.
+    """Return the names of the inspected secrets or configs that are safe to remove.
 
-    Kept are those in use, those to which docker would roll a service back, and the newest unused one of each key: a
-    deploy that changes nothing replaces what docker would roll back to.
+    A version is kept if it is in use or if Docker would need it for a rollback. The newest unused version of each key
+    is also kept, because even a deployment that changes nothing overwrites Docker's rollback spec.
     """
     used = {name for service in services for name in _used(service, _KINDS[kind])}
     unused: dict[str, list[tuple[str, str]]] = {}
@@ -165,7 +166,7 @@ def superseded(
         name: str = each["Spec"]["Name"]
         labels: dict[str, str] = each["Spec"].get("Labels") or {}
         versioned = _VERSIONED.fullmatch(name)
-        # The label `fog.key` does not say to which stack a secret belongs, the name does.
+        # The `fog.key` label does not identify the stack that a secret belongs to, so check the name as well.
         ours = versioned is not None and (kind == "config" or versioned[1] == f"{stack}_{labels.get('fog.key')}")
         if versioned and ours and name not in used:
             unused.setdefault(versioned[1], []).append((each["CreatedAt"], name))

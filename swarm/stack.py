@@ -1,6 +1,7 @@
-"""Read swarm/stack.yml and its overrides: services, ports, secrets and configs, as the commands need them.
+"""Read the services, ports, secrets and configs from `swarm/stack.yml` and its override files.
 
-Docker still expands the variables and merges the overrides. Reading the files avoids a second list of services.
+Docker still expands the variables and merges the overrides. Reading the files here avoids maintaining a second list of
+services.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import yaml
 from fogactors.errors import ConfigError
 
 OVERRIDES: Final[Mapping[str, str]] = {"FOG_TLS": "tls.yml", "FOG_NETWORK_ENCRYPTED": "encrypted.yml"}
-"""Variable to the file that it adds when it is on."""
+"""The override file that each variable enables."""
 _ON: Final = {"on": True, "true": True, "yes": True, "1": True, "off": False, "false": False, "no": False, "0": False}
 _SLOT: Final = ".Task.Slot"
 _UNITS: Final = {"": 1, "b": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
@@ -26,29 +27,29 @@ _UNITS: Final = {"": 1, "b": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
 
 @dataclass(frozen=True, slots=True)
 class Stack:
-    """The stack's files, in docker's order, and their contents."""
+    """The stack files and their contents, in the order in which Docker merges them."""
 
     files: tuple[Path, ...]
     documents: tuple[dict[str, Any], ...]
 
     @property
     def services(self) -> dict[str, dict[str, Any]]:
-        """Return the services of the first file; overrides add none."""
+        """Return the services in the first file. Override files do not add services."""
         return _table(self.documents[0], "services")
 
     @property
     def scalable(self) -> list[str]:
-        """Return the services that may have several tasks: those whose hostname has the task's number."""
+        """Return the services that can have several replicas, which have the task slot in their hostname."""
         return [name for name, service in self.services.items() if _SLOT in str(service.get("hostname", ""))]
 
     @property
     def brokers(self) -> list[str]:
-        """Return the services that are brokers: those with the cookie."""
+        """Return the broker services, which are identified by their use of the Erlang cookie."""
         return [name for name in self.services if "erlang_cookie" in self._secrets_of(name)]
 
     @property
     def stores(self) -> list[str]:
-        """Return the services that are the store: those with the password of Redis' administrator."""
+        """Return the store services, which are identified by their use of the Redis administrator's password."""
         return [name for name in self.services if "redis_password" in self._secrets_of(name)]
 
     @property
@@ -69,38 +70,42 @@ class Stack:
         return str(self.services[service].get("hostname", service))
 
     def constraint(self, service: str) -> str:
-        """Return where a service may run, e.g. `node.labels.fog == 1`; empty: anywhere."""
+        """Return a service's placement constraints, such as `node.labels.fog == 1`, or an empty string."""
         return " and ".join(self._deploy(service).get("placement", {}).get("constraints") or ())
 
     def memory_mb(self, service: str) -> int:
-        """Return a service's memory limit in MiB; 0: none."""
+        """Return a service's memory limit in MiB, or 0 if it has no limit."""
         limit = str(self._deploy(service).get("resources", {}).get("limits", {}).get("memory", "0")).lower()
         parsed = re.fullmatch(r"([0-9.]+)([bkmg]?)b?", limit)
         return int(float(parsed[1]) * _UNITS[parsed[2]]) >> 20 if parsed else 0
 
     def config_hashes(self) -> dict[str, str]:
-        """Return for each config file a variable that the stack's files expand in its name, with a hash of its content:
-        a changed file restarts only the services that use it. Raises `ConfigError`."""
+        """Return a variable with the content hash of each config file. Raises `ConfigError` if a file is unreadable.
+
+        The stack files include the hash in the config's name, so a change restarts only the services that use the file.
+        """
         found: dict[str, str] = {}
-        for document in self.documents:  # a later file's entry replaces an earlier one, as in docker
+        for document in self.documents:  # As in Docker, an entry in a later file replaces an earlier one.
             for key, config in _table(document, "configs").items():
                 if "file" in config:
                     found[f"FOG_CONFIG_{key.upper()}"] = self._hash(self._path(config))
         return found
 
     def only(self, services: Collection[str], folder: Path) -> list[Path]:
-        """Write the files with only these services to `folder`, and return them. Docker does not touch the others, so
-        a stack can be changed one service at a time."""
+        """Write copies of the stack files that contain only `services` to `folder`, and return their paths.
+
+        Docker leaves omitted services unchanged, so these files allow updating one service at a time.
+        """
         written: list[Path] = []
         for number, document in enumerate(self.documents):
             kept = {name: each for name, each in _table(document, "services").items() if name in services}
-            # Keys with x- hold anchors, which are resolved already.
+            # Keys that start with x- only hold YAML anchors, which are already resolved.
             part: dict[str, Any] = {key: each for key, each in document.items() if not key.startswith("x-")} | {
                 "services": kept
             }
             if "configs" in part:
                 part["configs"] = {key: self._absolute(each) for key, each in _table(part, "configs").items()}
-            path = folder / f"{number}.json"  # JSON is YAML
+            path = folder / f"{number}.json"  # JSON is valid YAML.
             path.write_text(json.dumps(part))
             written.append(path)
         return written
@@ -115,7 +120,7 @@ class Stack:
         try:
             return hashlib.sha256(path.read_bytes()).hexdigest()[:8]
         except OSError as error:
-            raise ConfigError(f"{path}: {error.strerror or error}; {self.files[0]} names it") from None
+            raise ConfigError(f"{path}: {error.strerror or error} (referenced in {self.files[0]})") from None
 
     def _deploy(self, service: str) -> dict[str, Any]:
         return _table(self.services[service], "deploy")
@@ -130,7 +135,7 @@ def _table(document: Mapping[str, Any], key: str) -> dict[str, Any]:
 
 
 def switched_on(values: Mapping[str, str], name: str) -> bool:
-    """Return whether a variable is on; by default it is off. Raises `ConfigError`."""
+    """Return whether an on/off variable is on. It defaults to off. Raises `ConfigError` for an invalid value."""
     value = values.get(name, "off")
     if value.lower() not in _ON:
         raise ConfigError(f"{name}: expected on or off, got {value!r}")
@@ -138,7 +143,7 @@ def switched_on(values: Mapping[str, str], name: str) -> bool:
 
 
 def read_stack(file: Path, values: Mapping[str, str]) -> Stack:
-    """Read `file` and the overrides beside it that the variables `values` switch on. Raises `ConfigError`."""
+    """Read `file` and the override files in its directory that `values` enables. Raises `ConfigError`."""
     files = (file, *(file.parent / name for variable, name in OVERRIDES.items() if switched_on(values, variable)))
     documents: list[dict[str, Any]] = []
     for path in files:
@@ -146,10 +151,10 @@ def read_stack(file: Path, values: Mapping[str, str]) -> Stack:
             found: Any = yaml.safe_load(path.read_text())
         except OSError as error:
             reason = error.strerror or error
-            raise ConfigError(f"{path}: {reason}; run this in a clone of the repository, or name the file") from None
+            raise ConfigError(f"{path}: {reason}; run this in a clone of the repository, or use --file") from None
         except (yaml.YAMLError, UnicodeDecodeError) as error:
             raise ConfigError(f"{path}: not valid YAML: {' '.join(str(error).split())[:200]}") from None
         if not isinstance(found, dict):
-            raise ConfigError(f"{path}: not a stack file: expected a table with services")
+            raise ConfigError(f"{path}: not a stack file: expected a YAML mapping with services")
         documents.append(found)  # pyright: ignore[reportUnknownArgumentType] - checked to be a dict
     return Stack(files, tuple(documents))

@@ -1,8 +1,7 @@
-# The fogactors stack: three brokers that form and heal one cluster, Redis, executors of three tiers, the reaper of dead
-# letters, the sink of metrics and the console. `make up` deploys it; docs/swarm.md says what the hosts need and what the
-# variables are.
+# The fogactors stack: a self-healing cluster of three brokers, Redis, three executor tiers, the dead-letter reaper, the
+# metrics sink and the console. Deploy it with `make up`. See docs/swarm.md for the host requirements and the variables.
 #
-# Overrides, each a file that `make up` adds: tls.yml (FOG_TLS=on), encrypted.yml (FOG_NETWORK_ENCRYPTED=on).
+# `make up` adds the override files tls.yml if FOG_TLS=on, and encrypted.yml if FOG_NETWORK_ENCRYPTED=on.
 version: "3.9"
 
 x-roles: &roles
@@ -17,7 +16,7 @@ x-roles: &roles
 
 x-where: &where
   FOGACTORS_BUS__URL: amqp://rabbitmq1,rabbitmq2,rabbitmq3/%2Ffog
-  # The old name of [store] url: older images reject the new one, and existing override files replace this one.
+  # This is the old name for [store] url. Older images reject the new name, and existing override files use the old one.
   FOGACTORS_COORD__URL: redis://redis:6379/0
 
 x-logins: &logins
@@ -26,7 +25,7 @@ x-logins: &logins
   FOGACTORS_USERS__WORKER2__LOGIN: ${MQ_NODE2_WORKER:-worker2}
   FOGACTORS_USERS__WORKER3__LOGIN: ${MQ_NODE3_WORKER:-worker3}
 
-# Nothing gives up restarting: what cannot start now may be able to in an hour.
+# Restart attempts are unlimited, because a service that cannot start now may be able to start later.
 x-restart: &restart
   restart_policy: {condition: any, delay: 2s}
 
@@ -34,7 +33,7 @@ x-update: &update
   update_config: {parallelism: 1, order: stop-first, monitor: 20s, failure_action: rollback}
   rollback_config: {parallelism: 1, order: stop-first}
 
-# The old executor takes tasks until the new one is healthy. For those seconds the host needs the memory of both.
+# The old executor keeps running tasks until the new one is healthy, so the host briefly needs enough memory for both.
 x-overlap: &overlap
   update_config: {parallelism: 1, order: start-first, monitor: 20s, failure_action: rollback}
   rollback_config: {parallelism: 1, order: start-first}
@@ -44,7 +43,7 @@ x-broker: &broker
   init: true
   read_only: true
   cap_drop: [ALL]
-  # Not more than the sentinel's whole stop may take: its turn, the drain, the server's own end.
+  # This covers the sentinel's entire shutdown: waiting for its turn, draining the node and stopping RabbitMQ.
   stop_grace_period: 300s
   configs:
     - {source: actors_toml, target: /srv/fogactors/actors.toml}
@@ -68,7 +67,7 @@ x-broker: &broker
     FOGACTORS_NODE__USER: sentinel
     FOGACTORS_CLUSTER__NODES: rabbitmq1,rabbitmq2,rabbitmq3
     FOGACTORS_CLUSTER__NETWORK: &brokers-subnet "${FOG_BROKERS_SUBNET:-10.213.64.0/24}"
-    # The sentinel writes it; who runs rabbitmqctl by `docker exec` needs it too.
+    # The sentinel writes this file. It is set here because rabbitmqctl also needs it when run with `docker exec`.
     ERL_INETRC: /var/lib/rabbitmq/mnesia/.inetrc
     FOGACTORS_USERS__ADMIN__PASSWORD_FILE: /run/secrets/admin_password
     FOGACTORS_USERS__OPERATOR__PASSWORD_FILE: /run/secrets/operator_password
@@ -123,7 +122,7 @@ services:
       placement: {constraints: [node.labels.manager-rep2 == true]}
       resources: {limits: {memory: 1536M, pids: 2048}}
 
-  redis: # not published: only the network's own tasks reach it
+  redis: # The port is not published, so only containers on fog-network can reach Redis.
     image: ${FOG_REGISTRY:-}fogactors-redis:${FOG_VERSION:-latest}
     hostname: redis
     init: true
@@ -134,7 +133,8 @@ services:
     configs:
       - {source: actors_toml, target: /srv/fogactors/actors.toml}
       - {source: redis_conf, target: /etc/redis/redis.conf}
-    # Hashes are all that its ACL file needs of the others: who breaks in here finds no password that opens the broker.
+    # The ACL file needs only hashes of the other users' passwords, so a compromised container reveals no broker
+    # password.
     secrets:
       - {source: redis_password, uid: "999", mode: 0400}
       - {source: admin_password_sha256, uid: "999", mode: 0400}
@@ -160,7 +160,7 @@ services:
       FOGACTORS_USERS__SUBMITTER__PASSWORD_SHA256_FILE: /run/secrets/submitter_password_sha256
     volumes:
       - {type: volume, source: redis-data, target: /data}
-      # Nothing that the ACL file says is ever on a disk.
+      # Keep the ACL file in memory, so that it is never written to disk.
       - {type: tmpfs, target: /run/redis, tmpfs: {size: 1048576}}
       - *tmp
     deploy:
@@ -241,7 +241,7 @@ services:
       placement: {constraints: [node.role == manager]}
       resources: {limits: {memory: 256M, pids: 256}}
 
-  metrics-sink: # Prometheus scrapes /metrics on 9464 of the host that runs it, or metrics-sink:9464 on the network
+  metrics-sink: # Prometheus scrapes /metrics on port 9464 of this service's host, or metrics-sink:9464 on fog-network.
     <<: *roles
     hostname: metrics-sink
     command: [run, metrics-sink]
@@ -259,7 +259,7 @@ services:
       placement: {constraints: [node.role == manager]}
       resources: {limits: {memory: 256M, pids: 256}}
 
-  console: # on 8460 of the manager that runs it; sign in with FOG_CONSOLE_TOKEN
+  console: # The console listens on port 8460 of the manager that runs it. Sign in with FOG_CONSOLE_TOKEN.
     <<: *roles
     hostname: console
     command: [run, console]
@@ -268,7 +268,7 @@ services:
       - {source: console_token, uid: "10001", gid: "10001", mode: 0400}
     ports: [{target: 8460, published: 8460, mode: host}]
     volumes:
-      - {type: volume, target: /var/tmp} # for its search index, which is too large for memory
+      - {type: volume, target: /var/tmp} # This holds the search index, which is too large to keep in memory.
       - *tmp
     environment:
       <<: *where
@@ -283,8 +283,9 @@ services:
       resources: {limits: {memory: 256M, pids: 256}}
 
 networks:
-  # For what the brokers tell each other; only they are on it. Docker finds their names on both networks and takes the first:
-  # by name, and those that are `internal` last. So this one must stay first, and cannot be internal.
+  # Only the brokers are attached to this network, which carries the traffic between them. Their names exist on both
+  # networks, and Docker resolves them on the first, sorting networks by name with `internal` ones last. This network
+  # must therefore sort first and cannot be internal.
   fog-brokers:
     name: fog-brokers
     driver: overlay
@@ -300,7 +301,7 @@ volumes:
   rabbitmq3-data:
   redis-data:
 
-# Both are immutable: another content is another name, which is what makes the services that use it take it up, and no other.
+# Configs and secrets are immutable, so new content gets a new name. Docker then updates only the services that use it.
 configs:
   actors_toml: {file: ../actors.toml, name: "fog_actors_toml_${FOG_CONFIG_ACTORS_TOML:-0}"}
   rabbitmq_conf: {file: ../images/rabbitmq/rabbitmq.conf, name: "fog_rabbitmq_conf_${FOG_CONFIG_RABBITMQ_CONF:-0}"}

@@ -1,6 +1,6 @@
-# FOG_TLS=on: clients, the management UI, the console and Redis speak TLS and nothing else, with certificates of the private
-# CA that `make certs` makes. Between the brokers it is the network's encryption, see encrypted.yml.
-# FOG_MANAGEMENT_PORT is 15671 then.
+# Overrides for FOG_TLS=on. Client connections, the management UI, the console and Redis require TLS, with certificates
+# from the private CA that `make certs` creates. FOG_MANAGEMENT_PORT becomes 15671. To encrypt the traffic between
+# brokers, see encrypted.yml.
 version: "3.9"
 
 x-environment: &environment
@@ -23,7 +23,7 @@ services:
   rabbitmq2: *broker
   rabbitmq3: *broker
   redis:
-    # The port stays, and nothing without TLS is behind it.
+    # Redis keeps the same port but accepts only TLS connections.
     command:
       - --port
       - "0"

@@ -1,4 +1,4 @@
-"""Plain aio-pika: it consumes and acks, and does nothing else."""
+"""A plain aio-pika consumer that only acknowledges messages."""
 
 import asyncio
 import os

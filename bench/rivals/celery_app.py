@@ -1,4 +1,4 @@
-"""Celery: processes for its tasks, and the larger prefetch that its guide advises for short ones."""
+"""A Celery app with worker processes and the larger prefetch that Celery's guide recommends for short tasks."""
 
 import os
 import sys

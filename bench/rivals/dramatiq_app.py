@@ -1,4 +1,4 @@
-"""Dramatiq: threads and processes, as many as it starts by itself."""
+"""A Dramatiq app with the default number of processes and threads."""
 
 import os
 import sys

@@ -1,4 +1,4 @@
-"""FastStream: a subscriber of a queue. It records no results."""
+"""A FastStream queue subscriber. It does not record results."""
 
 import asyncio
 import os

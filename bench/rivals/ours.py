@@ -1,4 +1,4 @@
-"""fogactors: a service with its worker, as in the tutorial. The result is stored before the ack."""
+"""A fogactors service like the one in the tutorial. Each result is stored before its task is acknowledged."""
 
 import asyncio
 import sys

@@ -1,4 +1,4 @@
-"""Repid: an actor on RabbitMQ's AMQP 1.0. It records no results."""
+"""A Repid actor that connects to RabbitMQ with AMQP 1.0. It does not record results."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""Taskiq: async tasks, with its brokers for RabbitMQ and Redis."""
+"""A Taskiq app with async tasks, the RabbitMQ broker and the Redis result backend."""
 
 import asyncio
 import os

@@ -1,8 +1,8 @@
-"""All of KITT with one command: `python -m examples.kitt`; one service alone: `python -m examples.kitt audit`.
+"""Run all KITT services with `python -m examples.kitt`, or a single service with `python -m examples.kitt audit`.
 
-With the broker inside, all services run in this process. On a RabbitMQ, which `FOGACTORS_BUS__URL`,
-`FOGACTORS_BUS__MANAGEMENT_URL` and `FOGACTORS_STORE__URL` name, each is a process of its own, and the virtual host, the
-exchanges, the queues and their limits are made first.
+With the embedded broker, all services run in this process. To use RabbitMQ, set `FOGACTORS_BUS__URL`,
+`FOGACTORS_BUS__MANAGEMENT_URL` and `FOGACTORS_STORE__URL`. The example then creates the virtual host, the exchanges and
+the queues with their limits, and runs each service in a separate process.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ JOBS = [
     fabrication.Job("print_3", "bamboo_h2d", "petg_clear"),
 ]
 STARTS_S = 30.0
-"""For a service to come up."""
+"""The timeout for a service to start, in seconds."""
 PATIENT_S = 30.0
-"""A retry that is due within so long is waited for."""
+"""The example waits for a retry only if it is due within this many seconds."""
 
 
 async def brain(settings: Settings) -> None:
-    """Asks what a part would cost, has something looked up, and has three things printed."""
+    """Request a cost estimate, submit a research task, and order three prints."""
     url = settings.bus.url
     told: set[str] = set()
     news = anyio.Event()
@@ -78,7 +78,7 @@ async def brain(settings: Settings) -> None:
 
 
 async def _answer(client: RPCClient, part: fabrication.Part) -> fabrication.Cost:
-    """The services come up in any order."""
+    """Request a cost estimate, retrying until the fabrication service is up. The services start in any order."""
     with anyio.fail_after(STARTS_S):
         while True:
             with suppress(NoSuchService):
@@ -106,7 +106,7 @@ async def one(running: Running, settings: Settings) -> None:
 
 @asynccontextmanager
 async def process(service: str) -> AsyncGenerator[None]:
-    """Run one service as a process of its own."""
+    """Run one service in a separate process."""
     command = [sys.executable, "-m", "examples.kitt", service]
     async with await anyio.open_process(command, stdin=None, stdout=None, stderr=None) as running:
         yield

@@ -1,4 +1,4 @@
-"""The audit service: hears everything, also what happened while it was not there."""
+"""The audit service, which logs every event, including those published while it was not running."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The fabrication service: prints what the brain asks for, tells what happens, and says what a print would cost."""
+"""The fabrication service, which prints jobs for the brain service, publishes their progress and estimates costs."""
 
 from __future__ import annotations
 
@@ -34,7 +34,10 @@ class Job:
 
 
 def estimate_print_cost(part: Part) -> Cost:
-    """A plain function: it runs in a thread. A material that is unknown is the caller's `RemoteError`."""
+    """Estimate the cost of printing a part.
+
+    This function is synchronous, so it runs in a thread. If the material is unknown, the caller gets a `RemoteError`.
+    """
     grams = part.volume_cm3 * DENSITY_G_CM3[part.material_id]
     return Cost(cost_usd=round(grams * USD_A_GRAM, 2), material_grams=round(grams, 1))
 
@@ -56,7 +59,7 @@ async def running(url: str, store: str) -> AsyncGenerator[None]:
             await print_it(event.data)
 
         async def own(event: Event[Job]) -> None:
-            """Handle what fabrication itself has published, and what comes back after its wait."""
+            """Schedule a retry for a failed print, and print the job again when the retry arrives."""
             if event.event_type == "fabrication.print.failed":
                 await later.publish(names.RETRY, replace(event.data, dried=True))
             elif event.event_type == names.RETRY:
@@ -64,7 +67,8 @@ async def running(url: str, store: str) -> AsyncGenerator[None]:
 
         await bus.subscribe("brain.print.requested", requested, group="fabrication")
         await bus.subscribe("fabrication.#", own, queue="fabrication.events")
-        # Last: a caller that gets an answer asks for a print next, which only a group with a queue can hear.
+        # Start the RPC server last. The caller requests a print as soon as it has an estimate, and that event would be
+        # lost if the group's queue did not exist yet.
         server.register_handler(estimate_print_cost)
         await server.start()
         yield

@@ -1,4 +1,4 @@
-"""What the services have in common: where the broker is, and the names of `actors.toml`."""
+"""Shared helpers for the services: the settings, and the exchange and queue names from `actors.toml`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ RETRY = "retry.fabrication"
 
 
 def say(line: str) -> None:
-    """In one piece and at once: processes share the terminal."""
+    """Print a line in a single write and flush it, because several processes share the terminal."""
     sys.stdout.write(f"{line}\n")
     sys.stdout.flush()
 

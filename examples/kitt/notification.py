@@ -1,4 +1,4 @@
-"""The notification service: tells people what has ended."""
+"""The notification service, which notifies users when a print or a research task finishes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The research worker: three tasks at a time, the most urgent first."""
+"""The research worker, which runs up to three tasks at a time, highest priority first."""
 
 from __future__ import annotations
 

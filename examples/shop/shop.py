@@ -1,4 +1,4 @@
-"""A shop: a database, tasks, an event and a call. README.md says how to run it."""
+"""An example shop with a database, a task, an event and a remote call. See README.md for how to run it."""
 
 import os
 import sqlite3
@@ -31,7 +31,7 @@ ORDERS = [Order("order-1", "Ada", 120.0), Order("order-2", "Grace", 40.0), Order
 
 @shop.resource
 async def database() -> AsyncIterator[sqlite3.Connection]:
-    """Open the database. Each worker does so once."""
+    """Open the database connection, once per worker."""
     with closing(sqlite3.connect(os.environ.get("SHOP_DATABASE", ":memory:"), isolation_level=None)) as connection:
         connection.execute("CREATE TABLE IF NOT EXISTS payments (order_id TEXT PRIMARY KEY, cents INTEGER)")
         yield connection
@@ -45,7 +45,7 @@ async def estimate(grams: float) -> int:
 
 @shop.task(priority="high", retry=5, time_limit=60)
 async def charge(order: Order, db: sqlite3.Connection = use(database)) -> Receipt:
-    """Charge an order. A task may run twice, so this one may be repeated without harm."""
+    """Charge an order. A task can run more than once, so the payment is recorded idempotently."""
     receipt = Receipt(order, await estimate(order.grams))
     db.execute("INSERT OR REPLACE INTO payments VALUES (?, ?)", (order.id, receipt.cents))
     await shop.publish("shop.order.paid", receipt)

@@ -1,5 +1,5 @@
-# All roles but the broker's and Redis'. Your own image is made FROM this one; docs/tutorial.md.
-# The context is what images/build puts together.
+# The image for everything except RabbitMQ and Redis. Use it as the base for your own image; see docs/tutorial.md.
+# images/build assembles the build context.
 ARG BASE=python:3.13-slim
 FROM ${BASE}
 
@@ -15,8 +15,9 @@ RUN set -eu \
 ENV PATH=/opt/fogactors/bin:${PATH} \
     PYTHONUNBUFFERED=1 \
     PYTHONDONTWRITEBYTECODE=1 \
-    # A name that is not there, as that of a host that is down, is asked for at the site's name server. Where that does
-    # not answer, the C library waits for ten seconds, in one of few threads, and misses that the name is back meanwhile.
+    # Unknown names, such as that of a host that is down, are forwarded to the site's DNS server. If it does not
+    # respond, the default timeout blocks one of the few resolver threads for ten seconds, even if the name reappears
+    # meanwhile.
     RES_OPTIONS="timeout:1 attempts:2" \
     FOGACTORS_BUS__BOOT_WAIT_S=120 \
     FOGACTORS_BUS__SETUP_WAIT_S=120 \
@@ -27,7 +28,7 @@ LABEL org.opencontainers.image.title="fogactors" \
       org.opencontainers.image.description="Executors, the reaper of dead letters, the sink of metrics, the console, and the command" \
       org.opencontainers.image.licenses="Apache-2.0"
 
-# Modules and actors.toml are looked for here.
+# fogactors looks for task modules and actors.toml in this directory.
 WORKDIR /srv/fogactors
 USER 10001:10001
 STOPSIGNAL SIGTERM

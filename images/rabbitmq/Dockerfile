@@ -1,5 +1,5 @@
-# A RabbitMQ node with the sentinel that forms, joins, heals and stops it. The official image has no Python: we bring one.
-# The context is what images/build puts together.
+# A RabbitMQ node with the sentinel that starts it, joins it to the cluster, repairs it and stops it. The sentinel needs
+# Python, which the official image lacks. images/build assembles the build context.
 ARG BASE=rabbitmq:4.1.6-management
 FROM ${BASE}
 
@@ -16,7 +16,7 @@ RUN set -eu; \
     /opt/fogactors/bin/pip uninstall --disable-pip-version-check --yes --quiet pip; \
     rm -rf /tmp/fogactors; \
     mkdir -p /etc/rabbitmq/conf.d /srv/fogactors; \
-    # The official image's own settings of logs and of a default user; ours come with the stack.
+    # Remove the official image's logging and default user settings. The stack provides its own configuration.
     rm -f /etc/rabbitmq/conf.d/*.conf; \
     install -d -o rabbitmq -g rabbitmq -m 0750 /var/lib/rabbitmq /var/lib/rabbitmq/mnesia
 
@@ -24,21 +24,22 @@ COPY rabbitmq/enabled_plugins rabbitmq/rabbitmq.conf rabbitmq/advanced.config /e
 COPY rabbitmq/listeners.conf /etc/rabbitmq/conf.d/
 
 ENV PATH=/opt/fogactors/bin:${PATH} \
-    # Where the sentinel puts the cookie: rabbitmqctl in a shell of the container looks for it there too.
+    # The sentinel saves the Erlang cookie here, and rabbitmqctl also finds it here when run from a container shell.
     HOME=/var/lib/rabbitmq/mnesia \
     PYTHONUNBUFFERED=1 \
     PYTHONDONTWRITEBYTECODE=1 \
-    # A name that is not there, as that of a host that is down, is asked for at the site's name server. Where that does
-    # not answer, the C library waits for ten seconds, in one of few threads, and misses that the name is back meanwhile.
+    # Unknown names, such as that of a host that is down, are forwarded to the site's DNS server. If it does not
+    # respond, the default timeout blocks one of the few resolver threads for ten seconds, even if the name reappears
+    # meanwhile.
     RES_OPTIONS="timeout:1 attempts:2" \
     RABBITMQ_CONFIG_FILE=/etc/rabbitmq/rabbitmq.conf \
     RABBITMQ_CONFIG_FILES=/etc/rabbitmq/conf.d \
     RABBITMQ_ADVANCED_CONFIG_FILE=/etc/rabbitmq/advanced.config \
     RABBITMQ_ENABLED_PLUGINS_FILE=/etc/rabbitmq/enabled_plugins \
     RABBITMQ_LOGS=- \
-    # A small machine's cores are not to be kept busy by a scheduler that waits.
+    # Disable busy waiting in the Erlang schedulers, which wastes CPU time on a small machine.
     RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS="+sbwt none +sbwtdcpu none +sbwtdio none" \
-    # The sentinel calls its tools often; one core's scheduler is a fifth cheaper to start.
+    # The sentinel runs the command-line tools often, and a single scheduler reduces their startup cost by a fifth.
     RABBITMQ_CTL_ERL_ARGS="+S 1:1 +sbwt none +sbwtdcpu none +sbwtdio none" \
     FOGACTORS_CLUSTER__DATA_DIR=/var/lib/rabbitmq/mnesia \
     FOGACTORS_CLUSTER__COOKIE_FILE=/run/secrets/erlang_cookie \
@@ -55,8 +56,8 @@ VOLUME /var/lib/rabbitmq
 EXPOSE 5671 5672 15671 15672 15692 9101
 USER rabbitmq
 STOPSIGNAL SIGTERM
-# The sentinel's own life, which begins before the server's: Swarm publishes the names of healthy tasks only, and to form
-# a cluster takes the names.
+# Check the sentinel, which starts before RabbitMQ. Swarm publishes DNS names only for healthy tasks, and the nodes need
+# those names to form a cluster.
 HEALTHCHECK --interval=5s --timeout=5s --start-period=30s --retries=6 CMD ["fogactors", "probe", "livez"]
 ENTRYPOINT ["fogactors"]
 CMD ["run", "node-sentinel"]

@@ -1,5 +1,5 @@
-# Redis with a user for each role. Its ACL file is made at each start from the secrets, so no password is in an image.
-# The context is what images/build puts together.
+# Redis with a user for each role. The ACL file is generated from the secrets at startup, so the image has no passwords.
+# images/build assembles the build context.
 ARG BASE=redis:8
 FROM ${BASE}
 
@@ -34,7 +34,8 @@ VOLUME /data
 EXPOSE 6379
 USER redis
 STOPSIGNAL SIGTERM
-# Often, because it is a part of every restart: Swarm publishes the name of a healthy task only. The start
-# period is long because `repair` reads all files before Redis starts: seconds for each 100 MB on a slow disk.
+# Check frequently, because Swarm publishes the DNS name only once the task is healthy, so the interval delays every
+# restart. The start period is long because `repair` first reads all data files, which takes seconds per 100 MB on a
+# slow disk.
 HEALTHCHECK --interval=2s --timeout=5s --start-period=5m --retries=10 CMD ["healthy"]
 ENTRYPOINT ["start"]

@@ -1,8 +1,7 @@
-"""A docker client that answers from a file and writes down how it was called: the real path through a process, and no
-engine.
+"""A fake Docker client that runs as a real subprocess, responds from a rules file and records its calls.
 
-The file holds rules, and the first whose words begin a call answers it. A rule with several answers gives them one
-after the other, and the last one from then on, which is how a service is seen to come up.
+The first rule that matches the leading arguments of a call provides the response. A rule with several responses returns
+them in order and then repeats the last one, which lets a test simulate a service starting up.
 """
 
 from __future__ import annotations
@@ -60,8 +59,10 @@ class ScriptedClient:
         self._write()
 
     def on(self, start: str, *outputs: Any, err: str = "", code: int = 0, has: str = "") -> None:
-        """Answer calls that begin with these words, and `has` among them; what is no text is written as JSON. A
-        later rule for the same words takes the place of the earlier one."""
+        """Add a rule for calls that begin with the arguments in `start` and include the argument `has`.
+
+        Outputs that are not strings are encoded as JSON. The rule replaces any earlier rule for the same arguments.
+        """
         answers = [
             {"out": each if isinstance(each, str) else json.dumps(each), "err": err, "code": code}
             for each in outputs or ("",)
@@ -91,7 +92,7 @@ class ScriptedClient:
 
 
 def node(name: str, *, manager: bool = False, labels: dict[str, str] | None = None, **changed: Any) -> dict[str, Any]:
-    """As `docker inspect` has it. `changed`: engine, cpus, memory_mb, ready, reachable."""
+    """Return a node in `docker inspect` format. `changed` accepts engine, cpus, memory_mb, ready and reachable."""
     what = {"engine": "27.3.1", "cpus": 4, "memory_mb": 8192, "ready": True, "reachable": True} | changed
     found: dict[str, Any] = {
         "ID": f"id-{name}",
@@ -118,7 +119,10 @@ def path_with(client: ScriptedClient) -> str:
 
 
 def service(name: str, *, image: str = "fogactors:1", replicas: int = 1, **changed: Any) -> dict[str, Any]:
-    """As `docker inspect` has it. `changed`: update (its state), secrets (file to name)."""
+    """Return a service in `docker inspect` format.
+
+    `changed` accepts `update` (the update state) and `secrets` (a mapping from filenames to secret names).
+    """
     mounted = [{"File": {"Name": key}, "SecretName": name} for key, name in changed.get("secrets", {}).items()]
     found: dict[str, Any] = {
         "ID": f"id-{name}",
@@ -134,7 +138,7 @@ def service(name: str, *, image: str = "fogactors:1", replicas: int = 1, **chang
 
 
 def task(of: dict[str, Any], state: str = "running", *, image: str | None = None, err: str = "", at: str = "1") -> Any:
-    """One of the service, on the node `m1`; `image`: where it still has another."""
+    """Return a task of the service on node `m1`. Pass `image` for a task that still runs a different image."""
     template = of["Spec"]["TaskTemplate"]
     container = template["ContainerSpec"] | ({"Image": image} if image else {})
     return {
@@ -148,7 +152,7 @@ def task(of: dict[str, Any], state: str = "running", *, image: str | None = None
 
 
 def on_five(client: ScriptedClient) -> None:
-    """A swarm that can carry the stack."""
+    """Simulate a five-node swarm that meets the stack's requirements."""
     on_nodes(
         client,
         node("m1", manager=True, labels={"manager-master": "true"}),
@@ -160,9 +164,9 @@ def on_five(client: ScriptedClient) -> None:
 
 
 def on_services(client: ScriptedClient, *looks: tuple[list[dict[str, Any]], list[Any]]) -> None:
-    """Each look at the stack finds the next pair of services and tasks; the last one stays."""
+    """Make each poll of the stack return the next pair of services and tasks. The last pair repeats."""
     client.on("service ls", *("".join(f"{each['Spec']['Name']}\n" for each in found) for found, _ in looks))
-    # Nobody asks further where there is nothing.
+    # These commands are not called when the preceding list is empty.
     client.on("inspect --type service", *(found for found, _ in looks if found))
     client.on("stack ps", *("".join(f"{each['ID']}\n" for each in tasks) for found, tasks in looks if found))
     client.on("inspect --type task", *(tasks for _, tasks in looks if tasks))

@@ -15,7 +15,7 @@ from tests.deploy.client import ScriptedClient, path_with
 
 @pytest.fixture
 def client(tmp_path, monkeypatch):
-    """The docker client on PATH."""
+    """Put a scripted Docker client on PATH."""
     scripted = ScriptedClient(tmp_path / "client")
     monkeypatch.setenv("PATH", path_with(scripted))
     for name in list(os.environ):
@@ -26,7 +26,7 @@ def client(tmp_path, monkeypatch):
 
 @pytest.fixture
 def fog(client, tmp_path, monkeypatch, capsys):
-    """`code, out, err = fog("label")`, in a folder of its own, with the scripted client."""
+    """Provide a function that runs a command in a temporary directory: `code, out, err = fog("label")`."""
     folder = tmp_path / "here"
     folder.mkdir()
     monkeypatch.chdir(folder)

@@ -1,4 +1,4 @@
-"""Copies: what docker is told, what is checked, and that a real Redis reads what `PUT` makes of a copy."""
+"""Tests of backup and restore: the Docker commands, validation, and restoring into real servers."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def info(saves: int, *, status: str = "ok", busy: int = 0) -> str:
 
 
 class Inside:
-    """The two containers of this host, by the words that go into them."""
+    """Scripted responses for the Redis and broker containers on this host."""
 
     def __init__(self, client) -> None:
         self.client = client
@@ -75,7 +75,7 @@ def copy(fog, inside):
 
 @pytest.fixture
 def whole(monkeypatch):
-    """Whether services are up is `test_services`' business."""
+    """Record calls to `wait_converged` instead of waiting. Convergence is tested separately."""
     waited: list[list[str]] = []
     monkeypatch.setattr(
         "swarm.commands.wait_converged", lambda _docker, _stack, names, *_rest: waited.append(list(names))
@@ -83,19 +83,19 @@ def whole(monkeypatch):
     return waited
 
 
-def test_a_copy_is_made_when_redis_has_saved(fog, inside):
+def test_backup_waits_for_redis_snapshot(fog, inside):
     code, out, _ = fog("backup", "--out", "copy", *STACK)
     assert (code, out) == (0, "copy: redis.rdb 19 bytes, definitions.json 177 bytes\n")
     assert Path("copy/redis.rdb").read_text() == SNAPSHOT
     assert json.loads(Path("copy/definitions.json").read_text()) == DEFINITIONS
-    # INFO, BGSAVE, and INFO again: not begun, busy, done
+    # The shell calls are INFO, BGSAVE, and three more INFO calls: not started, in progress and finished.
     assert [words[2] for words in inside.words("exec aaa")] == [*["sh"] * 5, "redis-check-rdb", "cat", "rm"]
     for path in Path("copy").iterdir():
         assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert stat.S_IMODE(Path("copy").stat().st_mode) == 0o700
 
 
-def test_copies_lie_in_backups_by_their_time(fog, inside):
+def test_backup_defaults_to_timestamped_directory(fog, inside):
     code, out, _ = fog("backup", "--json", *STACK)
     assert code == 0
     said = json.loads(out)
@@ -113,7 +113,7 @@ def test_copies_lie_in_backups_by_their_time(fog, inside):
         ("exec bbb sh -c", None, "no space"),
     ],
 )
-def test_half_a_copy_is_none(fog, inside, rule, answers, text):
+def test_failed_backup_leaves_no_files(fog, inside, rule, answers, text):
     if answers is None:
         inside.client.on(rule, err="no space\n", code=1)
     else:
@@ -125,18 +125,18 @@ def test_half_a_copy_is_none(fog, inside, rule, answers, text):
     assert [path.name for path in Path().iterdir()] == []
 
 
-def test_a_copy_is_not_written_over(fog, copy):
+def test_existing_backup_is_not_overwritten(fog, copy):
     code, _, err = fog("backup", "--out", "copy", *STACK)
     assert code == 2
     assert err == Mentions("copy", "--out")
     assert Path("copy/redis.rdb").read_text() == SNAPSHOT
 
 
-def test_a_restore_stops_redis_puts_the_copy_in_place_and_starts_it(fog, inside, copy, whole):
+def test_restore_stops_redis_replaces_data_and_restarts(fog, inside, copy, whole):
     inside.client.on("exec bbb sh -c", json.dumps({**DEFINITIONS, "queues": []}))
     code, out, _ = fog("restore", "copy", "--yes", *STACK)
     assert code == 0
-    assert out.startswith("restored redis and rabbitmq of 20")
+    assert out.startswith("restored redis and rabbitmq from the backup of 20")
     order = [words for words in inside.words() if words[:2] in (["service", "scale"], ["run", "--rm"], ["exec", "-i"])]
     assert [words[-1] for words in (order[0], order[2])] == ["fog_redis=0", "fog_redis=1"]
     [put] = inside.client.calls("run")
@@ -149,7 +149,7 @@ def test_a_restore_stops_redis_puts_the_copy_in_place_and_starts_it(fog, inside,
     assert json.loads(imported.stdin) == {"queues": [{"name": "mine"}]}
 
 
-def test_redis_comes_back_also_when_the_copy_could_not_be_put_in_place(fog, inside, copy, whole):
+def test_redis_restarts_even_if_restore_fails(fog, inside, copy, whole):
     inside.client.on("run --rm", err="RDB is damaged\n", code=1)
     code, _, err = fog("restore", "copy", "--yes", *STACK)
     assert code == 1
@@ -158,22 +158,22 @@ def test_redis_comes_back_also_when_the_copy_could_not_be_put_in_place(fog, insi
     assert not inside.words("exec -i")
 
 
-def test_nothing_is_replaced_unless_it_is_said(fog, inside, copy):
+def test_redis_restore_requires_confirmation(fog, inside, copy):
     code, _, err = fog("restore", "copy", *STACK)
     assert code == 2
     assert err == Mentions("Redis", "--yes")
     assert not inside.words()
 
 
-def test_the_broker_alone_needs_no_yes(fog, inside, copy):
+def test_broker_only_restore_needs_no_confirmation(fog, inside, copy):
     code, out, _ = fog("restore", "copy", "--only", "rabbitmq", *STACK)
     assert code == 0
-    assert out.startswith("restored rabbitmq of")
+    assert out.startswith("restored rabbitmq from the backup of")
     assert not inside.words("service scale")
-    assert not inside.words("exec -i")  # there was nothing to bring back
+    assert not inside.words("exec -i")  # No definitions were missing.
 
 
-def test_what_is_there_stays_as_it_is():
+def test_restore_keeps_existing_definitions():
     def both(value: object) -> dict[str, list[dict[str, object]]]:
         return {
             "users": [{"name": "admin"}],
@@ -200,7 +200,7 @@ def test_what_is_there_stays_as_it_is():
 
 
 @pytest.mark.parametrize("file", ["redis.rdb", "definitions.json", "manifest.json"])
-def test_a_copy_that_has_changed_is_refused(fog, inside, copy, file):
+def test_modified_backup_is_rejected(fog, inside, copy, file):
     (copy / file).write_text("other")
     code, _, err = fog("restore", "copy", "--yes", *STACK)
     assert code == 2
@@ -218,13 +218,13 @@ def test_a_copy_that_has_changed_is_refused(fog, inside, copy, file):
 async def saved(client) -> None:
     await client.bgsave()
     with anyio.fail_after(20):
-        while (await client.info("persistence"))["rdb_bgsave_in_progress"]:  # noqa: ASYNC110 - it tells nobody
+        while (await client.info("persistence"))["rdb_bgsave_in_progress"]:  # noqa: ASYNC110 - no event to await
             await anyio.sleep(0.02)
 
 
 @pytest.mark.services
 @pytest.mark.asyncio
-async def test_a_real_redis_reads_the_copy_and_a_damaged_one_changes_nothing():
+async def test_real_redis_loads_backup_and_rejects_corrupt_one():
     server = RedisServer()
     try:
         await server.start()
@@ -252,7 +252,7 @@ async def test_a_real_redis_reads_the_copy_and_a_damaged_one_changes_nothing():
             assert 0 < await client.ttl("kept") <= 1000
             assert await client.smembers("members") == {b"a", b"b"}
             assert await client.get("later") is None
-            await client.set("after", "1")  # and goes on from there
+            await client.set("after", "1")  # The restored file must accept further writes.
         await server.kill9()
         await server.start()
         async with redis.asyncio.from_url(server.url) as client:
@@ -268,7 +268,7 @@ async def test_a_real_redis_reads_the_copy_and_a_damaged_one_changes_nothing():
 @pytest.mark.asyncio
 @pytest.mark.parametrize("version", EACH_VERSION)
 @pytest.mark.system
-async def test_a_real_broker_takes_back_what_is_missing_and_no_users(version):
+async def test_real_broker_restores_missing_definitions_except_users(version):
     broker = RabbitMQ(version)
     mine, policy, lost = "/api/queues/%2Ffog/mine", "/api/policies/%2Ffog/mine", "/api/policies/%2Ffog/lost"
 

@@ -1,4 +1,4 @@
-"""The private CA, by openssl itself, and a handshake with what it made."""
+"""Tests of the private CA, using real openssl commands and TLS handshakes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.errors import Mentions, raises
 
 
 def handshake(folder: Path, name: str) -> None:
-    """As a strict client does. Raises `ssl.SSLError`."""
+    """Perform a TLS handshake with strict verification. Raise `ssl.SSLError` if it fails."""
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     server.load_cert_chain(folder / "server.crt", folder / "server.key")
     client = ssl.create_default_context(cafile=str(folder / "ca.crt"))
@@ -29,7 +29,7 @@ def handshake(folder: Path, name: str) -> None:
         try:
             with server.wrap_socket(left, server_side=True) as ours:
                 ours.recv(1)
-        except OSError:  # the client's verdict is what counts
+        except OSError:  # Only the client's result matters.
             left.close()
 
     thread = threading.Thread(target=serve)
@@ -43,7 +43,7 @@ def handshake(folder: Path, name: str) -> None:
     assert not thread.is_alive()
 
 
-def test_a_client_that_trusts_the_ca_trusts_the_servers_under_their_names(tmp_path):
+def test_server_certificate_is_valid_for_listed_names(tmp_path):
     folder = tmp_path / "certs"
     found = create_certs(folder, ["fog.example", "10.0.0.11"])
     assert found.made == ("ca.key", "ca.crt", "server.key", "server.crt")
@@ -54,7 +54,7 @@ def test_a_client_that_trusts_the_ca_trusts_the_servers_under_their_names(tmp_pa
         handshake(folder, "rabbitmq4")
 
 
-def test_keys_are_their_owners_alone_and_nothing_else_is_left(tmp_path):
+def test_keys_are_private_and_no_temporary_files_remain(tmp_path):
     folder = tmp_path / "certs"
     create_certs(folder)
     assert {each.name: each.stat().st_mode & 0o777 for each in folder.iterdir() if each.suffix == ".key"} == {
@@ -65,7 +65,7 @@ def test_keys_are_their_owners_alone_and_nothing_else_is_left(tmp_path):
     assert sorted(each.name for each in folder.iterdir()) == ["ca.crt", "ca.key", "server.crt", "server.key"]
 
 
-def test_what_is_good_stays_and_a_new_name_or_renewal_keeps_the_ca(tmp_path):
+def test_valid_certificate_is_reused_and_renewal_keeps_ca(tmp_path):
     create_certs(tmp_path)
     ca, server = (tmp_path / "ca.crt").read_bytes(), (tmp_path / "server.crt").read_bytes()
     assert create_certs(tmp_path).made == ()
@@ -77,13 +77,13 @@ def test_what_is_good_stays_and_a_new_name_or_renewal_keeps_the_ca(tmp_path):
     handshake(tmp_path, "redis")
 
 
-def test_one_that_is_about_to_end_is_renewed(tmp_path):
+def test_expiring_certificate_is_renewed(tmp_path):
     create_certs(tmp_path, days=29)
     assert create_certs(tmp_path).made == ("server.key", "server.crt")
     assert create_certs(tmp_path).made == ()
 
 
-def test_a_certificate_of_another_key_is_renewed(tmp_path):
+def test_certificate_with_mismatched_key_is_renewed(tmp_path):
     create_certs(tmp_path / "a")
     create_certs(tmp_path / "b")
     (tmp_path / "b" / "server.key").replace(tmp_path / "a" / "server.key")
@@ -91,7 +91,7 @@ def test_a_certificate_of_another_key_is_renewed(tmp_path):
     handshake(tmp_path / "a", "rabbitmq1")
 
 
-def test_the_cas_key_is_not_needed_while_there_is_nothing_to_sign(tmp_path):
+def test_ca_key_is_required_only_for_signing(tmp_path):
     create_certs(tmp_path)
     (tmp_path / "ca.key").rename(tmp_path / "elsewhere")
     assert create_certs(tmp_path).made == ()
@@ -101,19 +101,19 @@ def test_the_cas_key_is_not_needed_while_there_is_nothing_to_sign(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["a b", "a,DNS:evil", "-x", "", "x\ny"])
-def test_what_is_no_name_is_refused_before_anything_is_made(tmp_path, name):
+def test_invalid_hostname_is_rejected_before_creating_files(tmp_path, name):
     with raises(ConfigError, repr(name)):
         create_certs(tmp_path / "certs", [name])
     assert not (tmp_path / "certs").exists()
 
 
-def test_without_openssl_it_says_what_to_install(tmp_path, monkeypatch):
+def test_missing_openssl_error_explains_what_to_install(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
     with raises(ConfigError, "apt install openssl"):
         create_certs(tmp_path / "certs")
 
 
-def test_the_command(fog):
+def test_command_creates_certificates_once(fog):
     code, out, err = fog("certs", "--host", "10.0.0.11")
     assert (code, err) == (0, "")
     first, second = out.splitlines()

@@ -21,7 +21,7 @@ NAMES = list(read_stack(Path(STACK), {}).services)
 
 @pytest.fixture
 def env(fog):
-    """A complete .env in the folder of the command; its values."""
+    """Write a complete .env file to the working directory, and return its passwords."""
     made = generated(PASSWORDS)
     Path(".env").write_text("".join(f"{name}={value}\n" for name, value in made.items()) + "MQ_ADMIN_USER=root\n")
     return made
@@ -39,7 +39,7 @@ def empty_swarm(client) -> None:
     on_five(client)
 
 
-def test_deploy_makes_secrets_and_hands_docker_the_files_and_variables_but_no_password(fog, client, env):
+def test_deploy_creates_secrets_without_exposing_passwords(fog, client, env):
     empty_swarm(client)
     on_services(client, ([], []), is_converged(*NAMES))
     code, out, err = fog("deploy", "--file", STACK)
@@ -61,7 +61,7 @@ def test_deploy_makes_secrets_and_hands_docker_the_files_and_variables_but_no_pa
     assert not any(value in text for value in env.values() for text in shown)
 
 
-def test_a_first_deploy_on_nodes_that_cannot_carry_it_is_refused(fog, client, env):
+def test_first_deploy_rejects_unsuitable_nodes(fog, client, env):
     empty_swarm(client)
     on_nodes(client, node("m1", manager=True, labels={"manager-master": "true"}, engine="19.3.1"))
     on_services(client, ([], []))
@@ -73,7 +73,7 @@ def test_a_first_deploy_on_nodes_that_cannot_carry_it_is_refused(fog, client, en
     assert fog("deploy", "--file", STACK, "--no-doctor")[0] == 0
 
 
-def test_a_host_that_is_down_does_not_keep_a_change_from_the_others(fog, client, env):
+def test_unavailable_host_does_not_block_redeploy(fog, client, env):
     empty_swarm(client)
     on_nodes(client, node("m1", manager=True, ready=False))
     on_services(client, is_converged(*NAMES))
@@ -82,7 +82,7 @@ def test_a_host_that_is_down_does_not_keep_a_change_from_the_others(fog, client,
     assert err == Mentions("error", "m1", "drained")
 
 
-def test_deploy_adds_passwords_that_the_file_lacks(fog, client):
+def test_deploy_generates_missing_passwords(fog, client):
     empty_swarm(client)
     on_services(client, ([], []), is_converged(*NAMES))
     Path(".env").write_text("REDIS_PASS=kX9-w2-0123456789\n")
@@ -93,7 +93,7 @@ def test_deploy_adds_passwords_that_the_file_lacks(fog, client):
 
 
 @pytest.mark.parametrize("value", ["", "changeme", "your_admin_password_here", "xxxxxxxxxxxxxxxx", "<password>"])
-def test_deploy_refuses_placeholders_before_it_does_anything(fog, client, env, value):
+def test_deploy_rejects_placeholders_before_making_changes(fog, client, env, value):
     with Path(".env").open("a") as file:
         file.write(f"MQ_ADMIN_PASS={value}\n")
     before = Path(".env").read_text()
@@ -105,7 +105,7 @@ def test_deploy_refuses_placeholders_before_it_does_anything(fog, client, env, v
     assert Path(".env").read_text() == before
 
 
-def test_deploy_refuses_another_cookie_while_brokers_run(fog, client, env):
+def test_deploy_rejects_cookie_change_while_brokers_run(fog, client, env):
     empty_swarm(client)
     on_services(client, is_converged("rabbitmq1", secrets={"erlang_cookie": "fog_erlang_cookie_00000000"}))
     code, _, err = fog("deploy", "--file", STACK)
@@ -115,7 +115,7 @@ def test_deploy_refuses_another_cookie_while_brokers_run(fog, client, env):
     assert client.calls("secret create") == []
 
 
-def test_deploy_keeps_what_was_scaled(fog, client, env):
+def test_deploy_preserves_replica_counts(fog, client, env):
     empty_swarm(client)
     found = [service(name, replicas=3 if name == "fog-node-1" else 1) for name in NAMES]
     tasks = [task(each, at=str(n)) for each in found for n in range(3 if each["ID"] == "id-fog-node-1" else 1)]
@@ -126,7 +126,7 @@ def test_deploy_keeps_what_was_scaled(fog, client, env):
     assert extra == [{"version": "3.9", "services": {"fog-node-1": {"deploy": {"replicas": 3}}}}]
 
 
-def test_deploy_with_tls_needs_the_certificates(fog, client, env, monkeypatch, tmp_path):
+def test_deploy_with_tls_requires_certificates(fog, client, env, monkeypatch, tmp_path):
     empty_swarm(client)
     on_services(client, ([], []), is_converged("a"))
     (tmp_path / "stack.yml").write_text("services: {a: {image: x}}\n")
@@ -151,7 +151,7 @@ def test_deploy_with_tls_needs_the_certificates(fog, client, env, monkeypatch, t
     ]
 
 
-def test_a_secret_that_nothing_makes_is_named(fog, client, env, tmp_path):
+def test_unknown_secret_is_reported(fog, client, env, tmp_path):
     empty_swarm(client)
     on_services(client, ([], []))
     (tmp_path / "stack.yml").write_text("services: {}\nsecrets: {mine: {external: true}}\n")
@@ -160,14 +160,14 @@ def test_a_secret_that_nothing_makes_is_named(fog, client, env, tmp_path):
     assert err == Mentions("stack.yml", "mine")
 
 
-def test_a_task_of_before_the_update_does_not_count(client):
+def test_outdated_task_does_not_count_as_running(client):
     new = service("redis", image="redis:2", update="updating")
     on_services(client, ([new], [task(new, image="redis:1")]))
     (state,) = service_states(Docker(), "fog")
     assert (state.running, state.wanted, state.is_converged, state.hosts) == (0, 1, False, ("m1",))
 
 
-def test_the_wait_ends_when_all_are_up_and_tells_what_it_waits_for(client):
+def test_wait_reports_progress_until_services_converge(client):
     new = service("redis", image="redis:2", update="updating")
     failed = task(new, "failed", err="no space left", at="2")
     on_services(
@@ -187,27 +187,27 @@ def test_the_wait_ends_when_all_are_up_and_tells_what_it_waits_for(client):
     assert (str(state), state.is_converged) == ("redis 1/1", True)
 
 
-def test_the_wait_ends_with_what_is_missing(client):
+def test_wait_timeout_lists_missing_services(client):
     down = service("redis")
     on_services(client, ([down], [task(down, "failed", err="old", at="1"), task(down, "failed", err="new", at="2")]))
     with raises(DockerFailed, 0.05, "redis", "0/1", "new", "rabbitmq1"):
         wait_converged(Docker(poll_s=0.01), "fog", ["redis", "rabbitmq1"], 0.05)
 
 
-def test_the_wait_ends_at_once_when_docker_has_given_the_update_up(client):
+def test_wait_fails_immediately_after_rollback(client):
     on_services(client, is_converged("redis", update="rollback_completed"))
     with raises(DockerFailed, "redis", "1/1", "rollback_completed"):
         wait_converged(Docker(poll_s=0.01), "fog", ["redis"], 600)
 
 
-def test_managers_that_choose_a_leader_are_waited_for(client):
+def test_wait_retries_during_leader_election(client):
     on_services(client, is_converged("redis"))
     client.on("service ls", err="The swarm does not have a leader.", code=1)
     with raises(DockerFailed, 0.05, "docker service ls", "does not have a leader"):
         wait_converged(Docker(poll_s=0.01), "fog", ["redis"], 0.05)
 
 
-def test_status_says_what_is_wrong_and_exits_1(fog, client):
+def test_status_reports_problems_and_exits_1(fog, client):
     on_services(client, is_converged("redis"))
     code, out, err = fog("status", "--json")
     assert (code, err) == (0, "")
@@ -223,7 +223,7 @@ def test_status_says_what_is_wrong_and_exits_1(fog, client):
     assert (code, err) == (2, Mentions("fog", "make up"))
 
 
-def test_scale(fog, client):
+def test_scale_waits_for_new_replicas(fog, client):
     client.on("service scale", "")
     found = service("fog-node-1", replicas=2)
     on_services(client, ([found], [task(found)]), ([found], [task(found), task(found, at="2")]))
@@ -241,13 +241,13 @@ def test_scale(fog, client):
         ("fog-node-1=-1", "expected SERVICE=N, e.g. fog-node-1=3, got 'fog-node-1=-1'"),
     ],
 )
-def test_scale_refuses(fog, client, word, wrong):
+def test_scale_rejects_invalid_arguments(fog, client, word, wrong):
     code, _, err = fog("scale", "--file", STACK, "--", word)
     assert (code, err) == (2, Mentions(wrong))
     assert client.calls("service scale") == []
 
 
-def test_logs_are_dockers_own_lines(fog, client):
+def test_logs_delegates_to_docker_service_logs(fog, client):
     client.on("service ls", "fog_redis\nfog_rabbitmq1\n")
     client.on("service logs", "a line\n")
     assert fog("logs", "redis", "--tail", "5", "--since", "10m")[0] == 0
@@ -275,7 +275,7 @@ def test_down_waits_until_services_network_and_containers_are_gone(fog, client):
     assert len(client.calls("network rm")) == 2
 
 
-def test_down_without_a_stack_and_one_that_does_not_go(fog, client):
+def test_down_handles_missing_stack_and_timeout(fog, client):
     for each in ("service ls", "network ls", "ps"):
         client.on(each, "")
     assert fog("down", "--json")[:2] == (0, '{\n  "removed": false\n}\n')

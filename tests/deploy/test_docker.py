@@ -1,4 +1,4 @@
-"""The way to the docker client: deadlines, and errors of one line that hold no secret."""
+"""Tests of the Docker client wrapper: timeouts, and one-line errors that contain no secrets."""
 
 from __future__ import annotations
 
@@ -10,26 +10,26 @@ from swarm.docker import Docker, DockerFailed
 from tests.support.errors import Mentions, raises
 
 
-def test_what_it_prints_and_what_it_is_given(client):
+def test_run_passes_input_and_returns_output(client):
     client.on("secret create", "id\n")
     assert Docker().run("secret", "create", "x", "-", stdin=b"hush", extra={"FOG_X": "1"}) == "id\n"
     (call,) = client.calls()
     assert (call.words, call.stdin, call.environment) == (["secret", "create", "x", "-"], "hush", {"FOG_X": "1"})
 
 
-def test_a_failure_is_its_last_line_without_what_was_given(client):
+def test_error_contains_last_output_line(client):
     client.on("secret create", err="Using default\nError: no such thing\n\n", code=3)
     with pytest.raises(DockerFailed) as error:
         Docker().run("secret", "create", "name", "-", stdin=b"hush")
     assert str(error.value) == Mentions("docker secret create name", 3, "Error: no such thing")
 
 
-def test_no_client_says_what_to_install():
+def test_missing_docker_cli_error_explains_what_to_install():
     with raises(DockerFailed, "no-such-docker", "20.10"):
         Docker("no-such-docker").run("version")
 
 
-def test_one_that_hangs_is_ended_with_what_it_started(tmp_path):
+def test_hung_client_is_killed_with_its_children(tmp_path):
     program = tmp_path / "docker"
     program.write_text("#!/bin/sh\nsleep 60 & echo $! >child; wait\n".replace("child", str(tmp_path / "child")))
     program.chmod(0o755)
@@ -38,7 +38,7 @@ def test_one_that_hangs_is_ended_with_what_it_started(tmp_path):
         Docker(str(program)).run("info", timeout=1.0)
     assert time.monotonic() - begun < 10
     child, deadline = int((tmp_path / "child").read_text()), time.monotonic() + 10
-    while _runs(child):  # the kernel takes a moment to end one that is killed
+    while _runs(child):  # A killed process takes a moment to exit.
         assert time.monotonic() < deadline
         time.sleep(0.01)
 
@@ -51,7 +51,7 @@ def _runs(pid: int) -> bool:
         return False
 
 
-def test_a_description_that_is_not_json_is_an_error(client):
+def test_invalid_inspect_output_raises(client):
     client.on("inspect --type node", "no json")
     with raises(DockerFailed, "docker inspect", "'no json'"):
         Docker().inspect("node", "m1")

@@ -1,4 +1,4 @@
-"""What the doctor finds: the figures as a table, the job on the hosts, and the command on the stack's own file."""
+"""Tests of the doctor's rules, the job that it runs on each host, and the command with the real stack file."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def host(name: str, **changed) -> SwarmNode:
         manager=name.startswith("m"),
         engine="27.3.1",
         cpus=2,
-        memory_mb=3900,  # sold as 4 GB
+        memory_mb=3900,  # A nominal 4 GB host.
         labels=PLACES[name],
     )
     return replace(good, **changed)
@@ -67,7 +67,7 @@ def changed(name: str, **how) -> list[SwarmNode]:
     return [host(each, **how) if each == name else host(each) for each in PLACES]
 
 
-def test_a_good_swarm_has_nothing_wrong():
+def test_healthy_swarm_has_no_findings():
     assert examine(FIVE, NEEDS, HEALTHY) == []
 
 
@@ -79,7 +79,7 @@ def test_a_good_swarm_has_nothing_wrong():
         (changed("w1", engine="19.03.15"), "error", "w1", "20.10"),
         (changed("w1", engine="20.09"), "error", "w1", "20.10"),
         (changed("w1", engine="dev"), "warning", "w1", "version"),
-        (changed("m1", labels={}), "error", "rabbitmq1", "node.labels.manager-master == true; `make label`"),
+        (changed("m1", labels={}), "error", "rabbitmq1", "node.labels.manager-master == true; run `make label`"),
         (changed("m1", labels={"manager-master": ""}), "error", "redis", "make label"),
         (changed("w2", labels={}), "error", "fog-node-3", "node.labels.fog == 3"),
         (changed("m2", labels={**PLACES["m2"], "manager-master": "true"}), "error", "rabbitmq1", ("m1", "m2")),
@@ -91,18 +91,18 @@ def test_a_good_swarm_has_nothing_wrong():
         ([*FIVE, replace(host("m1", labels={}), id="m4", name="m4")], "warning", "swarm", "4 managers"),
     ],
 )
-def test_what_is_wrong_is_named(nodes, level, about, text):
+def test_node_problems_are_reported(nodes, level, about, text):
     found = [each for each in examine(nodes, NEEDS) if each.about == about and each.text == Mentions(text)]
     assert [each.level for each in found] == [level], examine(nodes, NEEDS)
 
 
 @pytest.mark.parametrize("name", ["w1", "m3"])
-def test_what_a_host_has_just_enough_of_is_enough(name):
+def test_host_with_minimum_resources_passes(name):
     cores, memory_mb = (1, 1850) if name == "w1" else (2, 3700)
     assert examine(changed(name, cpus=cores, memory_mb=memory_mb, engine="20.10.24+dfsg1"), NEEDS) == []
 
 
-def test_two_brokers_on_one_host_are_a_risk_and_their_limits_add_up():
+def test_colocated_brokers_and_combined_memory_limits_are_reported():
     both = {**PLACES["m1"], **PLACES["m2"]}
     found = examine([host("m1", labels=both), host("m2", labels={}), *FIVE[2:]], NEEDS)
     assert Finding("warning", "m1", Mentions("rabbitmq1", "rabbitmq2")) in found
@@ -112,7 +112,7 @@ def test_two_brokers_on_one_host_are_a_risk_and_their_limits_add_up():
     assert examine(changed("w2", memory_mb=1900), [*NEEDS, beside]) == [Finding("error", "w2", Mentions(1900, 2176))]
 
 
-def test_disks_and_ports_are_what_the_hosts_say():
+def test_low_disk_space_and_port_conflicts_are_reported():
     hosts = HEALTHY | {
         "w1": HostInfo(10_239),
         "m1": HostInfo(50_000, (15672, 15673)),
@@ -127,26 +127,26 @@ def test_disks_and_ports_are_what_the_hosts_say():
     ]
 
 
-def test_hosts_that_hold_on_to_dead_connections_are_named_together():
+def test_high_tcp_retries_on_several_hosts_produce_one_warning():
     hosts = HEALTHY | {name: HostInfo(50_000, (), 15) for name in ("m1", "w2")} | {"m2": HostInfo(50_000, (), 8)}
     [found] = examine(FIVE, NEEDS, hosts)
     assert (found.level, found.about) == ("warning", "m1, w2")
     assert "net.ipv4.tcp_retries2=5" in found.text
 
 
-def test_the_ports_of_a_stack_that_runs_are_its_own():
+def test_ports_of_running_stack_are_not_conflicts():
     hosts = HEALTHY | {"m1": HostInfo(50_000, (15672,))}
     assert examine(FIVE, NEEDS, hosts, running=["rabbitmq1"]) == []
 
 
-def test_a_constraint_that_only_docker_knows_excludes_nobody():
+def test_unknown_constraint_excludes_no_nodes():
     assert eligible_nodes(Need(service="x", constraints=("node.platform.arch == x86_64",)), FIVE) == FIVE
 
 
 # -- on the hosts
 
 
-def test_a_host_says_what_listens_and_how_much_disk_it_has():
+def test_host_reports_used_ports_and_free_disk_space():
     with socket.socket() as listening:
         listening.bind(("127.0.0.1", 0))
         listening.listen()
@@ -168,7 +168,7 @@ def answer(host: str, **facts) -> str:
     return json.dumps({"host": host, "disk_free_mb": 20_000, "taken": [], **facts}) + "\n"
 
 
-def test_hosts_are_asked_until_all_have_answered_and_the_job_goes(client):
+def test_job_is_removed_after_all_hosts_respond(client):
     client.on("service logs", answer("m1"), "noise\n" + answer("m1") + answer("w1", taken=[15672], tcp_retries2=15))
     client.on("service ps", "Running 1 second ago\n")
     client.on("service create")
@@ -182,7 +182,7 @@ def test_hosts_are_asked_until_all_have_answered_and_the_job_goes(client):
     assert gone.words[-1] == made.words[made.words.index("--name") + 1]
 
 
-def test_a_job_that_fails_everywhere_is_not_waited_for_and_goes(client):
+def test_failed_job_is_removed_without_waiting(client):
     client.on("service logs", err="no such image", code=1)
     client.on("service ps", "Rejected 1 second ago\nFailed 2 seconds ago\n")
     client.on("service create")
@@ -191,7 +191,7 @@ def test_a_job_that_fails_everywhere_is_not_waited_for_and_goes(client):
     assert client.calls("service rm")
 
 
-def test_a_job_that_cannot_be_made_says_why(client):
+def test_job_creation_error_is_reported(client):
     client.on("service create", err="this is no manager", code=1)
     with pytest.raises(DockerFailed, match="this is no manager"):
         ask_hosts(Docker(), "fogactors:latest", ["m1"], [], timeout=30)
@@ -218,14 +218,14 @@ def swarm(client, fog):
 STACK = ("--file", str(ROOT / "swarm/stack.yml"))
 
 
-def test_the_command_finds_nothing_wrong(fog, swarm):
+def test_command_succeeds_on_healthy_swarm(fog, swarm):
     code, out, _ = fog("doctor", *STACK)
     assert (code, out) == (0, "5 nodes, 10 services: no errors, no warnings\n")
     [made] = swarm.calls("service create")
     assert set(made.words[-5:]) == {"8460", "9464", "15672", "15673", "15674"}
 
 
-def test_management_pages_in_plain_text_are_a_warning(fog, swarm):
+def test_management_ui_without_tls_triggers_warning(fog, swarm):
     with Path(".env").open("a") as file:
         file.write("FOG_TLS=off\n")
     code, out, _ = fog("doctor", *STACK)
@@ -234,7 +234,7 @@ def test_management_pages_in_plain_text_are_a_warning(fog, swarm):
     assert out.endswith("no errors, 1 warnings\n")
 
 
-def test_the_command_names_each_error_and_exits_1(fog, swarm):
+def test_command_lists_errors_and_exits_1(fog, swarm):
     Path(".env").write_text("MQ_ADMIN_PASS=guest\n")
     swarm.on("service logs", "".join(answer(name, taken=[15673]) for name in PLACES if name != "w1"))
     swarm.on("service ps", "Failed\n")
@@ -247,21 +247,21 @@ def test_the_command_names_each_error_and_exits_1(fog, swarm):
     assert "guest" not in out
 
 
-def test_what_is_there_already_has_its_ports(fog, swarm):
+def test_command_ignores_ports_of_deployed_services(fog, swarm):
     swarm.on("service ls", "fog_rabbitmq2\n")
     swarm.on("service logs", "".join(answer(name, taken=[15673]) for name in PLACES))
     code, out, _ = fog("doctor", *STACK)
     assert code == 0, out
 
 
-def test_without_hosts_nobody_is_asked(fog, swarm):
+def test_no_hosts_option_skips_host_checks(fog, swarm):
     code, out, _ = fog("doctor", *STACK, "--no-hosts", "--json")
     said = json.loads(out)
     assert (code, said["ok"], said["findings"], said["hosts"]) == (0, True, [], None)
     assert not swarm.calls("service create")
 
 
-def test_hosts_that_cannot_be_asked_are_warnings(fog, swarm):
+def test_failed_host_checks_are_warnings(fog, swarm):
     swarm.on("service create", err="No such image: fogactors", code=1)
     code, out, err = fog("doctor", *STACK)
     assert code == 0

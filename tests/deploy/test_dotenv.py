@@ -1,4 +1,4 @@
-"""`.env` as people write it gives the values that docker compose reads from it."""
+"""`.env` files are parsed the same way as by Docker Compose."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from swarm.env import read_env
 
 SITE = {"SITE_PASSWORD": "kT9vx2Qw8zLm4Rb", "NOTHING": ""}
-"""Variables of the environment."""
+"""The environment variables that are set during the tests."""
 
 FILES = {
     "plain": (
@@ -61,7 +61,7 @@ FILES = {
 
 
 @pytest.mark.parametrize("name", FILES)
-def test_values_are_those_of_docker_compose(tmp_path, name):
+def test_values_match_docker_compose(tmp_path, name):
     text, expected = FILES[name]
     (tmp_path / ".env").write_bytes(text.encode())
     assert read_env(tmp_path / ".env", SITE) == expected

@@ -1,4 +1,4 @@
-"""`.env`: what it may look like, what counts, and that nothing of it is ever shown."""
+"""Tests of `.env` syntax and precedence. Its values must never appear in output."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ MQ_NODE3_PASS=worker3_secure_password
         ),
     ],
 )
-def test_a_line_that_is_wrong_is_named_and_not_shown(tmp_path, line, wrong):
+def test_invalid_line_is_reported_without_its_value(tmp_path, line, wrong):
     path = tmp_path / ".env"
     path.write_text(f"B=1\n{line}\n")
     with pytest.raises(ConfigError) as error:
@@ -54,13 +54,13 @@ def test_a_line_that_is_wrong_is_named_and_not_shown(tmp_path, line, wrong):
     assert "secret" not in str(error.value).replace(str(path), "")
 
 
-def test_no_file_is_no_variables_and_one_that_cannot_be_read_is_an_error(tmp_path):
+def test_missing_file_is_empty_and_unreadable_file_raises(tmp_path):
     assert read_env(tmp_path / ".env") == {}
     with raises(ConfigError, "Is a directory"):
         read_env(tmp_path)
 
 
-def test_the_file_of_the_shell_script_scheduler_is_taken_as_it_is(tmp_path):
+def test_shell_script_scheduler_env_file_is_accepted(tmp_path):
     (tmp_path / ".env").write_text(REFERENCE)
     values = values_of(read_env(tmp_path / ".env"), {})
     assert values["MQ_ADMIN_USER"] == "root"
@@ -68,14 +68,14 @@ def test_the_file_of_the_shell_script_scheduler_is_taken_as_it_is(tmp_path):
     assert [line.split()[0] for line in warnings(values)] == [name for name in PASSWORDS if name in values]
 
 
-def test_the_environment_counts_more_and_logins_have_defaults():
+def test_environment_overrides_file_and_logins_have_defaults():
     values = values_of(
         {"MQ_ADMIN_PASS": "file", "MQ_NODE1_WORKER": ""}, {"MQ_ADMIN_PASS": "env", "FOG_TLS": "on", "X": "1"}
     )
     assert values == {**LOGINS, "FOG_TASKS_VERSION": "latest", "MQ_ADMIN_PASS": "env", "FOG_TLS": "on"}
 
 
-def test_the_version_of_the_tasks_image_follows_the_stacks_unless_it_is_set():
+def test_tasks_image_version_defaults_to_stack_version():
     assert values_of({"FOG_VERSION": "7"}, {})["FOG_TASKS_VERSION"] == "7"
     assert values_of({"FOG_VERSION": "7", "FOG_TASKS_VERSION": "shop-3"}, {})["FOG_TASKS_VERSION"] == "shop-3"
 
@@ -92,14 +92,14 @@ def test_the_version_of_the_tasks_image_follows_the_stacks_unless_it_is_set():
         ({"MQ_NODE2_WORKER": "worker1"}, ("MQ_NODE2_WORKER", "worker1", "MQ_NODE1_WORKER")),
     ],
 )
-def test_what_no_server_would_take_is_refused(given, wrong):
+def test_invalid_credentials_are_rejected(given, wrong):
     with pytest.raises(ConfigError) as error:
         values_of(given, {})
     assert str(error.value) == Mentions(wrong)
     assert "sesame" not in str(error.value)
 
 
-def test_generated_values_are_strong_and_all_different():
+def test_generated_values_are_strong_and_unique():
     made = generated(PASSWORDS)
     assert set(made) == set(PASSWORDS)
     assert len(set(made.values())) == len(PASSWORDS)
@@ -108,11 +108,11 @@ def test_generated_values_are_strong_and_all_different():
     values_of(made, {})
 
 
-def test_a_short_password_is_warned_of():
+def test_short_password_triggers_warning():
     assert warnings({"REDIS_PASS": "kX9-w2"}) == [Mentions("REDIS_PASS", 12, "make secrets ARGS='--renew REDIS_PASS'")]
 
 
-def test_adding_values_keeps_all_else_and_a_copy_of_the_old_file(tmp_path):
+def test_add_values_preserves_other_lines_and_creates_backup(tmp_path):
     path = tmp_path / ".env"
     old = b"# m\xfcde\r\nA=1\r\nexport B='2\r\n3' # old\r\nB\r\nC='x y'"
     path.write_bytes(old)
@@ -130,7 +130,7 @@ def test_adding_values_keeps_all_else_and_a_copy_of_the_old_file(tmp_path):
     }
 
 
-def test_a_link_to_the_file_stays_a_link_and_the_copy_is_beside_the_file(tmp_path):
+def test_add_values_follows_symlink_and_backs_up_target(tmp_path):
     (tmp_path / "safe").mkdir()
     (tmp_path / "safe" / "env").write_text("A=1\n")
     (tmp_path / ".env").symlink_to(tmp_path / "safe" / "env")

@@ -1,4 +1,4 @@
-"""What brokers and Redis say of themselves, asked in their containers."""
+"""Tests of the commands that query the brokers and Redis inside their containers."""
 
 from __future__ import annotations
 
@@ -43,11 +43,11 @@ QUEUES = [
         ),
     ],
 )
-def test_what_keeps_a_cluster_from_being_whole(status, queues, lacking):
+def test_cluster_problems_are_reported(status, queues, lacking):
     assert view_of({**STATUS, **status}, queues, 3).lacking(3) == lacking
 
 
-def test_the_command_asks_a_broker_on_this_host(fog, client):
+def test_command_queries_local_broker(fog, client):
     client.on("ps", "", "c0ffee\n")
     client.on("exec", STATUS, f"Listing queues\n{json.dumps(QUEUES)}")
     code, out, err = fog("rabbitmq", "--file", STACK)
@@ -61,7 +61,7 @@ def test_the_command_asks_a_broker_on_this_host(fog, client):
     assert second.words[6:11] == ["rabbitmqctl", "-q", "list_queues", "-p", "/fog"]
 
 
-def test_the_command_exits_1_when_something_is_missing_and_says_where_to_ask(fog, client):
+def test_command_fails_for_degraded_cluster_or_no_local_broker(fog, client):
     client.on("ps", "c0ffee\n")
     client.on("exec", {**STATUS, "running_nodes": NODES[:2]}, QUEUES)
     code, out, _ = fog("rabbitmq", "--file", STACK, "--json")
@@ -73,7 +73,7 @@ def test_the_command_exits_1_when_something_is_missing_and_says_where_to_ask(fog
     assert err == Mentions("rabbitmq1", "rabbitmq2", "rabbitmq3")
 
 
-def test_redis_is_asked_with_the_password_that_never_leaves_its_container(fog, client):
+def test_redis_password_stays_inside_container(fog, client):
     client.on("ps", "c0ffee\n")
     client.on("exec", "PONG\n", "# Server\r\nredis_version:8.0.2\r\nmaxmemory_human:512.00M\r\n")
     code, out, err = fog("redis")

@@ -1,4 +1,4 @@
-"""Which node gets which place, and what docker is told."""
+"""Tests of assigning placements to nodes, and of the resulting Docker commands."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ FRESH = {
 
 
 def after(found: list[SwarmNode], changes: list[Change]) -> dict[str, dict[str, str]]:
-    """Labels by id, without its `id-`."""
+    """Return each node's labels after the changes, keyed by node ID without the `id-` prefix."""
     have = {each.id: dict(each.labels) for each in found}
     for change in changes:
         for key in change.remove:
@@ -49,18 +49,18 @@ def after(found: list[SwarmNode], changes: list[Change]) -> dict[str, dict[str, 
     return {key.removeprefix("id-"): value for key, value in have.items()}
 
 
-def test_a_fresh_swarm_is_labelled_by_name():
+def test_new_swarm_is_labeled_in_name_order():
     changes = plan(FIVE, {})
     assert after(FIVE, changes) == FRESH
     assert len(changes) == len(PLACEMENTS)
 
 
-def test_a_second_time_there_is_nothing_to_do():
+def test_labeling_is_idempotent():
     there = [swarm_node(name, manager=name < "n", **FRESH[name]) for name in FRESH]
     assert plan(there, {}) == []
 
 
-def test_labels_without_a_value_get_one():
+def test_empty_labels_are_assigned_values():
     old = [
         swarm_node("a", manager=True, manager_rep2=""),
         swarm_node("b", manager=True, manager_master=""),
@@ -77,7 +77,7 @@ def test_labels_without_a_value_get_one():
     }
 
 
-def test_workers_that_change_places_keep_one_fog_each():
+def test_swapped_workers_keep_one_fog_label_each():
     there = [swarm_node(name, manager=name < "n", **FRESH[name]) for name in FRESH]
     changes = plan(there, {"worker1": "w2", "worker2": "w1"})
     assert after(there, changes) == {
@@ -87,7 +87,7 @@ def test_workers_that_change_places_keep_one_fog_each():
     }
 
 
-def test_a_place_that_moves_leaves_nothing_behind():
+def test_moved_placement_removes_old_labels():
     there = [
         *(swarm_node(name, manager=name < "n", **FRESH[name]) for name in FRESH),
         swarm_node("w3"),
@@ -97,7 +97,7 @@ def test_a_place_that_moves_leaves_nothing_behind():
     assert after(there, changes) == {**FRESH, "w1": {}, "w3": FRESH["w1"], "w4": {"fog": "1"}}
 
 
-def test_managers_may_run_tasks_too():
+def test_managers_can_also_run_tasks():
     found = FIVE[:3]
     assert after(found, plan(found, {"worker1": "m1", "worker2": "m2"})) == {
         "m1": FRESH["m1"] | FRESH["w1"],
@@ -106,7 +106,7 @@ def test_managers_may_run_tasks_too():
     }
 
 
-def test_one_machine_may_have_all_brokers_when_asked():
+def test_all_brokers_can_share_one_host_on_request():
     found = [swarm_node("m", manager=True), swarm_node("w")]
     asked = {"manager-master": "m", "manager-rep1": "m", "manager-rep2": "m", "worker1": "m", "worker2": "w"}
     assert after(found, plan(found, asked)) == {
@@ -115,7 +115,7 @@ def test_one_machine_may_have_all_brokers_when_asked():
     }
 
 
-def test_places_stay_together_on_one_machine_also_when_another_is_free():
+def test_colocated_services_are_not_moved_to_free_node():
     all_three = {"manager_master": "true", "manager_rep1": "true", "manager_rep2": "true"}
     found = [
         swarm_node("m0", manager=True),
@@ -133,7 +133,7 @@ OTHERS = [each for each in UP if each.name != "m2"]
 
 
 @pytest.mark.parametrize("pair", [(OLD, NEW), (NEW, OLD)])
-def test_of_two_nodes_of_one_name_the_one_that_is_up_is_meant(pair):
+def test_duplicate_name_resolves_to_available_node(pair):
     found = [*pair, *OTHERS]
     changes = plan(found, {"manager-rep1": "m2"})
     assert after(found, changes) == {
@@ -143,12 +143,12 @@ def test_of_two_nodes_of_one_name_the_one_that_is_up_is_meant(pair):
     }
     assert {change.node for change in changes} == {"m2 (id-old)", "m2 (id-new)"}
     assert plan(found, {"manager-rep1": "id-new"}) == changes
-    # The same host, so its volume is as new as ever.
+    # The host is the same, so its volume is still up to date.
     assert consequences(found, choose(found, {"manager-rep1": "m2"}), "fog", running=True) == []
 
 
 @pytest.mark.parametrize("pair", [(OLD, NEW), (NEW, OLD)])
-def test_a_place_stays_with_a_node_that_is_down_and_that_is_said(pair):
+def test_placement_stays_on_unavailable_node_with_warning(pair):
     found = [*pair, *OTHERS]
     chosen = choose(found, {})
     assert plan_labels(found, chosen) == []
@@ -157,7 +157,7 @@ def test_a_place_stays_with_a_node_that_is_down_and_that_is_said(pair):
     assert plan(both, {}) == [Change("m2 (id-old)", "id-old", "manager-rep1", {}, ("manager-rep1",))]
 
 
-def test_a_worker_that_is_down_is_said():
+def test_unavailable_worker_triggers_warning():
     found = [*UP[:4], swarm_node("w2", ready=False, **FRESH["w2"])]
     assert consequences(found, choose(found, {}), "fog", running=True) == [
         Mentions("worker2", "w2", "--worker2", "NODE")
@@ -167,7 +167,7 @@ def test_a_worker_that_is_down_is_said():
 SPARE = [swarm_node("m4", manager=True), swarm_node("m5", manager=True)]
 
 
-def test_a_broker_that_moves_leaves_a_volume_that_must_not_come_back():
+def test_moving_broker_warns_about_stale_volume():
     found = [*UP, *SPARE]
     (said,) = consequences(found, choose(found, {"manager-rep1": "m4"}), "fog", running=True)
     assert said == (Mentions("rabbitmq2", "m4", "m2", "docker volume rm fog_rabbitmq2-data", "manager-rep1"))
@@ -201,7 +201,7 @@ def test_a_broker_that_moves_leaves_a_volume_that_must_not_come_back():
         ),
     ],
 )
-def test_two_brokers_are_never_taken_away_from_a_stack_that_runs(found, asked, wrong):
+def test_moving_two_brokers_of_running_stack_is_rejected(found, asked, wrong):
     chosen = choose(found, asked)
     with pytest.raises(ConfigError) as error:
         consequences(found, chosen, "fog", running=True)
@@ -209,18 +209,18 @@ def test_two_brokers_are_never_taken_away_from_a_stack_that_runs(found, asked, w
     assert consequences(found, chosen, "fog", running=False)
 
 
-def test_a_free_node_that_takes_no_tasks_gets_a_place_last():
+def test_unavailable_node_is_assigned_last():
     found = [swarm_node("m0", manager=True, ready=False), *FIVE]
     assert after(found, plan(found, {})) == {"m0": {}, **FRESH}
 
 
-def test_a_broker_whose_host_is_gone_may_move():
+def test_broker_can_move_from_unavailable_host():
     found = [UP[0], swarm_node("m2", manager=True, ready=False, **FRESH["m2"]), *UP[2:], *SPARE]
     (said,) = consequences(found, choose(found, {"manager-rep1": "m4"}), "fog", running=True)
     assert said == Mentions("rabbitmq2", "m4")
 
 
-def test_places_are_those_of_the_stack():
+def test_placements_match_stack_file():
     stack = read_stack(Path(__file__).parents[2] / "swarm" / "stack.yml", {})
     for place, broker in BROKERS.items():
         assert stack.constraint(broker) == f"node.labels.{place} == true"
@@ -263,13 +263,13 @@ def test_places_are_those_of_the_stack():
         ),
     ],
 )
-def test_what_cannot_be_is_said(found, asked, wrong):
+def test_invalid_placement_is_rejected(found, asked, wrong):
     with pytest.raises(ConfigError) as error:
         choose(found, asked)
     assert str(error.value) == Mentions(wrong)
 
 
-def test_the_command_tells_docker(fog, client):
+def test_command_updates_node_labels(fog, client):
     on_nodes(
         client,
         node("w2", labels={"worker1": "true", "fog": "1"}),
@@ -300,7 +300,7 @@ def test_the_command_tells_docker(fog, client):
     ]
 
 
-def test_the_command_warns_and_refuses(fog, client):
+def test_command_warns_about_one_broker_move_and_rejects_two(fog, client):
     five = [node(each.name, manager=each.manager, labels=dict(each.labels)) for each in UP]
     on_nodes(client, *five, *(node(name, manager=True) for name in ("m4", "m5")))
     client.on("node update", "")
@@ -318,7 +318,7 @@ def test_the_command_warns_and_refuses(fog, client):
     assert fog("label", "--manager-rep1", "m4", "--manager-rep2", "m5", "--dry-run")[0] == 0
 
 
-def test_the_command_does_not_say_that_all_is_well_with_a_host_that_is_down(fog, client):
+def test_command_does_not_report_success_with_unavailable_host(fog, client):
     five = [node(each.name, manager=each.manager, labels=dict(each.labels), ready=each.name != "w1") for each in UP]
     on_nodes(client, *five)
     client.on("service ls", "fog_rabbitmq1\n")
@@ -329,7 +329,7 @@ def test_the_command_does_not_say_that_all_is_well_with_a_host_that_is_down(fog,
     assert fog("label") == (0, Mentions("labels"), "")
 
 
-def test_the_command_on_a_worker_says_what_docker_says(fog, client):
+def test_command_on_worker_reports_docker_error(fog, client):
     client.on("node ls", err="Error: This node is not a swarm manager.", code=1)
     code, _, err = fog("label")
     assert code == 1

@@ -1,4 +1,4 @@
-"""Secrets and configs that a deploy has made superfluous go, when the new ones are up; the ones before stay."""
+"""Superseded secrets and configs are removed after a successful deployment, except for the previous version."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ NAMES = list(read_stack(Path(STACK), {}).services)
 
 
 def made(name: str, day: int, *, key: str = "") -> dict[str, Any]:
-    """As docker inspects a secret or a config."""
+    """Return a secret or config in `docker inspect` format."""
     labels = {"fog.key": key} if key else {"com.docker.stack.namespace": "fog"}
     return {"CreatedAt": f"2026-01-{day:02}T10:00:00.123456789Z", "Spec": {"Name": name, "Labels": labels}}
 
@@ -37,16 +37,16 @@ def redis_conf(day: int) -> str:
     return f"fog_redis_conf_0000000{day}"
 
 
-def test_what_runs_what_it_would_be_rolled_back_to_and_the_newest_of_the_rest_stay():
+def test_current_rollback_and_newest_unused_versions_are_kept():
     there = [made(redis_conf(day), day) for day in (3, 1, 5, 2, 4)]
     now = uses("redis", configs=(redis_conf(5),), before=uses("redis", configs=(redis_conf(3),)))
     assert superseded("config", "fog", there, [now]) == [redis_conf(1), redis_conf(2)]
-    # one update later that changed something else: docker would roll back to the same file, and the one before stays
+    # After an unrelated update, a rollback would use the current file. The newest unused version is still kept.
     again = uses("redis", configs=(redis_conf(5),), before=now)
     assert superseded("config", "fog", there, [again]) == [redis_conf(1), redis_conf(2), redis_conf(3)]
 
 
-def test_what_another_service_or_another_stack_has_stays():
+def test_objects_of_other_services_and_stacks_are_kept():
     there = [made(f"fog_actors_toml_0000000{day}", day) for day in (1, 2, 3)]
     services = [
         uses("redis", configs=("fog_actors_toml_00000003",)),
@@ -59,13 +59,13 @@ def test_what_another_service_or_another_stack_has_stays():
     assert superseded("secret", "fog_test", [*secrets, *other], []) == ["fog_test_a_00000001"]
 
 
-def test_names_without_a_version_are_not_ours():
+def test_unversioned_names_are_ignored():
     assert superseded("config", "fog", [made("fog_mine", 1), made("fog_mine_2", 2)], []) == []
     assert superseded("secret", "fog", [made(f"fog_mine_0000000{day}", day, key="x") for day in (1, 2)], []) == []
 
 
 def swarm_with_old_ones(client) -> list[Any]:
-    """The stack is up; of the reaper's password there are two that nothing uses, of redis.conf too."""
+    """Simulate a running stack with two unused versions each of the reaper's password and redis.conf."""
     Path(".env").write_text("".join(f"{name}={value}\n" for name, value in generated(PASSWORDS).items()))
     on_five(client)
     found = [service(name) for name in NAMES]
@@ -85,7 +85,7 @@ def removals(client) -> list[list[str]]:
     return [call.words for call in client.calls() if call.words[1:2] == ["rm"]]
 
 
-def test_a_deploy_that_is_up_removes_them_and_says_so(fog, client):
+def test_successful_deploy_removes_and_reports_old_versions(fog, client):
     swarm_with_old_ones(client)
     client.on("secret rm", "")
     client.on("config rm", "")
@@ -96,7 +96,7 @@ def test_a_deploy_that_is_up_removes_them_and_says_so(fog, client):
     assert err == (Mentions("fog_reaper_password_00000001", "fog_redis_conf_00000001"))
 
 
-def test_one_that_docker_does_not_remove_is_told_of_and_is_no_failure(fog, client):
+def test_failed_removal_is_reported_without_failing_deploy(fog, client):
     swarm_with_old_ones(client)
     client.on("secret rm", err="Error response: secret is in use by the following service: mine", code=1)
     client.on("config rm", "")
@@ -108,7 +108,7 @@ def test_one_that_docker_does_not_remove_is_told_of_and_is_no_failure(fog, clien
     ]
 
 
-def test_nothing_is_removed_before_the_new_ones_are_up(fog, client):
+def test_nothing_is_removed_before_services_converge(fog, client):
     found = swarm_with_old_ones(client)
     on_services(client, (found, [task(each, "failed", err="no such image") for each in found]))
     assert fog("deploy", "--file", STACK, "--wait", "0")[0] == 0

@@ -1,4 +1,4 @@
-"""`make secrets`, and the secrets that a deploy makes."""
+"""Tests of `make secrets` and the secrets that a deployment creates."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ GUESSED = "changeme"
 VALUES = {name: f"value-of-{name}" for name in PASSWORDS}
 
 
-def test_names_follow_the_content_and_hide_it():
+def test_secret_names_depend_on_content_without_revealing_it():
     first, again = of_values("fog", VALUES), of_values("fog", VALUES)
     assert [each.name for each in first] == [each.name for each in again]
     changed = of_values("fog", {**VALUES, "REDIS_PASS": "another"})
@@ -29,12 +29,12 @@ def test_names_follow_the_content_and_hide_it():
         assert each.content.decode() not in repr(each)
 
 
-def test_what_is_missing_is_named():
+def test_missing_passwords_are_reported():
     with raises(ConfigError, "REDIS_PASS", "FOG_REAPER_PASS", "make secrets"):
         of_values("fog", {k: v for k, v in VALUES.items() if k not in ("REDIS_PASS", "FOG_REAPER_PASS")})
 
 
-def test_create_makes_those_that_are_not_there_and_sends_their_content_by_standard_input(client):
+def test_create_sends_only_missing_secrets_through_stdin(client):
     wanted = of_values("fog", VALUES)
     client.on("secret ls", "".join(f"{each.name}\n" for each in wanted[2:]))
     client.on("secret create", "id\n")
@@ -59,7 +59,7 @@ def test_certificates_become_secrets(tmp_path):
     ]
 
 
-def test_a_password_that_the_swarm_has_is_not_made_anew():
+def test_deployed_password_is_not_regenerated():
     values = values_of({"REDIS_PASS": "here"}, {})
     there = ["fog_redis_password_00000000", "fog_admin_password_0123abcd", "other_reaper_password_0123abcd"]
     with raises(ConfigError, "MQ_ADMIN_PASS", "fog_admin_password_0123abcd"):
@@ -71,7 +71,7 @@ def test_a_password_that_the_swarm_has_is_not_made_anew():
         missing("fog", values, [], renew=["MQ_PASS"])
 
 
-def test_the_cookie_in_use_is_that_of_a_running_broker():
+def test_current_cookie_is_read_from_running_broker():
     mounted = [
         {"File": {"Name": "admin_password"}, "SecretName": "fog_admin_password_1"},
         {"File": {"Name": "erlang_cookie"}, "SecretName": "fog_erlang_cookie_1"},
@@ -81,7 +81,7 @@ def test_the_cookie_in_use_is_that_of_a_running_broker():
     assert cookie_in_use([]) is None
 
 
-def test_the_command_fills_the_file_and_shows_no_value(fog, client):
+def test_command_fills_env_file_without_printing_values(fog, client):
     client.on("secret ls", "")
     Path(".env").write_text(f"MQ_ADMIN_PASS={GUESSED}\n")
     code, out, err = fog("secrets")
@@ -89,7 +89,7 @@ def test_the_command_fills_the_file_and_shows_no_value(fog, client):
     values = read_env(Path(".env"))
     assert set(values) == set(PASSWORDS)
     assert values["MQ_ADMIN_PASS"] == GUESSED
-    assert out.startswith(".env: 11 made, 1 kept (REDIS_PASS, RABBITMQ_ERLANG_COOKIE, ")
+    assert out.startswith(".env: 11 generated, 1 kept (REDIS_PASS, RABBITMQ_ERLANG_COOKIE, ")
     assert out == Mentions("MQ_ADMIN_PASS", "placeholder")
     code, out, _ = fog("secrets", "--json", "--renew", "MQ_ADMIN_PASS")
     assert code == 0
@@ -102,15 +102,15 @@ def test_the_command_fills_the_file_and_shows_no_value(fog, client):
     assert not any(value in out for value in after.values())
 
 
-def test_the_command_works_before_there_is_a_swarm(fog, client):
+def test_command_works_without_swarm(fog, client):
     client.on("secret ls", err="This node is not a swarm manager.", code=1)
     code, out, err = fog("secrets")
     assert code == 0
-    assert "12 made, 0 kept" in out
+    assert "12 generated, 0 kept" in out
     assert err == Mentions("docker secret ls", "This node is")
 
 
-def test_the_command_refuses_to_renew_what_the_environment_says(fog, client, monkeypatch):
+def test_command_cannot_renew_password_set_in_environment(fog, client, monkeypatch):
     client.on("secret ls", "")
     monkeypatch.setenv("REDIS_PASS", generated(["x"])["x"])
     code, _, err = fog("secrets", "--renew", "REDIS_PASS")
@@ -121,7 +121,7 @@ def test_the_command_refuses_to_renew_what_the_environment_says(fog, client, mon
     assert not Path(".env").exists()
 
 
-def test_each_secret_has_a_variable_that_the_stack_expands():
+def test_stack_file_references_each_secret_variable():
     stack = (Path(__file__).parents[2] / "swarm" / "stack.yml").read_text()
     for each in of_values("fog", VALUES):
         assert f"${{{variable(each.key)}:-" in stack

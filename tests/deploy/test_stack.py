@@ -1,4 +1,4 @@
-"""swarm/stack.yml as the commands read it."""
+"""Tests of how the deployment commands read swarm/stack.yml."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.errors import raises
 FILE = Path(__file__).parents[2] / "swarm" / "stack.yml"
 
 
-def test_what_the_stack_needs_is_read_from_it():
+def test_stack_requirements_are_read_from_file():
     stack = read_stack(FILE, {})
     assert stack.brokers == ["rabbitmq1", "rabbitmq2", "rabbitmq3"]
     assert stack.scalable == ["fog-node-1", "fog-node-2", "fog-node-3"]
@@ -30,14 +30,14 @@ def test_what_the_stack_needs_is_read_from_it():
 
 
 @pytest.mark.parametrize("switch", ["", *OVERRIDES])
-def test_every_secret_that_the_files_name_is_made(switch):
+def test_every_referenced_secret_is_generated(switch):
     passwords = dict.fromkeys(PASSWORDS, "one")
     made = {secret.key for secret in of_values("fog", passwords) + of_hashes("fog", passwords)}
     keys = set(read_stack(FILE, {switch: "on"} if switch else {}).secrets)
     assert keys <= made | {*CERTIFICATES}
 
 
-def test_switches_add_their_files():
+def test_feature_flags_add_override_files():
     assert [path.name for path in read_stack(FILE, {"FOG_NETWORK_ENCRYPTED": "on"}).files] == [
         "stack.yml",
         "encrypted.yml",
@@ -57,14 +57,14 @@ def test_switches_add_their_files():
         ("x", "services"),
     ],
 )
-def test_a_file_that_is_none(tmp_path, text, wrong):
+def test_missing_or_invalid_stack_file_is_rejected(tmp_path, text, wrong):
     if text is not None:
         (tmp_path / "stack.yml").write_text(text)
     with raises(ConfigError, wrong):
         read_stack(tmp_path / "stack.yml", {})
 
 
-def test_each_configuration_file_has_a_hash_of_its_own(tmp_path):
+def test_each_config_file_has_separate_hash(tmp_path):
     for name in ("a.conf", "b.conf", "tls.conf"):
         (tmp_path / name).write_text(name)
     (tmp_path / "swarm").mkdir()
@@ -89,8 +89,8 @@ def test_each_configuration_file_has_a_hash_of_its_own(tmp_path):
 
 
 @pytest.mark.parametrize("switch", ["", *OVERRIDES])
-def test_another_redis_conf_is_another_name_for_what_redis_uses_alone(switch, tmp_path):
-    """As docker sees it: the names of a service's configs, expanded."""
+def test_config_change_affects_only_services_that_use_it(switch, tmp_path):
+    """Compare each service's config names after variable expansion, as Docker does."""
     root = FILE.parents[1]
     shutil.copytree(root / "swarm", tmp_path / "swarm")
     shutil.copytree(root / "images", tmp_path / "images")
@@ -118,7 +118,7 @@ def test_another_redis_conf_is_another_name_for_what_redis_uses_alone(switch, tm
     assert {name for name, used in names().items() if used != before[name]} == {"redis", *read_stack(FILE, {}).brokers}
 
 
-def test_files_with_one_service_hold_what_it_had_and_find_their_configs(tmp_path):
+def test_single_service_files_preserve_definitions_and_config_paths(tmp_path):
     stack = read_stack(FILE, {"FOG_NETWORK_ENCRYPTED": "on"})
     first, second = (json.loads(path.read_text()) for path in stack.only(["rabbitmq2"], tmp_path))
     whole = yaml.safe_load(FILE.read_text())

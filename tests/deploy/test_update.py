@@ -1,4 +1,4 @@
-"""`make update`: one broker at a time, and none while another is not back; then Redis, and tier by tier."""
+"""Tests of `make update`, which updates one broker at a time and waits for recovery, then Redis, then each tier."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SHORT = [{**QUEUES[0], "online": NODES[:2]}]
 
 @pytest.fixture
 def running(fog, client):
-    """A stack that is up and whole, and a complete .env."""
+    """Simulate a healthy running stack with a complete .env file."""
     Path(".env").write_text("".join(f"{name}={value}\n" for name, value in generated(PASSWORDS).items()))
     client.on("secret ls", "")
     client.on("secret create", "id\n")
@@ -34,7 +34,7 @@ def running(fog, client):
 
 
 def order(client) -> list[str]:
-    """Each deploy as the services in its files, `all` for the stack itself, and each time that replicas are counted."""
+    """Return the sequence of deployed services, with `all` for the whole stack and `?` for each replica check."""
     seen: list[str] = []
     for call in client.calls():
         if call.words[:2] == ["stack", "deploy"]:
@@ -50,12 +50,13 @@ def whole(client) -> None:
     client.on("exec", QUEUES, has="list_queues")
 
 
-def test_brokers_go_one_by_one_and_each_waits_for_members_and_replicas(fog, client, running):
+def test_brokers_update_sequentially_and_wait_for_replicas(fog, client, running):
     short = json.dumps(SHORT)
     whole = json.dumps(QUEUES)
     two = json.dumps({**STATUS, "running_nodes": NODES[:2]})
     one = json.dumps(STATUS)
-    # before: whole; after the first: a member is missing, then a replica, then whole; the rest: whole at once
+    # The cluster starts healthy. After the first update it lacks a member, then a replica, and then recovers. It is
+    # healthy immediately after each later update.
     client.on("exec", one, whole, two, short, one, short, one, whole, one, whole, one, whole, one, whole)
     old = [f"fog_redis_conf_0000000{day}" for day in (1, 2)]
     client.on("config ls", "".join(f"{name}\n" for name in old))
@@ -73,7 +74,7 @@ def test_brokers_go_one_by_one_and_each_waits_for_members_and_replicas(fog, clie
         "rabbitmq3 (3 of 3)",
         "redis",
         *TIERS,
-        "all else",
+        "other services",
         Mentions(old[0]),
     ]
     assert "rabbitmq3" in out
@@ -107,7 +108,7 @@ ITS_OWN = [{**QUEUES[0], "online": NODES[:2]}, {**QUEUES[1], "members": NODES[:2
         ),
     ],
 )
-def test_none_is_stopped_while_the_cluster_is_not_whole(fog, client, running, status, queues, missing):
+def test_degraded_cluster_blocks_update(fog, client, running, status, queues, missing):
     client.on("exec", status, queues)
     code, _, err = fog("update", "--file", STACK)
     assert code == 2
@@ -115,9 +116,9 @@ def test_none_is_stopped_while_the_cluster_is_not_whole(fog, client, running, st
     assert client.calls("stack deploy") == []
 
 
-def test_the_one_broker_that_does_not_run_is_changed_first(fog, client, running):
-    """A mistake in rabbitmq.conf: the sentinel lives, so docker has rolled nothing back."""
-    # before; after the first: still away, then whole; the others: whole at once
+def test_stopped_broker_is_updated_first(fog, client, running):
+    """After a mistake in rabbitmq.conf, the sentinel keeps running, so Docker does not roll the service back."""
+    # The broker is down before the update and at the first check after it. All later checks succeed.
     client.on("exec", ONE_MISSES, ONE_MISSES, STATUS, has="cluster_status")
     client.on("exec", ITS_OWN, ITS_OWN, QUEUES, has="list_queues")
     code, _, err = fog("update", "--file", STACK)
@@ -127,7 +128,7 @@ def test_the_one_broker_that_does_not_run_is_changed_first(fog, client, running)
     assert err.splitlines()[:2] == [Mentions("rabbitmq3"), "rabbitmq3 (1 of 3)"]
 
 
-def test_the_others_are_asked_when_the_broker_of_this_host_is_the_one(fog, client, running):
+def test_peers_are_queried_when_local_broker_is_down(fog, client, running):
     client.on("exec", err="Error: unable to connect to node rabbit@rabbitmq1\n", code=69)
     before = ({**STATUS, "running_nodes": NODES[1:]}, QUEUES)
     client.on("exec", *before, *(STATUS, QUEUES) * 4, has="rabbit@rabbitmq3")
@@ -138,7 +139,7 @@ def test_the_others_are_asked_when_the_broker_of_this_host_is_the_one(fog, clien
     assert err.splitlines()[:2] == [Mentions("rabbitmq1"), Mentions("rabbitmq1", 1, 3)]
 
 
-def test_brokers_that_do_not_answer_are_not_stopped(fog, client, running):
+def test_unresponsive_brokers_block_update(fog, client, running):
     client.on("exec", err="Error: unable to connect\n", code=69)
     code, _, err = fog("update", "--file", STACK)
     assert code == 2
@@ -147,7 +148,7 @@ def test_brokers_that_do_not_answer_are_not_stopped(fog, client, running):
     assert client.calls("stack deploy") == []
 
 
-def test_a_broker_without_a_host_is_not_waited_for(fog, client, running):
+def test_broker_without_host_fails_update_immediately(fog, client, running):
     client.on("exec", ONE_MISSES, ITS_OWN)
     tasks = [
         task(
@@ -162,7 +163,7 @@ def test_a_broker_without_a_host_is_not_waited_for(fog, client, running):
     assert client.calls("stack deploy") == []
 
 
-def test_it_ends_at_the_broker_that_does_not_come_back(fog, client, running):
+def test_update_stops_if_broker_does_not_recover(fog, client, running):
     client.on("exec", STATUS, has="cluster_status")
     client.on("exec", QUEUES, SHORT, has="list_queues")
     code, _, err = fog("update", "--file", STACK, "--step", "1")
@@ -173,7 +174,7 @@ def test_it_ends_at_the_broker_that_does_not_come_back(fog, client, running):
     assert err == Mentions("rabbitmq2", "rabbitmq3", "redis")
 
 
-def test_it_ends_when_docker_rolls_a_broker_back(fog, client, running):
+def test_update_stops_if_broker_is_rolled_back(fog, client, running):
     whole(client)
     back = service("rabbitmq1", update="rollback_completed")
     found = [back, *running[1:]]
@@ -184,7 +185,7 @@ def test_it_ends_when_docker_rolls_a_broker_back(fog, client, running):
     assert err == Mentions("fogactors:", "rabbitmq1", "1/1", "rollback_completed")
 
 
-def test_executors_that_need_the_new_redis_are_not_touched_without_it(fog, client, running):
+def test_redis_rollback_prevents_executor_update(fog, client, running):
     whole(client)
     found = [service(name, update="rollback_completed") if name == "redis" else service(name) for name in NAMES]
     on_services(client, (found, [task(each) for each in found]))
@@ -195,7 +196,7 @@ def test_executors_that_need_the_new_redis_are_not_touched_without_it(fog, clien
     assert err == Mentions("fog-node-1", "fog-node-2", "fog-node-3")
 
 
-def test_a_tier_that_is_rolled_back_keeps_nothing_from_the_others(fog, client, running):
+def test_tier_rollback_does_not_block_other_services(fog, client, running):
     whole(client)
     found = [service(name, update="rollback_completed") if name == TIERS[0] else service(name) for name in NAMES]
     on_services(client, (found, [task(each) for each in found]))
@@ -203,12 +204,12 @@ def test_a_tier_that_is_rolled_back_keeps_nothing_from_the_others(fog, client, r
     assert code == 1
     *before, last = [each for each in order(client) if each != "?"]
     assert before == ["rabbitmq1", "rabbitmq2", "rabbitmq3", "redis", *TIERS]
-    assert last.split("+") == [name for name in NAMES if name != TIERS[0]]  # or docker would try it once more
+    assert last.split("+") == [name for name in NAMES if name != TIERS[0]]  # Otherwise, Docker would retry the tier.
     assert err == Mentions("fogactors:", "fog-node-1", "1/1", "rollback_completed")
-    assert err.endswith("; all else was updated\n")
+    assert err.endswith("; other services were updated\n")
 
 
-def test_tiers_whose_host_is_down_are_waited_for_when_all_else_is_done(fog, client, running):
+def test_tiers_on_unavailable_host_are_awaited_last(fog, client, running):
     whole(client)
     lost = {f"id-{name}" for name in TIERS[1:]}
     tasks = [task(each, "pending", err=NO_NODE) if each["ID"] in lost else task(each) for each in running]
@@ -219,13 +220,13 @@ def test_tiers_whose_host_is_down_are_waited_for_when_all_else_is_done(fog, clie
     said = f"fog-node-2 0/1, {NO_NODE}; fog-node-3 0/1, {NO_NODE}"
     assert err.splitlines()[4:] == [
         *TIERS,
-        "all else",
+        "other services",
         Mentions(said),
         Mentions("fogactors:", "fog-node-2", "fog-node-3", 1, said, "docker service ps"),
     ]
 
 
-def test_late_tiers_are_named_also_when_the_rest_fails(fog, client, running):
+def test_error_lists_failed_tiers_and_failed_services(fog, client, running):
     whole(client)
     late = (TIERS[0], "dlq-reaper")
     found = [service(name, update="paused") if name in late else service(name) for name in NAMES]
@@ -236,14 +237,14 @@ def test_late_tiers_are_named_also_when_the_rest_fails(fog, client, running):
     assert err == Mentions("dlq-reaper", "1/1", "paused")
 
 
-def test_a_stack_that_is_not_there_is_for_deploy(fog, client, running):
+def test_update_requires_deployed_stack(fog, client, running):
     on_services(client, ([], []))
     code, _, err = fog("update", "--file", STACK)
     assert code == 2
     assert err == Mentions("rabbitmq1", "rabbitmq2", "rabbitmq3", "make up")
 
 
-def test_it_is_done_on_a_host_with_a_broker(fog, client, running):
+def test_update_requires_local_broker(fog, client, running):
     client.on("ps", "")
     code, _, err = fog("update", "--file", STACK)
     assert code == 2
