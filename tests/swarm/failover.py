@@ -1,62 +1,134 @@
-"""failover.json, one row for each scenario that ran, and docs/failover.md, made from it.
+"""Record failover measurements in docs/failover.json, and generate docs/failover.md from them.
 
-Rows go where FOG_FAILOVER says (a path; `make failover` sets it), and nowhere without it.
+Measurements are saved only if FOG_FAILOVER is set to a file path, as it is by `make failover`.
 """
 
 import json
 import os
+import re
 import sys
-from collections.abc import Mapping
+import textwrap
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs/failover.md"
-_HEAD = """# What a failure costs, measured
+_HEAD = """# Failover measurements
 
-In every run below no confirmed task was lost. What an application notices:
+This page shows how failures and updates of the [Swarm stack](swarm.md) affect an application. A task is *confirmed*
+once the broker has accepted it. **No confirmed task was lost in any run.**
 
-| what fails | no task runs for | publishes |
+## Summary
+
+| Event | Pause in task processing | Effect on publishing |
 |---|---|---|
-| one broker | 3 s at most | wait, 5 s at most |
-| all brokers at once | 17 to 25 s | raise `BusUnavailable` meanwhile |
-| two of three brokers, for a minute | until one is back, and 20 s more | the same |
-| a broker's volume | 2 s | wait |
-| the host of a broker and Redis | 4 s | wait |
-| Redis | 1 s | go on |
-| nothing: `make update` | 1 s | go on |
-| nothing: `make up` with changes for all services | half a minute | raise `BusUnavailable` meanwhile |
+| One broker fails | Up to 3 s | Delayed by up to 5 s; a few publishes may raise `BusUnavailable` |
+| All brokers fail at once | 17 to 25 s | Raises `BusUnavailable` during the outage |
+| Two of three brokers fail for a minute | Until about 20 s after one of them restarts | Raises `BusUnavailable` during the outage |
+| A broker loses its volume | About 2 s | Delayed; a few publishes may raise `BusUnavailable` |
+| The host that runs a broker and Redis fails | About 4 s | Delayed |
+| Redis fails | About 1 s | Continues |
+| `make update` performs a rolling update | About 1 s | Continues |
+| `make up` changes all services at once | About 30 s | Raises `BusUnavailable` during the outage |
 
-## The runs
+## Method
 
-The stack of `swarm/stack.yml` on five Docker hosts, all on one machine of two cores, with tasks for every tier and
-priority all the time. `make failover` repeats it; `failover.json` has all figures.
+The tests deploy `swarm/stack.yml` on five Docker hosts that share one two-core machine, and continuously submit tasks
+for every tier and priority. The machine can run about 200 tasks per second. At higher loads, the remaining tasks queue
+up, which explains the long wait times at 500 tasks per second.
 
-| column | meaning |
+Run `make failover` to repeat the tests and regenerate this page. [failover.json](failover.json) contains the raw data.
+
+The tables below have one row per run. A value in parentheses is the target for that measurement, and a measurement in
+**bold** missed its target.
+
+| Column | Meaning |
 |---|---|
-| measured, longest silence | in brackets what a figure must be; **bold** where it is not |
-| whole | from the fault to three members, all replicas, and a worker on every task queue |
-| coordination after the host | from the return of the host until Redis has a master and heartbeats of two brokers |
-| longest silence | the longest time in which a task queue confirmed nothing |
-| tasks/s | what was submitted. These two cores run about 200; the rest waits, so waits are long at 500 |
-| lost | confirmed tasks that are neither in the results nor among the dead letters |
-| ran again | tasks that ran more than once, and all runs |
-| refused | publishes that raised; they are repeated with the same id |
-
-"""
+| Load | The number of tasks submitted per second. |
+| Recovery | The time until the cluster has three members, all queue replicas, and a worker on every task queue. It is measured from the failure, unless the column names another starting point. |
+| Publish pause | The longest period in which a task queue confirmed no publish. |
+| Processing pause | The longest period in which no task ran. |
+| p99 wait | The 99th percentile of the time that high-priority tasks waited to start, in the slowest tier. |
+| Confirmed | The number of tasks that the broker confirmed. |
+| Lost | Confirmed tasks that have neither a result nor a dead letter. |
+| Duplicate runs | The number of tasks that ran more than once, out of the total number of task runs. |
+| Publish errors | Publishes that raised an exception in the application. |
+| Publish retries | Failed publishes that were retried with the same task ID. Only the update scenarios retry. |
+"""  # noqa: E501
 MASTER = "rabbitmq:cluster:master"
 FIRST_CONFIRM = "first confirm again on every task queue, s"
-_COLUMNS = (
-    "scenario",
-    "RabbitMQ",
-    "measured",
-    "longest silence, s",
-    "tasks/s",
-    "confirmed",
-    "lost",
-    "ran again",
-    "refused",
-)
+
+_SECTIONS = {
+    "cold start": ("Cold start", "The stack is deployed from scratch. Recovery is measured from the deployment."),
+    "no fault": ("No failure", "The stack runs for a minute at each load, to establish a baseline."),
+    "the main job": ("Demo job", "The job from `make demo` runs on the stack, with no failure."),
+    "one node killed": ("One broker killed", "A randomly chosen broker is killed, and Swarm restarts it."),
+    "the master killed": ("Master killed", "The broker that holds the master lease is killed."),
+    "all three killed": ("All brokers killed", "All three brokers are killed at once and restarted in random order."),
+    "the majority down": (
+        "Two brokers down",
+        "Two of the three brokers are stopped. After a minute, one is restarted, which restores the quorum.",
+    ),
+    "volume of rabbitmq1 wiped": (
+        "Volume of rabbitmq1 wiped",
+        "`rabbitmq1` is stopped and its data is deleted. It then restarts and rejoins the cluster.",
+    ),
+    "volume of rabbitmq3 wiped": (
+        "Volume of rabbitmq3 wiped",
+        "`rabbitmq3` is stopped and its data is deleted. It then restarts and rejoins the cluster.",
+    ),
+    "volume of rabbitmq2 wiped while": (
+        "Volume wiped while another broker is down",
+        "The data of `rabbitmq2` is deleted while `rabbitmq3` is down. `rabbitmq2` rejoins after `rabbitmq3` restarts.",
+    ),
+    "one node's traffic cut": ("Network partition", "One broker is cut off from the overlay network for a minute."),
+    "a host's link down": (
+        "Host disconnected",
+        "A manager's network link is down for a minute. Swarm moves the services listed after its name to other hosts.",
+    ),
+    "host of rabbitmq1 and Redis lost": (
+        "Host powered off",
+        "The host that runs `rabbitmq1` and Redis is powered off for a minute. Coordination recovery is the time from "
+        "powering it on until Redis shows a master and heartbeats from two brokers.",
+    ),
+    "Redis killed": (
+        "Redis killed",
+        "Redis is killed and restarted after a minute. Heartbeat recovery is measured from the restart.",
+    ),
+    "after a restore": ("After a restore", "The stack runs tasks after `make restore` has restored a backup."),
+    "rolling update": ("Rolling update", "`make update` rolls out new images to every service."),
+    "all services changed": ("Simultaneous update", "A single `docker stack deploy` updates every service at once."),
+    "new passwords": ("Password rotation", "A rolling update replaces the passwords of five users."),
+}
+"""The heading and description of each section, by the prefix of its scenario names in failover.json."""
+
+_LABELS = {
+    "rabbitmq": "RabbitMQ",
+    "node": "Broker",
+    "host": "Host and services",
+    "started": "Start order",
+    "quorum_lost": "Reported as down",
+    "whole, s": "Recovery (s)",
+    "whole after the other was started, s": "Recovery after restart (s)",
+    "whole after the link, s": "Recovery after reconnection (s)",
+    "one cluster after healing, s": "Recovery after reconnection (s)",
+    "coordination after the host, s": "Coordination recovery (s)",
+    "heartbeats after Redis, s": "Heartbeat recovery (s)",
+    "noticed by the others after, s": "Failure detection (s)",
+    "another master, s": "Lease takeover (s)",
+    "first confirm after one returned, s": "First confirm after restart (s)",
+    "updated, s": "Update duration (s)",
+    "image fogactors above its base, MB": "Image size excluding base (MB)",
+    "tasks run a second": "Throughput (tasks/s)",
+    "tasks_per_s": "Throughput (tasks/s)",
+    "seconds": "Duration (s)",
+    FIRST_CONFIRM: "Publish pause (s)",
+    "no task ran for, s": "Processing pause (s)",
+    "high priority, p99 of waits, s": "p99 wait (s)",
+    "publishes repeated": "Publish retries",
+}
+"""Column headings for the keys in failover.json. Any other key is shown capitalized."""
 
 
 def record(
@@ -70,9 +142,19 @@ def record(
     versions: Mapping[str, str] | None = None,
     must: Mapping[str, float] | None = None,
 ) -> None:
-    """Add a row, in the place of an earlier one of the same scenario, version and rate. `version`: of RabbitMQ, as it
-    was asked for; `versions`: of the servers that ran, as they say; `rate`: tasks per second, 0 where it has none;
-    `must`: which of the figures has to be less than what."""
+    """Record one run, replacing any earlier run with the same scenario, version and rate.
+
+    Args:
+        name: The name of the scenario.
+        version: The requested RabbitMQ version.
+        seed: The random seed of the run.
+        rate: Tasks submitted per second, or 0 if the scenario has no load.
+        figures: The measurements, by name.
+        report: The load generator's final report.
+        quiet: The longest time without a confirm for each task queue, in seconds.
+        versions: The versions that the servers reported.
+        must: Exclusive upper limits for measurements, by name.
+    """
     row = {"scenario": name, "rabbitmq": version, "seed": seed, "rate": rate, "figures": dict(figures)}
     if must:
         row["must"] = dict(must)
@@ -93,47 +175,83 @@ def record(
 
 
 def page(rows: list[dict[str, Any]]) -> str:
-    """docs/failover.md for these rows."""
-    lines = [f"| {' | '.join(_COLUMNS)} |", f"|{'---|' * len(_COLUMNS)}"]
+    """Return the text of docs/failover.md for the given runs."""
+    sections: dict[tuple[str, str], list[dict[str, Any]]] = {section: [] for section in _SECTIONS.values()}
     for row in rows:
-        load, figures = row.get("load"), row["figures"]
-        must = row.get("must", {})
-        measured = ", ".join(
-            f"{what}: {_beside(value, must.get(what))}" for what, value in figures.items() if what != FIRST_CONFIRM
-        )
-        silence = ""
-        if row.get("silence_s"):
-            silence = _beside(f"{max(row['silence_s'].values()):.2f}", must.get(FIRST_CONFIRM))
-        counts = [""] * 5
-        if load is not None:
-            again = f"{load['duplicates']} of {load['runs']}" if "unseen" in load else ""
-            counts = [f"{row['rate']:g}", str(load["confirmed"]), _lost(load), again, _refused(load)]
-        lines.append(f"| {' | '.join((row['scenario'], row['rabbitmq'], measured, silence, *counts))} |")
-    ran = sorted({tuple(row["versions"].items()) for row in rows if "versions" in row})
-    said = "; ".join(", ".join(f"{name} {version}" for name, version in each) for each in ran)
-    return _HEAD + "\n".join([*lines, *(["", f"What ran: {said}."] if ran else [])]) + "\n"
+        name = row["scenario"]
+        section = next((each for prefix, each in _SECTIONS.items() if name.startswith(prefix)), (name, ""))
+        sections.setdefault(section, []).append(row)
+    parts = [_HEAD.rstrip()]
+    if ran := sorted({tuple(row["versions"].items()) for row in rows if "versions" in row}):
+        versions = _table({_label(name): version for name, version in each} for each in ran)
+        parts += ["The runs used these versions:", versions]
+    parts.append("## Results")
+    for (heading, description), runs in sections.items():
+        if runs:
+            timings = _table(_run(row) | _measurements(row) for row in runs)
+            counts = _table(_run(row) | _counts(row["load"]) for row in runs if "load" in row)
+            parts += [f"### {heading}", textwrap.fill(description, 120), timings, counts]
+    return "\n\n".join(filter(None, parts)) + "\n"
 
 
 def missed(figures: Mapping[str, Any], must: Mapping[str, float]) -> dict[str, Any]:
-    """Those of the figures that are not less than they must be, or not there."""
+    """Return the measurements that are missing or not below their limits."""
     return {what: figures.get(what) for what, limit in must.items() if not figures.get(what, limit) < limit}
 
 
-def _beside(value: object, limit: float | None) -> str:
-    """The figure and what it must be."""
+def _table(rows: Iterable[Mapping[str, str]]) -> str:
+    """Format rows as a Markdown table with a column for each key, or return "" if there are no rows."""
+    cells = list(rows)
+    columns = list(dict.fromkeys(column for row in cells for column in row))
+    if not columns:
+        return ""
+    body = (_line([row.get(column, "") for column in columns]) for row in cells)
+    return "\n".join([_line(columns), f"|{'---|' * len(columns)}", *body])
+
+
+def _label(key: str) -> str:
+    return _LABELS.get(key, key.capitalize())
+
+
+def _line(cells: Sequence[str]) -> str:
+    return f"| {' | '.join(cells)} |"
+
+
+def _run(row: Mapping[str, Any]) -> dict[str, str]:
+    """Return the cells that identify a run. The name of a repeated scenario ends with the run number."""
+    cells = {"RabbitMQ": row["rabbitmq"]}
+    if row["rate"]:
+        cells["Load"] = f"{row['rate']:g}"
+    if number := re.search(r" (\d+)$", row["scenario"]):
+        cells["Run"] = number[1]
+    return cells
+
+
+def _measurements(row: Mapping[str, Any]) -> dict[str, str]:
+    figures, must = dict(row["figures"]), row.get("must", {})
+    if row.get("silence_s"):
+        figures[FIRST_CONFIRM] = f"{max(row['silence_s'].values()):.2f}"
+    return {_label(key): _format(value, must.get(key)) for key, value in figures.items()}
+
+
+def _format(value: object, limit: float | None) -> str:
+    """Format a measurement with its limit, in bold if it is not below the limit."""
+    if isinstance(value, dict):
+        return ", ".join(f"{seconds} (`{cause}`)" for cause, seconds in value.items())
     if limit is None:
         return str(value)
     return f"{value} (<{limit:g})" if float(str(value)) < limit else f"**{value} (<{limit:g})**"
 
 
-def _lost(load: Mapping[str, Any]) -> str:
-    """And what ended otherwise than it should: no task of the load fails by itself."""
-    ended = (f"**{count} {state}**" for state, count in load["states"].items() if state != "succeeded")
-    return ", ".join((str(load["lost"]), *ended))
-
-
-def _refused(load: Mapping[str, Any]) -> str:
-    return ", ".join(f"{count} {error}" for error, count in sorted(load["refused"].items())) or "0"
+def _counts(load: Mapping[str, Any]) -> dict[str, str]:
+    # The test tasks never fail on their own, so any other final state is reported alongside the lost tasks.
+    unexpected = (f"**{count} {state}**" for state, count in load["states"].items() if state != "succeeded")
+    return {
+        "Confirmed": str(load["confirmed"]),
+        "Lost": ", ".join((str(load["lost"]), *unexpected)),
+        "Duplicate runs": f"{load['duplicates']} of {load['runs']}" if "unseen" in load else "",
+        "Publish errors": ", ".join(f"{count} `{error}`" for error, count in sorted(load["refused"].items())) or "0",
+    }
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The table says what was measured, and a new run of a scenario takes the place of the old one."""
+"""The failover page shows the recorded measurements, and rerunning a scenario replaces its earlier row."""
 
 import json
 from pathlib import Path
@@ -18,7 +18,7 @@ REPORT = {
 }
 
 
-def test_a_scenario_that_runs_again_has_one_row(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rerun_replaces_earlier_row(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "failover.json"
     monkeypatch.setenv("FOG_FAILOVER", str(path))
     failover.record("cold start", "4.3", 7, 0, {"whole, s": 70.0})
@@ -39,27 +39,27 @@ def test_a_scenario_that_runs_again_has_one_row(tmp_path: Path, monkeypatch: pyt
         ("one node killed", "4.3", 500, 7),
     ]
     page = failover.page(rows)
-    assert (
-        "| one node killed | 4.3 | whole, s: 31.5 | 2.25 | 50 | 900 | 1, **3 worker_lost** | 2 of 880 "
-        "| 4 BusUnavailable, 3 QueueFull |" in page
-    )
-    assert "What ran: rabbitmq 4.0.5, redis 8.0.6." in page
-    assert "| cold start | 4.3 | whole, s: 70.0 |  |  |  |  |  |  |" in page
+    cold_start, killed = page.split("### Cold start\n")[1].split("### One broker killed\n")
+    assert "| 4.3 | 50 | 31.5 | 2.25 |" in killed
+    assert "| 4.3 | 50 | 900 | 1, **3 worker_lost** | 2 of 880 | 4 `BusUnavailable`, 3 `QueueFull` |" in killed
+    assert "| RabbitMQ | Redis |\n|---|---|\n| 4.0.5 | 8.0.6 |" in page
+    assert cold_start.endswith("| RabbitMQ | Recovery (s) |\n|---|---|\n| 4.3 | 70.0 |\n\n")
 
 
-def test_a_figure_stands_beside_what_it_must_be(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_measurement_is_shown_with_its_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "failover.json"
     monkeypatch.setenv("FOG_FAILOVER", str(path))
     figures, must = {"whole, s": 45.0, "other, s": 3.0, failover.FIRST_CONFIRM: 2.5}, {"whole, s": 45.0}
     must |= {failover.FIRST_CONFIRM: 5.0}
     failover.record("one node killed", "4.3", 7, 50.0, figures, REPORT, {"tasks.normal": 2.5}, must=must)
     page = failover.page(json.loads(path.read_text()))
-    assert "| whole, s: **45.0 (<45)**, other, s: 3.0 | 2.50 (<5) |" in page
+    assert "| Recovery (s) | Other, s | Publish pause (s) |" in page
+    assert "| **45.0 (<45)** | 3.0 | 2.50 (<5) |" in page
     assert failover.missed(figures, must) == {"whole, s": 45.0}
     assert failover.missed({}, must) == dict.fromkeys(must)
 
 
-def test_without_a_place_nothing_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nothing_is_written_without_output_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("FOG_FAILOVER", raising=False)
     monkeypatch.chdir(tmp_path)
     failover.record("cold start", "4.3", 7, 0, {})
