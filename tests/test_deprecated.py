@@ -8,7 +8,7 @@ from fogactors.deprecated import RENAMED
 
 
 @pytest.mark.parametrize(("old", "new"), RENAMED.items())
-def test_former_name_resolves_and_warns_at_the_caller(old, new):
+def test_deprecated_name_resolves_and_warns_at_call_site(old, new):
     path, _, name = old.rpartition(".")
     module = import_module(path)
     with pytest.warns(DeprecationWarning, match=new) as caught:

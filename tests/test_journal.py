@@ -262,7 +262,7 @@ async def test_backup_of_open_journal_contains_all_messages(tmp_path):
         assert [each.body for each in await life.take("q", 1)] == [b"one"]
 
 
-async def test_corrupt_file_is_set_aside(tmp_path):
+async def test_corrupt_file_is_moved_aside(tmp_path):
     (tmp_path / NAME).write_bytes(b"this is no database" * 100)
     async with Life(tmp_path) as life:
         assert life.journal.set_aside is not None

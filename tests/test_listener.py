@@ -101,7 +101,7 @@ async def test_flood_evicts_only_pending_connections_and_admits_new_ones():
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
 @on_both_loops
-async def test_flood_does_not_evict_a_slow_client_of_another_host():
+async def test_flood_does_not_evict_slow_client_from_another_host():
     async with echoing() as (connect, _):
         slow = connect(source="127.0.0.2")
         flood = [connect() for _ in range(2 * LIMIT)]
@@ -127,7 +127,7 @@ async def test_slow_event_loop_does_not_evict_clients_before_serving_them():
 
 
 @on_both_loops
-async def test_input_beyond_the_budget_is_delivered_only_after_login():
+async def test_input_over_pre_login_limit_is_delivered_only_after_login():
     async with echoing() as (connect, opened):
         client = connect(b"12345678rest")
         await anyio.wait_readable(client)

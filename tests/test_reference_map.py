@@ -28,7 +28,7 @@ def table(heading: str) -> dict[str, list[str]]:
     return {first.strip("`"): re.findall(r"`(.*?)`", second) for first, second in rows}
 
 
-def test_scheduler_names_exist():
+def test_documented_scheduler_names_exist():
     stack, topology = yaml.safe_load((ROOT / "swarm/stack.yml").read_text()), fog_topology()
     actual = {
         "Services": stack["services"],

@@ -210,7 +210,7 @@ async def test_step_result_is_checked():
 
 
 @pytest.mark.asyncio
-async def test_reader_chooses_the_type_of_an_unannotated_result():
+async def test_caller_chooses_type_of_unannotated_result():
     shop = Service("shop")
     scan = shop.task(name="scan")(lambda: b"x")
     async with shop.testing():

@@ -103,7 +103,7 @@ async def test_task_waits_for_a_worker_and_returns_its_result(open_api):
         assert outcome.worker.startswith(f"{NODE}/")
 
 
-async def test_handle_is_rebuilt_from_its_id(open_api):
+async def test_handle_can_be_recreated_from_task_id(open_api):
     async with open_api(echo) as api, api.worker():
         handle = await api.submit(echo, 7)
         assert handle == f"{handle}" == handle.id
@@ -121,7 +121,7 @@ async def test_skipped_task_succeeds_without_a_value(open_api):
         assert await result_of(api.submit(skip)) is None
 
 
-async def test_oversized_result_leaves_the_task_succeeded(open_api):
+async def test_task_succeeds_even_if_result_is_oversized(open_api):
     async with open_api(echo) as api, api.worker():
         handle = await api.submit(echo, "x" * 70_000)
         await error_of(handle, TaskResultError)
@@ -252,7 +252,7 @@ async def test_task_past_its_deadline_does_not_run(open_api, gate):
         assert (await api.dead_letter(late)).reason == "expired"
 
 
-async def test_delayed_task_starts_later_and_blocks_no_other(open_api):
+async def test_delayed_task_starts_later_without_blocking_others(open_api):
     async with open_api(echo) as api, api.worker():
         submitted = datetime.now(UTC)
         await api.submit(echo, delay_s=900)

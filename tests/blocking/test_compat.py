@@ -92,7 +92,7 @@ def test_handler_receives_the_old_task_attributes(backend, name):
     assert task.to_dict() == Task("work", {"n": 1}, task_id, 7, 2, 0, 50, now, TaskStatus.PROCESSING).to_dict()
 
 
-def test_named_queue_keeps_events_for_all_its_patterns(backend, name):
+def test_named_queue_retains_events_matching_any_pattern(backend, name):
     events = Heard()
     with EventBus(backend.url, "a") as bus:
         bus.subscribe(event_pattern=f"{name}.a", handler=events.add, queue_name=name)

@@ -76,7 +76,7 @@ def test_group_queue_is_durable_until_forgotten(backend: BlockingBackend):
         assert bus._subscriptions[-1].stats.handled <= 1
 
 
-def test_declared_queue_is_consumed_unchanged(backend: BlockingBackend):
+def test_predeclared_queue_is_consumed_without_modification(backend: BlockingBackend):
     with bus_at(backend) as bus:
         s, heard = word(), Heard()
         queue = f"{s}.events"

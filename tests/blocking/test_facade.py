@@ -114,7 +114,7 @@ async def test_blocking_calls_are_rejected_in_event_loop_thread():
 
 
 @pytest.mark.parametrize("delay_s", [0, 0.001, 0.003, 0.01, None])
-def test_disconnect_ends_waiting_and_starting_calls(delay_s: float | None):
+def test_disconnect_interrupts_pending_and_starting_calls(delay_s: float | None):
     bus, client, server = facades()
     queue = TaskQueue(f"memory://{word()}", "research.tasks")
     queue.register_handler("work", print)

@@ -148,7 +148,7 @@ def test_program_without_disconnect_exits_after_handlers_finish(programs: Progra
     assert started.lines == ["done"]
 
 
-def test_wait_in_other_thread_ends_with_main_thread(programs: Programs):
+def test_wait_in_background_thread_returns_when_main_thread_exits(programs: Programs):
     started = programs.start(
         """
         import threading

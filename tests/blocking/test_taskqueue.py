@@ -268,7 +268,7 @@ def test_worker_stops_while_connection_is_lost(backend: BlockingBackend):
         thread.end()
 
 
-def test_disconnect_immediately_ends_wait_for_result(backend: BlockingBackend):
+def test_disconnect_immediately_interrupts_result_wait(backend: BlockingBackend):
     queue = TaskQueue(backend.url, f"{word()}.tasks", store=backend.store)
     with queue:
         handle = queue.submit("nobody.does.it")

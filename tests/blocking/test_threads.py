@@ -170,7 +170,7 @@ def test_thread_that_exceeds_timeout_keeps_its_slot(backend: BlockingBackend):
     assert subscription.stats.dead_lettered == 0
 
 
-def test_event_is_not_retried_while_its_first_run_continues(backend: BlockingBackend):
+def test_event_is_not_retried_while_first_attempt_is_running(backend: BlockingBackend):
     s, blocks = word(), Blocks()
     with EventBus(backend.url, "shop") as bus:
         policy = RetryPolicy(attempts=2, first_s=1.0, jitter=False)
@@ -184,7 +184,7 @@ def test_event_is_not_retried_while_its_first_run_continues(backend: BlockingBac
         assert blocks.entered.wait(3) == ["slow", 1, "slow"]
 
 
-def test_event_without_free_thread_goes_to_another_process(backend: BlockingBackend, monkeypatch: pytest.MonkeyPatch):
+def test_event_goes_to_another_process_if_no_thread_is_free(backend: BlockingBackend, monkeypatch: pytest.MonkeyPatch):
     """The event must be released before the broker's consumer timeout expires."""
     monkeypatch.setattr(subscriber, "longest_s", lambda: 1.0)
     s, blocks, heard = word(), Blocks(), Heard()

@@ -80,7 +80,7 @@ async def test_conflicting_declaration_raises_topology_mismatch(kind, n):
 
 
 @on_both
-async def test_forward_keeps_routing_key_and_foreign_properties(kind, n):
+async def test_forward_preserves_routing_key_and_third_party_properties(kind, n):
     names = ("content_type", "content_encoding", "correlation_id", "reply_to", "message_id", "message_type", "app_id")
     kept = {name: name for name in names} | {"priority": 7, "delivery_mode": 2, "expiration": "600000"}
     properties = commands.Basic.Properties(**kept, headers={"a": [1, {"b": None}]}, user_id="another user")
@@ -135,13 +135,13 @@ async def test_unreachable_hosts_are_skipped_without_logging(caplog):
     assert caplog.records == []
 
 
-async def test_connections_of_the_application_still_log(caplog):
+async def test_application_connection_logs_are_not_suppressed(caplog):
     with pytest.raises(ConnectionError):
         await aio_pika.connect("amqp://127.0.0.1:1")
     assert caplog.records
 
 
-async def test_silent_host_times_out():
+async def test_unresponsive_host_times_out():
     async with broker() as (url, proxy):
         proxy.stall()
         with pytest.raises(BusUnavailable):

@@ -120,7 +120,7 @@ async def test_unroutable_mandatory_publish_raises_with_message(open_world: Open
         ("topic", "a.#.d.*", "a.b.c.d", False),
     ],
 )
-async def test_routing(open_world: OpenWorld, n: Names, kind, pattern, key, fits):
+async def test_messages_are_routed_to_matching_queues(open_world: OpenWorld, n: Names, kind, pattern, key, fits):
     async with open_world() as world:
         bus = await world.client()
         await bus.declare(Topology((Exchange(n("x"), kind),), (Queue(n("q")),), (Binding(n("x"), pattern, n("q")),)))
@@ -363,7 +363,7 @@ async def test_higher_priority_consumer_is_served_first(open_world: OpenWorld, n
         assert bodies(await low.take(1)) == [b"3"]
 
 
-async def test_equal_consumers_take_turns(open_world: OpenWorld, n: Names):
+async def test_equal_priority_consumers_are_served_round_robin(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, a, b = await world.client(), Inbox(), Inbox()
         await bus.declare(work(n))

@@ -191,7 +191,7 @@ async def test_full_queue_raises_with_unsent_message(open_world: OpenWorld, n: N
         await eventually(takes_again)
 
 
-async def test_drop_head_keeps_the_newest(open_world: OpenWorld, n: Names):
+async def test_drop_head_keeps_newest_messages(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, inbox = await world.client(), Inbox()
         await bus.declare(work(n, Policy(max_length=3, overflow="drop-head")))
@@ -201,7 +201,7 @@ async def test_drop_head_keeps_the_newest(open_world: OpenWorld, n: Names):
         assert bodies(await inbox.take(3)) == [b"7", b"8", b"9"]
 
 
-async def test_retry_ladder_returns_message_to_queue_in_routing_key(open_world: OpenWorld, n: Names):
+async def test_retry_queue_returns_message_to_queue_named_by_routing_key(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, inbox = await world.client(), Inbox()
         await bus.declare(work(n) + ladder(n, 50))

@@ -60,7 +60,7 @@ def test_exactly_one_selection_method_is_required(ids, everything, reason):
         select("replay", ids, everything, reason)
 
 
-def test_multiple_reasons_match_any():
+def test_multiple_reason_filters_are_combined_with_or():
     chosen = select("list", None, False, ["failed", "expired"])
     assert chosen.reasons == {"failed", "expired"}
     with raises(ConfigError, "--reason", "failed", "bored"):

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.asyncio
 
 
 @pytest.mark.parametrize(("roles", "ends"), [(("heartbeat", "dlq-reaper"), True), (("node-sentinel",), False)])
-async def test_stuck_actor_stops_process_unless_it_runs_broker(monkeypatch, caplog, roles, ends):
+async def test_stuck_actor_stops_process_unless_process_hosts_broker(monkeypatch, caplog, roles, ends):
     @asynccontextmanager
     async def start(settings, roles, *, events, stop, request_stop, **_):
         events.emit(ChildStuck(path="fogactors/it", at=1.0, waited_s=2.0))

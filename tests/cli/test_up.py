@@ -144,7 +144,7 @@ def run(*words: str) -> str:
 
 
 @pytest.mark.usefixtures("up")
-def test_commands_of_same_user_discover_up():
+def test_commands_run_by_same_user_discover_up_instance():
     assert "tier-executor-light" in fog("ping")
     assert fog("submit", "jobs.add", "a=1", "b=2", "-i", "jobs") == "3\n"
     assert "jobs.fails failed after 1 attempt: ValueError: no luck" in fog("submit", "jobs.fails", "-i", "jobs")
@@ -277,7 +277,7 @@ def test_results_survive_a_restart(data: Path):
         assert "succeeded" in fog("where", result["task_id"])
 
 
-def test_second_instance_on_same_data_identifies_first_instance(data: Path):
+def test_second_instance_on_same_data_directory_reports_first_instance(data: Path):
     with running("up", "--no-live", until="up is up") as first:
         second = start("up", "--no-live")
         _, err = second.communicate(timeout=20)

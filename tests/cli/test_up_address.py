@@ -55,7 +55,7 @@ def test_program_fails_after_up_is_killed(monkeypatch: pytest.MonkeyPatch):
     assert "ran in this process" in run("shop.py")
 
 
-def test_url_persists_with_a_backup_of_the_data(monkeypatch: pytest.MonkeyPatch):
+def test_broker_url_is_preserved_in_data_backup(monkeypatch: pytest.MonkeyPatch):
     url = url_of_run()
     fog("backup", "data", "copy")
     assert Path("copy/up.json").stat().st_mode & 0o077 == 0
@@ -63,7 +63,7 @@ def test_url_persists_with_a_backup_of_the_data(monkeypatch: pytest.MonkeyPatch)
     assert url_of_run("copy") == url
 
 
-def test_upgrade_keeps_the_url_of_the_runtime_file():
+def test_upgrade_preserves_url_from_runtime_file():
     url, path = f"amqp://up:old@127.0.0.1:{free_port()}", Path(os.environ["FOGACTORS_RUNTIME_DIR"], "up.json")
     path.parent.mkdir()
     path.write_text(json.dumps({"url": url, "pid": 1}))
@@ -102,7 +102,7 @@ def test_listen_address_may_be_ipv6():
 
 
 @pytest.mark.parametrize("task", ["submits", "submits_and_blocks"])
-def test_tasks_submit_to_the_broker_of_the_config_option(monkeypatch: pytest.MonkeyPatch, task: str):
+def test_tasks_submit_to_broker_specified_by_config_option(monkeypatch: pytest.MonkeyPatch, task: str):
     with running("up", "--data", "data", until="up is up"):
         Path("other.toml").write_text(f'[bus]\nurl = "{saved_url()}"\n[store]\nurl = "{saved_url()}"\n')
         monkeypatch.setenv("FOGACTORS_RUNTIME_DIR", "other-machine")
@@ -112,7 +112,7 @@ def test_tasks_submit_to_the_broker_of_the_config_option(monkeypatch: pytest.Mon
             assert "in memory" not in worker.stderr.read()
 
 
-def test_up_runs_on_a_read_only_root(monkeypatch: pytest.MonkeyPatch):
+def test_up_runs_on_read_only_root_filesystem(monkeypatch: pytest.MonkeyPatch):
     script = """set -e; mount --bind data data
         for path in / /tmp /var/tmp .; do mount -o remount,bind,ro "$(stat -c %m $path)"; done; exec "$@" """
     container = ["unshare", "--map-root-user", "--mount", "sh", "-c", script, "sh"]
@@ -135,7 +135,7 @@ def test_up_runs_on_a_read_only_root(monkeypatch: pytest.MonkeyPatch):
 
 
 @pytest.mark.asyncio
-async def test_clients_may_exceed_the_soft_descriptor_limit():
+async def test_client_count_can_exceed_soft_file_descriptor_limit():
     command = ["sh", "-c", 'ulimit -Sn 64; exec "$@"', "sh", sys.executable, "-m", "fogactors", "up", "--data", "data"]
     async with await anyio.open_process(command) as up, AsyncExitStack() as stack:
         stack.callback(up.kill)

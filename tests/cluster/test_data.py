@@ -31,7 +31,7 @@ def test_directories_of_other_nodes_are_ignored(tmp_path):
     assert DataDir(tmp_path, NODE).state() == "blank"
 
 
-def test_joining_mark_overrides_kept_state(tmp_path):
+def test_joining_marker_overrides_kept_state(tmp_path):
     filled(tmp_path, NODE)
     data = DataDir(tmp_path, NODE)
     assert data.state() == "kept"
@@ -43,7 +43,7 @@ def test_joining_mark_overrides_kept_state(tmp_path):
     assert data.state() == "kept"
 
 
-def test_marks_survive_restart(tmp_path):
+def test_markers_survive_restart(tmp_path):
     DataDir(tmp_path, NODE).mark("growing")
 
     assert DataDir(tmp_path, NODE).marked("growing")
@@ -83,7 +83,7 @@ def test_incarnation_moves_with_data(tmp_path):
 
 
 @pytest.mark.parametrize("text", ["", "seven", "-1", "\x00\x00"])
-def test_unreadable_incarnation_is_zero(tmp_path, text):
+def test_unreadable_incarnation_defaults_to_zero(tmp_path, text):
     data = DataDir(tmp_path, NODE)
     data.set_incarnation(7)
     (tmp_path / f"{NODE}.incarnation").write_text(text)

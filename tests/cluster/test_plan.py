@@ -419,7 +419,7 @@ def all_views() -> Iterator[View]:
         )
 
 
-def test_no_view_leads_to_forbidden_action():
+def test_no_cluster_view_produces_forbidden_action():
     kinds: set[type] = set()
     for seen in all_views():
         action = plan(seen)

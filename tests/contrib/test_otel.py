@@ -159,7 +159,7 @@ async def test_retry_stays_in_its_trace():
 
 
 @pytest.mark.asyncio
-async def test_work_inherits_no_trace_from_worker_startup_or_earlier_work():
+async def test_trace_context_does_not_leak_from_startup_or_earlier_work():
     with traced(PARENT):
         async with shop.testing():
             await (await order.submit()).result(timeout=30)
@@ -252,7 +252,7 @@ async def test_cancelled_task_is_not_an_error(spans: Spans):
 
 
 @pytest.mark.asyncio
-async def test_failed_call_is_error_on_client_and_server(spans: Spans):
+async def test_failed_call_marks_client_and_server_spans_as_errors(spans: Spans):
     async with shop.testing():
         with pytest.raises(RemoteError):
             await price.call(fail=True)

@@ -59,7 +59,7 @@ async def test_queued_asks_get_replies_when_actor_exits(tree, script, end):
 
 @pytest.mark.parametrize("end", ["stop", "kill"])
 @pytest.mark.every_loop
-async def test_current_ask_gets_reply_when_actor_exits(tree, script, end):
+async def test_in_progress_ask_gets_reply_when_actor_exits(tree, script, end):
     """The current ask and the queued asks receive replies before cleanup starts."""
     async with tree:
         await tree.grow(script.child("a", restart="temporary", shutdown_s=0.05, stop_takes_s=0.04))
@@ -154,7 +154,7 @@ async def test_abandoned_asks_are_not_handled(tree, gate):
 
 
 @pytest.mark.every_loop
-async def test_sending_to_down_actor_raises(tree, script):
+async def test_sending_to_stopped_actor_raises(tree, script):
     async with tree:
         await tree.grow(script.child("a", restart="temporary"))
         with raises(ActorDead, "root/nobody"):

@@ -174,7 +174,7 @@ def test_missing_trio_error_suggests_fix(monkeypatch):
         run_virtual(anyio.sleep_forever)
 
 
-def test_fake_clock():
+def test_fake_clock_can_be_advanced():
     clock = FakeClock(10.0)
     assert clock() == 10
     assert clock.advance(2.5) == 12.5

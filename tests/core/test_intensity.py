@@ -23,7 +23,7 @@ from tests.support.errors import raises
         (Intensity(3, 10), [0, 4, 8, 10, 11], [False, False, False, True, True]),
     ],
 )
-def test_intensity(limit, times, too_many):
+def test_intensity_detects_too_many_restarts(limit, times, too_many):
     window, told = (), []
     for now in times:
         window, exceeded = limit.record(window, now)
@@ -58,7 +58,7 @@ def test_restarts_in_any_window_stay_within_limit(most, period_s, gaps):
         (Backoff(2, 50, 3, 0), [2, 6, 18, 50]),
     ],
 )
-def test_backoff(backoff, delays):
+def test_backoff_returns_expected_delays(backoff, delays):
     assert [backoff.delay(tries, random.Random(0)) for tries in range(len(delays))] == delays
 
 

@@ -339,7 +339,7 @@ async def test_duplicate_child_ids_are_rejected(tree, script):
             await tree.grow(script.child("a"), script.child("a"))
 
 
-async def test_roots_are_siblings_of_each_other(script):
+async def test_root_actors_are_siblings(script):
     class Asking(Actor):
         async def handle(self, message):
             return await self.ctx.sibling("a").ask(message)

@@ -164,7 +164,7 @@ async def test_temporary_sibling_is_stopped_but_not_restarted(tree, script, stra
         assert script.ids("stopped") == ["a", "c", "b"]
 
 
-async def test_failures_far_apart_do_not_escalate(tree, script):
+async def test_infrequent_failures_do_not_escalate(tree, script):
     async with tree:
         await tree.grow(script.child("a"), intensity=Intensity(1, 5))
         for _ in range(10):
@@ -225,7 +225,7 @@ class TestPause:
             assert delays["a"][:4] == [0.1, 0.2, 0.2, 0.2]
             assert delays["b"][:3] == [1, 2, 4]
 
-    async def test_errors_in_slow_after_use_supervisor_backoff(self, tree, script):
+    async def test_slow_after_errors_use_supervisor_backoff(self, tree, script):
         async with tree:
             own = replace(script.child("a"), backoff=Backoff(first_s=0.1, max_s=0.1, jitter=0), slow_after=(Refusal,))
             await self.grow(tree, own)
@@ -252,7 +252,7 @@ class TestPause:
             assert len(delays) > 10
             assert all(0.5 <= delay <= 1 for delay in delays)
 
-    async def test_running_siblings_continue(self, tree, script):
+    async def test_siblings_keep_running_while_child_is_paused(self, tree, script):
         async with tree:
             await self.grow(tree, script.child("a"), script.child("b"))
             script["a"].fail_starts = 100

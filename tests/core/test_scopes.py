@@ -8,7 +8,7 @@ from fogactors.core.scopes import background, move_on_when
 pytestmark = pytest.mark.asyncio
 
 
-async def test_error_in_block_keeps_type_and_context():
+async def test_error_in_block_preserves_type_and_context():
     error = ValueError()
     error.__context__ = context = KeyError()
     with pytest.raises(ValueError, check=lambda raised: raised.__context__ is context):

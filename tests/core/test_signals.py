@@ -9,7 +9,7 @@ from fogactors.core.signals import stopped_by_signals
 from tests.support.errors import Mentions
 
 
-def test_signal_handlers_stay_until_the_last_wait_ends():
+def test_signal_handlers_stay_installed_until_last_wait_ends():
     stopped = []
     first, second = stopped_by_signals(stopped.append), stopped_by_signals(stopped.append)
     first.__enter__()

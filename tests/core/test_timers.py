@@ -109,7 +109,7 @@ async def test_timers_stop_when_incarnation_exits(tree):
 
 @settings(max_examples=100)
 @given(st.lists(st.floats(0, 30, allow_nan=False), min_size=1, max_size=30))
-def test_deadlines_fire_never_early_and_within_one_bucket(timeouts):
+def test_deadlines_never_fire_early_or_more_than_one_bucket_late(timeouts):
     async def main():
         timers = Timers(anyio.current_time)
         late = []

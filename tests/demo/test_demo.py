@@ -155,7 +155,7 @@ def test_tokenizer_errors_are_returned_as_unparsable(tmp_path, source):
     assert isinstance(tokens(tmp_path / "bad.py"), Unparsable)
 
 
-def test_non_utf8_filename_fails_only_its_tasks(fogactors, folder):
+def test_non_utf8_filename_fails_only_tasks_for_that_file(fogactors, folder):
     Path(os.fsdecode(os.fsencode(folder) + b"/\xff")).touch()
     code, stdout, _ = fogactors("demo", folder)
     assert code == 0

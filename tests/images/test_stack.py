@@ -147,7 +147,7 @@ def test_configs_reference_existing_files_with_versioned_names():
     assert used == STACK["configs"].keys()
 
 
-def test_all_services_use_tls_and_only_servers_have_key():
+def test_all_services_use_tls_and_only_servers_receive_private_key():
     assert TLS["services"].keys() == SERVICES.keys()
     for name, service in TLS["services"].items():
         environment = service["environment"]

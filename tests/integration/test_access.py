@@ -235,7 +235,7 @@ async def test_admin_can_apply_and_diff_topology(fog: Fog, walled: Walled):
     assert (await fog.run("topology", "diff", **boss)).code == 0
 
 
-async def test_role_reports_missing_topology_that_it_needs(fog: Fog, walled: Walled):
+async def test_role_reports_missing_required_topology(fog: Fog, walled: Walled):
     path = f"/queues/{quote(walled.services.vhost, safe='')}/results.pending"
     walled.services.api("DELETE", path)
     try:
@@ -387,7 +387,7 @@ async def endless() -> None:
 """
 
 
-async def test_worker_can_submit_and_replace_runs_that_operator_controls(fog: Fog, walled: Walled):
+async def test_worker_can_replace_scheduled_runs_and_operator_can_pause(fog: Fog, walled: Walled):
     name = f"app_{uuid4().hex[:8]}"
     (fog.folder / f"{name}.py").write_text(SCHEDULED.format(name=name))
     login = walled.services.as_user(walled.users["worker"].name, walled.users["worker"].password)

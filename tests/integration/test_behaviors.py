@@ -81,7 +81,7 @@ async def test_tasks_of_killed_executor_rerun_and_are_recorded_once(fog, tmp_pat
 
 
 @pytest.mark.versions
-async def test_late_result_from_disconnected_executor_is_duplicate(fog, tmp_path):
+async def test_late_result_from_disconnected_executor_is_treated_as_duplicate(fog, tmp_path):
     at = urlsplit(fog.services.amqp_url)
     async with TcpProxy.to(at.hostname, at.port) as proxy, submitting(fog.services) as submitter:
         away = through(fog.services, proxy.port)
@@ -182,7 +182,7 @@ async def resubmitted(submitter: Submitter, unsent: Message) -> None:
 
 @pytest.mark.also_up
 @pytest.mark.versions
-async def test_kill_between_retry_and_ack_respects_cap_and_records_once(fog, tmp_path):
+async def test_kill_between_retry_and_ack_respects_attempt_limit(fog, tmp_path):
     cap, at = tasks.fail.settings.retry.attempts, urlsplit(fog.services.amqp_url)
     retries: list[TaskMessage] = []
     async with (

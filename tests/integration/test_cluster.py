@@ -275,7 +275,7 @@ async def test_majority_loss_is_reported_and_destroys_no_data(brokers):
 
 
 @pytest.mark.slow
-async def test_removed_node_sets_its_data_aside_and_rejoins(brokers):
+async def test_removed_node_archives_its_data_and_rejoins(brokers):
     sent = await brokers.publish(50, "forgotten")
     node, peer, _ = brokers.nodes
     marks = brokers.marks()

@@ -1,7 +1,4 @@
-"""Test that an unrunnable message is dead-lettered with a reason on first delivery, and that the consumer continues.
-
-This is the second half of required behavior 13, on a real broker.
-"""
+"""Test that an invalid message is dead-lettered on first delivery, and that the consumer continues."""
 
 from __future__ import annotations
 

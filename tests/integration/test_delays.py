@@ -91,7 +91,7 @@ def only_long(steps: Counter[int]) -> Counter[int]:
 
 
 @pytest.mark.parametrize("count", [10_000, pytest.param(100_000, marks=pytest.mark.slow)])
-async def test_many_delays_use_no_executor_memory_and_block_no_short_delay(own, fog, count, record_property):
+async def test_long_delays_do_not_use_executor_memory_or_block_short_ones(own, fog, count, record_property):
     executor = await fog.executor()
     memory = psutil.Process(executor.process.pid).memory_info
     rng = random.Random(8)

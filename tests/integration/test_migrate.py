@@ -95,7 +95,7 @@ async def test_messages_move_once_and_in_order(services):
     assert await read(services, QUEUE, 1200) == [str(number) for number in range(1200)]
 
 
-async def test_nothing_moves_while_flow_is_running(services):
+async def test_migration_is_blocked_while_flow_is_running(services):
     async with running(services) as up:
         head = FlowHead(id="a-1.flow", name="chain(a)", created=datetime.now(UTC), correlation_id="c")
         await up.store_client.flows.add(head, [FlowNode(number=1, slot=END)], 60)
@@ -251,7 +251,7 @@ async def test_results_cancellations_and_idempotency_keys_are_copied(services):
         assert await new.steps.get(one, "charge") == "7"
 
 
-async def test_schedules_are_copied_and_not_rewound_by_repeated_step(services):
+async def test_schedules_are_copied_and_not_rewound_on_rerun(services):
     old = stored(f"s{uuid4().hex}/report", "old")
     async with running(services) as up, open_store(services) as new:
         await up.store_client.schedules.swap(old.id, "", old)

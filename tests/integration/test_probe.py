@@ -29,7 +29,7 @@ async def test_role_waiting_for_broker_is_live_but_not_ready(fog):
     assert (await role.stop()).code == 0
 
 
-async def test_readiness_requires_broker_and_store_and_names_missing_one(fog):
+async def test_readiness_check_reports_unavailable_broker_or_store(fog):
     port, lonely = str(free_port()), str(free_port())
     role = fog.start("run", "dlq-reaper", PROBE__PORT=port)
     other = fog.start("run", "dlq-reaper", PROBE__PORT=lonely, STORE__URL=f"redis://127.0.0.1:{free_port()}/0")

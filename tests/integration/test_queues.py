@@ -78,13 +78,13 @@ async def test_missing_topology_is_reported_without_the_management_api(fog):
 
 
 @pytest.mark.also_up
-async def test_unknown_queue_name_is_error(fog):
+async def test_unknown_queue_name_is_rejected(fog):
     done = await fog.run("queues", "nix")
     assert (done.code, done.said[-1]) == (1, Mentions("fogactors:", "nix"))
 
 
 @pytest.mark.also_up
-async def test_task_ages_in_paused_queue_and_runs_after_resume(fog):
+async def test_task_waits_in_paused_queue_and_runs_after_resume(fog):
     assert (await fog.run("pause", "--queue", "tasks.norma?")).out == "paused tasks.normal\n"
     await fog.executor()
     submit = fog.start_submit("add", "a=1")

@@ -190,7 +190,7 @@ async def test_flushed_index_is_rebuilt(fog):
         assert (await reaper.stop()).code == 0
 
 
-async def test_index_of_another_stream_is_rebuilt(fog):
+async def test_index_built_from_different_stream_is_rebuilt(fog):
     """Simulate a broker that lost its data: the index position is far beyond the end of the stream."""
     async with own_index(fog) as store, connected(fog.services) as bus:
         await store.dlq.apply(None, [], 1_000_000)

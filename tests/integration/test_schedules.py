@@ -132,7 +132,7 @@ async def test_missed_policy_applies_after_week_without_workers(fog: Fog):
     assert {line["schedule"].partition("/")[2]: line["kept"] for line in worker.logged("RunsMissed")} == policies
 
 
-async def test_commands_control_schedule_and_state_survives_killing_up(tmp_path):
+async def test_schedule_commands_work_and_state_survives_kill(tmp_path):
     fog = Fog(Services("", ""), tmp_path)
     name = write_service(fog, {"leap": 'cron = "0 0 29 2 *"'}, process=True)
     leap, env = f"{name}/leap", {"RUNTIME_DIR": str(tmp_path)}

@@ -30,7 +30,7 @@ async def relay(ctx: Context = Context()) -> list[int]:
 """
 
 
-async def test_another_worker_resumes_after_completed_steps_of_killed_worker(fog: Fog):
+async def test_task_resumes_after_completed_steps_when_worker_is_killed(fog: Fog):
     app = Application(fog, TASK)
     code, first = app.load(), await app.worker()
     async with code.service:

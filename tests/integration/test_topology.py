@@ -155,7 +155,7 @@ def test_owner_can_log_in_after_blank_broker_loads_export(command, bare, tmp_pat
 
 
 @pytest.mark.parametrize("kind", ["classic", "stream"])
-def test_role_exits_with_one_line_on_queue_type_mismatch(command, bare, kind):
+def test_role_exits_with_one_line_error_on_queue_type_mismatch(command, bare, kind):
     anyio.run(apply_topology, bare)
     operator = Operator(bare)
     operator.delete_queue("tasks.normal")
@@ -167,7 +167,7 @@ def test_role_exits_with_one_line_on_queue_type_mismatch(command, bare, kind):
     assert done.err == Mentions("fogactors topology diff")
 
 
-def test_role_exits_with_one_line_on_missing_queue(command, bare):
+def test_role_exits_with_one_line_error_on_missing_queue(command, bare):
     anyio.run(apply_topology, bare)
     operator = Operator(bare)
     operator.delete_queue("retry.16")

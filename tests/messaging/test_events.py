@@ -37,7 +37,7 @@ async def bus_at(backend: Backend, source: str = "shop", **options: Any) -> Asyn
 # -- routing
 
 
-async def test_each_group_receives_all_events_shared_among_its_processes(open_backend: OpenBackend):
+async def test_each_group_receives_every_event_once(open_backend: OpenBackend):
     async with (
         open_backend() as backend,
         bus_at(backend) as publisher,
@@ -111,7 +111,7 @@ async def test_subscriber_without_group_receives_only_new_events(open_backend: O
         assert [event.data for event in got.all] == [2]
 
 
-async def test_declared_queue_is_consumed_unchanged(open_backend: OpenBackend):
+async def test_predeclared_queue_is_consumed_without_modification(open_backend: OpenBackend):
     async with open_backend() as backend, bus_at(backend) as bus:
         s, got = word(), Got()
         queue = f"{s}.audit"
@@ -300,7 +300,7 @@ async def test_same_event_is_handled_once_per_group(open_backend: OpenBackend, c
         assert subscription.stats.handled == 2
 
 
-async def test_store_deduplicates_events_across_processes_of_group(open_backend: OpenBackend):
+async def test_store_deduplicates_events_across_group_members(open_backend: OpenBackend):
     async with open_backend() as backend:
         s, got = word(), Got()
         for process in ("one", "two"):
@@ -367,7 +367,7 @@ async def test_error_names_missing_exchange(open_backend: OpenBackend):
             await EventBus(backend.url, source="shop").publish("a.b")
 
 
-async def test_event_from_other_language_needs_only_required_fields(open_backend: OpenBackend):
+async def test_non_python_event_needs_only_required_fields(open_backend: OpenBackend):
     async with open_backend() as backend, bus_at(backend) as bus:
         s, got = word(), Got()
         await bus.subscribe(f"{s}.#", got.hear, group="audit")

@@ -198,7 +198,7 @@ async def test_nan_is_rejected_by_sender(way: Any, envelope: str):
         assert not isinstance(caught.value, RemoteError)
 
 
-async def test_unsendable_reply_error_states_that_call_ran():
+async def test_unserializable_reply_error_says_that_handler_ran():
     async with as_call(typed(lambda given: math.inf, "Any")) as send:
         with raises(RemoteError, "NaN") as caught:
             await send(1)

@@ -134,7 +134,7 @@ async def test_reply_is_converted_to_requested_type(open_backend: OpenBackend):
         assert await client.call(shapes.service, {"width": 1}) == {"width": 2.0, "height": 4.0}
 
 
-async def test_partial_can_be_handler(open_backend: OpenBackend):
+async def test_functools_partial_can_be_used_as_handler(open_backend: OpenBackend):
     async def add(a: int, b: int) -> int:
         return a + b
 
@@ -466,7 +466,7 @@ async def test_calls_with_a_short_timeout_are_delivered_once():
 
 
 @pytest.mark.services
-async def test_request_that_expired_unread_does_not_run(services: Services):
+async def test_request_that_expires_in_queue_does_not_run(services: Services):
     """A request can wait in the socket of a suspended process, where it looks new by the local clock."""
     gate, service, connected, stopped, gave_up = Gate(), name(), *(threading.Event() for _ in range(3))
     gate.open.set()
@@ -518,7 +518,7 @@ async def test_late_reply_is_acked_and_dropped(open_backend: OpenBackend):
         await eventually(lambda: client.session.bus.stats.settled == 1, "the answer has come")
 
 
-async def test_timeout_must_bound_wait(open_backend: OpenBackend):
+async def test_timeout_must_be_positive_and_finite(open_backend: OpenBackend):
     async with open_backend() as backend, RPCClient(backend.url) as client:
         for timeout in (0, -1, float("inf"), float("nan")):
             with raises(ValueError, "timeout", timeout):

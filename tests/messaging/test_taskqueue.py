@@ -252,7 +252,7 @@ async def test_high_priority_waits_only_for_running_tasks(open_backend: OpenBack
         assert started < 60
 
 
-async def test_low_priority_gets_one_in_ten_starts_under_load(open_backend: OpenBackend):
+async def test_low_priority_gets_every_tenth_slot_under_load(open_backend: OpenBackend):
     async with open_backend() as backend, queue_at(backend, word()) as queue:
         order = Got()
 
@@ -476,7 +476,7 @@ async def test_supports_custom_exchange_and_declared_queue(open_backend: OpenBac
                 assert len(runs.all) == 5
 
 
-async def test_task_from_other_language_needs_only_required_fields(open_backend: OpenBackend):
+async def test_non_python_task_needs_only_required_fields(open_backend: OpenBackend):
     async with open_backend() as backend, queue_at(backend, word()) as queue:
         got = Got()
         queue.register_handler("t", got.hear)

@@ -93,7 +93,7 @@ def test_only_application_errors_have_exc_info(caplog):
     assert [each.exc_info and each.exc_info[1] for each in caplog.records] == [bug, None]
 
 
-def test_closed_stderr_does_not_detach_the_log(stream, caplog):
+def test_closed_stderr_does_not_unsubscribe_logger(stream, caplog):
     with cli_logging(stream, "json"):
         logging.root.handlers.insert(0, caplog.handler)
         stream.close()

@@ -73,7 +73,7 @@ async def test_role_can_add_and_clear_readiness_checks():
         await probed.until("/readyz", 200)
 
 
-async def test_raising_check_fails_without_hiding_other_checks():
+async def test_check_that_raises_fails_without_hiding_other_checks():
     with Probed() as probed:
         probed.health.program = "ok"
         probed.health.ready("a", lambda: {}["missing"])

@@ -212,7 +212,7 @@ async def test_replay_waits_for_full_queue():
         assert here.told == [Mentions("normal", 60)]
 
 
-async def test_persistently_full_queue_fails_only_its_letters_after_one_wait():
+async def test_persistently_full_queue_fails_only_its_own_replays():
     async with desk() as here:
         await here.park(*map(letter_of, ids(3)), letter_of("b", origin="tasks.low_priority"))
         here.broker.faults.reject("tasks.normal", 1_000)

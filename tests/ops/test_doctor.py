@@ -25,7 +25,7 @@ def with_store(**changed) -> list[str]:
     return told(snapshot=replace(GOOD, store=replace(GOOD.store, **changed)))
 
 
-def test_good_settings_have_no_finding():
+def test_valid_settings_produce_no_findings():
     assert told() == []
 
 
@@ -59,7 +59,7 @@ def test_untested_version_is_reported(version, is_known):
     assert (told(snapshot=replace(GOOD, broker=broker)) == []) == is_known
 
 
-def test_priority_levels_need_a_newer_broker(tmp_path):
+def test_priority_levels_require_newer_broker(tmp_path):
     file = tmp_path / "actors.toml"
     file.write_text('[queues.jobs]\npriority = "levels"\n')
     broker = replace(WELL.broker, kind="RabbitMQ 4.2.1")

@@ -52,7 +52,7 @@ def test_only_outages_are_reported_when_broker_and_store_are_unavailable():
     assert [line.partition(" >")[0] for line in found] == ["broker_unavailable no broker", "store_unavailable no store"]
 
 
-def test_alarm_names_node_and_where_to_look():
+def test_alarm_report_includes_node_and_troubleshooting_hint():
     node = BrokerNode(name="r1", running=True, alarms=("disk",), data_dir="/data")
     assert told(broker=BrokerStatus(address="", nodes=(node,))) == [
         Mentions("broker_alarm", "r1", "disk", "df -h /data")
@@ -64,7 +64,7 @@ def test_up_write_failure_is_reported():
     assert line == Mentions("journal_unwritable", "the disk is full", "df -h")
 
 
-def test_status_names_a_stopped_cluster_member():
+def test_status_reports_stopped_cluster_member():
     nodes = tuple(BrokerNode(name=name, running=name != "r2") for name in ("r1", "r2", "r3"))
     [problem] = problems_of(replace(WELL, broker=BrokerStatus(address="", nodes=nodes)))
     assert problem.summary == Mentions("r2", 2, 3)
@@ -95,7 +95,7 @@ def test_service_tasks_without_worker_are_reported_with_fix():
     assert line == (Mentions("no_worker", "work.shop.heavy.high", 3, "fogactors worker MODULE:shop --tier heavy"))
 
 
-def test_queued_tasks_without_service_need_executor_of_their_tier():
+def test_tasks_without_service_require_executor_for_their_tier():
     [line] = with_queue("tasks.low_priority.medium", 1)
     assert line == Mentions("no_worker", 1, "fogactors run tier-executor --tier medium --import MODULE")
 
@@ -120,7 +120,7 @@ def test_tasks_without_a_matching_worker_are_reported():
     assert line == Mentions("no_matching_worker", "shop.mail")
 
 
-def test_feeds_need_no_consumer():
+def test_feeds_without_consumer_are_not_reported():
     assert with_queue("results.success", 50_000, max_length=50_000, drops_oldest=True) == []
 
 

@@ -133,7 +133,7 @@ async def test_pause_survives_lost_connection():
         assert await handle.result(5) == "x"
 
 
-async def test_where_names_worker_that_runs_task():
+async def test_where_command_reports_worker_running_task():
     gates["w"] = anyio.Event()
     async with operator() as (system, give, _):
         handle = await system.submit(wait_for, "w")
@@ -239,7 +239,7 @@ async def test_command_is_accepted_only_from_its_designated_exchange(command):
         assert {each.command for each in replies} == {"ping"}
 
 
-async def test_garbage_and_unknown_commands_are_ignored():
+async def test_malformed_and_unknown_commands_are_ignored():
     async with operator() as (system, give, _):
         for body in (b"\x00garbage", b'{"schema":"event/1"}', b"{}"):
             await system.bus.publish(CONTROL, "", Message(body), mandatory=False)

@@ -140,7 +140,7 @@ async def test_heartbeat_reports_executor_capacity_and_load():
         (("heartbeat", "dlq-reaper", "tier-executor"), "up"),
     ],
 )
-async def test_heartbeat_names_roles_of_its_process(roles, name):
+async def test_heartbeat_lists_process_roles(roles, name):
     """Several processes on one node must not overwrite each other's heartbeats."""
     async with fog(roles=roles) as (system, watched):
         await eventually(lambda: watched.beats, "a beat")
@@ -153,7 +153,7 @@ async def test_first_heartbeat_with_capacity_is_sent_immediately():
         assert len(watched.beats) <= 2
 
 
-async def test_heartbeat_names_unknown_tasks_while_they_wait():
+async def test_heartbeat_lists_waiting_unknown_tasks():
     roles, config = ("heartbeat", "tier-executor"), HeartbeatConfig(interval_s=0.05)
     async with any_fog(roles=roles, heartbeat=config, unknown_for_s=3600, skip_delays=False) as system:
 
@@ -172,7 +172,7 @@ async def test_node_without_executors_reports_no_capacity():
         assert {(beat.tier, beat.cpu, beat.running) for beat in watched.beats} == {(None, None, None)}
 
 
-async def test_broker_node_has_heartbeat_while_it_is_up():
+async def test_broker_heartbeat_is_written_while_broker_runs():
     node = ["rabbit@rabbitmq1"]
     async with fog(roles=("heartbeat",), broker_node=lambda: node[0], ttl_s=0.5) as (system, watched):
         await eventually(lambda: system.store.keys("rabbitmq:node:rabbit@rabbitmq1:heartbeat"), "the broker's beat")
@@ -221,7 +221,7 @@ async def test_each_loop_block_is_reported_once(caplog):
             await eventually(lambda count=count: len(watched.beats) > count + 3, "the thread has seen the loop turn")
 
 
-async def test_heartbeats_stop_while_the_loop_is_dead():
+async def test_heartbeats_stop_while_event_loop_is_hung():
     async with fog(loop_dead_s=0.8) as (system, watched):
         await (await system.submit(freeze, 2)).result(5)
         [last] = during(watched.beats)[-1:]
@@ -261,7 +261,7 @@ async def test_failed_heartbeat_is_retried_before_next_interval():
         await eventually(lambda: watched.beats, "a beat", timeout=10)
 
 
-async def test_several_failed_heartbeats_are_reported_as_one_loss():
+async def test_consecutive_heartbeat_failures_are_reported_once():
     async with fog(roles=("heartbeat",)) as (system, watched):
         watched.fail = [StoreUnavailable(f"{n}") for n in range(4)]
         await system.recorder.wait_for(HeartbeatRecovered)

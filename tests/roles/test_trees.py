@@ -61,7 +61,7 @@ async def test_interval_of_0_disables_reports(context):
 
 
 @pytest.mark.asyncio
-async def test_roles_restart_with_link_and_pause_during_broker_outage(context):
+async def test_roles_restart_with_connection_and_pause_during_outage(context):
     for child in up_tree(context, ("dlq-reaper", "tier-executor"), ("light",)).children[1:]:
         assert (child.strategy, child.exceeded, child.children[0].id) == ("rest_for_one", "pause", "link")
 

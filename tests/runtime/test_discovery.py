@@ -104,20 +104,20 @@ def test_client_installed_elsewhere_finds_instance_by_name(home: Path, caplog: p
     assert caplog.text == Mentions(home / "shop")
 
 
-def test_client_of_another_user_raises(home: Path, monkeypatch: pytest.MonkeyPatch):
+def test_client_run_by_another_user_raises(home: Path, monkeypatch: pytest.MonkeyPatch):
     with instance(home / "shop", "shop"):
         monkeypatch.setattr(os, "geteuid", lambda: 54321)
         with raises(ConfigError, "FOGACTORS_URL"):
             client_url(home / "shop")
 
 
-def test_new_service_requires_its_projects_instance(home: Path):
+def test_new_service_raises_if_project_instance_is_stopped(home: Path):
     stopped_instance(home / "shop", "shop")
     with pytest.raises(BusUnavailable):
         client_url(home / "shop", "web")
 
 
-def test_use_through_a_configured_url_is_remembered(home: Path, monkeypatch: pytest.MonkeyPatch):
+def test_instance_reached_by_configured_url_is_remembered(home: Path, monkeypatch: pytest.MonkeyPatch):
     with instance(home / "shop") as url, monkeypatch.context() as patch:
         patch.setenv("FOGACTORS_URL", url)
         client_url(home / "shop")
@@ -144,12 +144,12 @@ async def test_in_memory_client_rejects_work_once_up_starts(home: Path):
             await shop.publish("order.paid")
 
 
-def test_projects_with_one_service_name_stay_separate(home: Path):
+def test_projects_with_same_service_name_stay_separate(home: Path):
     with instance(home / "shop", "app") as shop, instance(home / "blog", "app") as blog:
         assert client_url(home / "shop", "app") == shop != blog == client_url(home / "blog", "app")
 
 
-def test_own_project_takes_precedence_over_the_service_name(home: Path):
+def test_project_match_takes_precedence_over_service_name_match(home: Path):
     with instance(home / "blog", "app"), instance(home / "shop") as url:
         assert client_url(home / "shop", "app") == url
 
@@ -174,14 +174,14 @@ def test_planted_symlink_cannot_overwrite_a_file(home: Path):
     assert (home / "notes").read_text() == "mine"
 
 
-def test_restart_on_a_full_disk_is_discovered(home: Path, monkeypatch: pytest.MonkeyPatch):
+def test_instance_restarted_on_full_disk_is_discovered(home: Path, monkeypatch: pytest.MonkeyPatch):
     stopped_instance(home / "shop", "shop")
     monkeypatch.setattr(os, "fsync", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
     with instance(home / "shop", "shop") as url:
         assert client_url(home / "shop") == url
 
 
-def test_memory_run_does_not_change_the_data_directory(home: Path):
+def test_in_memory_run_does_not_change_data_directory(home: Path):
     stopped_instance(home / "shop", "shop", data=home / "volume")
     discovery.register(discovery.memory_directory() / "up.json", ["shop"])
     assert discovery.data_directory(["shop"]) == home / "volume"
@@ -201,7 +201,7 @@ def test_new_release_directory_keeps_the_services_data(home: Path):
     assert stopped_instance(home / "shop", "shop") == stopped_instance(home / "blog", "shop")
 
 
-def test_second_instance_does_not_take_running_services(home: Path):
+def test_second_instance_does_not_take_over_running_services(home: Path):
     with instance(home / "shop", "shop") as first, instance(home / "shop", "shop", data=home / "other"):
         assert client_url(home / "shop") == first
 

@@ -16,7 +16,7 @@ VALUES = {
 
 
 @pytest.mark.asyncio
-async def test_settings_reach_the_executor():
+async def test_settings_are_passed_to_executor():
     env = {env_name(f"{table}.{key}"): str(value) for table, keys in VALUES.items() for key, value in keys.items()}
     async with Program.start(load(None, env, default_ok=True), ("dlq-reaper",), registry=Registry()) as program:
         config = program.context.executor("light")

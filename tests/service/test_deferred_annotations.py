@@ -64,26 +64,26 @@ class Order:
 
 
 @pytest.mark.asyncio
-async def test_tasks_steps_and_flows_resolve_later_classes():
+async def test_tasks_steps_and_flows_resolve_forward_references():
     async with shop.testing():
         handle = await chain(fill.call(Order(2)), merge).submit()
         assert await handle.result(60) == Order(7)
 
 
 @pytest.mark.asyncio
-async def test_calls_resolve_later_classes():
+async def test_calls_resolve_forward_references():
     async with shop.testing():
         assert await first.call([Order(1)]) == Order(1)
 
 
 @pytest.mark.asyncio
-async def test_handlers_resolve_later_classes():
+async def test_handlers_resolve_forward_references():
     async with shop.testing():
         await shop.publish("order.paid", Order(1))
         assert await asyncio.wait_for(paid.get(), 30) == Order(1)
 
 
-def test_later_local_class_is_resolved():
+def test_forward_reference_to_local_class_is_resolved():
     @Service("local").task
     def ship(parcels: list[Parcel], spare: Parcel | None) -> None: ...
 

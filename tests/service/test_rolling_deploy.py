@@ -56,7 +56,7 @@ async def deploy_when_delayed(system, shop, version, **options):
     [(original, added, (1, "de")), (original, removed, ()), (original, retyped, ("ann",)), (removed, original, (1,))],
     ids=["added", "removed", "retyped", "rollback"],
 )
-async def test_waiting_uses_no_attempt_or_permit(worker, sender, args, options):
+async def test_waiting_does_not_consume_attempt_or_permit(worker, sender, args, options):
     shop = Service("shop")
     mail = deploy(shop, sender, **options)
     deploy(shop, worker, **options)
@@ -67,7 +67,7 @@ async def test_waiting_uses_no_attempt_or_permit(worker, sender, args, options):
         assert (await handle.outcome(30)).attempts == len(system.recorder.of(TaskStarted)) == 1
 
 
-async def test_log_and_status_state_the_mismatch():
+async def test_log_and_status_report_argument_mismatch():
     shop = Service("shop")
     mail, _ = deploy(shop, added), deploy(shop, original)
     async with shop.testing(unknown_for_s=HOUR, skip_delays=False) as system:
@@ -85,7 +85,7 @@ async def test_waiting_task_expires_at_its_deadline():
         assert [each.reason for each in system.recorder.of(TaskDeadLettered)] == ["expired"]
 
 
-async def test_dead_letter_states_the_mismatch():
+async def test_dead_letter_reports_argument_mismatch():
     shop = Service("shop")
     mail, _ = deploy(shop, added), deploy(shop, original)
     async with shop.testing(unknown_for_s=HOUR) as system:
@@ -95,7 +95,7 @@ async def test_dead_letter_states_the_mismatch():
 
 
 @pytest.mark.parametrize("options", [{}, {"at_once": 1, "per": "user"}], ids=["unlimited", "limited"])
-async def test_malformed_arguments_do_not_wait(options):
+async def test_malformed_arguments_fail_without_waiting(options):
     shop = Service("shop")
     deploy(shop, original, **options)
     async with shop.testing(unknown_for_s=HOUR, skip_delays=False) as system:
@@ -120,7 +120,7 @@ async def test_exit_in_a_validator_fails_only_its_task():
             await (await system.submitter.submit_raw("mail", Raw(b'{"user":{}}'))).result(30)
 
 
-async def test_argument_error_inside_a_task_does_not_wait():
+async def test_argument_error_inside_task_fails_without_waiting():
     shop = Service("shop")
     mail = deploy(shop, original)
     parent = shop.task(name="parent")(lambda: mail.call("ann"))
@@ -139,7 +139,7 @@ async def test_flow_step_waits_for_a_worker_that_accepts_its_input():
         assert await handle.result(30) == 1
 
 
-async def test_scheduled_run_waits():
+async def test_scheduled_run_waits_for_compatible_worker():
     shop = Service("shop")
     mail, _ = deploy(shop, added), deploy(shop, original)
     async with shop.testing(unknown_for_s=HOUR, skip_delays=False) as system:
@@ -162,7 +162,7 @@ async def test_task_waits_if_the_child_process_imports_newer_code(tmp_path, monk
             await (await module.mail.submit(1)).result(60)
 
 
-async def test_task_queue_data_waits():
+async def test_task_queue_task_waits_for_compatible_worker():
     async with fog() as system, TaskQueue(system.url, "mails", unknown_for_s=3) as queue:
         queue.handler("mail", data_type=int)(lambda task: task.data)
         await queue.start()
@@ -191,7 +191,7 @@ async def test_event_waits_for_a_matching_handler():
 
 
 @pytest.mark.parametrize(("group", "waits"), [("mail", True), (None, False)])
-async def test_unmatched_event_waits_only_in_a_group(group, waits):
+async def test_incompatible_event_waits_only_if_subscriber_has_group(group, waits):
     async with fog() as system:
         bus, recorder = recorded_bus(system)
         async with bus:
@@ -204,7 +204,7 @@ async def test_unmatched_event_waits_only_in_a_group(group, waits):
     assert letter.error.endswith("Expected `int`, got `str`")
 
 
-async def test_backlog_of_unmatched_events_logs_one_warning():
+async def test_backlog_of_incompatible_events_logs_one_warning():
     async with fog(skip_delays=False) as system:
         bus, recorder = recorded_bus(system)
         async with bus:
@@ -232,7 +232,7 @@ async def test_call_is_resent_until_a_worker_accepts_it():
         assert [await remote.call(user, "de") for user in range(4)] == ["de"] * 4
 
 
-async def test_unmatched_call_raises_the_mismatch():
+async def test_incompatible_call_raises_mismatch_error():
     shop = Service("shop")
     async with shop.testing() as system, RPCServer(system.url, "shop.greet") as old:
         await start_old_greet(old)

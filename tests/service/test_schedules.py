@@ -138,7 +138,7 @@ async def test_missed_policy_applies_after_week_without_workers(options, hours):
         assert event.dropped == (await shop.status()).missed == totals(fog).runs_missed == 168 - len(hours)
 
 
-async def test_restart_spanning_due_time_misses_no_run():
+async def test_restart_across_due_time_does_not_miss_run():
     shop = Shop(missed="skip")
     async with shop.testing() as fog:
         fog.advance(1800 + 30)
@@ -202,7 +202,7 @@ async def test_run_interrupted_by_outage_is_not_presumed_lost():
         assert submitted(fog) == ["01:00"]
 
 
-async def test_draining_worker_claims_nothing_but_records_last_run():
+async def test_draining_worker_records_last_run_but_starts_no_new_runs():
     url, began = "memory://draining-scheduler", anyio.Event()
     service = Service("shop", url=url, store=url)
 
@@ -350,7 +350,7 @@ async def test_deploy_preserves_pause():
         assert ((await shop.status()).when, submitted(fog)) == ("15 * * * * UTC", [])
 
 
-async def test_deploy_spanning_due_time_loses_no_run():
+async def test_deploy_across_due_time_does_not_miss_run():
     async with Shop().testing() as fog:
         fog.advance(1800 + 120)
         await live(fog, 10, worker(fog, Shop("15 * * * *")))
@@ -364,7 +364,7 @@ async def test_rollback_restores_old_definition():
         assert submitted(fog) == ["01:00"]
 
 
-async def test_removed_schedule_stops_with_its_last_worker():
+async def test_removed_schedule_stops_when_last_old_worker_exits():
     shop = Shop(overlap="allow")
     async with shop.testing() as fog:
         new = worker(fog, None)

@@ -193,7 +193,7 @@ async def test_blocked_event_loop_is_reported_to_calling_thread():
             assert await (await shout.submit("fog")).result(timeout=10) == "FOG"
 
 
-async def test_service_does_not_take_tasks_of_another_service():
+async def test_service_does_not_consume_other_services_tasks():
     async with Service("other") as other:
         with raises(TaskDefinitionError, "shout", "shop"):
             await other.submit(shout, "fog")

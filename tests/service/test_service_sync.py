@@ -49,7 +49,7 @@ def test_non_json_type_is_rejected_at_definition():
         shop.task(name="listen")(listen)
 
 
-def test_connection_error_names_broker(monkeypatch: pytest.MonkeyPatch):
+def test_connection_error_identifies_broker(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("FOGACTORS_BUS__BOOT_WAIT_S", "0.2")
     away = Service("away", url="amqp://127.0.0.1:1", store="redis://127.0.0.1:1")
     with pytest.raises(BusUnavailable, match=r"127\.0\.0\.1:1: .*refused"):

@@ -49,7 +49,7 @@ async def test_late_read_does_not_close_the_breaker():
 
 
 @pytest.mark.parametrize("error", [StoreError(), WireError()])
-async def test_other_errors_count_as_replies(error: Exception):
+async def test_unrelated_errors_close_the_breaker(error: Exception):
     breaker = CircuitBreaker(60, 0, opens_on=StoreUnavailable)
     await breaker.try_call(fail, StoreUnavailable())
     await breaker.try_call(fail, error)

@@ -48,7 +48,7 @@ async def test_clock_follows_store(store, other):
     assert abs(store.clock.now() - datetime.now(UTC)) < timedelta(seconds=1)
 
 
-async def test_closed_client_is_unavailable_and_others_are_not(store, other):
+async def test_closing_client_does_not_affect_other_clients(store, other):
     await store.close()
     with pytest.raises(StoreUnavailable):
         await store.result("me-1")
@@ -88,7 +88,7 @@ async def test_first_result_is_kept(store, other):
     assert (await other.result("me-1")).worker == "first"
 
 
-async def test_repeated_record_is_not_a_duplicate(store):
+async def test_recording_same_result_twice_is_not_reported_as_duplicate(store):
     assert [await store.record(result()) for _ in range(3)] == ["recorded"] * 3
 
 

@@ -121,7 +121,7 @@ def start(name, copy=COPY):
     return replace(copy, start=name)
 
 
-async def test_each_start_of_a_copy_counts_until_it_is_released(store, other):
+async def test_each_start_is_counted_until_released(store, other):
     assert [await store.start_attempt(start(name), ttl_s=60) for name in ("n1:a", "n2:b", "n3:c")] == [1, 2, 3]
     await other.release_start(start("n2:b"))
     assert await other.start_attempt(start("n4:d"), ttl_s=60) == 3

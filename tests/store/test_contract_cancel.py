@@ -47,7 +47,7 @@ async def test_first_cancellation_is_kept(store, other):
     assert (await other.cancel(cancellation(worker="second"))).worker == "first"
 
 
-async def test_cancel_keeps_cancellation_that_worker_recorded(store):
+async def test_cancel_preserves_cancellation_recorded_by_worker(store):
     """The broker may deliver the task again after its result has expired."""
     await store.record(cancellation(worker="w1"))
     assert (await store.cancel(cancellation(worker="me"))).worker == "w1"
@@ -109,7 +109,7 @@ async def test_first_claim_holds_key(store, other):
     assert await other.claim("another", "you-1", ttl_s=60) == Claim("you-1", confirmed=False)
 
 
-async def test_confirmed_claim_is_confirmed_for_every_client(store, other):
+async def test_confirmed_claim_is_visible_to_all_clients(store, other):
     await store.claim("k", "me-1", ttl_s=60)
     for _ in range(2):
         await store.confirm("k", "me-1", ttl_s=60)
@@ -137,7 +137,7 @@ async def test_confirmation_resets_expiry_time(store, other, harness):
     assert await other.claim("k", "you-1", ttl_s=60) == Claim("me-1", confirmed=True)
 
 
-async def test_confirming_expired_claim_takes_free_key(store, other, harness):
+async def test_confirming_expired_claim_reacquires_free_key(store, other, harness):
     for key in ("free", "taken"):
         await store.claim(key, "me-1", ttl_s=1)
     await harness.advance(1.1)

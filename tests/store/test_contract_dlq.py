@@ -227,7 +227,7 @@ async def test_newer_generation_of_purged_dead_letter_is_new_entry(index):
     assert await all_of(index) == [again]
 
 
-async def test_update_applies_to_dead_letter_read_later(index):
+async def test_update_applies_to_dead_letter_indexed_later(index):
     await build(index, fate("purged", "a"), fate("replayed", "b"), letter("a", 2), letter("b", 3))
     assert await all_of(index) == [replayed(letter("b", 3))]
 
@@ -311,7 +311,7 @@ async def test_dead_letter_age_is_based_on_latest_revision(index):
     assert len(await all_of(index)) == 1
 
 
-async def test_purge_mark_is_swept_based_on_its_own_age(index):
+async def test_purge_marker_expires_based_on_its_own_age(index):
     await build(index, letter("a", 0), fate("purged", at=LATER))
     assert await index.sweep(LATER) == 0
     await build(index, letter("a", 2))

@@ -97,7 +97,7 @@ async def test_first_failure_or_cancellation_ends_flow(store, number):
     assert not await store.flows.add(HEAD, [step(4)], 60)
 
 
-async def test_failure_fills_error_slot_even_if_member_is_incomplete(store):
+async def test_failed_step_reports_error_for_unfinished_gather_member(store):
     await store.flows.add(HEAD, [step(1, error_slot="-1:0")], 60)
     await store.record(result(1, "failed"))
     inner = [step(3, slot="-2:0", error_slot="-1:1"), FlowNode(number=-2, slot="-1:1", members=1)]

@@ -14,7 +14,7 @@ def permit(ticket, *, key="k", at_once=1, interval_s=0.0, lease_s=60.0):
     return Permit(key, CHANNEL, ticket, f"holder of {ticket}", at_once, interval_s, lease_s)
 
 
-async def test_clients_share_permits_of_key(store, other):
+async def test_permits_for_key_are_shared_across_clients(store, other):
     assert await store.limits.acquire(permit("a", at_once=2)) is None
     assert await other.limits.acquire(permit("b", at_once=2)) is None
     wait = await store.limits.acquire(permit("c", at_once=2))
@@ -32,7 +32,7 @@ async def test_repeated_calls_acquire_and_release_one_permit(store):
     assert await store.limits.acquire(permit("d", at_once=2)) is not None
 
 
-async def test_free_permit_goes_to_first_ticket_with_notification(store, other):
+async def test_released_permit_goes_to_first_waiter_and_notifies_it(store, other):
     await store.limits.acquire(permit("a"))
     assert [(await store.limits.acquire(permit(ticket))).position for ticket in "cbdc"] == [0, 0, 2, 1]
     async with other.listen(CHANNEL) as notices:
@@ -43,7 +43,7 @@ async def test_free_permit_goes_to_first_ticket_with_notification(store, other):
     assert await store.limits.acquire(permit("b")) is None
 
 
-async def test_absent_ticket_is_skipped_but_keeps_its_position(store, harness):
+async def test_unresponsive_waiter_is_skipped_but_keeps_position(store, harness):
     for ticket in "abcd":
         await store.limits.acquire(permit(ticket))
     await store.limits.release(permit("a"), 0.0)
@@ -55,7 +55,7 @@ async def test_absent_ticket_is_skipped_but_keeps_its_position(store, harness):
     assert await store.limits.acquire(permit("d")) is None
 
 
-async def test_withdrawn_ticket_leaves_waiting_list(store):
+async def test_withdrawn_waiter_is_removed_from_waiting_list(store):
     for ticket in "abc":
         await store.limits.acquire(permit(ticket))
     await store.limits.release(permit("b"), 0.0)
@@ -78,7 +78,7 @@ async def test_renewal_extends_permit(store, harness):
     assert await store.limits.acquire(permit("b")) is not None
 
 
-async def test_renewal_restores_permit_that_store_has_lost(store):
+async def test_renewal_restores_permit_lost_by_store(store):
     assert await store.limits.renew(permit("a"))
     assert await store.limits.acquire(permit("b")) is not None
 

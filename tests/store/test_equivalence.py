@@ -209,7 +209,7 @@ def test_operations_match_redis_and_exercise_every_script(mirror):
     assert unexercised == []
 
 
-def test_every_operation_has_a_strategy(mirror):
+def test_every_operation_has_hypothesis_strategy(mirror):
     store = Store(mirror)
     parts = {"": store} | {f"{name}.": part for name, part in vars(store).items() if isinstance(part, Operations)}
     methods = {

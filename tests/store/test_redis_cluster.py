@@ -27,7 +27,7 @@ async def store(server: RedisServer) -> AsyncIterator[Store]:
         yield store
 
 
-async def test_cluster_keys_keep_names_of_old_scheduler(store: Store):
+async def test_cluster_key_names_match_old_scheduler(store: Store):
     redis = store.transport._client
     await store.acquire(CLUSTER_MASTER, ONE, 90)
     await store.join(CLUSTER_MEMBERS, ONE)

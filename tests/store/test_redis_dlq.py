@@ -99,7 +99,7 @@ async def test_unreadable_dead_letters_are_skipped_and_replaced(store: Store, ju
 
 
 @pytest.mark.parametrize("junk", ["", "x", "-1", "nan", "1e3"])
-async def test_invalid_position_counts_as_none(store: Store, junk: str):
+async def test_invalid_position_is_treated_as_missing(store: Store, junk: str):
     await store.dlq.apply(None, LETTERS, 2)
     await store.transport._client.set(KEYS[4], junk)
     assert await store.dlq.position() is None
@@ -108,7 +108,7 @@ async def test_invalid_position_counts_as_none(store: Store, junk: str):
     assert await ids(store) == ["a", "c"]
 
 
-async def test_foreign_values_among_cancellations_and_claims_are_ignored(store: Store):
+async def test_unrecognized_cancellation_and_claim_values_are_ignored(store: Store):
     await store.transport._client.lpush("fog:cancelled", "not ours")
     assert await store.cancelled() == {}
     assert await store.cancel(CANCELLED) == CANCELLED

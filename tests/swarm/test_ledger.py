@@ -91,7 +91,7 @@ def test_truncated_line_is_ignored(tmp_path: Path) -> None:
     assert read(tmp_path / "ledger") == [Entry("a-1", 1, "tasks.normal", 1.0, 2.0)]
 
 
-def test_silence_is_longest_gap_between_confirms() -> None:
+def test_silences_returns_longest_gap_between_confirms() -> None:
     entries = [entry(n, at) for n, at in enumerate((8.0, 10.1, 10.2, 14.7, 14.8, 19.9))]
     entries.append(entry(9, 10.0, "tasks.low_priority"))
     found = silences(entries, ["tasks.normal", "tasks.low_priority", "tasks.normal.heavy"], 10.0, 20.0)

@@ -122,7 +122,7 @@ def test_killed_node_recovers_without_losing_tasks(stack: Stack, time_of_five: i
 
 @pytest.mark.overload
 @pytest.mark.slow
-def test_another_node_takes_lease_of_killed_master(stack: Stack) -> None:
+def test_another_node_acquires_lease_when_master_is_killed(stack: Stack) -> None:
     master = stack.redis("get", MASTER)
     with scenario(stack, "the master killed", must={"another master, s": LEASE_S + 10, WHOLE: 45}) as it:
         it.strike()

@@ -248,7 +248,7 @@ async def test_status_finds_task_in_run_queue():
         await settled(system)
 
 
-async def test_task_held_by_no_worker_is_queued_or_unknown():
+async def test_task_not_on_any_worker_is_queued_or_unknown():
     async with alone() as it:
         assert await it.tracker.where("a-1", wait_s=0.01) == TaskStatus(task_id="a-1", state="queued or unknown")
 

@@ -95,7 +95,7 @@ def test_non_task_message_is_replayed_unchanged(origin, key):
     assert (replay.message.body, replay.message.content_type) == (b"\x00\xff", "text/xml")
 
 
-def test_replay_falls_back_to_origin_in_task():
+def test_replay_falls_back_to_origin_field_of_task():
     body = encode(msgspec.structs.replace(TASK, origin="tasks.low_priority"))
     assert replay_of(letter(body, origin=None)).key == "low_priority"
 

@@ -194,7 +194,7 @@ async def test_misuse_fails_task_permanently_with_one_line_error(body, text):
     assert (result.attempts, result.error.message.count("\n")) == (1, 0)
 
 
-async def test_retry_does_not_resubmit_task_submitted_by_step():
+async def test_retry_does_not_repeat_submit_step():
     shop, sent = Service("shop"), []
 
     @shop.task

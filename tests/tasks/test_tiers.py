@@ -52,7 +52,7 @@ def test_unknown_tier_error_lists_known_tiers():
         TIERS.get("huge")
 
 
-def test_tier_helps_smaller_tiers_largest_first():
+def test_tier_takes_work_from_smaller_tiers_largest_first():
     assert [tier.name for tier in TIERS.smaller_than("heavy")] == ["medium", "light"]
     assert TIERS.smaller_than("light") == ()
 

@@ -158,7 +158,7 @@ async def test_half_open_discards_server_data_and_eof():
             await client.receive()
 
 
-async def test_data_discarded_by_half_open_stays_lost():
+async def test_data_discarded_by_half_open_is_never_delivered():
     async with world() as (echo, proxy), await dial(proxy) as client:
         proxy.half_open()
         await client.send(b"lost")

@@ -133,7 +133,7 @@ async def test_confirmed_step_is_not_published_again(data):
     assert (taken.steps, taken.in_flight) == ((), 1)
 
 
-async def test_unconfirmed_step_is_published_as_a_repeat(data):
+async def test_unconfirmed_step_is_republished_as_repeat(data):
     sql(data, DELETE_CONFIRMS)
     async with upgraded(data) as store:
         taken = await store.flows.take(IDS["flow"], 10, 60)

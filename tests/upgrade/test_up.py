@@ -47,7 +47,7 @@ async def run_to_completion(ids: dict[str, str]) -> None:
 
 
 @pytest.mark.asyncio
-async def test_old_data_directory_runs_to_completion(tmp_path, monkeypatch):
+async def test_work_in_old_data_directory_completes_after_upgrade(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     restore(tmp_path / "data")
     await run_to_completion(IDS)

@@ -175,7 +175,7 @@ async def test_schedule_can_be_paused_triggered_and_resumed(operator):
     await operator.sees("/schedules", "-02-29 01:30:00")
 
 
-async def test_invalid_edit_is_rejected_and_keeps_typed_text(up, operator):
+async def test_invalid_edit_is_rejected_and_preserves_user_input(up, operator):
     (id_,) = await up.submit(shop.refund, "edit-1")
     await operator.sees(f"/letter?id={id_}", "edit-1")
     for args, version, error in (
@@ -282,13 +282,13 @@ def link(up, tmp_path_factory):
         fog.clean_up()
 
 
-async def test_printed_link_signs_in_despite_failed_logins_of_others(link):
+async def test_login_link_works_despite_other_users_failed_logins(link):
     async with Visitor(link.partition("/?")[0]) as visitor:
         assert 429 in [(await visitor.sign_in("", "wrong")).status_code for _ in range(11)]
         assert (await visitor.get(link)).url.raw_path == b"/"
 
 
-async def test_embedded_requests_cannot_attempt_a_login(link):
+async def test_subresource_requests_cannot_log_in(link):
     async with Visitor(link.partition("/?")[0]) as visitor:
         assert (await visitor.get(link, headers={"sec-fetch-dest": "image"})).url.path == "/login"
 
@@ -298,7 +298,7 @@ async def test_browser_stays_signed_in_to_two_consoles(link, operator):
     assert (await operator.get("/tasks")).url.path == "/tasks"
 
 
-async def test_flood_is_evicted_while_a_stream_continues(up, operator):
+async def test_connection_flood_does_not_interrupt_open_stream(up, operator):
     address = ("127.0.0.1", urlsplit(up.url).port)
     async with operator.stream("GET", "/", headers={"accept": "text/event-stream"}) as stream:
         with ExitStack() as stack:

@@ -92,7 +92,7 @@ async def test_old_totals_are_downsampled_and_keep_their_sum(index):
 
 
 @pytest.mark.asyncio
-async def test_tasks_leave_the_index_when_the_log_drops_them(index):
+async def test_tasks_are_removed_from_index_when_history_expires(index):
     await add(index, record("old"))
     await add(index, record("new"), first=POSITION + 1)
     assert (list(await states(index)), await index.attempts("old")) == (["new"], [])

@@ -96,7 +96,7 @@ def test_subscriber_can_create_event_queues_but_not_exchange():
     assert matched(may.read, names) == queues | {"events.topic"}
 
 
-def test_worker_can_create_task_queues_but_submitter_only_checks():
+def test_worker_can_create_task_queues_but_submitter_cannot():
     queues = ["work.research.tasks", "due.work.research.tasks", "work.", "xwork.a", "due.tasks.normal", "workxa"]
     worker, asker = permissions(user("task-worker"), TIERS), permissions(user("task-submitter"), TIERS)
     for kind in (worker.configure, worker.write, worker.read):
@@ -108,7 +108,7 @@ def test_worker_can_create_task_queues_but_submitter_only_checks():
     assert asker.may_inspect("work.research.tasks")
 
 
-def test_server_can_create_call_queues_but_caller_only_checks():
+def test_server_can_create_call_queues_but_caller_cannot():
     queues = ["rpc.math", "rpc.math.fast", "rpc.", "xrpc.math", "rpcxmath", "calls.topic"]
     server, caller = permissions(user("rpc-server"), TIERS), permissions(user("rpc-caller"), TIERS)
     assert matched(server.configure, queues) == {"rpc.math", "rpc.math.fast"}
@@ -209,5 +209,5 @@ def test_acl_file_lists_users_with_passwords_and_disables_default():
 
 
 @pytest.mark.parametrize("role", ACCESS_ROLES)
-def test_redis_rules_name_no_command_categories(role):
+def test_redis_rules_do_not_use_command_categories(role):
     assert "@" not in redis_rules(user(role))

@@ -57,7 +57,7 @@ def test_invalid_messagepack_raises_wire_error(body):
         decode(body, TaskMessage, MSGPACK)
 
 
-def test_messagepack_without_json_equivalent_error_names_field():
+def test_error_identifies_messagepack_field_without_json_equivalent():
     body = msgspec.msgpack.encode({"id": "a", "name": "n", "created": AT, "args": msgspec.msgpack.Ext(5, b"x")})
     with raises(WireError, "$.args"):
         decode(body, TaskMessage, MSGPACK)
@@ -78,7 +78,7 @@ def test_json_content_types_are_recognized(content_type):
 
 
 @pytest.mark.parametrize("content_type", ["text/plain", "application/x-python-serialize"])
-def test_unknown_content_types(content_type):
+def test_unknown_content_types_are_rejected(content_type):
     with raises(WireError, repr(content_type)):
         decode(TASK, TaskMessage, content_type)
     with raises(WireError, repr(content_type)):

@@ -579,7 +579,7 @@ def test_every_message_type_has_golden_bytes():
 
 
 @pytest.mark.parametrize("name", MESSAGES)
-def test_version_1_reads_later_version_with_unknown_fields(name):
+def test_version_1_decoder_ignores_unknown_fields_from_later_version(name):
     body = msgspec.json.decode(GOLDEN_JSON[name]) | {"added_later": {"deep": [1]}}
     if "schema" in body:
         body["schema"] = body["schema"].replace("/1", "/2")
@@ -590,7 +590,7 @@ def test_version_1_reads_later_version_with_unknown_fields(name):
 
 @pytest.mark.parametrize("name", MESSAGES)
 @pytest.mark.parametrize("content_type", [JSON, MSGPACK])
-def test_later_version_with_new_optional_field_reads_version_1(name, content_type):
+def test_later_decoder_with_new_optional_field_accepts_version_1(name, content_type):
     old = type(MESSAGES[name])
     later = msgspec.defstruct(old.__name__, [("added_later", int, 7)], bases=(old,), kw_only=True)
     message = decode(encode(MESSAGES[name], content_type), later, content_type)

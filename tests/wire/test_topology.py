@@ -141,7 +141,7 @@ def test_task_queue_families_reject_overflow_and_lose_nothing():
 
 
 @pytest.mark.parametrize("exchange", ["taskqueues.topic", "kitty.tasks"])
-def test_task_queue_has_three_queues_each_with_delay_queue(exchange):
+def test_task_queue_declares_three_queues_with_one_delay_queue_each(exchange):
     topology = work_topology("research.tasks", exchange)
     names = ["work.research.tasks.high", "work.research.tasks", "work.research.tasks.low"]
     assert {each.name for each in topology.queues} == {*names, *(f"due.{name}" for name in names)}
@@ -218,7 +218,7 @@ def test_only_task_queues_have_delay_queues():
     assert {due_queue(f"tasks.{key}") for key in KEYS} == {q.name for q in topology.queues if is_delay_queue(q.name)}
 
 
-def test_adding_topologies_deduplicates_equal_parts():
+def test_merging_topologies_removes_duplicates():
     mine = Topology(
         exchanges=(Exchange("events.topic", "topic"),),
         queues=(Queue("mine"),),

@@ -38,7 +38,7 @@ def test_frames_acknowledge_exactly_the_acked_tags(order, ends, data):
             assert broker.unsettled == in_hand
 
 
-def test_consecutive_acks_share_frame_and_isolated_acks_do_not():
+def test_only_consecutive_acks_are_batched_into_one_frame():
     acks = Acks()
     for tag in (2, 1, 3, 5):
         acks.add(tag)

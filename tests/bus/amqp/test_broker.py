@@ -156,7 +156,7 @@ async def test_confirmed_messages_survive_broker_kill(rabbit: RabbitMQ, n: Names
 
 
 @pytest.mark.slow
-async def test_confirmed_messages_survive_kill_of_older_broker(rabbit40: RabbitMQ, n: Names):
+async def test_confirmed_messages_survive_kill_on_older_rabbitmq(rabbit40: RabbitMQ, n: Names):
     await outlive(rabbit40, n)
 
 

@@ -150,7 +150,7 @@ async def test_connection_loss_notifies_all_waiters_once_and_immediately(rabbit:
         assert it.bus.stats.connections == 2
 
 
-async def test_connection_lost_under_load_is_reported_and_reopens(rabbit: RabbitMQ, n: Names):
+async def test_connection_loss_under_load_is_reported_and_recovered(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n) as it:
         confirmed, inbox = 0, Inbox()
 
@@ -270,7 +270,7 @@ async def test_host_that_never_confirms_triggers_only_one_failover(rabbit: Rabbi
 
 
 @pytest.mark.parametrize("answer", ["a confirm", "a return"])
-async def test_host_that_responds_to_first_message_is_kept(rabbit: RabbitMQ, n: Names, answer: str):
+async def test_no_failover_if_host_responds_to_first_message(rabbit: RabbitMQ, n: Names, answer: str):
     async with quiet(), TcpProxy.to("127.0.0.1", rabbit.port) as one, TcpProxy.to("127.0.0.1", rabbit.port) as two:
         url = through(one, rabbit.amqp_url).replace(f":{one.port}", f":{one.port},127.0.0.1:{two.port}")
         bus = AmqpBus(url)

@@ -104,7 +104,7 @@ async def test_at_most_once_dead_letters_are_forced_into_a_full_queue():
 
 
 @pytest.mark.asyncio
-async def test_only_cycles_without_rejection_are_dropped():
+async def test_dead_letter_cycle_drops_message_unless_it_was_rejected():
     policy = Policy(delivery_limit=0, dead_letter_exchange="x")
     async with client(queue(policy)) as (broker, bus):
         inbox = Inbox()
@@ -238,7 +238,7 @@ async def test_exiting_broker_context_closes_all_connections():
 
 
 @pytest.mark.asyncio
-async def test_flood_of_publishes_lets_other_tasks_run():
+async def test_publish_flood_does_not_starve_other_tasks():
     async with client(queue()) as (_, bus):
         turns = 0
 
@@ -289,7 +289,7 @@ async def test_depths_count_ready_unsettled_and_stalled_messages():
 
 
 @pytest.mark.asyncio
-async def test_queue_with_undeliverable_dead_letters_does_not_spin():
+async def test_undeliverable_dead_letters_do_not_cause_busy_loop():
     policy = Policy(
         message_ttl_ms=1, overflow="reject-publish", dead_letter_exchange="gone", dead_letter_strategy="at-least-once"
     )
@@ -325,7 +325,7 @@ async def test_delivery_history_omits_delay_queue():
 
 
 @pytest.mark.asyncio
-async def test_new_binding_applies_to_known_keys():
+async def test_new_binding_applies_to_previously_used_routing_keys():
     async with client(queue()) as (broker, bus):
         await bus.publish("x", "k", Message(b"1"))
         broker.declare(Topology(queues=(Queue("late"),), bindings=(Binding("x", "k", "late"),)))

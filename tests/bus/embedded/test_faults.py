@@ -126,7 +126,7 @@ def test_retried_dead_letter_reaches_each_target_once():
     virtually(main)
 
 
-def test_slow_stream_reader_continues_at_first_remaining_message():
+def test_slow_stream_reader_resumes_at_oldest_retained_message():
     async def main() -> None:
         async with client(queue(Policy(max_age_s=60), kind="stream")) as (_, bus):
             inbox = Inbox()

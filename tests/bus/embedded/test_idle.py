@@ -175,7 +175,7 @@ async def test_message_expiration_is_not_skipped():
         assert bodies(inbox.deliveries) == [b"short-lived"]
 
 
-async def test_clock_moved_ends_delays_that_are_due():
+async def test_clock_moved_releases_due_delayed_messages():
     clock = SkewedClock()
     async with MemoryBroker(clock=clock.monotonic).running() as broker:
         broker.declare(TOPOLOGY)
@@ -191,7 +191,7 @@ async def test_clock_moved_ends_delays_that_are_due():
         await eventually(lambda: broker.depths()["later"].ready == 1)
 
 
-async def test_each_kind_of_change_sets_the_event():
+async def test_broker_activity_sets_change_event():
     async with world() as it:
         inbox = Inbox()
 
@@ -209,7 +209,7 @@ async def test_each_kind_of_change_sets_the_event():
             assert stirred.is_set(), what
 
 
-async def test_broker_reads_streams_but_not_queues():
+async def test_read_accepts_streams_and_rejects_queues():
     async with world() as it:
         for body in (b"1", b"2"):
             await it.bus.publish("log", "", Message(body))

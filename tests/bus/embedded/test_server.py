@@ -138,7 +138,7 @@ async def test_client_errors_are_rejected_as_on_rabbitmq():
             await by_pika(port, missing, password="guessed")
 
 
-async def test_auto_delete_queue_and_exchange_vanish_with_last_consumer():
+async def test_auto_delete_queue_and_exchange_are_deleted_with_last_consumer():
     def work(channel: Any) -> None:
         queue = channel.queue_declare("", auto_delete=True).method.queue
         channel.exchange_declare("news", "fanout", auto_delete=True)
@@ -413,7 +413,7 @@ async def test_channel_can_be_closed_and_reopened_after_error(tmp_path):
         assert await by_pika(port, work) == "q"
 
 
-async def test_transaction_settles_only_messages_delivered_before_ack():
+async def test_transactional_multi_ack_excludes_later_deliveries():
     def work(channel: Any) -> bytes:
         channel.queue_declare("q", durable=True)
         for body in (b"one", b"two"):
@@ -457,7 +457,7 @@ def wrong_login(properties: bytes = b"") -> bytes:
         pytest.param(frame.marshal(commands.Connection.UpdateSecret("a", "b"), 0), 503, id="other method"),
     ],
 )
-async def test_first_frame_must_be_a_small_correct_login(sent, code):
+async def test_first_frame_must_be_valid_login_within_size_limit(sent, code):
     async with served() as port, await anyio.connect_tcp("127.0.0.1", port) as peer:
         await peer.send(PROTOCOL_HEADER)
         await peer.receive()
@@ -474,7 +474,7 @@ async def test_client_of_an_earlier_version_is_rejected():
         assert frame.unmarshal(await peer.receive())[2].reply_code == 540
 
 
-async def test_connection_gets_only_one_login_attempt():
+async def test_only_one_login_attempt_is_allowed_per_connection():
     async with served() as port, await anyio.connect_tcp("127.0.0.1", port) as peer:
         for sent in (PROTOCOL_HEADER, wrong_login()):
             await peer.send(sent)

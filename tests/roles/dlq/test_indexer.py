@@ -106,7 +106,7 @@ async def test_wiped_index_is_rebuilt_from_stream():
         assert not system.recorder.of(ActorExited)
 
 
-async def test_wiped_index_is_also_detected_at_next_dead_letter():
+async def test_wiped_index_is_detected_when_next_dead_letter_arrives():
     async with reaper(timings=timings(index_poll_s=60)) as system:
         await park(system, letter("a-1"), letter("a-2"))
         await indexed(system, 1)
@@ -126,7 +126,7 @@ async def test_indexing_resumes_at_index_position():
         assert list(await table(system)) == ["a-2"]
 
 
-async def test_indexer_resumes_from_position_of_faster_indexer():
+async def test_indexer_skips_ahead_to_faster_indexer_position():
     async with reaper(timings=timings(index_poll_s=60)) as system:
         await park(system, letter("a-1"))
         await indexed(system, 0)
@@ -233,7 +233,7 @@ async def test_dead_letters_are_purged_after_per_reason_retention():
         assert set(await table(system)) == {"kept"}  # The rebuilt index matches.
 
 
-async def test_dead_letters_older_than_stream_are_removed_from_index():
+async def test_dead_letters_expired_from_stream_are_removed_from_index():
     async with reaper(skip_delays=False, timings=timings(index_sweep_s=0.02)) as system:
         await park(system, letter("a-1", last=system.now()), letter("a-2", last=system.now() + timedelta(days=1)))
         await indexed(system, 1)

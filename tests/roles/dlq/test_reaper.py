@@ -448,7 +448,7 @@ async def test_result_rejected_by_store_and_broker_is_retried():
         assert (await system.submitter.handle("lost-1").outcome(5)).state == "failed"
 
 
-async def test_dead_letter_rejected_by_stream_has_one_result():
+async def test_result_is_recorded_once_if_stream_rejects_dead_letter():
     async with reaper_alone(timings=fast(retry_s=0.01)) as system:
         system.store.unavailable = True
         system.broker.faults.reject("dlq.parked", 5)

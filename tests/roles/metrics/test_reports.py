@@ -85,7 +85,7 @@ def test_overlapping_processes_during_update_cause_no_counter_jumps(kept, clock)
     assert kept.take(report(incarnation=old, seq=105)) == "accepted"
 
 
-def test_silent_process_expires_and_can_return(kept, clock):
+def test_stale_process_expires_and_reappears_on_next_report(kept, clock):
     kept.take(report())
     clock.now = 20.0
     kept.take(report(node="edge-2"))

@@ -30,7 +30,7 @@ async def until_known(here: Stage, *numbers: int) -> None:
             await anyio.sleep(0.02)
 
 
-async def test_new_cluster_gives_its_node_new_incarnation(tmp_path):
+async def test_creating_cluster_assigns_new_incarnation(tmp_path):
     async with stage(tmp_path, A, watch_interval_s=0.1) as here:
         here.says(A, A, A)
         late = 4_102_444_800_000  # This came from a host with a wrong clock. The new value must still be greater.
@@ -42,7 +42,7 @@ async def test_new_cluster_gives_its_node_new_incarnation(tmp_path):
         assert not here.recorder.of(StaleData)
 
 
-async def test_incarnation_becomes_latest_once_node_has_joined(tmp_path):
+async def test_incarnation_is_published_only_after_node_joins(tmp_path):
     async with stage(tmp_path, A, B, C, watch_interval_s=0.1) as here:
         here.registered = {"other", "third"}
         for peer in (B, C):
@@ -95,7 +95,7 @@ async def test_volume_from_earlier_incarnation_is_rejected_and_preserved(tmp_pat
             await recorder.wait_for(BrokerStarted)
 
 
-async def test_data_without_incarnation_gets_one_when_node_settles(tmp_path):
+async def test_missing_incarnation_is_assigned_when_node_settles(tmp_path):
     async with stage(tmp_path, A, watch_interval_s=0.1) as here:
         here.data.mkdir(parents=True)
         (here.data / "kept").touch()

@@ -208,7 +208,7 @@ async def test_waiting_blank_node_announces_that_it_is_blank(tmp_path):
         assert await here.sentinel.store.holder(blank_lease(A)) == A
 
 
-async def test_no_branch_of_the_sentinel_escalates(tmp_path):
+async def test_sentinel_child_failures_never_escalate(tmp_path):
     settings = Settings(cluster=ClusterConfig(nodes=("a",), node="a", data_dir=str(tmp_path)))
     async with connect(settings, "roles") as clients:
         tree = node_sentinel.tree(role_context(clients))

@@ -35,7 +35,7 @@ async def test_booting_node_without_peers_reports_lost_quorum(tmp_path):
             await recorder.wait_for(ClusterChanged, condition="quorum_lost", active=False, timeout=20)
 
 
-async def test_condition_with_changed_detail_is_last_reported_as_active(tmp_path):
+async def test_condition_stays_active_when_its_detail_changes(tmp_path):
     async with stage(tmp_path, A, B, C, watch_interval_s=0.1) as here:
         here.data.mkdir(parents=True)
         (here.data / "kept").touch()

@@ -110,7 +110,7 @@ async def test_full_store_rejects_writes_that_need_memory(keyspace, store, name)
 
 
 @pytest.mark.parametrize("name", THE_REST)
-async def test_full_store_serves_all_other_methods(keyspace, store, name):
+async def test_full_store_allows_operations_that_need_no_memory(keyspace, store, name):
     assert await store.acquire("master", "n1", 30.0) == LEASE
     keyspace.full = True
     await THE_REST[name](store)
@@ -149,13 +149,13 @@ async def test_expire_now_affects_only_the_selected_entries(keyspace, store):
     assert await store.result("me-1") == RESULT
 
 
-async def test_former_name_of_the_unavailable_switch_works(keyspace, store):
+async def test_deprecated_alias_for_unavailable_flag_works(keyspace, store):
     setattr(keyspace, "away", True)  # noqa: B010
     with pytest.raises(StoreUnavailable):
         await store.result("me-1")
 
 
-async def test_assigning_an_unknown_switch_raises(keyspace):
+async def test_setting_unknown_fault_flag_raises(keyspace):
     with pytest.raises(AttributeError):
         keyspace.unreachable = True
 
@@ -196,7 +196,7 @@ async def test_expired_results_are_freed():
     assert len(keyspace.database.values) == 10
 
 
-async def test_every_call_lets_other_tasks_run(store):
+async def test_every_call_yields_to_event_loop(store):
     """A loop that polls the store must not block the task that it waits for."""
     seen: list[object] = []
 

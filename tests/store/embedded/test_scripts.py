@@ -37,7 +37,7 @@ async def test_new_operation_needs_only_script_and_method(store):
     assert [await latest.push(value) for value in "abc"] == [[b"a"], [b"a", b"b"], [b"b", b"c"]]
 
 
-async def test_every_data_command_of_the_acls_is_implemented():
+async def test_every_data_command_in_acls_is_implemented():
     selectors = [selector for grant in GRANTS.values() for selector in grant.redis if "~" in selector]
     allowed = {word[1:] for selector in selectors for word in selector.split() if word[0] == "+" and "|" not in word}
     assert allowed - {name.decode().lower() for name in COMMANDS} == {
@@ -68,7 +68,7 @@ async def test_every_data_command_of_the_acls_is_implemented():
         ("XADD k 1-1 f a; XADD k 2-5 f b; XADD k * f c; XTRIM k MAXLEN 2; XRANGE k - 2", [[b"2-5", [b"f", b"b"]]]),
     ],
 )
-async def test_commands_reply_as_on_redis(store, commands, reply):
+async def test_command_replies_match_redis(store, commands, reply):
     *setup, last = (f"redis.call{tuple(command.split())}" for command in commands.split(";"))
     assert await store.transport.run("test", LuaScript(f"{' '.join(setup)} return {last}"), [], []) == reply
 

@@ -61,7 +61,7 @@ async def test_invalid_input_closes_the_connection(prefix):
 
 
 @pytest.mark.parametrize("command", [("EVAL", "return 1", 0), ("SCRIPT", "LOAD", "return 1"), ("EVALSHA", "0" * 40, 0)])
-async def test_foreign_scripts_are_rejected(command):
+async def test_unknown_scripts_are_rejected(command):
     async with serving() as (_, port), client(port) as store:
         with pytest.raises(StoreRejected):
             await store.transport.command("test", *command)

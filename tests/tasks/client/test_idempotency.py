@@ -211,7 +211,7 @@ async def test_nothing_is_published_during_store_outage(condition):
         assert [task.idempotency_key for task in await shops.published()] == [None]
 
 
-async def test_next_submit_publishes_rejected_task_with_same_id():
+async def test_rejected_task_is_published_with_same_id_on_resubmit():
     async with Shops() as shops:
         shop = await shops.shop()
         shops.broker.faults.reject("tasks.normal")

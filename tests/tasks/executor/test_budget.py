@@ -164,7 +164,7 @@ def test_budget_is_fully_available_after_all_releases() -> None:
     assert executors.budget.free_mb == 512
 
 
-def test_every_request_fits_without_budget() -> None:
+def test_every_request_is_granted_without_budget() -> None:
     budget = MemoryBudget()
     claimant = budget.claimant(lambda: pytest.fail("woken"))
     assert all(claimant.take(1e9) for _ in range(10))
@@ -207,7 +207,7 @@ def test_wake_callback_can_reserve_memory() -> None:
     assert budget.free_mb == 0
 
 
-def test_claimant_closed_during_wakeup_is_not_woken() -> None:
+def test_waiter_closed_during_wakeup_is_not_woken() -> None:
     budget = MemoryBudget(100)
     holder = budget.claimant(lambda: None)
     assert holder.take(100)

@@ -53,7 +53,7 @@ async def test_drain_finishes_running_tasks_and_requeues_others():
         assert [found[handle.id].hops for handle in handles[2:]] == [1, 1, 1, 0, 0, 0]
 
 
-async def test_stop_just_after_delivery_counts_no_attempts():
+async def test_stop_just_after_delivery_does_not_count_as_attempt():
     async with fog() as system:
         for _ in range(2):
             await anyio.lowlevel.checkpoint()
@@ -84,7 +84,7 @@ async def test_drain_does_not_wait_for_idle_threads():
             await system.stop()
 
 
-async def test_failure_caused_by_drain_counts_no_attempt():
+async def test_failure_caused_by_drain_does_not_count_as_attempt():
     async with fog(drain_s=0.05) as system:
         handle = await system.submit(tasks.stubborn, "a")
         await eventually(lambda: tasks.runs["a"] == 1, "it runs")

@@ -131,7 +131,7 @@ async def test_hanging_task_stops_at_time_limit(task):
         assert system.dead_letters[0].reason == "time_limit"
 
 
-async def test_timed_out_thread_keeps_share_until_it_exits():
+async def test_timed_out_thread_holds_capacity_until_it_exits():
     async with fog() as system:
         with raises(TaskFailed, "thread", type="TimeLimitExceeded"):
             await (await system.submit(tasks.hang_thread, "t")).result(5)
@@ -143,7 +143,7 @@ async def test_timed_out_thread_keeps_share_until_it_exits():
         await system.wait_idle()
 
 
-async def test_unstarted_thread_releases_its_share():
+async def test_unstarted_thread_releases_its_capacity():
     async with fog() as system:
         with raises(TaskFailed, type="TimeLimitExceeded"):
             await (await system.submit(tasks.hang_thread.options(time_limit=1e-9), "t")).result(5)
@@ -158,7 +158,7 @@ async def test_call_abandoned_before_start_never_runs():
     assert tasks.runs["late"] == 0
 
 
-async def test_process_killing_task_fails_permanently_after_four_deliveries():
+async def test_task_that_kills_its_process_fails_after_four_deliveries():
     async with fog() as system:
         handle = await system.submit(tasks.die)
         with pytest.raises(WorkerLost):
@@ -186,7 +186,7 @@ async def test_task_is_requeued_when_no_process_can_start(monkeypatch, tmp_path)
 # -- retries
 
 
-async def test_early_task_is_delayed_again_without_using_attempt():
+async def test_early_task_is_delayed_again_without_counting_attempt():
     async with fog(skip_delays=False) as system:
         not_before = system.now() + timedelta(seconds=20)
         early = message(tasks.note, args=b'{"name": "x"}', not_before=not_before)

@@ -58,7 +58,7 @@ async def test_helper_takes_tasks_that_light_executor_cannot_start():
             await handle.result(5)
 
 
-async def test_executor_busy_with_own_tier_does_not_help():
+async def test_busy_executor_does_not_take_tasks_from_other_tiers():
     async with fog(serve=("heavy",), help_after_s=0.1) as system:
         for name in "abc":  # Two tasks fill the executor, and the third waits.
             await system.submit(tasks.hold.options(tier="heavy"), name, "all")
@@ -188,7 +188,7 @@ async def settle(intake, subscription):
         await intake.close_channel(subscription)
 
 
-async def test_own_queues_use_prefetch_and_higher_consumer_priority(intake, bus):
+async def test_own_tier_queues_use_prefetch_and_higher_consumer_priority(intake, bus):
     for source in intake.own:
         await intake.open(source)
     await intake.open_helping()

@@ -130,7 +130,7 @@ async def test_rate_limit_spaces_starts_in_virtual_time(rate, interval_s):
     assert min(b - a for a, b in pairwise(starts)) > interval_s - 5
 
 
-async def test_waiting_uses_no_attempt_and_failure_releases_permit():
+async def test_waiting_is_not_an_attempt_and_failure_releases_permit():
     shop = Shop(at_once=1, retry=1)
     async with shop.testing(limit_lease_s=3600) as fog:
         fog.fail_next(shop.work, OSError)
@@ -220,7 +220,7 @@ async def test_limited_poison_task_is_isolated_and_fails_permanently():
         assert len(fog.recorder.of(TaskIsolated)) == 2
 
 
-async def test_duplicate_waiting_copies_run_once_and_count_no_crash():
+async def test_duplicate_waiting_task_runs_once_without_counting_as_crash():
     shop = Shop(at_once=1, rate="1/h")
     async with shop.testing() as fog:
         await shop.finish(await shop.submit(1))

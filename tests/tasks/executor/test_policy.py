@@ -50,11 +50,11 @@ def test_sources_sort_by_ownership_then_priority_then_largest_tier():
         ((), None),
     ],
 )
-def test_own_and_high_priority_tasks_start_first(waiting, first):
+def test_own_tier_and_high_priority_tasks_start_first(waiting, first):
     assert starts(dict.fromkeys(waiting, SMALL), 1) == [first]
 
 
-def test_low_priority_gets_one_start_in_ten_under_high_load():
+def test_low_priority_gets_every_tenth_slot_under_high_load():
     assert starts({HIGH: SMALL, LOW: SMALL}, 30) == ([HIGH] * 9 + [LOW]) * 3
 
 
@@ -73,22 +73,22 @@ def test_large_task_blocks_others_after_being_overtaken_repeatedly():
     assert choose(ALL, heads, ORDER, turn, 10)[0] == HIGH
 
 
-def test_guaranteed_turn_does_not_overtake_blocked_task():
+def test_fairness_guarantee_does_not_bypass_blocked_task():
     turn = FairnessState({LOW: 50}, {HIGH: PASSES})
     assert choose(Amount(0.5, 512), {HIGH: ALL, LOW: SMALL}, ORDER, turn, 10)[0] is None
 
 
-def test_helped_tasks_overtake_large_own_task_limited_times():
+def test_other_tier_tasks_overtake_large_task_only_up_to_limit():
     light = Source("light", "low")
     assert starts_of(light, {NORMAL: ALL, light: SMALL}, Amount(0.5, 512), 40) == PASSES
 
 
-def test_own_tasks_do_not_wait_for_helped_ones():
+def test_own_tier_tasks_do_not_wait_for_other_tier_tasks():
     turn = FairnessState(passed={Source("light", "high"): PASSES})
     assert choose(SMALL, {LOW: SMALL, Source("light", "high"): ALL}, ORDER, turn, 10)[0] == LOW
 
 
-def test_own_tasks_do_not_count_as_overtaking_helped_task():
+def test_own_tier_tasks_do_not_count_as_overtaking_other_tiers():
     big, small = Source("light", "high"), Source("light", "low")
     turn = FairnessState()
     for _ in range(PASSES * 2):
@@ -124,7 +124,7 @@ def test_chosen_task_is_queued_fits_and_prefers_own_tier(situations, every):
 
 
 @given(situations, st.integers(2, 12))
-def test_fitting_task_starts_unless_another_is_starving(situations, every):
+def test_task_that_fits_starts_unless_another_is_starving(situations, every):
     turn = FairnessState()
     for free, heads in situations:
         source, after = choose(free, heads, ORDER, turn, every)
@@ -134,7 +134,7 @@ def test_fitting_task_starts_unless_another_is_starving(situations, every):
 
 
 @given(st.sets(st.sampled_from(OWN), min_size=1), st.integers(2, 12), st.data())
-def test_every_waiting_source_starts_within_its_guarantee(waiting, every, data):
+def test_every_waiting_queue_is_served_within_fairness_bound(waiting, every, data):
     """Sources of the same kind that have waited longer go first, so each other source can add one start to the wait."""
     helped = data.draw(st.booleans())
     heads = dict.fromkeys(([Source("light", source.priority) for source in waiting] if helped else waiting), SMALL)
@@ -146,7 +146,7 @@ def test_every_waiting_source_starts_within_its_guarantee(waiting, every, data):
 
 
 @given(st.lists(st.tuples(st.sets(st.sampled_from(OWN)), st.booleans()), max_size=80), st.integers(2, 12))
-def test_oversized_task_is_overtaken_limited_times(moments, every):
+def test_oversized_task_is_overtaken_only_up_to_limit(moments, every):
     """One task is temporarily too large to start while other tasks start and finish."""
     turn, passed = FairnessState(), 0
     for others, small_helps in moments:

@@ -59,7 +59,7 @@ def test_free_and_used_shares_sum_to_tier_capacity(script):
     assert queue.free == size
 
 
-def test_releasing_share_twice_counts_once():
+def test_releasing_capacity_twice_counts_once():
     queue = RunQueue(TIERS, "heavy", 10)
     for _ in range(2):
         queue.put(task())
@@ -70,7 +70,7 @@ def test_releasing_share_twice_counts_once():
     assert queue.free == TIERS.get("heavy").size - second.amount
 
 
-def test_task_that_finishes_while_resuming_gets_no_share():
+def test_task_that_finishes_while_resuming_reserves_no_capacity():
     queue, told = RunQueue(TIERS, "heavy", 10), []
     queue.put(task(amount=TIERS.get("heavy").size))
     parent = queue.start()
@@ -100,7 +100,7 @@ def test_rounding_errors_do_not_change_capacity():
     assert queue.free == TIERS.get("heavy").size
 
 
-def test_no_capacity_while_own_task_waits_or_nothing_fits():
+def test_no_spare_capacity_if_own_tier_task_waits_or_nothing_fits():
     queue = RunQueue(TIERS, "heavy", 10)
     assert queue.has_capacity
     queue.put(task(amount=TIERS.get("heavy").size))
@@ -168,7 +168,7 @@ def test_removed_task_does_not_block_memory_budget():
     assert light.start() is not None
 
 
-def test_expected_delivery_defers_lower_priority_only_temporarily():
+def test_low_priority_is_briefly_deferred_for_expected_delivery():
     high, normal, low = SOURCES[:3]
     queue, awaited = RunQueue(TIERS, "heavy", 3), {normal: 0.5}
     queue.expected_s = lambda source: awaited.get(source, 0.0)

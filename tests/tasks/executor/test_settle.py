@@ -65,7 +65,7 @@ async def test_hanging_store_counts_as_unavailable():
         assert handle.id
 
 
-async def test_hanging_store_delays_few_tasks():
+async def test_hanging_store_delays_only_a_few_tasks():
     hanging = []
 
     def hang(store):

@@ -165,7 +165,7 @@ async def test_history_links_submitter_flow_and_steps():
     assert found >= {(handle, "succeeded", "a-1"), (f"{handle}.2", "queued", handle)}
 
 
-async def test_history_stores_result_only_under_name_used_for_redaction():
+async def test_history_stores_flow_result_only_under_step_name():
     async with shop.testing(roles=("tier-executor",), history=True) as fog:
         await run(chain(times.call(1), text))
     assert [each.name for each in await records(fog.store) if each.value == b'"xx"'] == [text.name]
@@ -228,7 +228,7 @@ async def test_oversized_value_fails_dependent_step():
             await run(chain(text.call(100_000), note))
 
 
-async def test_step_too_large_for_worker_bus_fails_flow():
+async def test_step_exceeding_worker_message_limit_fails_flow():
     async with shop.testing(max_body=5000):
         with raises(TaskFailed, type="MessageTooLarge"):
             await run(chain(times.call(1), note.call("x" * 6000)))
