@@ -1,5 +1,5 @@
-# Alerts for Prometheus, from the series of metrics-sink (docs/metrics.md) and of RabbitMQ's own exporter.
-# Load it with `rule_files` in prometheus.yml. tests/prometheus/alerts.yml shows when each alert fires.
+# Prometheus alerts, based on the metrics from metrics-sink (see docs/metrics.md) and RabbitMQ's built-in exporter.
+# Load this file with `rule_files` in prometheus.yml. tests/prometheus/alerts.yml shows when each alert fires.
 
 groups:
   - name: fogactors-tasks
@@ -9,10 +9,10 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $value | printf "%.0f" }} messages wait in the queue {{ $labels.queue }}.'
+          summary: 'Queue {{ $labels.queue }} has a backlog of {{ $value | printf "%.0f" }} messages.'
           description: >-
-            By default a queue refuses tasks and calls from 10,000 on, and a queue of events drops its oldest from 100,000 on.
-            `fogactors queues` says how long it takes the workers. Start more of them.
+            Start more workers. By default, task and call queues reject new messages at 10,000, and event queues drop
+            their oldest messages at 100,000. `fogactors queues` estimates how long the backlog will take to clear.
 
       - alert: FogactorsNoConsumer
         expr: >-
@@ -21,22 +21,22 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: '{{ $value | printf "%.0f" }} messages wait in the queue {{ $labels.queue }}, and nobody reads it.'
+          summary: 'Queue {{ $labels.queue }} has {{ $value | printf "%.0f" }} messages but no consumer.'
           description: >-
-            Its workers do not run, or they are paused. `fogactors status` names the command that starts them; after a pause run
-            `fogactors resume`.
+            The queue's workers are stopped or paused. `fogactors status` shows the command that starts them. If they
+            are paused, run `fogactors resume`.
 
       - alert: FogactorsDeadLetters
-        # The second part is for processes that have just started: increase() does not count the first value of a series.
+        # The second clause covers newly started processes, because increase() ignores the first value of a series.
         expr: >-
           sum by (reason) (increase(fogactors_dead_letters_total[10m])) > 0
           or sum by (reason) (fogactors_dead_letters_total unless fogactors_dead_letters_total offset 10m) > 0
         labels: {severity: warning}
         annotations:
-          summary: 'Tasks or messages were given up on: {{ $labels.reason }}.'
+          summary: 'Tasks or messages failed permanently (reason: {{ $labels.reason }}).'
           description: >-
-            `fogactors dlq list --newer-than 15m` lists them, and `fogactors dlq show ID` says why. Repair the cause, then run
-            `fogactors dlq replay ID`.
+            List them with `fogactors dlq list --newer-than 15m`, and inspect one with `fogactors dlq show ID`. Fix the
+            cause, then run `fogactors dlq replay ID`.
 
       - alert: FogactorsReaperMissing
         expr: >-
@@ -45,10 +45,10 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: 'Nobody empties the queue {{ $labels.queue }}.'
+          summary: 'No reaper is processing the queue {{ $labels.queue }}.'
           description: >-
-            Dead letters and late results wait there until a reaper stores them. `fogactors ping` shows whether one runs; start it
-            with `fogactors run dlq-reaper`.
+            Dead letters and pending results stay queued until a reaper stores them. Run `fogactors ping` to check
+            whether a reaper is running, and start one with `fogactors run dlq-reaper`.
 
   - name: fogactors-processes
     rules:
@@ -57,13 +57,14 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: No process reports to Prometheus.
+          summary: No fogactors process is reporting metrics.
           description: >-
-            Most brokers are down, or metrics-sink is. `fogactors ping` shows whether the broker answers.
+            Either metrics-sink or a majority of the brokers is down. Run `fogactors ping` to check whether the broker
+            responds.
 
       - alert: FogactorsHeartbeatMissing
-        # A process that is stopped in order says so in its last report. The last part keeps this alert silent while nobody
-        # reports, which is FogactorsNoReports.
+        # A process that shuts down normally marks its last report. The last clause suppresses this alert while no
+        # process is reporting, because FogactorsNoReports covers that case.
         expr: >-
           group by (node, role) (last_over_time(fogactors_process_stopped[1h]) == 0)
           unless group by (node, role) (fogactors_process_stopped)
@@ -71,10 +72,11 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: '{{ $labels.role }} on {{ $labels.node }} is silent and was not stopped.'
+          summary: '{{ $labels.role }} on {{ $labels.node }} stopped reporting without shutting down.'
           description: >-
-            The process crashed or hangs, or its machine or network is down. Others take over its tasks. `fogactors nodes` lists
-            the processes that live; start it again. This alert ends an hour after the last report.
+            The process has crashed or hung, or its machine or network is down. Other workers take over its tasks. Run
+            `fogactors nodes` to list the live processes, and restart the missing one. This alert resolves an hour after
+            the last report.
 
       - alert: FogactorsStoreUnavailable
         expr: max by (node) (fogactors_store_unavailable) > 0
@@ -83,37 +85,37 @@ groups:
         annotations:
           summary: '{{ $labels.node }} cannot reach Redis.'
           description: >-
-            Tasks run, but their results wait in the queue results.pending. `fogactors nodes` on this machine prints
-            the error. Start Redis, or repair the network.
+            Tasks are still running, but their results are accumulating in the results.pending queue. Run
+            `fogactors nodes` on this machine to see the error, then start Redis or fix the network.
 
       - alert: FogactorsLoopBlocked
         expr: sum by (node, role) (increase(fogactors_loop_blocks_total[15m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: 'The event loop of {{ $labels.role }} on {{ $labels.node }} was blocked for half a minute or longer.'
+          summary: 'The event loop of {{ $labels.role }} on {{ $labels.node }} was blocked for at least 30 seconds.'
           description: >-
-            A task or handler computes or waits without `await`. The log event LoopBlocked of this process names it, with file and
-            line. Run such a task in a thread or process.
+            A task or handler ran blocking code without `await`. The process's LoopBlocked log event gives its name,
+            file and line. Run such tasks in a thread or a separate process.
 
       - alert: FogactorsClockSkew
         expr: abs(fogactors_node_clock_skew_seconds) > 5
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: 'The clock of {{ $labels.node }} is wrong by {{ $value | humanizeDuration }}.'
+          summary: 'The clock on {{ $labels.node }} is off by {{ $value | humanizeDuration }}.'
           description: >-
-            fogactors works all the same, but certificates and the times in other logs may not. Set the clock by NTP:
-            `timedatectl set-ntp true`.
+            fogactors tolerates clock skew, but certificate validation and timestamps in other logs may be affected.
+            Enable NTP with `timedatectl set-ntp true`.
 
       - alert: FogactorsNodeMemory
         expr: fogactors_node_memory_used_bytes / fogactors_node_memory_bytes > 0.9
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $value | humanizePercentage }} of the memory of {{ $labels.node }} is in use.'
+          summary: '{{ $labels.node }} is using {{ $value | humanizePercentage }} of its memory.'
           description: >-
-            From 100 % on the kernel kills processes. `fogactors nodes` shows what the tasks of its tiers take. Give them less with
-            `[node] memory_mb`.
+            The kernel kills processes when memory runs out. `fogactors nodes` shows how much memory each tier's tasks
+            use. Set `[node] memory_mb` to limit it.
 
   - name: fogactors-broker
     rules:
@@ -121,10 +123,10 @@ groups:
         expr: rabbitmq_alarms_memory_used_watermark + rabbitmq_alarms_free_disk_space_watermark > 0
         labels: {severity: critical}
         annotations:
-          summary: 'RabbitMQ takes no messages, because {{ $labels.instance }} is short of memory or disk.'
+          summary: 'RabbitMQ is blocking publishers because {{ $labels.instance }} is low on memory or disk space.'
           description: >-
-            Workers go on, and nobody can submit. `rabbitmqctl status` on this node says what it is short of. Free disk space, or
-            start workers that empty the queues.
+            Workers keep running, but no tasks can be submitted. Run `rabbitmqctl status` on this node to see which
+            alarm is active. Free disk space, or start more workers to empty the queues.
 
       - alert: FogactorsBrokerMemory
         expr: rabbitmq_process_resident_memory_bytes / rabbitmq_resident_memory_limit_bytes > 0.8
@@ -133,25 +135,28 @@ groups:
         annotations:
           summary: 'RabbitMQ on {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory limit.'
           description: >-
-            At 100 % nobody can publish. `rabbitmq-diagnostics memory_breakdown` on this node says what takes it.
+            RabbitMQ blocks publishers at 100%. Run `rabbitmq-diagnostics memory_breakdown` on this node to see what is
+            using the memory.
 
       - alert: FogactorsBrokerDisk
         expr: rabbitmq_disk_space_available_bytes < 2.5 * rabbitmq_disk_space_available_limit_bytes
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: 'RabbitMQ on {{ $labels.instance }} has only {{ $value | humanize1024 }}B of disk left.'
+          summary: 'RabbitMQ on {{ $labels.instance }} has only {{ $value | humanize1024 }}B of free disk space.'
           description: >-
-            At `disk_free_limit` nobody can publish. Free space on this machine: `df -h`, `docker system df`.
+            RabbitMQ blocks publishers when free space falls below `disk_free_limit`. Check disk usage on this machine
+            with `df -h` and `docker system df`, and free some space.
 
       - alert: FogactorsQuorumCritical
         expr: max by (condition) (fogactors_cluster_conditions{condition=~"quorum_critical|quorum_lost"}) > 0
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: When one more broker stops, queues stop as well.
+          summary: Queues have lost their quorum, or will lose it if one more broker stops.
           description: >-
-            Stop no broker now. `rabbitmqctl cluster_status` on a broker names the one that is down. Start it again.
+            Do not stop any brokers. Run `rabbitmqctl cluster_status` on a running broker to find the node that is down,
+            and restart that node.
 
       - alert: FogactorsBrokerNodeDown
         expr: >-
@@ -160,6 +165,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A node of the RabbitMQ cluster is down, or cannot be reached by another.
+          summary: A RabbitMQ node is down or unreachable from another node.
           description: >-
-            `rabbitmqctl cluster_status` on a broker names it. Start it again, or repair the network. The cluster heals by itself.
+            Run `rabbitmqctl cluster_status` on a running broker to identify the node. Restart it or fix the network,
+            and the cluster recovers automatically.
