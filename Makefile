@@ -1,27 +1,28 @@
-# Needs Python >= 3.11, git and make. All paths are relative and quoted, so the tree may lie below a path with spaces.
-# Tools are run as modules of .venv/bin/python: the first line of a console script cannot hold such a path.
+# Requires Python >= 3.11, git and make. All paths are relative and quoted, so the repository's path may contain spaces.
+# Tools run through .venv/bin/python, because the shebang line of a console script does not support such paths.
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
 .PHONY: help venv demo shop kitt failover screenshots fmt bench bench-parts bench-check services services-stop images clean
-.PHONY: check servers test test-system test-python test-full
+.PHONY: check docs servers test test-system test-python test-full
 .PHONY: secrets certs label doctor up update status rabbitmq redis scale logs backup restore down
 
-# The first that runs and is new enough: a version manager's shim may exist and still fail.
+# Use the first interpreter that runs and is recent enough. A version manager's shim can exist but fail to run.
 PYTHON ?= $(shell for python in python3.14 python3.13 python3.12 python3.11 python3; do \
 	"$$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1 && echo "$$python" && break; done)
 
 ARGS ?=
 PY := .venv/bin/python
-# Otherwise each of the hundreds of processes that the tests start would compile all that it imports.
+# Enable bytecode caching. Without it, each of the hundreds of test processes would recompile its imports.
 export PYTHONDONTWRITEBYTECODE :=
 PIP := $(PY) -m pip --disable-pip-version-check --quiet --quiet
 
-# The stamps carry a checksum of the directory: an environment that was moved or copied points to the old place.
+# Stamp names include a checksum of this directory's path, because a moved or copied environment must be reinstalled.
 HERE := $(shell pwd | cksum | cut -d ' ' -f 1)
 RUNTIME := .venv/.installed-runtime-$(HERE)
 DEV := .venv/.installed-dev-$(HERE)
+DOCS := .venv/.installed-docs-$(HERE)
 THEIRS := .venv-bench/.installed-$(HERE)
 
 # Tests spend much of their time waiting, so there are more workers than cores on a small machine. Each worker takes one
@@ -41,16 +42,16 @@ VERSION ?= $(NEWEST_PYTHON)
 
 SCENARIOS := $(PY) -m pytest tests/swarm/test_scenarios.py
 
-help: ## Print the targets
+help: ## List the available targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s  %s\n", $$1, $$2 }' Makefile
 
-demo: $(RUNTIME) ## Run the main job on real files, e.g. make demo ARGS="~/src --out results.jsonl"
+demo: $(RUNTIME) ## Run the demo job on real files, e.g. make demo ARGS="~/src --out results.jsonl"
 	@$(PY) -m fogactors demo $(ARGS)
 
-shop: $(RUNTIME) ## Run the program of examples/shop, with a broker inside or on a RabbitMQ
+shop: $(RUNTIME) ## Run the example in examples/shop, on the embedded broker or on RabbitMQ
 	@cd examples/shop && ../../$(PY) shop.py
 
-kitt: $(RUNTIME) ## Run the services of examples/kitt, with a broker inside or on a RabbitMQ
+kitt: $(RUNTIME) ## Run the example in examples/kitt, on the embedded broker or on RabbitMQ
 	@$(PY) -m examples.kitt
 
 check: $(DEV) ## Check formatting, lint, import rules and types
@@ -63,7 +64,13 @@ check: $(DEV) ## Check formatting, lint, import rules and types
 	@echo "== types"
 	@$(PY) -m basedpyright
 
-# Download in the background, so that the checks run in the meantime.
+# Always read every source file, because an incremental build does not repeat the warnings of unchanged files.
+# The source directory is the repository root; docs/conf.py explains why.
+docs: $(DOCS) ## Build the documentation site in build/docs; warnings and broken links fail the build
+	@$(PY) -m sphinx --quiet --fail-on-warning --fresh-env --conf-dir docs --doctree-dir build/doctrees . build/docs
+	@echo "Open build/docs/index.html in a browser."
+
+# Download the servers in the background while the checks run.
 servers: $(DEV)
 	@$(PY) -m tests.services fetch &
 
@@ -73,10 +80,12 @@ test: servers check ## Run the checks and the fast tests (about 5 minutes), e.g.
 
 # Fewer workers, because each of these tests starts several processes.
 test-system: WORKERS = 3
-test-system: $(DEV) ## Run the integration, cluster, Swarm, browser and compatibility tests (about 25 minutes)
+test-system: $(DEV) ## Build the docs and run the integration, cluster, Swarm and browser tests (about 25 minutes)
 	@echo "== system tests"
 	@$(call with-services) --durations=10 -m "system and not slow and not alone and not swarm" $(ARGS)
 ifeq ($(strip $(ARGS)),)
+	@echo "== documentation"
+	@$(MAKE) --no-print-directory docs
 	@echo "== three-node RabbitMQ cluster"
 	@$(PY) -m pytest tests/integration -m "alone and not slow"
 	@echo "== RabbitMQ 4.0"
@@ -98,7 +107,7 @@ test-full: check ## Run the checks and all tests, including the slow ones, on bo
 	@$(PY) -m pytest --ignore tests/swarm/test_scenarios.py -m swarm $(ARGS)
 	@$(MAKE) failover
 
-failover: $(DEV) ## Break a Swarm of five hosts on this machine and write docs/failover.md (root, Linux)
+failover: $(DEV) ## Inject faults into a local five-host Swarm and write docs/failover.md (requires root on Linux)
 	@export FOG_FAILOVER=docs/failover.json FOG_SWARM_RATE=$${FOG_SWARM_RATE:-100}; failed=0; \
 	$(SCENARIOS) $(ARGS) || failed=1; \
 	FOG_SWARM_RATE=500 $(SCENARIOS) -m overload $(ARGS) || failed=1; \
@@ -106,15 +115,15 @@ failover: $(DEV) ## Break a Swarm of five hosts on this machine and write docs/f
 	FOG_SWARM_TLS=on $(SCENARIOS) -m "not slow" $(ARGS) || failed=1; \
 	$(PY) -m tests.swarm.failover docs/failover.json; exit $$failed
 
-screenshots: $(DEV) ## Take the pictures of docs/console.md again, from the test of an operator's story
+screenshots: $(DEV) ## Regenerate the console screenshots in docs/console
 	@FOG_SCREENSHOTS=build/screenshots $(PY) -m pytest tests/web/test_story.py
 	@for name in overview tasks task queues workers letter; do cp "build/screenshots/$$name.png" docs/console; done
 
-fmt: $(DEV) ## Format the code and repair what lint can repair
+fmt: $(DEV) ## Format the code and apply automatic lint fixes
 	@$(PY) -m ruff check --fix --quiet --exit-zero .
 	@$(PY) -m ruff format .
 
-# The others have an environment of their own: their dependencies are none of ours.
+# The libraries that we benchmark against get a separate environment, which keeps their dependencies out of .venv.
 $(THEIRS): $(PY) bench/requirements.txt
 	@echo "Installing Celery, Dramatiq, Taskiq, FastStream and Repid into .venv-bench"
 	@$(PY) -m venv --clear .venv-bench
@@ -124,77 +133,78 @@ $(THEIRS): $(PY) bench/requirements.txt
 bench: $(DEV) $(THEIRS) ## Compare with Celery, Dramatiq and others on a real RabbitMQ, e.g. make bench ARGS=--write
 	@$(PY) -m tests.services run -- $(PY) bench/compare.py $(ARGS)
 
-bench-parts: $(DEV) ## Measure single parts: actors, the bus, the executor, task queues, calls, `fogactors up`, the console
+bench-parts: $(DEV) ## Benchmark each component: actors, bus, executor, task queues, RPC, `fogactors up` and the console
 	@for part in core bus taskqueue rpc up history console; do \
 		echo "== bench/$$part.py"; $(PY) -m tests.services run -- $(PY) "bench/$$part.py" || exit 1; done
 
-bench-check: $(DEV) ## Fail if the executor or the bus costs much more CPU than it did, beside aio-pika in the same run
+bench-check: $(DEV) ## Fail if the CPU cost of the executor or the bus has regressed, relative to aio-pika
 	@$(PY) -m tests.services run -- $(PY) bench/bus.py --check
 
-services: $(DEV) ## Start a real RabbitMQ (RABBITMQ=4.0 for the older one) and a real Redis, print their URLs
+services: $(DEV) ## Start RabbitMQ and Redis and print their URLs (set RABBITMQ=4.0 for the older version)
 	@$(PY) -m tests.services start
 
-services-stop: $(DEV) ## Stop what `make services` started
+services-stop: $(DEV) ## Stop the servers that `make services` started
 	@$(PY) -m tests.services stop
 
-images: $(DEV) ## Build the three container images; images/build names its settings
+images: $(DEV) ## Build the three container images (see images/build for the options)
 	@sh images/build
 
-# The stack on a Docker Swarm; docs/swarm.md. Options go in ARGS, e.g. make label ARGS="--worker1 host4".
-secrets: $(RUNTIME) ## Add strong passwords to .env where it has none
+# These targets manage the Docker Swarm stack (see docs/swarm.md). Pass options in ARGS,
+# e.g. make label ARGS="--worker1 host4".
+secrets: $(RUNTIME) ## Generate any passwords that are missing from .env
 	@$(PY) -m swarm secrets $(ARGS)
 
-certs: $(RUNTIME) ## Make a private CA and the servers' certificate, for TLS
+certs: $(RUNTIME) ## Create a private CA and a server certificate for TLS
 	@$(PY) -m swarm certs $(ARGS)
 
-label: $(RUNTIME) ## Label the swarm's nodes, so that each broker stays with its volume
+label: $(RUNTIME) ## Label the Swarm nodes to pin each broker to the host that has its volume
 	@$(PY) -m swarm label $(ARGS)
 
-doctor: $(RUNTIME) ## Check the swarm before a deploy: labels, engines, CPU, memory, disk, ports
+doctor: $(RUNTIME) ## Check the Swarm before deploying: labels, engines, CPU, memory, disk and ports
 	@$(PY) -m swarm doctor $(ARGS)
 
-up: $(RUNTIME) ## Deploy the stack of swarm/, and wait until it is up
+up: $(RUNTIME) ## Deploy the stack in swarm/ and wait until it is ready
 	@$(PY) -m swarm deploy $(ARGS)
 
-update: $(RUNTIME) ## Bring a change to the stack: one broker at a time, and all of them serve
+update: $(RUNTIME) ## Apply changes to the stack with a rolling update, one broker at a time
 	@$(PY) -m swarm update $(ARGS)
 
-status: $(RUNTIME) ## Say which tasks of the stack run, and where
+status: $(RUNTIME) ## Show the stack's running containers and their hosts
 	@$(PY) -m swarm status $(ARGS)
 
-rabbitmq: $(RUNTIME) ## Say whether the brokers' cluster is whole
+rabbitmq: $(RUNTIME) ## Show the health of the RabbitMQ cluster
 	@$(PY) -m swarm rabbitmq $(ARGS)
 
-redis: $(RUNTIME) ## Say whether Redis answers
+redis: $(RUNTIME) ## Check that Redis is responding
 	@$(PY) -m swarm redis $(ARGS)
 
-scale: $(RUNTIME) ## Run more executors of a tier, e.g. make scale ARGS="fog-node-1=3"
+scale: $(RUNTIME) ## Set the number of executors for a tier, e.g. make scale ARGS="fog-node-1=3"
 	@$(PY) -m swarm scale $(ARGS)
 
-logs: $(RUNTIME) ## Print what the stack's containers write, e.g. make logs ARGS="redis --follow"
+logs: $(RUNTIME) ## Show the logs of the stack's containers, e.g. make logs ARGS="redis --follow"
 	@$(PY) -m swarm logs $(ARGS)
 
-backup: $(RUNTIME) ## Copy Redis' data and the broker's definitions to backups/
+backup: $(RUNTIME) ## Back up the Redis data and the broker definitions to backups/
 	@$(PY) -m swarm backup $(ARGS)
 
-restore: $(RUNTIME) ## Bring a copy back, e.g. make restore ARGS="backups/20260101T000000Z --yes"
+restore: $(RUNTIME) ## Restore a backup, e.g. make restore ARGS="backups/20260101T000000Z --yes"
 	@$(PY) -m swarm restore $(ARGS)
 
-down: $(RUNTIME) ## Stop the stack; its volumes are kept
+down: $(RUNTIME) ## Stop the stack and keep its volumes
 	@$(PY) -m swarm down $(ARGS)
 
-venv: $(DEV) ## Create the environment in .venv, with the development tools
+venv: $(DEV) ## Create the virtual environment in .venv and install the development tools
 
-clean: ## Remove the environment and everything that was built or cached
+clean: ## Remove the virtual environments, build output and caches
 	@rm -rf .venv .venv-bench build dist fogactors.egg-info .pytest_cache .ruff_cache .hypothesis .coverage htmlcov
 	@find . -name .git -prune -o -name __pycache__ -type d -prune -exec rm -rf {} +
 
 $(PY):
 	@python="$(PYTHON)"; \
 	if [ -z "$$python" ]; then \
-		echo "fogactors needs Python >= 3.11 and found none; name one with: make PYTHON=/path/to/python" >&2; exit 1; fi; \
+		echo "fogactors requires Python >= 3.11, which was not found; specify it with: make PYTHON=/path/to/python" >&2; exit 1; fi; \
 	if ! "$$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then \
-		echo "$$python does not run or is older than Python 3.11; name another with: make PYTHON=/path/to/python" >&2; \
+		echo "$$python does not run or is older than Python 3.11; specify another with: make PYTHON=/path/to/python" >&2; \
 		exit 1; fi; \
 	if ! "$$python" -c 'import ensurepip, venv' 2>/dev/null; then \
 		echo "$$python cannot create environments: venv or ensurepip is missing (Debian: apt install python3-venv)" >&2; \
@@ -203,11 +213,16 @@ $(PY):
 	"$$python" -m venv --clear .venv || { rm -rf .venv; echo "the environment could not be created" >&2; exit 1; }
 
 $(RUNTIME): $(PY) pyproject.toml constraints.txt
-	@echo "Installing what fogactors needs into .venv"
+	@echo "Installing fogactors and its dependencies into .venv"
 	@$(PIP) install -c constraints.txt -e '.[swarm,web]'
 	@touch $@
 
 $(DEV): $(RUNTIME)
 	@echo "Installing the development tools into .venv"
 	@$(PIP) install -c constraints.txt -e '.[dev]'
+	@touch $@
+
+$(DOCS): $(RUNTIME)
+	@echo "Installing the documentation tools into .venv"
+	@$(PIP) install -c constraints.txt -e '.[docs]'
 	@touch $@

@@ -1,11 +1,15 @@
-"""Every code block of the README and of docs/ does what it shows.
+"""Check the code blocks and links in the README and in docs/.
 
-`python` blocks run as scripts. One that begins with `# shop.py` is a file of that name for the blocks below it on its
-page, `# shop.py, continued` adds to it, and `# test_shop.py` runs with pytest. In `console` blocks each `$ fogactors`
-command prints what follows it (`...` stands for anything); `toml` blocks are valid actors.toml, `yaml` blocks are valid
-YAML; the `make` targets of `sh` blocks exist. `text` blocks are only shown, `python-pika` blocks run in
-tests/integration/test_foreign.py, against a real broker, and `python-django` blocks are files of the site in
-tests/integration/test_django.py.
+The language of a fenced block determines how it is checked:
+
+- `python` blocks run as scripts. A block that starts with `# shop.py` is saved under that name, so later blocks on the
+  page can import it. `# shop.py, continued` appends to that file, and `# test_shop.py` runs with pytest.
+- In `console` blocks, each `$ fogactors` command must print the lines that follow it. `...` matches any text.
+- `toml` blocks must be valid actors.toml files, and `yaml` blocks must be valid YAML.
+- The `make` targets in `sh` blocks must exist.
+- `python-pika` blocks run against a real broker in tests/integration/test_foreign.py.
+- `python-django` blocks are files of the Django project in tests/integration/test_django.py.
+- `text` blocks are not checked. MyST directives, such as `{toctree}`, are checked by `make docs`.
 """
 
 from __future__ import annotations
@@ -26,16 +30,17 @@ from fogactors.config.settings import load
 from tests.integration import test_django, test_foreign
 
 ROOT = Path(__file__).parent.parent
-PAGES = [ROOT / "README.md", ROOT / "ARCHITECTURE.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").glob("*.md"))]
-BLOCK = re.compile(r"^```([\w-]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+PAGES = [ROOT / name for name in ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md")]
+PAGES += sorted((ROOT / "docs").glob("*.md"))
+BLOCK = re.compile(r"^```([\w-]*|\{\w+\})\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 PYTEST = ["-m", "pytest", "-o", "asyncio_default_fixture_loop_scope=function", "-p", "no:cacheprovider"]
-# By name, so that it does not matter when the package was installed.
+# Load the plugins by name, because the entry points of an older installation may be out of date.
 PYTEST += ["-p", "pytest_asyncio.plugin", "-p", "fogactors.testing.plugin"]
 FILE = re.compile(r"# (\w+\.py)(, continued)?\n")
 
 
 def blocks(page: Path) -> Iterator[Any]:
-    """Yield the kind and text of each block, and the files that the page has shown by then."""
+    """Yield the language and text of each block, and the files that the page has defined so far."""
     source = page.read_text()
     files: dict[str, str] = {}
     for at in BLOCK.finditer(source):
@@ -85,24 +90,24 @@ def test_block(kind, text, files, name, tmp_path):
                 if words and words[0] == "make":
                     assert run(["make", "-n", *words[1:]], ROOT).returncode == 0, line
                 elif words:
-                    assert words[0] in {"git", "cd", ".venv/bin/python"}, f"nothing checks {line!r}"
+                    assert words[0] in {"git", "cd", ".venv/bin/python"}, f"no check exists for the command {line!r}"
         case "python-pika":  # needs a broker
             assert text in test_foreign.SCRIPT, "tests/integration/test_foreign.py does not run it"
-        case "python-django":  # needs another Python
+        case "python-django":  # needs a newer Python
             assert text.partition("\n")[2] in test_django.FILES.values(), (
-                "tests/integration/test_django.py has no use for it"
+                "tests/integration/test_django.py does not use it"
             )
         case _:
-            assert kind == "text", f"a block of kind {kind!r} is not checked by anything"
+            assert kind in {"text", "{toctree}"}, f"no check exists for {kind!r} blocks"
 
 
 def anchors(page: Path) -> set[str]:
-    """Return the names by which links reach the headings of a page."""
+    """Return the anchors of a page's headings."""
     headings = re.findall(r"^#+ (.*)$", BLOCK.sub("", page.read_text()), re.MULTILINE)
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-def test_links_lead_somewhere():
+def test_link_targets_exist():
     for page in (*PAGES, *(ROOT / "examples").rglob("README.md")):
         for target, anchor in re.findall(r"\]\((?!https?:)([^)#]*)(?:#([^)]+))?\)", page.read_text()):
             found = page.parent / target if target else page
@@ -121,11 +126,11 @@ def test_cited_source_files_exist(page: str):
         assert (ROOT / path).exists() or (ROOT / "fogactors" / path).exists(), path
 
 
-def test_every_promise_names_tests_that_exist():
+def test_every_guarantee_cites_existing_tests():
     promises = [line for line in (ROOT / "docs/semantics.md").read_text().splitlines() if line.startswith("- ")]
     assert promises
     for promise in promises:
         tests = re.findall(r"`(tests/[\w/.]+)::(\w+)`", promise)
-        assert tests, f"no test holds: {promise}"
+        assert tests, f"this guarantee cites no test: {promise}"
         for path, name in tests:
             assert re.search(rf"^(async )?def {name}\(", (ROOT / path).read_text(), re.MULTILINE), f"{path}::{name}"

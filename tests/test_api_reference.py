@@ -1,0 +1,84 @@
+"""Check that the API reference in docs/api covers every public name. These tests do not need Sphinx."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import re
+from functools import cache
+from importlib import import_module
+from pathlib import Path
+from pkgutil import resolve_name
+
+import pytest
+
+ROOT = Path(__file__).parent.parent
+REFERENCE = "".join(page.read_text() for page in (ROOT / "docs/api").glob("*.rst"))
+# This module requires Django 6, which does not support Python 3.11, so the tests read it without importing it.
+DJANGO = "fogactors.contrib.django"
+CONTRIB = [f"fogactors.contrib.{path.stem}" for path in sorted(ROOT.glob("fogactors/contrib/[!_]*.py"))]
+MODULES = [f"fogactors{name}" for name in ("", ".core", ".errors", ".testing", ".blocking", ".messaging")]
+MODULES += [module for module in CONTRIB if module != DJANGO]
+
+
+def exported(module_name: str) -> list[str]:
+    """Return the qualified names in `__all__`, or else those of the public classes and functions of a module."""
+    module = import_module(module_name)
+    defined = [name for name, value in vars(module).items() if getattr(value, "__module__", None) == module_name]
+    return [f"{module_name}.{name}" for name in getattr(module, "__all__", defined) if not name.startswith("_")]
+
+
+@cache
+def documented() -> list[str]:
+    """Return the qualified names that the autodoc directives cover."""
+    names = re.findall(r"^\.\. auto(?:class|data|exception|function):: ([\w.]+)", REFERENCE, re.MULTILINE)
+    modules = re.findall(r"^\.\. automodule:: (\S+)", REFERENCE, re.MULTILINE)
+    return names + [name for module in modules for name in exported(module)]
+
+
+def is_documented(name: str) -> bool:
+    """Return whether the reference covers an object, possibly under another module that exports it."""
+    value = resolve_name(name)
+    return any(resolve_name(other) is value for other in documented() if not other.startswith(DJANGO))
+
+
+def has_docstring(name: str) -> bool:
+    """Return whether the source code has a docstring for a name. Inherited and generated docstrings do not count."""
+    module, _, attribute = name.rpartition(".")
+    if module != DJANGO:
+        value = inspect.unwrap(resolve_name(name))
+        if not (inspect.isclass(value) or inspect.isfunction(value)):
+            # The docstring of a constant or type alias follows its assignment.
+            assignment = re.compile(rf'^{attribute}\b.*=.*\n(?:[ )\]].*\n)*"""', re.MULTILINE)
+            return any(assignment.search(path.read_text()) for path in ROOT.glob("fogactors/**/*.py"))
+        module, attribute = value.__module__, value.__name__
+    return attribute in definitions_with_docstrings(module)
+
+
+@cache
+def definitions_with_docstrings(module: str) -> set[str]:
+    body = ast.parse((ROOT / f"{module.replace('.', '/')}.py").read_text()).body
+    kinds = (ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
+    return {node.name for node in body if isinstance(node, kinds) and ast.get_docstring(node)}
+
+
+@pytest.mark.parametrize("module", MODULES)
+def test_exported_names_are_in_the_reference(module: str):
+    assert exported(module)
+    assert [name for name in exported(module) if not is_documented(name)] == []
+
+
+def test_django_backend_is_in_the_reference():
+    assert f"{DJANGO}.FogactorsBackend" in documented()
+
+
+def test_names_imported_by_the_docs_are_in_the_reference():
+    text = "".join(page.read_text() for page in (ROOT / "README.md", *ROOT.glob("docs/*.md")))
+    imports = re.findall(r"^from (fogactors[\w.]*) import ([\w, ]+)$", text, re.MULTILINE)
+    names = {f"{module}.{name}" for module, names in imports for name in names.split(", ")}
+    assert names
+    assert [name for name in sorted(names) if not is_documented(name)] == []
+
+
+def test_names_in_the_reference_have_docstrings():
+    assert [name for name in documented() if not has_docstring(name)] == []
