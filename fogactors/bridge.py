@@ -1,7 +1,7 @@
 """Helpers for calling async functions in an event loop that runs in another thread.
 
-anyio's `BlockingPortal` is not enough: it must be entered in the target loop, and starting a call blocks without a
-timeout while that loop is blocked.
+anyio's `BlockingPortal` is not suitable for two reasons. It must be entered from inside the target loop, and if that
+loop is blocked, starting a call waits with no timeout.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ class LoopCall(Generic[T]):
         args: The function's positional arguments.
 
     Attributes:
-        future: The future that holds the call's result. While the loop is running, use `cancel` instead of cancelling
-            this future directly, which would interrupt shielded blocks.
+        future: The future that holds the call's result. While the loop is running, call `LoopCall.cancel` to cancel the
+            call. Cancelling the future directly would interrupt shielded blocks.
 
     Raises:
         BusUnavailable: The loop is closed.
@@ -43,7 +43,7 @@ class LoopCall(Generic[T]):
         self._loop = loop
 
         async def run() -> T:
-            if started.set_running_or_notify_cancel():  # Otherwise the caller has stopped waiting.
+            if started.set_running_or_notify_cancel():  # This is false if the caller has stopped waiting.
                 with anyio.CancelScope() as scope:
                     started.set_result(scope)
                     return await function(*args)

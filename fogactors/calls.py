@@ -1,7 +1,7 @@
 """Inspection of user functions, and serialization of their arguments, results and exceptions.
 
 Tasks, events, RPC and task queues all use this module, so they treat a `partial`, a bound method or a pydantic model
-the same way. Every worker process imports it at startup, so it keeps its own imports to a minimum.
+the same way. The module keeps its imports to a minimum, because every worker process loads it at startup.
 """
 
 from __future__ import annotations
@@ -63,7 +63,10 @@ def to_json(value: Any) -> bytes:
 
 
 def from_json(raw: Raw | bytes, kind: Any = Any) -> Any:
-    """Decode JSON into `kind`, which can be any type that `to_json` supports. Raises `BAD_VALUE` on invalid input."""
+    """Decode JSON as the type `kind`.
+
+    `kind` can be any type that `to_json` supports. Invalid input raises one of the exceptions in `BAD_VALUE`.
+    """
     return msgspec.json.decode(raw, type=kind, dec_hook=_from_wire)
 
 
@@ -77,7 +80,11 @@ def is_json(raw: Raw | bytes, kind: Any = Any) -> bool:
 
 
 def fingerprint(value: Any) -> str:
-    """Return a hash of a value's JSON encoding, ignoring the order of dicts and sets. Raises `BAD_VALUE`."""
+    """Return a hash of a value's JSON encoding, ignoring the order of items in dicts and sets.
+
+    Raises:
+        BAD_VALUE: The value is not JSON serializable.
+    """
     import hashlib  # Imported lazily to speed up worker process startup.
 
     return hashlib.sha256(_encode(_canonical(value))).hexdigest()[:32]
@@ -110,7 +117,7 @@ def reason(error: BaseException) -> str:
 
 
 def _to_wire(value: Any) -> Any:
-    if isinstance(value, str):  # a subclass, such as a `Handle`
+    if isinstance(value, str):  # The value is an instance of a `str` subclass, such as `Handle`.
         return str.__str__(value)
     if isinstance(value, PurePath):
         return str(value)
@@ -137,7 +144,10 @@ def _from_wire(kind: type[Any], value: Any) -> Any:
 
 @lru_cache(maxsize=1024)
 def _validation_options(model: Any) -> dict[str, bool]:
-    """Return the options that make pydantic 2.11+ accept field names as well as aliases, since we encode by name."""
+    """Return the options that make pydantic 2.11+ accept field names as well as aliases.
+
+    These options are needed because models are encoded with their field names.
+    """
     return {"by_name": True} if "by_name" in inspect.signature(model.model_validate_json).parameters else {}
 
 
@@ -149,7 +159,7 @@ def _is_model(kind: type[Any]) -> bool:
 _encode: Final = msgspec.json.Encoder(enc_hook=_to_wire).encode
 _pack: Final = msgspec.msgpack.Encoder(enc_hook=_to_wire).encode
 _MAYBE_NAN: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
-"""Matches NaN or infinity in MessagePack. Other numbers can cause false positives."""
+"""A pattern that matches NaN or infinity in MessagePack data. It can also match other numbers by chance."""
 
 
 def _find_nan(value: Any) -> str | None:
@@ -157,7 +167,7 @@ def _find_nan(value: Any) -> str | None:
     with suppress(OverflowError):  # MessagePack does not support integers wider than 64 bits.
         if not _MAYBE_NAN.search(_pack(value)):
             return None
-    # Skip `Raw` values, which are already encoded as JSON and which `to_builtins` does not support.
+    # Skip `Raw` values. They are already encoded as JSON, and `to_builtins` does not support them.
     plain = msgspec.to_builtins(value, enc_hook=lambda each: None if isinstance(each, Raw) else _to_wire(each))
     return _nan_path(plain)
 
@@ -197,12 +207,13 @@ class Function:
 
     Attributes:
         name: The function's qualified name, for error messages.
-        is_async: Whether the function runs in the event loop. Other functions run in a thread. If one of them returns a
-            coroutine, as a lambda around an async function does, the coroutine is awaited in the loop.
+        is_async: Whether the function runs in the event loop instead of a thread. A synchronous function may return a
+            coroutine, for example if it is a lambda that wraps an async function. That coroutine is awaited in the
+            event loop.
         parameters: The parameters by name.
 
     Raises:
-        ConfigError: `fn` is not callable or is a generator function. The exception is an instance of `error`.
+        ConfigError: `fn` is not callable or is a generator function. The `error` argument sets the exception class.
     """
 
     __slots__ = ("_error", "_globals", "fn", "is_async", "name", "parameters", "returns", "subject")
@@ -241,7 +252,7 @@ class Function:
         return taken
 
     def definition_error(self, detail: str) -> ConfigError:
-        """Create the error for an invalid function definition."""
+        """Create an exception that reports a problem with the function's definition."""
         return self._error(f"{self.subject}: {detail}")
 
     def hint(self, annotation: Any) -> Any:
@@ -256,7 +267,11 @@ class Function:
         return typing.get_type_hints(holder, self._globals, include_extras=True)["it"]
 
     def typed(self, what: str, hint: Any) -> Any:
-        """Return the decoding type for a type hint. `what` describes the value in error messages.
+        """Validate a type hint and return the type to decode values as.
+
+        Args:
+            what: A description of the annotated value, for error messages.
+            hint: The type hint.
 
         Raises:
             ConfigError: The type is not JSON serializable.
@@ -287,7 +302,7 @@ class Function:
         try:
             inspect.Signature(list(self.parameters.values())).bind(None)
         except TypeError as error:
-            raise self.definition_error(f"it must take one argument, the {kind}: {error}") from error
+            raise self.definition_error(f"it must take one argument of type {kind}: {error}") from error
 
         def data_type_of() -> Any:
             if data_type is not None:
@@ -308,7 +323,7 @@ class Function:
 
 
 class Decoder:
-    """A JSON decoder for a type from a function's annotations.
+    """A JSON decoder whose target type comes from a function's annotations.
 
     If the type contains a forward reference, the decoder is built on first use or when `ready` is called.
 
@@ -347,7 +362,7 @@ class Decoder:
         return self._type
 
     def encode_result(self, value: Any) -> bytes:
-        """Encode a return value that this decoder will read.
+        """Encode a function's return value, and check that this decoder can restore it.
 
         If the function has no return annotation, the value is encoded as plain JSON and the reader chooses its type.
 
@@ -360,7 +375,7 @@ class Decoder:
         try:
             received = self.decode(raw)
         except Exception:  # A user's validator may raise any error.
-            return raw  # The reader gets the same error, and can still read the value as another type.
+            return raw  # The reader will get the same error, but can still decode the value as another type.
         check_unchanged("result", value, received, self._type)
         return raw
 
@@ -384,8 +399,9 @@ class Parameter(NamedTuple):
 class Arguments:
     """A codec that type-checks a function's arguments and converts them to and from a JSON object keyed by name.
 
-    The object is a msgspec struct built from the signature, so a call costs one encode and one decode in C. Omitted
-    arguments are not encoded, so the process that runs the function applies its own defaults.
+    The JSON object is modeled as a msgspec struct built from the signature, so each call needs only one encode and one
+    decode, both implemented in C. Omitted arguments are not encoded, so the process that runs the function applies its
+    own defaults.
 
     Attributes:
         parameters: The parameters by name. Available after `ready` is called.
@@ -401,8 +417,8 @@ class Arguments:
         for each in parameters:
             if each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD):
                 raise function.definition_error(
-                    f"parameter {each} cannot be passed by name; name each parameter, and use functools.wraps in a "
-                    "decorator"
+                    f"parameter {each} cannot be passed by name; declare each parameter explicitly, and apply "
+                    "functools.wraps in any decorator"
                 )
         self._function = function
         self._positional = tuple(each.name for each in parameters if each.kind is each.POSITIONAL_ONLY)
@@ -421,8 +437,8 @@ class Arguments:
         try:
             sent = struct(*args, **kwargs)
             raw = to_json(sent)
-            # The encoder does not check types, so decode the result. A wrong type then raises in the caller instead
-            # of producing a dead letter later.
+            # The encoder does not check types, so decode the result to validate it. An argument of the wrong type then
+            # raises an error in the caller instead of producing a dead letter later.
             received = self._decoder.decode(raw)
             for name, parameter in self.parameters.items():
                 check_unchanged(name, getattr(sent, name), getattr(received, name), parameter.type)
@@ -462,7 +478,11 @@ class Arguments:
         return self._defaults | dict(zip(self._positional, args, strict=True)) | kwargs
 
     def fingerprint(self, raw: Raw | bytes) -> str:
-        """Return a hash that is the same for calls with equal arguments. Raises `BAD_VALUE`."""
+        """Return a hash of a call's arguments. Calls with equal arguments have the same hash.
+
+        Raises:
+            BAD_VALUE: The arguments are invalid.
+        """
         # Defaults are excluded because they may not be JSON serializable.
         values = self.by_name(raw).items()
         return fingerprint({name: value for name, value in values if value != self._defaults.get(name, UNSET)})
@@ -527,8 +547,8 @@ TRACEBACK_LIMIT: Final = 16_000
 def error_info(error: BaseException) -> ErrorInfo:
     """Convert an exception to a size-limited, serializable `ErrorInfo`, even if the exception's own methods raise.
 
-    The traceback starts at the first frame of user code. A fogactors error that did not pass through user code has no
-    traceback, unless it is a `StrayCancellation`.
+    The traceback starts at the first frame of user code. If a fogactors error never passed through user code, its
+    traceback is omitted. The traceback of a `StrayCancellation` is kept even in that case.
     """
     is_ours = isinstance(error, FogError) and not isinstance(error, StrayCancellation)
     trace = None if is_ours and _user_frames(error.__traceback__) is None else _traceback(error)
@@ -538,8 +558,8 @@ def error_info(error: BaseException) -> ErrorInfo:
 def release_locals(error: BaseException) -> None:
     """Clear the local variables in an exception's finished frames, including those of chained and grouped exceptions.
 
-    A frame that refers to its own exception, for example through a future, forms a reference cycle that would keep
-    all these variables alive until the next garbage collection. The tracebacks can still be formatted afterward.
+    A frame can refer to its own exception, for example through a future. The resulting reference cycle would keep the
+    frame's variables alive until the next garbage collection. The tracebacks can still be formatted afterward.
     """
     pending: list[BaseException | None] = [error]
     seen: set[int] = set()
@@ -553,8 +573,8 @@ def release_locals(error: BaseException) -> None:
         if isinstance(current, BaseExceptionGroup):
             pending += cast("BaseExceptionGroup[BaseException]", current).exceptions
         while trace is not None:
-            # Before Python 3.13, `clear` closes a suspended coroutine, such as a connection reader that forwarded the
-            # exception. The garbage collector tracks only finished frames, so this check skips suspended ones.
+            # Before Python 3.13, clearing a suspended frame closes its coroutine, which could be the connection reader
+            # that forwarded the exception. The garbage collector tracks only finished frames, so skip untracked ones.
             if gc.is_tracked(trace.tb_frame):
                 with suppress(RuntimeError):
                     trace.tb_frame.clear()
@@ -594,5 +614,5 @@ def _user_frames(frames: TracebackType | None) -> TracebackType | None:
 
 
 def _escape_surrogates(text: str) -> str:
-    """Escape lone surrogates, which cannot be encoded. They occur in file names that are not valid UTF-8."""
+    """Escape lone surrogates so that the text can be encoded. They appear in file names that are not valid UTF-8."""
     return text.encode("utf-8", "backslashreplace").decode()

@@ -22,9 +22,10 @@ RENAMED: Final = {
 
 
 def deprecated_names(module: str, *, stacklevel: int = 2) -> Callable[[str], Any]:
-    """Create a module-level `__getattr__` that resolves former names.
+    """Create a module-level `__getattr__` that resolves deprecated names.
 
-    Assign it under `if not TYPE_CHECKING`, or type checkers will accept any import from the module.
+    Assign the function inside an `if not TYPE_CHECKING` block. Otherwise, type checkers will allow any name to be
+    imported from the module.
 
     Args:
         module: The name of the module.

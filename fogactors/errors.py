@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 ErrorCode = Literal[
-    "deadlock",  # The call would block the event loop or handler that must complete it.
+    "deadlock",  # The call would block the event loop or handler that it is waiting for.
     "dropped",  # A full mailbox discarded a message that it had accepted.
     "duplicate",  # The object is already registered, open or running.
     "expired",  # The dead letter is older than the stream's retention period.
@@ -37,7 +37,8 @@ class FogError(Exception):
         code: The value of the `code` attribute.
 
     Attributes:
-        code: A stable identifier for the specific cause if the error class covers several causes, otherwise `None`.
+        code: A stable identifier for the specific cause of the error. It is `None` unless the error class covers
+            several causes.
     """
 
     def __init__(self, message: str | None = None, *, code: ErrorCode | None = None) -> None:
@@ -183,7 +184,7 @@ class StoppedAtBoot(FogError):
 
 
 class TopologyMismatch(BusError):
-    """A queue or exchange already exists with arguments that differ from the topology."""
+    """A queue or exchange already exists, but its arguments do not match the configured topology."""
 
 
 class AccessRefused(BusError):
@@ -264,7 +265,7 @@ class PartiallySubmitted(TaskError):
 
 
 class SubmitterClosed(TaskError):
-    """The submitter was closed while waiting for a result; the task continues, so look up its result by ID."""
+    """The submitter was closed while waiting for a result; the task was not cancelled, so look up its result by ID."""
 
 
 class TaskFailed(TaskError, RemoteError):
@@ -308,7 +309,7 @@ class ScheduleError(ConfigError):
 
 
 class DeadLetterMissing(FogError):
-    """No dead letter has this ID, or it has exceeded the stream's retention period."""
+    """No dead letter has this ID, or the dead letter is older than the stream's retention period."""
 
 
 # -- calls
@@ -345,8 +346,8 @@ _CODES: Final[tuple[tuple[type[BaseException], int], ...]] = (
 def exit_code(error: BaseException) -> int:
     """Return the process exit code for an error.
 
-    Chained causes and the members of exception groups are also considered, so a child that failed to start yields the
-    code of the underlying error.
+    Chained causes and the members of exception groups are also checked. For example, if a child actor failed to start,
+    the exit code is determined by the error that caused the failure.
 
     Args:
         error: The error that stopped the process.

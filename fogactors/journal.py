@@ -1,9 +1,10 @@
 """The SQLite database in which `fogactors up` persists messages, results, idempotency claims and history.
 
 The database uses WAL mode and has a single writer thread. All changes from one event loop iteration are committed in
-one transaction, and changes that arrive during a commit are batched into the next (group commit), so writing many
-messages costs little more than writing one. Transactions are atomic, even if the process crashes. Long queues are not
-kept in memory, so the writer thread also loads their messages from disk when they are needed.
+one transaction. Changes that arrive during a commit are batched into the next transaction (group commit), so writing
+many messages costs little more than writing one. Transactions are atomic, even if the process crashes.
+
+Long queues are not kept in memory, so the writer thread also loads their messages from disk on demand.
 """
 
 from __future__ import annotations
@@ -35,11 +36,14 @@ except ImportError:  # Windows
 
 NAME: Final = "fogactors.db"
 VERSION: Final = 3
-"""Version 2 added message priorities. Version 3 saves the store as Redis keys; see `store.embedded.upgrade`."""
+"""The current schema version.
+
+Version 2 added message priorities. Version 3 saves the store's contents as Redis keys; see `store.embedded.upgrade`.
+"""
 RETRY_S: Final = 1.0
 """Seconds to wait before retrying a failed transaction."""
 CLOSE_S: Final = 10.0
-"""Seconds allowed for the final transactions at shutdown."""
+"""The time limit in seconds for committing the remaining changes at shutdown."""
 FREED_PAGES: Final = 200
 """The number of free pages to release to the file system in each vacuum step while the journal is idle."""
 READ_BYTES: Final = 4 * 1024 * 1024
@@ -63,7 +67,11 @@ CREATE TABLE entries (
 COMMIT;
 """
 _HISTORY: Final = "CREATE TABLE IF NOT EXISTS history (position INTEGER PRIMARY KEY, chunk BLOB NOT NULL)"
-"""The history table. It is separate because large values would slow down `entries`. Older versions ignore it."""
+"""The SQL statement that creates the history table.
+
+History is kept in a separate table because its large values would slow down the `entries` table. Older versions of
+fogactors ignore the history table.
+"""
 _MESSAGE: Final = (
     "SELECT id, queue, seq, expires, record, priority, returns FROM messages LEFT JOIN delivered USING (id)"
 )
@@ -74,7 +82,7 @@ class SavedMessage:
     """A message in the journal.
 
     Attributes:
-        expires: The expiration as a Unix timestamp, or `None` if the message does not expire.
+        expires: The expiration time as a Unix timestamp, or `None` if the message does not expire.
         returns: The number of times the message was requeued, or `None` if it was never delivered.
     """
 
@@ -119,11 +127,12 @@ class Journal:
     Attributes:
         needs_upgrade: Whether the store entries use the format of an earlier version.
         waiting: The IDs of the undelivered messages found at startup, in arrival order, keyed by queue and priority.
-            A single reader consumes and clears this mapping.
-        returned: The messages that were delivered but never acknowledged or rejected. They are consumed by the same
-            reader as `waiting`.
+            This mapping is meant to be read once and then cleared.
+        returned: The messages that were delivered but never acknowledged or rejected. The code that reads `waiting`
+            also consumes these messages.
         last_id: The highest message ID.
-        entries: The other entries found at startup, as (Unix expiration time, value) pairs keyed by kind and key.
+        entries: The key-value entries found at startup, keyed by kind and key. Each one is a pair containing the
+            expiration time as a Unix timestamp and the value.
         set_aside: The new path of a corrupt database that was renamed at startup, if any.
         last_error: The error message from the last transaction, or an empty string if it succeeded. A failed
             transaction is retried until it succeeds.
@@ -149,7 +158,7 @@ class Journal:
     @classmethod
     @asynccontextmanager
     async def open(cls, folder: Path, *, sync: Literal["full", "normal"] = "full") -> AsyncGenerator[Journal]:
-        """Open the journal in a data directory, creating it if necessary.
+        """Open the journal in a data directory. The journal is created if it does not exist.
 
         Args:
             folder: The data directory, which is created if it does not exist. Only one process can use it at a time.
@@ -226,7 +235,8 @@ class Journal:
         """Save an entry, replacing any entry with the same key. `expires` is a Unix timestamp.
 
         Raises:
-            UnicodeEncodeError: The key contains a lone surrogate, as file names can. SQLite cannot store such keys.
+            UnicodeEncodeError: The key contains a lone surrogate, which SQLite cannot store. This can happen if the key
+                includes a file name.
         """
         key.encode()
         self._now().entries[kind, key] = (expires, value)
@@ -245,7 +255,10 @@ class Journal:
         return self.last_error if waits.done() else await asyncio.shield(waits)
 
     def on_saved(self, callback: Any) -> None:
-        """Call `callback` once the pending changes are committed or fail, passing the value that `saved` returns."""
+        """Call `callback` after the attempt to commit the pending changes.
+
+        The callback receives the error message, or an empty string on success.
+        """
         waits = self._last if self._changes is None else self._changes.saved
         if waits.done():  # The future may hold an error that has since been resolved.
             self._loop.call_soon(callback, self.last_error)
@@ -256,7 +269,7 @@ class Journal:
 
     def read(self, ids: Sequence[int], found: ReadCallback) -> None:
         """Read messages in order, up to `READ_BYTES` in total, and pass them to `found`."""
-        # Defer to the next iteration, because the newest messages may be in changes that are not yet submitted.
+        # Wait for the next loop iteration, because the newest messages may not have reached the writer thread yet.
         self._loop.call_soon(self._inbox.put, _Read(ids, found))
 
     def read_now(self, ids: Sequence[int]) -> list[SavedMessage]:
@@ -271,17 +284,26 @@ class Journal:
         self._now().chunks[position] = chunk
 
     def chunk_sizes(self) -> Iterator[tuple[int, int]]:
-        """Yield the position and size in bytes of each saved chunk, in order. This blocks, so use it at startup."""
+        """Yield the position and size in bytes of each saved chunk, in order.
+
+        This method blocks, so use it only at startup.
+        """
         return self._reader.execute("SELECT position, length(chunk) FROM history ORDER BY position")
 
     def read_chunk(self, position: int) -> bytes:
-        """Return a saved chunk. This blocks for one indexed read, but does not wait for a commit in progress."""
+        """Return a saved history chunk.
+
+        This method blocks while it performs a single indexed lookup. It does not wait for a commit in progress.
+        """
         return self._reader.execute("SELECT chunk FROM history WHERE position = ?", (position,)).fetchall()[0][0]
 
     # -- the writer thread
 
     def _work(self) -> None:
-        """Write changes and read messages until `None` is received and all changes are committed."""
+        """Run the writer thread's main loop, which handles write and read requests.
+
+        The loop exits once it has received `None` and all changes are committed.
+        """
         changes: list[_Changes] = []
         reads: list[_Read] = []
         deadline = math.inf
@@ -311,7 +333,7 @@ class Journal:
                 self._vacuum()
 
     def _vacuum(self) -> None:
-        """Return unused pages to the file system until new work arrives."""
+        """Release unused pages to the file system, stopping as soon as a new request arrives."""
 
         def free_pages() -> int:
             return self._connection.execute("PRAGMA freelist_count").fetchone()[0]
@@ -339,7 +361,7 @@ class Journal:
             for last in read.ids:
                 row = self._connection.execute(f"{_MESSAGE} WHERE id = ?", (last,)).fetchone()
                 message = SavedMessage(*row) if row is not None else unsaved.get(last)
-                if message is not None:  # Otherwise it was removed after the request was made.
+                if message is not None:  # The message may have been removed since the read was requested.
                     found.append(message)
                     size += len(message.record)
                 if size >= READ_BYTES:
@@ -434,7 +456,7 @@ def _lock(folder: Path) -> Any:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         file = os.fdopen(os.open(folder / "lock", os.O_RDWR | os.O_CREAT, 0o600), "r+")
     except OSError as error:
-        raise ConfigError(f"{folder} cannot be used for data: {error.strerror}") from error
+        raise ConfigError(f"{folder} cannot be used as a data directory: {error.strerror}") from error
     if not lock(file):
         owner = file.read() or "(unknown)"
         file.close()
@@ -446,7 +468,13 @@ def _lock(folder: Path) -> Any:
 
 
 def _open(path: Path, sync: str) -> tuple[sqlite3.Connection, Path | None]:
-    """Open or create the database. A corrupt file is renamed and replaced, and its new path is also returned."""
+    """Open or create the database.
+
+    If the file is corrupt, it is renamed and a new database is created.
+
+    Returns:
+        The connection, and the new path of the corrupt file or `None` if the file was not corrupt.
+    """
     try:
         return _connect(path, sync), None
     except sqlite3.DatabaseError as error:

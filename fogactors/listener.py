@@ -1,9 +1,11 @@
 """A TCP listener that limits the number, input size and lifetime of unauthenticated connections.
 
-A connection is *pending* until its client has logged in. Rejecting new connections at the limit would let idle ones
-lock everyone out, and always evicting old ones would disconnect legitimate clients during a burst. Instead, new
-connections wait in the kernel's backlog, where they need no file descriptor, until a pending connection logs in or
-exceeds its grace period.
+A connection is *pending* until its client has logged in, and the number of pending connections is limited. If the
+listener rejected new connections at the limit, idle connections could lock everyone out. If it always evicted the
+oldest connection, it would disconnect legitimate clients during a burst.
+
+Instead, new connections wait in the kernel's backlog, where they do not use a file descriptor. They are accepted when a
+pending connection logs in or exceeds its grace period.
 """
 
 from __future__ import annotations
@@ -24,10 +26,13 @@ from fogactors.timings import DEFAULT_TIMINGS, Timings
 
 MAX_PENDING: Final = 128
 FLOOD_GRACE_S: Final = 0.1
-"""The login grace period after a recent eviction. It is short so that a connection flood clears quickly."""
+"""The login grace period, in seconds, that applies if another connection was recently evicted.
+
+It is shorter than the normal grace period so that a connection flood clears quickly.
+"""
 RETRY_S: Final = 0.01
 GRACE_WAITS: Final = 8
-"""The minimum number of `RETRY_S` sleeps before a connection can be evicted.
+"""The number of times the listener must sleep for `RETRY_S` after accepting a connection before it can evict it.
 
 Elapsed time alone is not a fair measure, because clients cannot log in while the event loop is blocked.
 """
@@ -51,7 +56,10 @@ def bind(host: str, port: int) -> socket.socket:
 
 
 def _pending_limit(wanted: int) -> int:
-    """Cap `wanted` at an eighth of the file descriptor limit, because a process has up to four listeners."""
+    """Return the maximum number of pending connections.
+
+    `wanted` is capped at one eighth of the file descriptor limit, because a process can have up to four listeners.
+    """
     descriptors = os.sysconf("SC_OPEN_MAX") if hasattr(os, "sysconf") else -1
     return min(wanted, descriptors // 8) if descriptors > 0 else wanted
 
@@ -61,7 +69,8 @@ class Listener:
 
     Args:
         factory: Creates the protocol for each connection.
-        max_bytes: The maximum number of bytes passed to a protocol before login. Further input is held until then.
+        max_bytes: The maximum number of bytes passed to a protocol before login. Further input is held back until the
+            client has logged in.
         ssl: The TLS context, or `None` for plain TCP.
         alternatives: Protocols to use instead of the default, selected by the first byte that the client sends.
         max_pending: The maximum number of unauthenticated connections.
@@ -96,10 +105,10 @@ class Listener:
 
     @asynccontextmanager
     async def accepting(self, sock: socket.socket) -> AsyncGenerator[None]:
-        """Accept connections while the block runs, then abort the pending ones.
+        """Accept connections while the `async with` block runs, and abort any pending connections on exit.
 
         Args:
-            sock: A listening socket. The caller must close it and the authenticated connections.
+            sock: A listening socket. The caller must close this socket and all authenticated connections.
         """
         task = asyncio.create_task(self._run(sock))  # A task group would wrap exceptions raised in the block.
         try:
@@ -121,7 +130,7 @@ class Listener:
                     await self._enforce_limit()
             except (BlockingIOError, ConnectionError):
                 continue
-            except OSError:  # The process is out of descriptors or memory. Clients stay in the backlog meanwhile.
+            except OSError:  # The process is out of file descriptors or memory. Clients wait in the backlog.
                 await asyncio.sleep(RETRY_S)
 
     def _accept(self, sock: socket.socket) -> None:
@@ -173,7 +182,7 @@ class _Connection(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
         else:
-            with suppress(OSError):  # This fails the handshake, and the event loop then closes the socket.
+            with suppress(OSError):  # The shutdown aborts the handshake, and the event loop then closes the socket.
                 self._sock.shutdown(socket.SHUT_RDWR)
 
     def _release_slot(self) -> None:
@@ -214,7 +223,7 @@ class _Connection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._release_slot()
-        self._excess = b""  # The protocol and this wrapper form a cycle, which may not be collected soon.
+        self._excess = b""  # Free the buffer now, because a reference cycle with the protocol keeps this object alive.
         if self._transport is not None:
             self._protocol.connection_lost(exc)
 

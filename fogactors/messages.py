@@ -24,14 +24,20 @@ UTC = Annotated[datetime, Meta(tz=True)]
 """A timezone-aware datetime, encoded in UTC. Values whose UTC year is outside the range 1 to 9999 are rejected."""
 
 Text = Annotated[str, Meta(max_length=1000)]
-"""A name or ID. Its length in characters is limited because it appears in keys, log lines and dead letters. For
-example, a 1 MB name would create a dead letter that is too large to publish."""
+"""A name or ID of at most 1000 characters.
+
+The length is limited because these values appear in keys, log lines and dead letters. For example, a 1 MB name would
+create a dead letter that is too large to publish.
+"""
 
 DeadLetterId = Annotated[str, Meta(max_length=1300)]
 """A dead letter's ID: the message ID, followed by the subscriber group's queue name if the message is an event."""
 
 Count = Annotated[int, Meta(ge=0, le=2**53)]
-"""An integer small enough to be stored exactly in a double, which Redis scripts and some languages use for numbers."""
+"""A non-negative integer that a double can represent exactly.
+
+Redis scripts and some programming languages store all numbers as doubles.
+"""
 
 AttemptCount = Annotated[int, Meta(ge=0, le=1_000_000_000)]
 """A number of attempts, publishes or replays. The limit ensures that sums of these values fit in a `Count`."""
@@ -40,7 +46,7 @@ Attempt = Annotated[int, Meta(ge=1, le=1_000_000_000)]
 """An attempt number, starting at 1."""
 
 Number = Annotated[float, Meta(ge=-1e12, le=1e12)]
-"""A finite number. This excludes NaN, which MessagePack can encode and which makes every comparison false."""
+"""A finite number. NaN is excluded because it breaks comparisons and could otherwise arrive through MessagePack."""
 
 Seconds = Annotated[float, Meta(ge=0, le=1e9)]
 """A duration in seconds, limited to about 31 years so that it can safely be added to a timestamp."""
@@ -50,7 +56,7 @@ PRIORITIES: Final[tuple[Priority, ...]] = ("high", "normal", "low")
 """The priorities, from highest to lowest."""
 
 TaskState = Literal["succeeded", "failed", "cancelled", "expired", "worker_lost"]
-"""The five terminal task states. Every task ends in exactly one of them, and its state is recorded only once."""
+"""The five terminal task states. Every task reaches exactly one of them, and the outcome is recorded only once."""
 
 Reason = Literal[
     "failed",  # The task raised an exception and has no attempts left.
@@ -95,19 +101,19 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
         level: The numeric priority, from 0 to 10, in a user-defined queue.
         cpu: The number of CPU cores to reserve for each attempt. Defaults to the tier's per-task share.
         memory_mb: The memory to reserve for each attempt, in MiB. Defaults to the tier's per-task share.
-        attempt: The attempt number, starting at 1. It counts the failed runs and the current run.
+        attempt: The attempt number, starting at 1. It equals the number of failed runs plus one.
         hops: The number of times the task was republished.
         generation: The number of times the task was replayed from a dead letter.
         crashes: The number of worker crashes during this attempt, as of the last time the task was republished. Later
             crashes are counted in the store.
-        unknown_s: Seconds that the task has waited in delay queues for an executor that can accept it.
+        unknown_s: The time in seconds that the task has spent in delay queues, waiting for an executor that can run it.
         not_before: The earliest start time, according to the store's clock.
-        wait_s: Seconds between publishing and the earliest start time, for consumers that cannot read the store's
-            clock.
+        wait_s: The delay in seconds from publishing to the earliest start time. Consumers use it if they cannot read
+            the store's clock.
         deadline: The latest start time, according to the store's clock.
         due: The due time, if a schedule submitted the task.
         time_limit: The time limit for one attempt, in seconds.
-        unique_s: Seconds for which the task holds its idempotency key. Defaults to the submitter's setting.
+        unique_s: How long the task's idempotency key stays reserved, in seconds. Defaults to the submitter's setting.
         after: The preceding node, if the task is a step in a flow.
         parameter: The parameter that receives the preceding node's result.
     """
@@ -149,7 +155,7 @@ class TaskResult(Struct, kw_only=True, omit_defaults=True):
 
     Attributes:
         value: The task's return value, if it succeeded.
-        note: The reason why a successful task has no value.
+        note: An explanation of why the return value is missing, if the task succeeded but has no stored value.
         error: The error, if the task did not succeed.
         attempts: The number of times the task ran.
     """
@@ -177,7 +183,8 @@ class EventMessage(Struct, kw_only=True, omit_defaults=True):
     Attributes:
         event_type: A name of the form `service.entity.action`, which is also the routing key.
         attempt: The number of the handler's next attempt, starting at 1.
-        unknown_s: Seconds that the event has waited in delay queues for a handler that accepts its data.
+        unknown_s: The time in seconds that the event has spent in delay queues, waiting for a handler that accepts its
+            data.
     """
 
     schema: str = _schema("event/1")
@@ -250,13 +257,14 @@ class Heartbeat(Struct, kw_only=True, omit_defaults=True):
     Attributes:
         at: The current time, according to the store's clock.
         lag_s: The event loop lag in seconds.
-        clock_skew_s: Seconds by which the machine's clock is ahead of the store's. Negative if it is behind.
-        tier: The comma-separated tiers that the process serves. Only processes that run tasks set this field and the
-            following ones.
+        clock_skew_s: The offset of the machine's clock from the store's clock, in seconds. The value is positive if the
+            machine's clock is ahead.
+        tier: A comma-separated list of the tiers that the process serves. This field and the following ones are set
+            only by processes that run tasks.
         cpu, memory_mb: The resources available to tasks.
         cpu_used, memory_used_mb: The resources reserved by running tasks.
-        unknown: The names of tasks that this worker left for other workers because it does not recognize their name or
-            signature.
+        unknown: The names of tasks that this worker could not run because it did not recognize the name or signature.
+            These tasks are left for other workers.
     """
 
     schema: str = _schema("beat/1")
@@ -311,9 +319,9 @@ class QueueTotals(Struct, kw_only=True, omit_defaults=True):
     """Cumulative task statistics for one tier and priority, since the process started.
 
     Attributes:
-        requeued: The number of tasks that were requeued without the delivery counting as an attempt.
+        requeued: The number of tasks that were requeued without using up an attempt.
         crashed: The number of worker processes that crashed while running a task.
-        wait: A histogram of the time between a task becoming ready and starting.
+        wait: A histogram of how long ready tasks waited before they started.
         run: A histogram of the duration of each task's last attempt.
     """
 
@@ -341,7 +349,7 @@ class ProcessTotals(Struct, kw_only=True, omit_defaults=True):
         runs_missed: The number of scheduled runs that no worker could submit in time.
         runs_skipped: The number of scheduled runs that were skipped because an earlier run was unfinished.
         cluster: The number of active cluster conditions of each kind, as seen by a sentinel.
-        broker_exits: The number of times the sentinel's broker exited unexpectedly.
+        broker_exits: The number of times the broker managed by this sentinel exited unexpectedly.
         queues: The number of ready messages in selected queues.
         bounds_s: The bucket bounds of all histograms, in seconds.
     """
@@ -366,7 +374,10 @@ class ProcessTotals(Struct, kw_only=True, omit_defaults=True):
 
 
 class NodeMetrics(Struct, kw_only=True, omit_defaults=True):
-    """A metrics report with the node's load over the last `window_s` seconds, tier loads and process counters."""
+    """A periodic metrics report from a node.
+
+    It contains the node's load over the last `window_s` seconds, the load of each tier, and the process's counters.
+    """
 
     schema: str = _schema("metrics/1")
     node: Text
@@ -386,7 +397,7 @@ Command = Literal["ping", "drain", "pause", "resume", "cancel", "where", "tree",
 
 
 class Control(Struct, kw_only=True, omit_defaults=True):
-    """A command for all roles, or only for those that match `node` and `role`."""
+    """A control command. It is addressed to all roles unless `node` or `role` restricts the recipients."""
 
     schema: str = _schema("control/1")
     id: Text

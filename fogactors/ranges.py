@@ -7,7 +7,10 @@ from typing import Annotated, Final
 from msgspec import Meta
 
 YEAR_S: Final = 31_536_000.0
-"""The maximum duration. Event loops reject very long timers, and the limit catches milliseconds given by mistake."""
+"""The maximum value of a duration setting: one year, in seconds.
+
+Event loops reject very long timers. The limit also helps to catch values that were given in milliseconds by mistake.
+"""
 
 Seconds = Annotated[float, Meta(gt=0, le=YEAR_S)]
 Delay = Annotated[float, Meta(ge=0, le=YEAR_S)]

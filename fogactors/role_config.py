@@ -1,4 +1,7 @@
-"""The `[heartbeat]` and `[metrics]` settings, defined here because importing `roles` would double CLI startup time."""
+"""The `[heartbeat]` and `[metrics]` settings.
+
+They are defined outside the `roles` package because importing that package would double the CLI's startup time.
+"""
 
 from dataclasses import dataclass
 
@@ -25,5 +28,8 @@ class MetricsConfig:
 
     @property
     def silent_s(self) -> float:
-        """Seconds without a report before a process is considered stopped. This tolerates two lost reports."""
+        """The number of seconds without a report after which a process is considered stopped.
+
+        The period is long enough to tolerate two lost reports.
+        """
         return 3 * (self.interval_s or MetricsConfig().interval_s)

@@ -1,8 +1,8 @@
-"""Detection of values that change when they are encoded as JSON and decoded according to an annotation.
+"""Checks that detect whether a value changes during a JSON round trip.
 
-JSON has fewer types than Python, so decoding relies on annotations to restore the original types. Without one, `bytes`
-arrive as base64 text and integer keys as strings. The sender therefore decodes its own message and compares the result
-with the original.
+JSON has fewer types than Python, so decoding relies on annotations to restore the original types. Without an
+annotation, `bytes` arrive as base64 text and integer keys arrive as strings. The sender therefore decodes its own
+message and compares the result with the original.
 
 Conversions requested by the annotation are allowed. For example, a `str` may become a `Path`, and a `dict` a dataclass.
 """
@@ -44,17 +44,18 @@ class Change(NamedTuple):
 
 
 def check_unchanged(name: str, sent: Any, received: Any, annotation: Any = None) -> None:
-    """Check that a value survived encoding and decoding.
+    """Check that a value is unchanged after being encoded and decoded.
 
     Args:
         name: The name of the value, used as the root of the path in the error.
         sent: The original value.
         received: The decoded copy.
-        annotation: The type that the value was decoded as. Upcasts are rejected wherever this type is `Any`, because
-            the user did not request them. By default, all upcasts are accepted.
+        annotation: The type that the value was decoded as. An upcast (decoding a value as its base class) is rejected
+            in any part of the value that is annotated as `Any`, because the user did not request the conversion. If
+            no annotation is given, all upcasts are accepted.
 
     Raises:
-        ValueError: The value changed. The message gives the path and the fix.
+        ValueError: The value changed. The message shows where it changed and how to fix the problem.
     """
     if _is_identical(sent, received):
         return
@@ -136,14 +137,14 @@ def _item_changes(sent: Mapping[Any, Any], received: Mapping[Any, Any], path: Pa
 
 
 def _is_equivalent(sent: Any, received: Any) -> bool:
-    """Return whether a scalar value is unchanged, or was parsed as its annotation specifies."""
+    """Return whether a scalar value is unchanged, apart from any conversion that its annotation requests."""
     kind, decoded = _class_of(sent), _class_of(received)
     if kind is not decoded and kind in _SCALARS:
         if kind is str:
             return decoded not in (bytes, bytearray, memoryview)  # The text would be mistaken for base64.
         return decoded not in _SCALARS or sent == received
     if issubclass(kind, datetime) and issubclass(decoded, datetime):
-        # A time in the repeated hour at the end of daylight saving time never equals a time in another zone.
+        # During the repeated hour when daylight saving time ends, datetimes in different zones never compare equal.
         return sent.isoformat() == received.isoformat() or sent == received
     if kind is decoded:
         # Some values cannot be compared: objects without `__eq__`, arrays, and Decimal("NaN").

@@ -24,7 +24,7 @@ def printable(text: str, keep: str = "") -> str:
 
 
 def printable_json(text: str) -> str:
-    """Replace non-printable characters in a JSON document with JSON escapes, which preserves its value."""
+    """Replace non-printable characters in a JSON document with escape sequences. The decoded value is unchanged."""
     if text.replace("\n", "").isprintable():
         return text
     return "".join(c if c.isprintable() or c == "\n" else json.dumps(c)[1:-1] for c in text)

@@ -16,34 +16,43 @@ class Timings:
     retry_s: float = 1.0
     """Delay before retrying a store call or publish that failed."""
     store_load_s: float = 30.0
-    """Timeout for loading all cancellations or paused queues. 100,000 cancellations take about 0.3 s."""
+    """Timeout for loading all cancellations or paused queues. Loading 100,000 cancellations takes about 0.3 s."""
 
     result_poll_s: float = 1.0
-    """Interval at which a waiting handle polls the store, in case its notification was lost."""
+    """How often a handle polls the store while waiting for a result, in case the result notification was lost."""
     claim_wait_s: float = 1.0
     """How long to wait for another submitter to confirm its claim on an idempotency key."""
     executor_tick_s: float = 1.0
     """Interval between an executor's periodic checks."""
     limit_poll_s: float = 2.0
-    """How often the first task blocked by a limit polls the store, in case a notification was lost."""
+    """How often the first task in line for a limit polls the store, in case a wake-up notification was lost."""
     step_wait_s: float = 60.0
-    """How long `ctx.step` waits for an unavailable store before the attempt fails."""
+    """How long `ctx.step` waits for the store to become available before the attempt fails."""
 
     process_exit_s: float = 2.0
-    """How long a child process may take to exit by itself, so that its `atexit` functions run."""
+    """How long a child process is given to exit on its own. The wait allows its `atexit` functions to run."""
     memory_check_min_s: float = 0.05
-    """Interval between memory checks when a process is near its limit. Tasks shorter than this are never checked."""
+    """Interval between memory checks when a process is near its memory limit.
+
+    A task that finishes within this interval is never checked.
+    """
     memory_check_max_s: float = 0.25
     """Interval between memory checks when a process is far below its limit."""
 
     flow_batch_s: float = 0.5
-    """Maximum wait before submitting a partial batch of steps, so that a slow generator's flow is not abandoned."""
+    """How long flow steps are collected before a partial batch is submitted.
+
+    Without this limit, a flow whose steps are generated slowly could be mistaken for an abandoned flow.
+    """
     flow_abandoned_s: float = 300.0
-    """How long a partially submitted flow may go without a new batch of steps before it fails."""
+    """How long to wait for the next batch of steps before a partially submitted flow is marked as failed."""
     flow_lease_s: float = 10.0
     """Time after which unconfirmed flow steps are republished. Must be longer than the publish timeout."""
     flow_cache_s: float = 0.1
-    """How long an executor caches a flow's completion status. Querying the store takes longer than a short step."""
+    """How long an executor caches whether a flow has finished.
+
+    The status is cached because querying the store can take longer than running a short step.
+    """
     flow_repair_s: float = 1.0
     """Interval between scans for stalled flows."""
 
@@ -52,7 +61,10 @@ class Timings:
     index_poll_s: float = 2.0
     """How often the dead-letter indexer checks the stream position saved in the index."""
     index_verify_s: float = 5.0
-    """How long the indexer waits for the record at its saved position before it rewinds the dead-letter stream."""
+    """How long the indexer waits to receive the record at its saved stream position.
+
+    If the record does not arrive in time, the indexer rewinds the dead-letter stream.
+    """
     index_sweep_s: float = 60.0
     """Interval between purges of expired dead letters."""
 
@@ -75,13 +87,25 @@ class Timings:
     peer_poll_s: float = 5.0
     """Interval at which a node that has not joined the cluster queries its peers."""
     cluster_wait_s: float = 180.0
-    """How long an empty node waits for the store, the master or its peers before it logs the reason and retries."""
+    """How long a node with no data waits for the store, the master or its peers.
+
+    When the timeout expires, the node logs what it was waiting for and retries.
+    """
     slow_boot_s: float = 30.0
-    """How long a node may take to boot before its peers are queried to check that it is still a cluster member."""
+    """How long a node may take to boot before the boot is considered slow.
+
+    After this time, the node's peers are queried to check that the node is still a cluster member.
+    """
     quorum_retry_s: float = 10.0
-    """Delay before retrying a failed quorum check. Each check adds CPU load to a cluster that is already degraded."""
+    """Delay before retrying a failed quorum check.
+
+    The delay is long because each check adds CPU load to a cluster that is already degraded.
+    """
     stop_lease_wait_s: float = 30.0
-    """How long a stopping node waits for the store, since a stack deploy restarts Redis and the brokers together."""
+    """How long a node that is shutting down waits for the store to become available.
+
+    The store may be briefly unavailable because deploying the stack restarts Redis and the brokers at the same time.
+    """
 
 
 DEFAULT_TIMINGS: Final = Timings()

@@ -35,7 +35,7 @@ T = TypeVar("T")
 
 
 class Properties(Protocol):
-    """The part of `pika.BasicProperties` that `publish` uses, for programs that were written for pika."""
+    """The subset of `pika.BasicProperties` that `publish` reads. It supports programs that were written for pika."""
 
     @property
     def delivery_mode(self) -> int | None: ...
@@ -233,10 +233,10 @@ class EventBus(Facade[AsyncEventBus], EventBusOptions):
         """Handle events, and block until Ctrl-C, SIGTERM, `stop()` or `disconnect()`.
 
         Before this method returns, it stops all of the bus's subscriptions and gives running handlers 10 seconds to
-        finish. Groups keep their queues, and the bus can still publish afterward.
+        finish. The queues of consumer groups are not deleted, and the bus can still publish afterward.
 
         Args:
-            queue_name: If given, consume only this queue. The other queues keep their events.
+            queue_name: If given, consume only this queue. Events in the other queues remain queued.
 
         Raises:
             ConfigError: The bus has no subscriptions, or has no subscription to `queue_name`.

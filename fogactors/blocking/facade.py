@@ -1,4 +1,4 @@
-"""The base class for the blocking API, which wraps an asynchronous object that runs in a background thread."""
+"""The base class for the blocking API. Each instance wraps an asynchronous object that runs in a background thread."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ EXIT_S: Final = 20.0
 """The timeout for disconnecting at program exit, including the 10-second grace period for running handlers."""
 LOOP_STOP_S: Final = 2.0
 POLL_S: Final = 1.0
-"""How often a blocked secondary thread checks whether the main thread has exited."""
+"""How often a blocking call in a background thread checks whether the main thread has exited, in seconds."""
 
 A = TypeVar("A")
 P = ParamSpec("P")
@@ -72,7 +72,7 @@ class _OpenContext(Generic[A]):
 
     @property
     def error(self) -> BaseException | None:
-        """The reason that the context exited, or `None` if it is still open."""
+        """The exception that caused the context to exit, or `None` if the context is still open."""
         future = self._call.future
         if future.done() and not future.cancelled():
             return _unwrap(future.exception() or BusUnavailable("the connection was closed"))
@@ -84,7 +84,10 @@ class _OpenContext(Generic[A]):
         self._call.future.add_done_callback(lambda _: call())
 
     def close(self) -> LoopCall[None]:
-        """Start closing the context, and return a call to wait on. Running handlers can use it until it is closed."""
+        """Start closing the context, and return a `LoopCall` that completes when the context is closed.
+
+        Running handlers can continue to use the wrapped object until then.
+        """
         self.is_closing = True
         with suppress(BusUnavailable):  # If the thread has exited, the connection is already closed.
             self.loop.start(self._set)
@@ -113,8 +116,8 @@ class Facade(Generic[A]):
     calling thread has a running event loop.
 
     `start_consuming`, `start_worker` and `start` block until SIGTERM or Ctrl-C. A second signal terminates the process
-    immediately. In a secondary thread, these methods return when a signal stops one of them in the main thread, or when
-    the main thread exits.
+    immediately. If one of these methods is called outside the main thread, it returns when the main thread exits, or
+    when a signal interrupts one of these methods in the main thread.
     """
 
     def __init__(self) -> None:
@@ -176,7 +179,7 @@ class Facade(Generic[A]):
             closed.result()
         except BusUnavailable:
             if held.loop.is_alive:
-                raise  # If the thread has exited instead, the connection is already closed.
+                raise  # The error is ignored only if the thread has exited, since the connection is then closed.
         finally:
             with self._lock:
                 if self._held is held:
@@ -208,7 +211,7 @@ class Facade(Generic[A]):
         Args:
             reason: The reason to include in the log message.
         """
-        self._stop_reason = reason  # Set this first, because `_serve` checks it after adding itself to `_waits`.
+        self._stop_reason = reason  # Set the reason first, because `_serve` checks it after registering in `_waits`.
         waits = tuple(self._waits)
         for wait in waits:
             wait.put(reason)
@@ -316,7 +319,10 @@ def _unwrap(error: BaseException) -> BaseException:
 
 _facades: WeakSet[Facade[Any]] = WeakSet()
 _inherited: list[object] = []
-"""Connections inherited from the parent process, kept alive so that finalizers do not close the parent's sockets."""
+"""The connections inherited from the parent process after a fork.
+
+They are kept alive so that their finalizers do not close the parent's sockets.
+"""
 
 
 def _at_exit() -> None:

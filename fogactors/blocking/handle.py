@@ -36,7 +36,7 @@ class BlockingHandle(str, Generic[R]):
         return f"<Handle {self}>"
 
     def __reduce__(self) -> tuple[type[str], tuple[str]]:
-        """Copy or pickle the handle as a plain ID, because its connection cannot be transferred."""
+        """Copy or pickle the handle as a plain task ID, because the connection cannot be copied or pickled."""
         return str, (self.id,)
 
     @property
@@ -98,7 +98,7 @@ class BlockingHandle(str, Generic[R]):
         """Cancel the task, whether it is queued or running.
 
         Returns:
-            The task's state after the request, and whether a worker was holding the task.
+            The task's state after the request, and whether a worker had already received the task.
         """
         return self._ask(lambda handle: handle.cancel())
 

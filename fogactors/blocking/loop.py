@@ -3,8 +3,8 @@
 The thread sends heartbeats and reconnects while the program's threads block. All objects share one loop, so that they
 use the same `memory://` broker. The first `connect()` starts the loop, which then runs until the process exits.
 
-It is a daemon thread, stopped by an `atexit` handler, so a program can exit without calling `disconnect()`. anyio's
-`start_blocking_portal` is not used, because it would join the thread without a timeout.
+The thread is a daemon thread that an `atexit` handler stops, so a program can exit without calling `disconnect()`.
+anyio's `start_blocking_portal` is not used, because it would join the thread without a timeout.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class LoopThread:
         return call
 
     def call(self, function: Callable[..., Awaitable[T]], *args: Any) -> T:
-        """Run a function in the loop and return its result. The function must enforce a timeout."""
+        """Run a function in the loop and return its result. The function must enforce its own timeout."""
         return self.start(function, *args).result()
 
     def stop(self, timeout: float) -> None:
@@ -104,7 +104,11 @@ _inherited: list[LoopThread | None] = []
 
 
 def current() -> LoopThread:
-    """Return this process's loop, starting it on first use. Raises the same error as `check_thread`."""
+    """Return this process's background loop, starting it on first use.
+
+    Raises:
+        ConfigError: An event loop is running in the calling thread.
+    """
     global _loop
     check_thread()
     with _lock:
@@ -131,7 +135,7 @@ def after_fork(call: Callable[[], None]) -> None:
 
 def _forked() -> None:
     global _lock, _loop
-    # Keep the old loop referenced. Its finalizer would remove the parent's descriptors from the shared epoll instance.
+    # Keep the old loop alive. Its finalizer would remove the parent's file descriptors from the shared epoll instance.
     _inherited.append(_loop)
     _lock, _loop = threading.Lock(), None
 

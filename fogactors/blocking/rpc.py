@@ -34,7 +34,10 @@ from fogactors.messaging.session import Session
 from fogactors.wire.topology import RPC
 
 SERVER_START_S: Final = 2.0
-"""How long a call waits for a server. Older programs start a server in a thread and call it immediately."""
+"""How long a call waits for an RPC server to start, in seconds.
+
+Programs written for the older messaging library may start a server in a thread and call it immediately.
+"""
 RETRY_S: Final = 0.05
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -117,7 +120,7 @@ class RPCServer(ClientMixin[Session], RPCServerOptions):
         """
         if prefetch_count is not None and prefetch_count != self._server.concurrency:
             self._server = self._server.with_concurrency(prefetch_count)
-        server = copy(self._server)  # The copy shares the thread limit, because a thread may outlive a connection.
+        server = copy(self._server)  # Copies share one thread limit, because handler threads may outlive a connection.
 
         async def start(session: Session) -> None:
             server.broker = session

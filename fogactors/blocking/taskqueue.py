@@ -74,7 +74,7 @@ class TaskQueue(ClientMixin[AsyncTaskQueue], TaskQueueOptions):
         return BlockingHandle(self, self.ask(lambda queue: queue.submit(*args, **options)))
 
     def handle(self, task_id: str) -> BlockingHandle[Any]:
-        """Return a handle for an existing task, which any process may have submitted.
+        """Return a handle for an existing task, even if another process submitted it.
 
         Args:
             task_id: The task ID.

@@ -38,7 +38,7 @@ from fogactors.errors import (
 from fogactors.wire.topology import Topology
 
 Forward = Callable[[str, Message], Awaitable[None]]
-"""A function that publishes a message with a routing key and waits for the confirm."""
+"""A function that publishes a message with a routing key and waits for the broker to confirm it."""
 
 _REPLY_CODES: Final = {"ACCESS_REFUSED": 403, "NOT_FOUND": 404, "RESOURCE_LOCKED": 405, "PRECONDITION_FAILED": 406}
 """Maps the first word of a reply text to its reply code, because aio-pika's channel errors include only the text."""

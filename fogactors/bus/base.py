@@ -184,7 +184,7 @@ class Bus(Protocol):
 
     @property
     def user(self) -> str:
-        """The login name, which must be part of any queue name the user creates. See `wire.access.control_queue`."""
+        """The login name. It must appear in the name of any queue the user creates; see `wire.access.control_queue`."""
         ...
 
     @property
@@ -303,8 +303,8 @@ class Bus(Protocol):
         """Declare a queue that is exclusive to this connection, and return its name.
 
         The queue is bound with each `(exchange, key)` pair in `bindings`, and is deleted when the connection closes.
-        If it exceeds `max_length` messages, it drops the oldest. The limit is a queue argument rather than a policy,
-        because such a short-lived queue needs no tuning.
+        If the queue exceeds `max_length` messages, the oldest messages are dropped. The limit is set as a queue
+        argument rather than a policy, because it never needs to be changed on such a short-lived queue.
         """
         ...
 

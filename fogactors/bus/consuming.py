@@ -25,7 +25,8 @@ T = TypeVar("T")
 async def retry_publish(bus: Bus, publish: Callable[[], Awaitable[T]], timeout_s: float = math.inf) -> T:
     """Call `publish` with exponential backoff until the broker accepts the message, and return its result.
 
-    Consumers use this instead of requeuing a delivery, which would count as a crash and run the handler again.
+    Consumers retry the publish instead of requeuing the delivery that they are handling. A requeue would be counted as
+    a crash and would run the handler again.
 
     Raises:
         BusError: The connection is lost, or the next attempt would start more than `timeout_s` seconds after the

@@ -12,8 +12,11 @@ from fogactors.wire.url import with_quoted_login
 
 _PORTS: Final = {"amqp": 5672, "amqps": 5671}
 _OPTIONS: Final = ("cafile", "capath", "certfile", "keyfile", "no_verify_ssl")
-"""The TLS options that a URL may contain. The names match those of other AMQP clients. With a `certfile` and no
-password, the client logs in with the certificate. fogactors sets other options, such as the heartbeat, itself."""
+"""The TLS options that a broker URL may contain. Other AMQP clients use the same option names.
+
+If the URL has a `certfile` but no password, the client logs in with the certificate. Other connection options, such as
+the heartbeat interval, are set by fogactors and cannot appear in the URL.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,8 +55,8 @@ def parse_hosts(url: str) -> Hosts:
     """Parse a broker URL.
 
     Raises:
-        ConfigError: The URL is invalid. The message never quotes the URL, because any misplaced part could be the
-            password.
+        ConfigError: The URL is invalid. The error message never quotes the URL, because any part of a malformed URL
+            could be the password.
     """
     scheme, separator, rest = with_quoted_login(url).partition("://")
     if not separator or scheme not in _PORTS:

@@ -1,4 +1,7 @@
-"""The actor that owns a broker connection. It exits when the connection is lost, which restarts its dependents."""
+"""The actor that owns a broker connection.
+
+The actor exits when the connection is lost. Its supervisor then restarts it along with the actors that depend on it.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +19,11 @@ from fogactors.core.scopes import background, move_on_when
 from fogactors.errors import AccessRefused, BusError, BusUnavailable
 
 RECONNECT: Final = Backoff(first_s=0.05, max_s=0.25)
-"""The reconnection backoff. It is shorter than for other restarts, because connection attempts are cheap and a long
-delay would extend the outage."""
+"""The backoff between reconnection attempts.
+
+It is shorter than the backoff for other actor restarts, because connection attempts are cheap and a long delay would
+extend the outage.
+"""
 
 OPEN_TIMEOUT_S: Final = 10.0
 POLL_S: Final = 1.0
@@ -25,7 +31,7 @@ POLL_S: Final = 1.0
 
 
 class BusBlocked(Struct, frozen=True, kw_only=True):
-    """The broker has a memory or disk alarm and is blocking publishers."""
+    """An event that reports that the broker is blocking publishers because of a memory or disk alarm."""
 
     at: datetime
     path: str
@@ -34,7 +40,7 @@ class BusBlocked(Struct, frozen=True, kw_only=True):
 
 
 class BusUnblocked(Struct, frozen=True, kw_only=True):
-    """The alarm has cleared, or the blocked connection was closed."""
+    """An event that reports that the broker's alarm has cleared or that the blocked connection was closed."""
 
     at: datetime
     path: str
@@ -69,7 +75,8 @@ def link_spec(bus: Bus, reconnect: Backoff, state: LinkState | None = None) -> C
 class BusLink(Actor[Any]):
     """The owner of a broker connection, and the first child of a `rest_for_one` supervisor.
 
-    A bus never reconnects automatically, because only the supervisor can also restart the actors that use it.
+    A bus never reconnects automatically. The actors that use the bus must be restarted after a reconnection, and only
+    the supervisor can restart them.
     """
 
     def __init__(self, bus: Bus, state: LinkState) -> None:

@@ -216,7 +216,11 @@ def _tls_verify(url: str) -> ssl.SSLContext | bool:
 
 
 def _entity_differences(what: str, name: str, kind: str, actual: dict[str, Any] | None) -> Iterator[Difference]:
-    """Yield a difference if a queue or exchange is missing, or for each of its immutable properties that differs."""
+    """Yield the differences for one queue or exchange.
+
+    A missing queue or exchange produces one difference. An existing one produces a difference for each immutable
+    property that does not have the expected value.
+    """
     if actual is None:
         yield Difference(f"{what} {name}", kind, "none")
         return
@@ -255,7 +259,7 @@ def _policy_differences(queue: Queue, policies: list[dict[str, Any]]) -> Iterato
 
 
 def _wanted(topology: Topology, name: str) -> Queue | None:
-    """Return the expected definition of a queue, using its family's policy unless it has a dedicated one."""
+    """Return the expected definition of a queue. A queue without a dedicated policy uses its family's policy."""
     own = next((queue for queue in topology.queues if queue.name == name), None)
     families = [family for family in topology.families if name.startswith(family.prefix)]
     if not families or (own is not None and own.policy != Policy()):
@@ -264,7 +268,10 @@ def _wanted(topology: Topology, name: str) -> Queue | None:
 
 
 def _operator_differences(queue: Queue, actual: dict[str, Any], policies: list[dict[str, Any]]) -> Iterator[Difference]:
-    """Yield the queue limits that an operator policy lowers or adds. `actual` is the queue's data from the API."""
+    """Yield a difference for each queue limit that an operator policy lowers or adds.
+
+    `actual` holds the queue's details, as returned by the management API.
+    """
     if not actual.get("operator_policy"):
         return
     wanted, in_force = policy_definition(queue), actual["effective_policy_definition"]

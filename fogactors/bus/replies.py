@@ -29,7 +29,8 @@ R = TypeVar("R", bound=PendingRequest)
 class ReplyQueue(Generic[R]):
     """An exclusive queue that passes each reply to the request with the same correlation ID.
 
-    Requests share it because the broker deletes an exclusive queue only when its connection closes.
+    All requests share one queue. Per-request queues would accumulate, because the broker deletes an exclusive queue
+    only when its connection closes.
 
     Args:
         bus: The connection.

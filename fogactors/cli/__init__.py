@@ -24,7 +24,10 @@ _PANELS: Final = {
     "Configure": ("check:check", "doctor:doctor", "topology:topology", "access:access"),
     "Maintain data": ("serve:backup", "migrate:migrate", "listen:forget", "cluster:cluster"),
 }
-"""The commands in each help panel, in display order, as the `module:name` of a function or a `Typer` group."""
+"""The commands in each help panel, in display order.
+
+Each command is given as the `module:name` import path of a function or a `Typer` group.
+"""
 _COMMANDS: Final = {target.partition(":")[2]: (target, panel) for panel in _PANELS for target in _PANELS[panel]}
 
 

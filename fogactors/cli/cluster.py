@@ -78,7 +78,7 @@ async def recover(
 
 
 async def _read_view(settings: Settings, config: ClusterConfig, data: DataDir, abandoned: frozenset[str]) -> View:
-    """Return the cluster's state for `recovery_blocker`. The sentinel checks it again before it acts."""
+    """Return the cluster state to pass to `recovery_blocker`. The sentinel repeats this check before it recovers."""
     ctl = Ctl(config.node, config.command, environment(config, os.environ))
     try:
         members = (await ctl.status()).members

@@ -168,7 +168,7 @@ def output_file(out: Path) -> Generator[Callable[[bytes], None]]:
             raise write_error(error) from error
 
     try:
-        # Disable buffering so that other programs can tail the file and closing it cannot fail.
+        # Disable buffering so that other programs can tail the file, and so that `close` has nothing to flush.
         file = out.open("wb", buffering=0)
     except OSError as error:
         raise write_error(error) from error

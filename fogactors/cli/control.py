@@ -22,7 +22,7 @@ from fogactors.tasks.commands import COMMAND_WAIT_S, CommandClient
 EXIT_NO_PROCESSES: Final = 1
 EXIT_NOT_CANCELLED: Final = 1
 CONCURRENCY: Final = 100
-"""The number of tasks to cancel concurrently. Each cancellation may wait a second for the task's executor."""
+"""The number of tasks to cancel concurrently. Each cancellation may wait one second for the executor to reply."""
 
 NodeOption = Annotated[str | None, typer.Option("--node", metavar="NODE", help="Select only the roles on this node.")]
 RoleOption = Annotated[

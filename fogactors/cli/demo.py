@@ -91,7 +91,7 @@ async def run_demo(
     events, ledger = Events(), Ledger(found, tuple(tier.name for tier in settings.tiers))
     stopping = Stopping(settings.shutdown.timeout_s, events)
     embedded = settings.bus.is_embedded
-    # On shutdown, allow running tasks half of the time that is not reserved for draining the executors.
+    # On shutdown, subtract the executors' drain time from the timeout, and give running tasks half of the remainder.
     grace_s = (settings.shutdown.timeout_s - settings.executor.drain_s) / 2
     log_format = "json" if settings.log.format == "json" else "text"  # Default to text even if the output is piped.
     with JobProgress(ledger, create_console(stderr=True), plain=no_live) as progress:
@@ -142,7 +142,10 @@ async def _journal() -> AsyncGenerator[Journal]:
 
 
 def _summary(ledger: Ledger, *, seconds: float, stopped: bool) -> dict[str, Any]:
-    """Return the report's statistics. A task with no result is `not_run` if the demo was stopped, or else `lost`."""
+    """Return the statistics for the report.
+
+    A task without a result is counted as `not_run` if the demo was stopped early, and as `lost` otherwise.
+    """
     found, missing = ledger.found, ledger.missing
     return {
         "path": path_text(found.root),

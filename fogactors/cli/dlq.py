@@ -187,7 +187,7 @@ def edit(
         raise ConfigError("dlq edit: cannot open an editor without a terminal; use KEY=VALUE or --args")
     default_registry.import_modules(settings.tasks.modules)
     entry, dead_letter = run_loop(lambda: _read(settings, id))
-    # Prompt outside the event loop. A prompt would block the loop, and it would ignore Ctrl-C if run in a thread.
+    # Open the editor outside the event loop. It would block the loop, and in a thread it would ignore Ctrl-C.
     new = _changed(dead_letter, change)
     run_main(lambda: _store(settings, entry, new, replay, json))
 

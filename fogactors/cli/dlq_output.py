@@ -30,7 +30,7 @@ HEADERS: Final = ("id", "state", "reason", "task", "queue", "attempts", "age", "
 async def print_table(batches: AsyncIterable[list[DeadLetterEntry]], now: datetime) -> int:
     """Print entries as a table and return the number printed. Error messages are truncated only on a terminal.
 
-    The first batch sets the column widths, so that a long list need not be held in memory.
+    The column widths are computed from the first batch, so that the whole list does not have to be held in memory.
     """
     columns = shutil.get_terminal_size().columns if sys.stdout.isatty() else sys.maxsize
     count, widths = 0, list[int]()
@@ -84,7 +84,11 @@ def age(at: datetime, now: datetime) -> str:
 def as_json(
     entry: DeadLetterEntry, dead_letter: DeadLetter | None, history: list[HistoryEntry] | None
 ) -> dict[str, Any]:
-    """Return a dead letter as JSON data. `letter` has the body in base64; `body` is the decoded JSON or MessagePack."""
+    """Return a dead letter as JSON-serializable data.
+
+    The `letter` key holds the record with a base64-encoded body. The `body` key holds the body decoded from JSON or
+    MessagePack.
+    """
     row = {**asdict(entry), "letter": dead_letter, "body": None if dead_letter is None else _decoded(dead_letter)}
     return row if history is None else {**row, "history": history}
 
@@ -145,7 +149,7 @@ def _decoded(dead_letter: DeadLetter) -> Any:
 
 
 def _body(dead_letter: DeadLetter) -> str:
-    """Return the body as indented JSON, as text, or in hexadecimal, up to a limit."""
+    """Format the body for display as indented JSON, text or hexadecimal. A long body is truncated."""
     if not dead_letter.body:
         return "(empty)"
     value = _decoded(dead_letter)

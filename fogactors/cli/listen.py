@@ -58,7 +58,7 @@ def parse_address(text: str) -> tuple[str, int]:
 async def listening(
     broker: MemoryBroker, keyspace: Keyspace, endpoint: Endpoint, services: Sequence[str]
 ) -> AsyncGenerator[str]:
-    """Accept connections to the broker and the store, and make them discoverable. Yield their URL.
+    """Serve the broker and the store over TCP, write the instance file for discovery, and yield the URL.
 
     Raises:
         ConfigError: The requested address is unavailable.
@@ -71,7 +71,7 @@ async def listening(
         try:
             stack.enter_context(publishing(endpoint.path, instance))
         except (OSError, ConfigError) as error:
-            if read_instance(endpoint.path):  # The stale file would make clients assume that this instance is stopped.
+            if read_instance(endpoint.path):  # A stale file would make clients assume that this instance is stopped.
                 raise ConfigError(f"cannot write {endpoint.path}: {error}") from error
             print_stderr(f"listening on {_netloc(host, port)}")
             print_stderr(
@@ -109,14 +109,14 @@ async def _bind(
         print_stderr(
             f"the previous port, {port}, is unavailable, so the URL has changed; restart running workers and clients"
         )
-        # Replace the password, because clients may have leaked it to the program that now owns the old port.
+        # Generate a new password. Clients may have sent the old one to the program that now uses the old port.
         password = endpoint.password or secrets.token_urlsafe(24)
         host, port = await stack.enter_async_context(serve(broker, keyspace, password=password))
     return host, port, password
 
 
 def _raise_descriptor_limit() -> None:
-    """Allow more than the usual 1,024 open files, because each client needs several connections."""
+    """Raise the open file limit above the usual 1,024, because each client needs several connections."""
     with suppress(ImportError, OSError, ValueError):
         import resource
 

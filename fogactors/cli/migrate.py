@@ -77,7 +77,10 @@ async def migrate(
 
 @asynccontextmanager
 async def _source(settings: Settings, to: str, data: Path | None) -> AsyncGenerator[RunStep]:
-    """Yield a function that runs a step inside `fogactors up`, or directly on its data directory if it is stopped."""
+    """Yield a function that runs a migration step.
+
+    If `fogactors up` is running, the step runs in that process. Otherwise, it runs directly on the data directory.
+    """
     link = find_for_command() if data is None else None
     running = use(link) if link and running_instance(link) else None
     if running is not None:

@@ -73,7 +73,7 @@ def queue_table(queues: Sequence[QueueState], delayed: int) -> PlainTable:
 
 
 def consumer_lines(queues: Sequence[QueueState]) -> list[str]:
-    """Return lines that list which consumers read which queues. The names are too long for a table column."""
+    """Return lines that list each consumer's queues. Consumer names are too long to fit in the queue table."""
     by_consumers: dict[tuple[str, ...], list[str]] = {}
     for each in queues:
         if each.consumed_by:

@@ -183,7 +183,10 @@ def up(
 
 
 def _require_shared_broker(settings: Settings) -> None:
-    """Raise `ConfigError` if the broker is embedded, because only `fogactors up` shares it with other processes."""
+    """Raise `ConfigError` if the broker is embedded.
+
+    Other processes can reach an embedded broker only if it runs in `fogactors up`.
+    """
     if settings.bus.is_embedded:
         raise ConfigError(
             "[bus] url is memory://, so no client could submit tasks to this process; start `fogactors up`, or set "
@@ -249,7 +252,10 @@ async def _with_data(
 
 
 def _with_slots(settings: Settings, slots: int | None) -> Settings:
-    """Return settings with `slots` as each tier's concurrency for tasks that declare no CPU or memory requirement."""
+    """Return settings in which each tier's concurrency is `slots`.
+
+    This limit applies to tasks that declare no CPU or memory requirement.
+    """
     if slots is None:
         return settings
     tiers = tuple(replace(tier, slots=slots) for tier in settings.tiers)
@@ -286,7 +292,7 @@ async def _serve(
     log_to_stderr(settings.log.level, settings.log.format, node=settings.node.name, role=name)
     Log().attach(events)
     broker = any(ROLES[role].runs_broker for role in roles)
-    # An unrecoverable actor failure stops the process, unless it runs a broker, which only an operator should stop.
+    # An unrecoverable actor failure stops the process. Broker processes are exempt: only an operator should stop them.
     budget_s = settings.cluster.stop_budget_s if broker else _stop_budget_s(settings, [service, *others])
     stopping = Stopping(budget_s, None if broker else events)
     async with background(stopping.watch_signals):
@@ -329,14 +335,14 @@ def _stop_budget_s(settings: Settings, services: Sequence[Service | None]) -> fl
 
 
 def _needs(service: Service | None) -> tuple[str, ...]:
-    """Return the `[users]` roles that determine which parts of the topology a service's worker needs."""
+    """Return the `[users]` roles for a service's worker. They determine which parts of the topology are required."""
     if service is None:
         return ()
     return ("heartbeat", "task-worker") if service.registry.names() else ("heartbeat",)
 
 
 async def _work(program: Program, service: Service, stop: anyio.Event) -> None:
-    # The broker is already running at this point, so a service's resources cannot delay its startup.
+    # The broker is already running at this point, so opening a service's resources cannot delay the broker's startup.
     with suppress(StoppedAtBoot), service.connection.pinned():
         async with (
             opened(service.resources, retry_open=True, stop=stop),

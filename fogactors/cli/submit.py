@@ -93,7 +93,7 @@ def submit(
 
 
 def _full_name(service: Service, name: str) -> str:
-    """Return the full name of a task, which the user may have given without its module."""
+    """Return a task's fully qualified name. The user may have omitted the module."""
     return next((each for each in service.registry.names() if each.endswith(f".{name}")), name)
 
 

@@ -1,1 +1,1 @@
-"""RabbitMQ node management: `plan` decides what to do, and the other modules do it."""
+"""RabbitMQ node management. The `plan` module chooses each action, and the other modules execute it."""

@@ -11,10 +11,10 @@ from msgspec import Meta
 from fogactors.ranges import Seconds
 
 STOP_DRAIN_S: Final = 30.0
-"""How long a stopping node may take to transfer its clients and queue leaders."""
+"""The timeout in seconds for moving clients and queue leaders off a node that is shutting down."""
 
 PREFIX: Final = "rabbit"
-"""The default prefix of a node name, which precedes the `@` and the host name."""
+"""The default prefix of a node name. This is the part before the `@`, as in `rabbit@rabbitmq1`."""
 
 
 def host_name() -> str:
@@ -33,7 +33,7 @@ def host_of(node: str) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterConfig:
-    """The keys of `[cluster]`. Host names are expanded to node names, and times are in seconds.
+    """The `[cluster]` settings. Host names are expanded to node names, and all durations are in seconds.
 
     Attributes:
         node: The RabbitMQ node name, such as `rabbit@rabbitmq1`.

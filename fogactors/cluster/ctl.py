@@ -1,8 +1,10 @@
 """Run RabbitMQ's command-line tools. Only documented commands are used, and each has a timeout.
 
-Each command starts an Erlang VM, which costs at least half a second of CPU time. The sentinel therefore runs commands
-rarely and one at a time, and first queries the port mappers (`fogactors.cluster.peers`), which is cheap. The exception
-is a command that iterates over all queues: it runs alongside the others, so that it does not block status checks.
+Each command starts an Erlang VM, which costs at least half a second of CPU time. The sentinel therefore queries the
+much cheaper port mappers first (see `fogactors.cluster.peers`), and runs commands only when necessary.
+
+Commands normally run one at a time. Commands that iterate over all queues are an exception: they run concurrently with
+other commands, so that they do not block status checks.
 """
 
 from __future__ import annotations
@@ -105,8 +107,8 @@ class Ctl:
     async def grow(self, vhost: str) -> None:
         """Add a replica of each quorum queue and stream in `vhost` to the local node. This is idempotent.
 
-        Raises `CtlFailed` if a command fails, or if a queue still has no replica after the last attempt. The tool
-        itself reports success in that case.
+        Raises `CtlFailed` if a command fails, or if a queue still has no local replica after the last attempt. The
+        replicas are checked explicitly, because RabbitMQ's tool reports success even if some are missing.
         """
         lacking: dict[str, str] = {}
         for _ in range(GROW_TRIES):
@@ -121,7 +123,7 @@ class Ctl:
             for name, kind in lacking.items():
                 if kind == "stream":  # `grow` skips streams, and a stream without replicas delays node shutdown.
                     await self.run("rabbitmq-streams", "-q", "add_replica", name, self._node, "--vhost", vhost)
-        raise CtlFailed(f"{', '.join(sorted(lacking)[:NAMED])}: no replica on {self._node} yet", "failed")
+        raise CtlFailed(f"{self._node} has no replica of {', '.join(sorted(lacking)[:NAMED])} yet", "failed")
 
     async def rebalance(self) -> None:
         await self.run("rabbitmq-queues", "-q", "rebalance", "quorum", timeout=LONG_S, concurrent=True)
@@ -169,14 +171,17 @@ class Ctl:
         await self.run("rabbitmq-upgrade", "-t", str(seconds), "await_online_quorum_plus_one", timeout=seconds + 10.0)
 
     async def drain(self, timeout: float) -> None:
-        """Disconnect the local node's clients and transfer its queue leaders. A restart ends this maintenance mode."""
+        """Put the local node in maintenance mode until its next restart.
+
+        This disconnects the node's clients and transfers its queue leaders to other nodes.
+        """
         await self.run("rabbitmq-upgrade", "drain", timeout=timeout)
 
     async def _list(self, *words: str, node: str | None = None, timeout: float = CALL_S) -> Any:
         """Query `node` (the local node by default) with rabbitmqctl and parse the JSON reply. Raises `CtlFailed`."""
         asked = ("-n", node or self._node, "-q", *words, "--formatter", "json")
         text = await self.run("rabbitmqctl", *asked, timeout=timeout)
-        start = min((at for at in (text.find("{"), text.find("[")) if at >= 0), default=0)  # warnings may come first
+        start = min((at for at in (text.find("{"), text.find("[")) if at >= 0), default=0)  # Warnings may come first.
         try:
             return json.loads(text[start:])
         except ValueError:
@@ -230,7 +235,10 @@ def _kind(output: str) -> Literal["refused", "unavailable", "failed"]:
 
 
 def _reason(output: str) -> str:
-    """Extract the error message: the first "Error" line, plus the following lines if that line has no details."""
+    """Extract the error message from a tool's output.
+
+    The message is the first "Error" line. If that line has no details, the following lines are included too.
+    """
     lines = [line.strip() for line in output.splitlines() if line.strip()]
     at = next((number for number, line in enumerate(lines) if line.startswith("Error")), None)
     count = 3 if at is None or lines[at] == "Error:" else 1

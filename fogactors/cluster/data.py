@@ -1,5 +1,7 @@
 """Manage a node's data directory, including the marker files and incarnation number that must survive a crash.
 
+There are three marker files:
+
 - `joining`: The node is about to become a member. The marker contains the name of the node that it is joining.
 - `growing`: The node is a member, but does not have replicas of the queues yet.
 - `recover`: An operator has chosen to recover the cluster from this data. The marker lists the abandoned nodes.
@@ -21,7 +23,7 @@ from fogactors.errors import FogError
 Mark = Literal["joining", "growing", "recover"]
 
 ARCHIVE: Final = "fog-aside"
-"""The directory that unusable node data is moved to. It is kept for inspection until the next archive replaces it."""
+"""The archive directory for unusable node data. Data is kept there for inspection until the next archive operation."""
 
 
 class DataError(FogError):
@@ -29,7 +31,10 @@ class DataError(FogError):
 
 
 def private_file(path: Path, text: str) -> None:
-    """Write a file that only the server's account, which owns the parent directory, can read. Raises `OSError`."""
+    """Write a file that is readable only by the owner of its parent directory (the server's account).
+
+    Raises `OSError` if the file cannot be written.
+    """
     path.unlink(missing_ok=True)
     path.touch(mode=0o600)
     path.write_text(text, encoding="utf-8")
@@ -78,7 +83,7 @@ class DataDir:
     def mark(self, mark: Mark, *nodes: str) -> None:
         """Write a marker that lists `nodes`.
 
-        The marker is synced to disk, so that after a power failure a new node is not mistaken for one that has data.
+        The marker is synced to disk. Otherwise a new node could be mistaken for an existing one after a power failure.
         """
         self._write(self._mark(mark), "\n".join(nodes))
 
@@ -86,7 +91,7 @@ class DataDir:
     def unmark(self, mark: Mark) -> None:
         """Remove a marker.
 
-        The removal is synced to disk, so that after a power failure a node that has data is not mistaken for a new one.
+        The removal is synced to disk. Otherwise an existing node could be mistaken for a new one after a power failure.
         """
         self._mark(mark).unlink(missing_ok=True)
         self._sync()
@@ -104,7 +109,7 @@ class DataDir:
     def archive(self) -> None:
         """Move the node's data to the archive, leaving the node blank. Call this only when the plan requires it.
 
-        Renaming is instant, and an operator can restore the data until the next archive replaces it.
+        The data is only renamed, which is fast. An operator can restore it until the next call overwrites the archive.
         """
         aside = self._base / ARCHIVE
         shutil.rmtree(aside, ignore_errors=True)

@@ -1,4 +1,4 @@
-"""Inspect the other nodes: first check whether their Erlang VM is running, which is cheap, then get their status."""
+"""Inspect the other nodes. A cheap check for a running Erlang VM comes first, followed by a cluster status query."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from fogactors.cluster.ctl import Ctl, CtlFailed
 from fogactors.cluster.plan import Peer, Reachability
 
 _NAMES_REQ: Final = b"\x00\x01n"
-"""The port mapper request that lists all node names, with its length prefix."""
+"""The request that asks the Erlang port mapper for all node names. It includes the length prefix."""
 _NAME: Final = re.compile(r"^name (\S+) at port \d+$", re.MULTILINE)
 
 
@@ -52,7 +52,7 @@ async def probe_peers(nodes: Iterable[str], port: int) -> dict[str, Reachability
 async def probe_peer(node: str, port: int, timeout: float = 2.0) -> Reachability:
     """Look up a node in its host's Erlang port mapper. This takes only milliseconds.
 
-    Here, `up` only means that the node's Erlang VM is running. Its broker may still be booting.
+    A result of `up` only means that the node's Erlang VM is running. The broker may still be booting.
     """
     name, _, host = node.partition("@")
     try:

@@ -1,10 +1,14 @@
 """Decide a sentinel's next action, as a pure function of the observed cluster state.
 
-A node that has data starts even if everything else is unavailable, because the brokers must come up after a power
-failure even if the store does not. Only a blank node (one without data) waits, because it could do harm: it could form
-a separate cluster, or vote without the messages that it had confirmed. A node with outdated data could do the same, so
-it is blocked if the cluster or the store knows of newer data. Cluster membership comes from the nodes themselves. The
-store only records which nodes are blank, and which of several blank nodes may bootstrap the cluster.
+A node that has data starts even if everything else is unavailable. This lets the brokers recover from a power failure
+without the store.
+
+A blank node (one without data) must wait, because starting it could be unsafe. It could form a separate cluster, or
+vote in queue elections although it has lost messages that it previously confirmed. Outdated data carries the same
+risks, so a node is blocked if the cluster or the store has a record of newer data.
+
+The nodes themselves report cluster membership. The store only records which nodes are blank, and which blank node may
+bootstrap the cluster.
 
 Some actions cannot be undone: `Bootstrap` creates a cluster, `Join` joins one, `ForgetThenJoin` removes a member,
 `WipeThenJoin` archives a node's data, and `Recover` abandons members whose data is lost. Each has a `*_blocker`
@@ -43,8 +47,8 @@ _HOW = {
 class Peer(Struct, frozen=True, kw_only=True):
     """One of the other configured nodes.
 
-    If the peer is up, `members` and `running` are its view of its cluster. Its sentinel announces the other fields
-    through the store: `blank` means that it has no data, and `joins` is the node that it is about to join.
+    If the peer is up, `members` and `running` describe the cluster as the peer sees it. The peer's sentinel publishes
+    the other fields in the store: `blank` is true if the peer has no data, and `joins` is the node it is about to join.
     """
 
     name: str
@@ -74,7 +78,7 @@ class View(Struct, frozen=True, kw_only=True):
     Attributes:
         node: The local node.
         nodes: All configured nodes, including the local one.
-        data: The state of the local data. `joining` means that an interrupted join left it behind.
+        data: The state of the local data. `joining` means that the data was left by an interrupted join.
         failed: Whether the server exited unexpectedly or did not start in time with this data.
         members, running: The local node's view of its cluster, if it is up. A node that has just bootstrapped a cluster
             is its only member.
@@ -130,7 +134,7 @@ class ForgetThenJoin(Struct, frozen=True):
 
 
 class WipeThenJoin(Struct, frozen=True):
-    """Archive the local data, which the peer's cluster cannot use. Then poll again and join."""
+    """Archive the local data because the peer's cluster cannot use it. Then poll again and join that cluster."""
 
     peer: str
     reason: str
@@ -148,7 +152,7 @@ On = Literal["store", "lease", "peers", "node"]
 class Wait(Struct, frozen=True):
     """Do nothing until the next poll, because no action is safe yet.
 
-    `on` specifies what the node is waiting for. The wait timeout restarts when it changes.
+    `on` specifies what the node is waiting for. The wait timeout is reset whenever `on` changes.
     """
 
     reason: str
@@ -162,7 +166,7 @@ class Block(Struct, frozen=True):
 
 
 class Ready(Struct, frozen=True):
-    """The node is up and in the cluster. `missing` lists the configured nodes that are not running in it."""
+    """The node is a running cluster member. `missing` lists the configured nodes that are absent from the cluster."""
 
     missing: tuple[str, ...] = ()
 
@@ -219,8 +223,8 @@ def _with_data(view: View) -> Action:
 def _when_joining(view: View) -> Action:
     """Plan the next action after an interrupted join.
 
-    The node may already be a member that the cluster needs for quorum, so it starts with the data that the join left
-    behind. It is treated as blank only if that start failed and a blank node would be able to proceed.
+    The node may already be a member, and the cluster may need it for quorum. It therefore starts with the data from the
+    interrupted join. The node is treated as blank only if that start failed and a blank node would be able to proceed.
     """
     if view.failed:
         action = _when_blank(view)
@@ -274,11 +278,11 @@ def _bootstrap_blocker(view: View) -> str | None:
 
 
 def _join_blocker(view: View) -> str | None:
-    """Require that a majority of the cluster is running, and that it is the right cluster.
+    """Check that the peer's cluster is the correct one, and that a majority of its members are running.
 
-    A node that finds no peer while joining briefly becomes a single-node cluster. A minority cluster is therefore
-    joined only if no outside node could hold data from a larger cluster. Outside nodes that are blank, or are about to
-    join the same cluster, cannot hold such data.
+    If a joining node finds no peer, it briefly forms a single-node cluster. A cluster that contains only a minority of
+    the configured nodes may therefore be the wrong one. It is joined only if none of the remaining nodes could hold
+    data from a larger cluster, that is, if each of them is blank or is about to join the same cluster.
     """
     peer = view.up[0]
     members = peer.members
@@ -296,8 +300,8 @@ def _join_blocker(view: View) -> str | None:
 def _forget_blocker(view: View) -> str | None:
     """Require that all other members are running and can reach each other.
 
-    The node rejoins as a voter without any messages. Every message that it previously confirmed must therefore be
-    stored on a majority of nodes other than itself, even if one of the other two nodes is lagging.
+    The node will rejoin as a voter without any messages. Every message that it previously confirmed must therefore be
+    available from a majority of the nodes without its help, even if one of the other two nodes is lagging.
     """
     others = view.up[0].members - {view.node}
     down = others - {peer.name for peer in view.up}
@@ -311,7 +315,7 @@ def _forget_blocker(view: View) -> str | None:
 
 
 def _wipe_blocker(view: View) -> str | None:
-    """Require that no cluster can ever use the data again.
+    """Check that the local data is of no further use to any cluster.
 
     A majority of all nodes must be running as one cluster that excludes this node. In addition, this node must either
     fail to start with its data, or start and wrongly consider itself a member.
@@ -333,8 +337,8 @@ def _wipe_blocker(view: View) -> str | None:
 def recovery_blocker(view: View) -> str | None:
     """Return the reason why the node must not recover as a single-node cluster, or `None` if it may.
 
-    A majority of the nodes must have lost their data permanently. Each of them must be blank, or must be stopped and
-    abandoned by an operator.
+    Recovery is allowed only if a majority of the nodes have permanently lost their data. A node counts as lost if it is
+    blank, or if it is stopped and an operator has declared it abandoned.
     """
     if view.data != "kept":
         return f"{view.node} has no data to recover from; run this command on the node that still has its data"
@@ -373,10 +377,10 @@ def _majority_lost(view: View, members: frozenset[str], survivor: str) -> str | 
 
 
 def _stale(view: View) -> str:
-    """Return the error message for stale data, which is left behind when the node has since run on another host.
+    """Return the error message for stale data. Data becomes stale when the node later runs on another host.
 
-    Such data lacks the messages that the node confirmed there. The store's record is sufficient evidence to block the
-    start, but not to archive the data.
+    Stale data lacks the messages that the node confirmed on the other host. The record in the store is enough evidence
+    to keep the node from starting, but not enough to archive its data.
     """
     host = view.node.rpartition("@")[2]
     return (
@@ -386,7 +390,10 @@ def _stale(view: View) -> str:
 
 
 def _foreign_cluster(view: View) -> str | None:
-    """Return an error if a peer belongs to a different cluster that has data. An operator must choose which to keep."""
+    """Return an error if a peer belongs to a different cluster that has data.
+
+    An operator must then choose which cluster to keep.
+    """
     foreign = [peer for peer in view.up if not peer.members & view.members]
     if not view.members or not foreign:
         return _split(view.up)

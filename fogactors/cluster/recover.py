@@ -1,13 +1,14 @@
 """Turn a surviving node into a single-node cluster after a majority of the nodes have permanently lost their data.
 
-RabbitMQ has no single command for this. Each Raft group without a majority is shrunk to its local replica: the metadata
-store (Khepri), every quorum queue, and the stream coordinator. RabbitMQ provides functions for this, but they can only
-be called with `rabbitmqctl eval`. Mnesia, the metadata store in 4.0 and 4.1, must be forced to load its local data and
-then forget the other nodes. Every step is idempotent.
+RabbitMQ has no single command for this. Each Raft group without a majority is shrunk to its local replica. This applies
+to the metadata store (Khepri), every quorum queue, and the stream coordinator. RabbitMQ's functions for shrinking these
+groups can only be called with `rabbitmqctl eval`. Mnesia, the metadata store in 4.0 and 4.1, must be forced to load its
+local data and then forget the other nodes. Every step is idempotent.
 
-Streams keep their lost replicas. When the first blank node rejoins, the coordinator has a majority of stopped replicas
-and elects the one with the most messages as leader. Deleting the lost replicas instead would permanently stop any
-stream whose leader was on the surviving node (https://github.com/rabbitmq/rabbitmq-server/issues/16822).
+Lost stream replicas are not deleted. When the first blank node rejoins, a majority of each stream's replicas are in the
+stopped state, so the coordinator elects the one with the most messages. Deleting the lost replicas
+would permanently stop any stream whose leader was on the surviving node
+(https://github.com/rabbitmq/rabbitmq-server/issues/16822).
 """
 
 from __future__ import annotations

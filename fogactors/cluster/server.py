@@ -1,7 +1,9 @@
-"""Run the RabbitMQ server as a process in a separate session. Only the plan or the sentinel's shutdown stops it.
+"""Run the RabbitMQ server process in a separate session.
 
-The server is managed by a plain object rather than an actor, so that it outlives the sentinel's actors. An error in one
-of them must not stop a healthy broker.
+The server is stopped only when the cluster plan requires it, or when the sentinel shuts down.
+
+The server is managed by a plain object rather than an actor, so that it outlives the sentinel's actors. An error in an
+actor must not stop a healthy broker.
 """
 
 from __future__ import annotations
@@ -28,7 +30,9 @@ _NAMES = ".inetrc"
 
 
 def environment(config: ClusterConfig, inherited: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment for the server and the tools, which sets the node's name, directory, cookie and network.
+    """Return the environment variables for the RabbitMQ server and its command-line tools.
+
+    The variables set the node's name, data directory, cookie and network.
 
     Raises `ConfigError` if this host is not on the configured network.
     """
@@ -68,7 +72,7 @@ def install_cookie(config: ClusterConfig) -> None:
 def write_inetrc(config: ClusterConfig) -> None:
     """Configure Erlang with this host's address on the cluster network. Raises `DataError`.
 
-    In a container with several networks, /etc/hosts lists an address for each of them in arbitrary order.
+    This is necessary in a container with several networks, where /etc/hosts lists the addresses in arbitrary order.
     """
     if not config.network:
         return
@@ -83,8 +87,8 @@ def write_inetrc(config: ClusterConfig) -> None:
 def _address_in(network: IPv4Network) -> IPv4Address:
     """Return this host's own address in a network. Raises `ConfigError`."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        with suppress(OSError):  # no route
-            probe.connect((str(next(iter(network.hosts()))), 9))  # sends nothing, but selects the address
+        with suppress(OSError):  # There may be no route to the network.
+            probe.connect((str(next(iter(network.hosts()))), 9))  # This selects a source address but sends nothing.
         address = IPv4Address(probe.getsockname()[0])
     if address not in network:
         raise ConfigError(f"[cluster] network: this host has no address in {network}; attach it or correct the setting")
@@ -99,7 +103,7 @@ def _term(address: IPv4Address) -> str:
 class ServerProcess:
     """A handle for starting and stopping the RabbitMQ server process.
 
-    `started_at` is the `time.monotonic` time of the last start, and `starts` is the number of starts.
+    `started_at` is the `time.monotonic` time of the last start, and `starts` counts how often the server was started.
     """
 
     def __init__(self, config: ClusterConfig, environment: Mapping[str, str]) -> None:
@@ -131,7 +135,7 @@ class ServerProcess:
             return
         arguments = "-noinput"
         if join is not None:
-            # RabbitMQ's peer discovery joins before the ports open; the sentinel gives it a list of one node.
+            # Peer discovery joins the cluster before the client ports open. Give it only the chosen peer to contact.
             arguments += f" -rabbit cluster_nodes {{['{join}','{self._config.node}'],disc}}"
         known = self._environment.get("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", "")
         self.started_at = time.monotonic()
@@ -150,7 +154,10 @@ class ServerProcess:
         return await self._process.wait() if self._process is not None else None
 
     async def stop(self, timeout: float) -> bool:
-        """Terminate the server, and kill it after `timeout` seconds. Return whether it stopped gracefully."""
+        """Terminate the server, and kill it if it is still running after `timeout` seconds.
+
+        Return whether the server stopped gracefully.
+        """
         process = self._process
         if process is None or process.returncode is not None:
             return True

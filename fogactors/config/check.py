@@ -18,7 +18,7 @@ from fogactors.tasks.task import Registry, default_registry
 from fogactors.tasks.times import time_limit_error
 
 SILENT_CLIENT_S: Final = 90.0
-"""The maximum time in seconds until the broker detects an unresponsive client and redelivers its tasks."""
+"""The maximum time in seconds that the broker takes to detect an unresponsive client and redeliver its tasks."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,7 +30,8 @@ def boot_definitions(settings: Settings) -> tuple[Mapping[str, Any], list[str]]:
     """Return the definitions that a blank RabbitMQ node loads at its first boot, and the names of any users added.
 
     A broker that loads definitions does not create any users itself, not even `guest`. If `[users]` has no passwords,
-    the logins in `[bus] management_url` and `url` are therefore added as administrators. The fallback is `guest`.
+    the users in `[bus] management_url` and `[bus] url` are therefore added as administrators. If those URLs contain no
+    credentials, `guest` is added instead.
     """
     whole = broker_definitions(settings, queues=True)
     if whole["users"]:

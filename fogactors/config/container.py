@@ -6,8 +6,10 @@ from pathlib import Path, PurePosixPath
 from typing import Final
 
 OWN_MB: Final = 192
-"""The memory in MiB that an executor's container needs in addition to its running tasks. The executor itself uses about
-80 MiB, and the rest is for idle worker processes and files in /tmp."""
+"""The memory in MiB that an executor's container needs in addition to the memory for running tasks.
+
+The executor itself uses about 80 MiB. The rest is reserved for idle worker processes and files in /tmp.
+"""
 
 _NO_LIMIT: Final = 1 << 60
 
@@ -67,7 +69,7 @@ def _files(root: Path) -> list[Path]:
             top, name = root / "sys/fs/cgroup/memory", "memory.limit_in_bytes"
         else:
             continue
-        # In a container, the path may exist only on the host. The top directory is then the container's group.
+        # In a container, this path may exist only on the host. In that case, the container's cgroup is at the root.
         group = PurePosixPath(path.lstrip("/"))
         files += [top / each / name for each in (group, *group.parents)]
     return files

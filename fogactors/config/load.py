@@ -37,7 +37,10 @@ SECRET_KEYS: Final = (".password", ".password_sha256", ".token")
 
 
 def setting_error(source: str, key: str, text: str) -> ConfigError:
-    """Build an error that names the source, table, key and problem. A key ending in a quoted name refers to a table."""
+    """Build an error that names the source, table, key and problem.
+
+    If `key` ends in a quoted name, such as `queues."audit.events"`, the error refers to that table as a whole.
+    """
     table, _, last = ("", "", key) if key.endswith('"') else key.rpartition(".")
     return ConfigError(f"[{table}] {last}: {text}" if table else f"[{last}]: {text}", key=key, source=source)
 
@@ -54,7 +57,7 @@ def env_name(key: str) -> str:
 
 
 def dotted(*parts: str) -> str:
-    """Return a dotted key, such as `executor.drain_s`, `tiers.light.cpu` and `queues."audit.events".max_length`."""
+    """Join the parts into a dotted key, such as `executor.drain_s` or `queues."audit.events".max_length`."""
     return ".".join(f'"{part}"' if _NO_WORD.search(part) else part for part in parts if part)
 
 
@@ -67,7 +70,10 @@ def _variables(*keys: str) -> list[str]:
 
 
 def override(env: Mapping[str, str], values: Mapping[str, str | None]) -> dict[str, str]:
-    """Return a copy of `env` with these dotted keys set and their aliases removed. `None` values are skipped."""
+    """Return a copy of `env` in which the variable for each dotted key in `values` is set.
+
+    Any alternative variable names for those keys are removed. Keys whose value is `None` are skipped.
+    """
     result = dict(env)
     for key, value in values.items():
         if value is not None:
@@ -128,7 +134,7 @@ def _row_type(hint: Any) -> Any:
 
 
 def _keys(kind: Any, table: str) -> Iterator[tuple[str, str]]:
-    """Yield every valid table and key, for suggestions. Row tables are listed without their row names."""
+    """Yield every valid `(table, key)` pair, for use in spelling suggestions. Row names are omitted from the tables."""
     for key, hint in _hints(kind).items():
         if is_dataclass(hint):
             yield from _keys(hint, dotted(table, key))
@@ -232,7 +238,7 @@ class _Reader:
         for value, source in found[1:]:
             if value != found[0][0]:
                 raise setting_error(
-                    found[0][1], full, f"{source} sets a different value under the old name; set only one"
+                    found[0][1], full, f"{source} sets a different value under the setting's old name; set only one"
                 )
         return found[0] if found else None
 
@@ -259,7 +265,7 @@ class _Reader:
             name = f"{table}.{key}" if table else key
             hint = _hint(f"[{name}]", dict.fromkeys(f"[{each}]" for each, _ in known))
             return ConfigError(f"[{_word(name)}]: unknown table{hint}", key=name, source=self.file)
-        # If several tables contain the key, the last one is suggested, so sort the key's renamed location last.
+        # If several tables contain the key, the last one is suggested. Sort a renamed key's new table last.
         known.sort(key=lambda each: RENAMED.get(f"{table}.{each[1]}") == ".".join(each))
         hint = _hint(key, here, [f"[{table}] {key}" for table, key in known])
         if not table:
@@ -294,7 +300,10 @@ def _convert(key: str, hint: Any, value: object, source: str, *, is_text: bool =
 
 
 def _expected(info: inspect.Type, value: object, is_text: bool) -> str:
-    """Describe the expected type: `a number` if the value has the wrong type, `a number > 0` if it is out of range."""
+    """Describe the expected value for an error message.
+
+    For example, return `a number` if the value has the wrong type, and `a number > 0` if it is out of range.
+    """
     match info:
         case inspect.Metadata():
             return cast("dict[str, str]", info.extra_json_schema)["description"]
@@ -359,7 +368,11 @@ def _word(name: str) -> str:
 
 
 def _hint(name: str, here: Iterable[str], elsewhere: Iterable[str] = ()) -> str:
-    """Suggest the closest valid name, preferring the current table. If none is close, list the table's valid names."""
+    """Return a hint for an unknown name.
+
+    The hint suggests the most similar valid name, preferring names in the current table. If no name is similar, it
+    lists all valid names in that table.
+    """
     here = list(here)
     if near := difflib.get_close_matches(name, here, n=1):
         return f"; did you mean {near[0]}?"

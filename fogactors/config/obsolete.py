@@ -34,6 +34,9 @@ REMOVED: Final = (
     "cluster.forgotten_s",
     "cluster.stop_drain_s",
 )
-"""Removed keys. They cause a warning rather than an error, because copies of the old sample file contain them."""
+"""Settings that have been removed.
+
+Setting one causes a warning rather than an error, because many configuration files are copies of an old sample file.
+"""
 
 OBSOLETE: Final = (*RENAMED, *REMOVED)

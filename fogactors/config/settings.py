@@ -32,8 +32,10 @@ class Settings(Tables):
     """All configuration tables, and the source of each value. `Settings()` contains the default values.
 
     Attributes:
-        provenance: The source of each dotted key: `default`, the file's path, or a variable. Comparisons ignore it.
-        obsolete: The obsolete variables and file keys that are set, each with its key in `fogactors.config.obsolete`.
+        provenance: The source of each setting, by dotted key. A source is `default`, a file path or the name of an
+            environment variable. This field is ignored when settings are compared.
+        obsolete: The obsolete environment variables and file keys that are in use. Each is listed with the
+            corresponding key in `fogactors.config.obsolete`.
     """
 
     provenance: Mapping[str, str] = field(default_factory=dict[str, str], compare=False, repr=False)
@@ -50,7 +52,7 @@ class Settings(Tables):
 
     @property
     def is_unconfigured(self) -> bool:
-        """Whether the broker URL is still the default `memory://`, either unset or copied from the sample file."""
+        """Whether no broker is configured: the URL is unset, or is the `memory://` default from the sample file."""
         return self.bus.url == self.store.url == MEMORY and not self.source("bus.url").startswith("FOGACTORS_")
 
     @property
@@ -105,10 +107,10 @@ def with_urls(env: Mapping[str, str], *, bus: str | None = None, store: str | No
 
 
 def _with_url(settings: Settings, url: str) -> Settings:
-    """Return settings that use `url` for the broker or store if it is not configured.
+    """Return settings in which `url` is used for the broker and the store, unless they are already configured.
 
-    `memory://` counts as unconfigured if it comes from the defaults or a copy of the sample file. It counts as a
-    deliberate choice if it comes from a variable or from code, as does a named URL such as `memory://shop`.
+    `memory://` is treated as unconfigured if it comes from the defaults or a copy of the sample file. If it is set by
+    an environment variable or in code, it is kept. A named URL such as `memory://shop` is always kept.
     """
     unnamed: list[str] = []
     for table, each in (("bus", settings.bus.url), ("store", settings.store.url)):
@@ -144,7 +146,7 @@ def _with_complete_urls(settings: Settings) -> Settings:
 
 _SECURE: Final = {"amqp": "amqps", "http": "https", "redis": "rediss"}
 _PORTS: Final = {"amqp": (5672, 5671), "http": (15672, 15671)}
-"""The standard ports without and with TLS. Redis uses the same port for both."""
+"""The standard plain and TLS ports for each URL scheme. Redis is omitted, because it uses the same port for both."""
 _TLS_OPTIONS: Final = {
     "amqps": ("cafile", "certfile", "keyfile"),
     "https": ("cafile", "certfile", "keyfile"),
@@ -153,7 +155,10 @@ _TLS_OPTIONS: Final = {
 
 
 def with_tls(url: str, tls: TlsSettings) -> str:
-    """If TLS is enabled, return the URL with the secure scheme and port, and any missing certificate options."""
+    """Apply the TLS settings to a URL.
+
+    If TLS is enabled, switch to the secure scheme and port, and add any certificate options that the URL lacks.
+    """
     scheme, separator, rest = url.partition("://")
     secure = _SECURE.get(scheme, scheme)
     if not tls.enabled or not separator or secure not in _TLS_OPTIONS:
@@ -172,7 +177,7 @@ def with_tls(url: str, tls: TlsSettings) -> str:
 
 
 def users_of(settings: Settings) -> tuple[User, ...]:
-    """Return all users, even those without a password, with their permissions on application exchanges and queues."""
+    """Return all users and their permissions on application exchanges and queues. Include users with no password."""
     return tuple(
         User(
             user.login_name,
@@ -269,7 +274,10 @@ def _url_conflicts(settings: Settings) -> Iterator[Conflict]:
 
 
 def _url_problem(url: str) -> str | None:
-    """Describe a problem with a URL's host or port. The URL is omitted, because any part could be the password."""
+    """Describe a problem with a URL's host or port.
+
+    The description never quotes the URL, because any part of a malformed URL could be the password.
+    """
     try:
         if url.startswith("amqp"):
             parse_hosts(url)

@@ -189,9 +189,12 @@ class PolicySettings:
 class QueueSettings(PolicySettings):
     """A queue. Limits that it does not set come from the policy with the longest matching name prefix.
 
-    Each entry in `bindings` is `<exchange> <key>` or the name of a fanout exchange. Setting `priority` declares the
-    queue for a `TaskQueue` with `declared=True`, either as one queue per priority or as one queue with priority levels.
-    Setting `retry_to` turns it into a delay queue for the named queue.
+    Each entry in `bindings` is `<exchange> <key>` or the name of a fanout exchange.
+
+    If `priority` is set, the queue can be used by a `TaskQueue` with `declared=True`. Depending on the value, the
+    broker has either one queue per priority or a single queue with priority levels.
+
+    If `retry_to` is set, this queue becomes a delay queue for the queue that `retry_to` names.
     """
 
     type: QueueType = "quorum"

@@ -1,7 +1,7 @@
 """The application topology, as configured in `[exchanges]`, `[queues]` and `[policies]`.
 
-It is added to the system topology that all commands and roles use. Limits are applied as policies, because a policy can
-be changed later. A queue's only argument is its type.
+The application topology is added to the system topology, which all commands and roles use. Queue limits are applied as
+policies because, unlike queue arguments, policies can be changed later. Only the queue type is set as an argument.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from fogactors.wire.topology import (
 from fogactors.wire.work import declared_work, work_queue
 
 Conflict = tuple[tuple[str, ...], str]
-"""The dotted keys involved in a conflict, starting with the one to report, and a description of the problem."""
+"""A configuration conflict, as a tuple of the dotted keys involved and a description. The error names the first key."""
 
 
 RESERVED_PREFIXES: Final = ("tasks.", WORK_PREFIX, "due.", EVENTS_PREFIX, LIVE_PREFIX, RPC_PREFIX, "ctl.", "amq.")
@@ -140,9 +140,9 @@ def _binding(text: str, queue: str) -> Binding:
 
 
 def topology_conflicts(settings: Tables) -> Iterator[Conflict]:
-    """Yield the settings that the broker would reject, or would not apply as written."""
+    """Yield a `Conflict` for each setting that the broker would reject or would not apply as configured."""
     problems = [*_reserved_names(settings), *_invalid_limits(settings), *_unknown_users(settings)]
-    yield from problems or _cycles(settings)  # cycles can only be found in a valid topology
+    yield from problems or _cycles(settings)  # Cycles can only be found in a valid topology.
 
 
 def _reserved_names(settings: Tables) -> Iterator[Conflict]:

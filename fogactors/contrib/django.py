@@ -14,7 +14,7 @@ To run the tasks of `TASKS["default"]`, set `DJANGO_SETTINGS_MODULE` and run
 enqueued it.
 """
 # pyright: basic, reportMissingImports=false
-# Django 6 requires a newer Python version than fogactors does, and it has no type annotations.
+# Django 6 has no type annotations, and it requires a newer Python version than fogactors does.
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ from fogactors.store import Store
 from fogactors.tasks.task import TaskDef
 
 QUEUED_TTL_S: Final = 7 * 24 * 3600.0
-"""How long to keep the state of a queued task, in seconds, measured from the earliest time that it can run."""
+"""Seconds to keep the state of a queued task, counted from the time when the task is due to run."""
 
 _log: Final = logging.getLogger("fogactors.django")
 
@@ -169,8 +169,8 @@ class States:
             finished=self._store.clock.now(),
         )
         try:
-            # Shield the write so that a cancelled thread continues and closes its database connections. The store's
-            # own timeout still applies.
+            # Shield the write so that the task's thread can still close its database connections after a cancellation.
+            # The store's own timeout still applies.
             with CancelScope(shield=True):
                 await self._store.record(record, ttl_s=keep_s)
         except StoreError as error:
@@ -185,7 +185,10 @@ class States:
 
 
 class Site(Facade[States]):
-    """A Django site's service and connection, shared across threads even though each thread has its own backend."""
+    """The service and connection for a Django site.
+
+    Django creates a separate backend for each thread, and all of those backends share this object.
+    """
 
     def __init__(self, name: str, url: str | None, store: str | None) -> None:
         super().__init__()

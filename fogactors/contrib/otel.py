@@ -26,7 +26,10 @@ __all__ = ["instrument", "uninstrument"]
 _Operation = Literal["send", "process"]
 
 _W3C: Final = TraceContextTextMapPropagator()
-"""The W3C propagator. The application's propagator is not used, because all consumers must agree on the format."""
+"""The W3C trace context propagator.
+
+It is used instead of the application's propagator, because all publishers and consumers must use the same format.
+"""
 
 _INTERNAL: Final = "fogactors."
 """The name prefix of internal RPC calls, such as the periodic queue statistics requests to `fogactors up`."""
@@ -50,7 +53,10 @@ def uninstrument() -> None:
 
 
 class _SpanTracer(Tracer):
-    """A tracer that stores the current trace in the OpenTelemetry context, so that application spans join it."""
+    """A tracer that stores the current trace in the OpenTelemetry context.
+
+    Spans that the application creates therefore become part of the same trace.
+    """
 
     def __init__(self, tracer: trace.Tracer) -> None:
         self._tracer = tracer

@@ -26,7 +26,10 @@ STOP: Final = object()
 """The supervision message that asks an actor to stop."""
 
 MIN_PERIOD_S: Final = 0.001
-"""The minimum period for `send_every`. A tick takes a few microseconds, so shorter periods would starve other tasks."""
+"""The minimum period for `send_every`, in seconds.
+
+Each tick takes a few microseconds to process, so a much shorter period would starve other tasks.
+"""
 
 
 class Stop(Exception):
@@ -43,7 +46,8 @@ class StopRequested(Exception):
 class ActorContext(Generic[M]):
     """The context through which an actor accesses its own ref, its siblings, the clock, timers and events.
 
-    The context is available as `self.ctx`. Each incarnation, meaning each start or restart of an actor, gets a new one.
+    The context is available as `self.ctx`. A new context is created for each incarnation, that is, each time the actor
+    starts or restarts.
 
     Attributes:
         ref: The actor's own ref.
@@ -113,7 +117,8 @@ class ActorContext(Generic[M]):
     def send_every(self, period_s: float, message: M) -> Timer:
         """Send a message to this actor periodically, starting after one period.
 
-        A tick is skipped while the previous one is unread, so that ticks cannot fill the mailbox of a slow actor.
+        If the previous message has not been read yet, the next one is skipped. This prevents the timer from filling
+        the mailbox of a slow actor.
 
         Args:
             period_s: The interval in seconds. Values below 1 ms are rounded up to 1 ms.
@@ -126,14 +131,14 @@ class ActorContext(Generic[M]):
             ValueError: `period_s` is not positive.
         """
         if not period_s > 0:
-            raise ValueError(f"send_every needs a period of more than 0 s, got {period_s}")
+            raise ValueError(f"the send_every period must be greater than 0 s, got {period_s}")
         period_s = max(period_s, MIN_PERIOD_S)
         mailbox = self.mailbox
         due = self.now() + period_s
 
         def tick() -> None:
             nonlocal due
-            # Compare by identity: another sender's equal message is not our tick, and a user's `__eq__` may raise.
+            # Compare by identity, because an equal message may come from another sender and `__eq__` may raise.
             if not any(item is message for item in mailbox.items):
                 self._put(message)
             due = max(due + period_s, self.now())
@@ -164,7 +169,8 @@ class ActorContext(Generic[M]):
         """Close the mailbox and fail each unread ask with `ActorDead`. For internal use.
 
         Args:
-            state: The state to report to later senders. A second call only updates this value.
+            state: The actor state to include in the errors that later senders receive. If the mailbox is already
+                closed, only this state is updated.
         """
         self.ref.unbind(state)
         unread = self.mailbox.close()
@@ -181,7 +187,7 @@ class ActorContext(Generic[M]):
 
     def _put(self, message: M) -> None:
         if not self.mailbox.closed:
-            with suppress(MailboxFull):  # The mailbox already reported the overflow, and a timer has no caller.
+            with suppress(MailboxFull):  # The mailbox has reported the overflow, and there is no caller to notify.
                 self.mailbox.put_nowait(message)
 
 
@@ -191,8 +197,9 @@ class Actor(Generic[M]):
     Override `handle`, and optionally `on_start` and `on_stop`. These correspond to `handle_call`, `init` and
     `terminate` in an OTP gen_server. Each restart creates a new object, so state does not survive a crash.
 
-    To implement a custom loop, override `run` instead. The actor exits when `run` returns, which it should do once
-    `ctx.wait_stop()` returns. If it is still running `shutdown_s` seconds after a stop request, it is cancelled.
+    To implement a custom loop, override `run` instead. The actor exits when `run` returns. Your implementation should
+    return as soon as `ctx.wait_stop()` completes. If the actor is still running `shutdown_s` seconds after a stop
+    request, it is cancelled.
 
     Attributes:
         ctx: The actor's context, which is set before `on_start` is called.
@@ -203,7 +210,7 @@ class Actor(Generic[M]):
     async def on_start(self) -> None:
         """Initialize the actor before it handles its first message.
 
-        This method must finish within the spec's `start_s`. The next sibling starts after it returns.
+        This method must finish within the spec's `start_s`. The next sibling does not start until this method returns.
         """
 
     async def handle(self, message: M) -> Any:
@@ -252,7 +259,7 @@ class Actor(Generic[M]):
 
     async def _handle_ask(self, ask: Ask) -> None:
         if ask.abandoned:
-            return  # The caller is no longer waiting, and wasted work would make an overload worse.
+            return  # The caller is no longer waiting. Handling the message anyway would only add to any overload.
         try:
             reply = await self.handle(ask.message)
         except Stop:

@@ -1,7 +1,7 @@
 """Immutable events that describe what happens in a supervision tree.
 
-`core` does not log. Instead, `observe` derives log lines and metrics from these events. Each event's `level` attribute
-is its log level.
+The `core` package does not write logs. Instead, the `observe` package derives log lines and metrics from these events.
+Each event's `level` attribute is its log level.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ class RestartFailed(ActorEvent):
     Attributes:
         incarnation: The number of the incarnation that failed to start.
         error: The startup error.
-        pauses: The number of consecutive times that the supervisor paused and the child then failed again.
+        pauses: The number of consecutive supervisor pauses after which the child failed again.
     """
 
     incarnation: int
@@ -241,6 +241,6 @@ class Events:
                 if failure_of(error) is None:
                     raise
                 if subscriber not in self._subscribers:
-                    continue  # It already unsubscribed, or was removed after failing on a nested event.
+                    continue  # The subscriber has unsubscribed, or was removed after failing on a nested event.
                 self._remove(subscriber)
                 self.emit(SubscriberFailed(path=repr(subscriber), at=getattr(event, "at", 0.0), error=error))

@@ -16,8 +16,8 @@ def failure_of(error: BaseException) -> BaseException | None:
     and `sys.exit()`, which would otherwise abort all other handlers. Only Ctrl-C, a cancellation that we requested, and
     the `GeneratorExit` that closes the calling coroutine must propagate.
 
-    A cancellation that originates in a library becomes a `StrayCancellation`. If it propagated, the task group would
-    exit as if all its tasks had succeeded.
+    A cancellation that originates in a library is converted to a `StrayCancellation`. If such a cancellation were
+    allowed to propagate, the task group would exit as if all its tasks had succeeded.
     """
     if isinstance(error, Exception):
         return error

@@ -30,7 +30,7 @@ class Incarnation:
 
     While the actor is starting, it can be cancelled like any other task. Once it has started, its scope is shielded and
     only `kill` cancels it. This lets each supervisor stop its children in reverse order even when the whole tree is
-    cancelled, which plain nested task groups would not do.
+    cancelled. Plain nested task groups would not preserve that order.
     """
 
     def __init__(
@@ -89,10 +89,11 @@ class Incarnation:
         self.scope.cancel()
 
     async def stop(self) -> bool:
-        """Request a stop, and cancel the actor after `shutdown_s`. Return whether it exited.
+        """Ask the actor to stop, and return whether it exited.
 
-        After cancelling, this waits up to `CANCEL_GRACE_S`. A worker that is still starting is cancelled immediately.
-        A supervisor that is still starting is given time to abort the pending start and stop its running children.
+        If the actor is still running after `shutdown_s`, this method cancels it and waits up to `CANCEL_GRACE_S`
+        longer. A worker that is still starting is cancelled immediately. A supervisor that is still starting is given
+        time to abort the pending start and stop its running children.
         """
         timeout_s = self.spec.shutdown_s if self.is_up or self.spec.kind == "supervisor" else 0.0
         if timeout_s > 0:

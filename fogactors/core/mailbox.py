@@ -3,7 +3,8 @@
 `asyncio.Queue` is not suitable. It has no overflow policy, cannot be closed with unread messages, and cannot let
 supervision messages bypass its size limit. A supervisor with a full mailbox must still be notified when a child exits.
 
-Waiters only wake the reader or a sender and never carry a message, so cancelling the reader cannot lose a message.
+A waiter only signals the reader or a sender to wake up. It never carries a message, so no message is lost if the reader
+is cancelled.
 """
 
 from __future__ import annotations
@@ -80,7 +81,11 @@ class Mailbox:
         self._wake_reader()
 
     async def put(self, item: Any) -> None:
-        """Add a message. With the `block` policy, wait for space in FIFO order. The caller must apply a timeout."""
+        """Add a message to the mailbox.
+
+        If the mailbox is full and its policy is `block`, senders wait for space in FIFO order. The wait has no timeout,
+        so the caller must apply one.
+        """
         full = len(self.items) >= self.capacity
         if self.overflow == "block":
             # Earlier senders go first, even if space is available when a new sender arrives.
@@ -99,7 +104,7 @@ class Mailbox:
         try:
             await waiter
             while len(self.items) >= self.capacity and not self.closed:
-                # `put_nowait` filled the free slot. Only the first sender is woken, so stay at the head of the queue.
+                # `put_nowait` took the free slot. Stay at the head of the queue, since only the first sender is woken.
                 waiter = self.senders[0] = self._new_waiter()
                 await waiter
         except BaseException:
@@ -109,7 +114,10 @@ class Mailbox:
         self.senders.remove(waiter)
 
     def put_system(self, item: Any) -> None:
-        """Add a supervision message, which bypasses the size limit and is read first. A closed mailbox drops it."""
+        """Add a supervision message, which bypasses the size limit and is read before ordinary messages.
+
+        The message is dropped if the mailbox is closed.
+        """
         if not self.closed:
             self._system.append(item)
             self._wake_reader()

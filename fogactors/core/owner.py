@@ -1,8 +1,8 @@
 """A task group that can be opened in one task and closed in another.
 
 A task group must be exited by the task that entered it. However, pytest-asyncio and unittest run setup and teardown in
-separate tasks, and notebooks do the same for each cell. A third task, the owner, therefore enters and exits the group.
-The owner has no parent. Outside `bus/`, this is the only place that starts a task without a task group.
+separate tasks, and notebooks run each cell in a separate task. A third task, the owner, therefore enters and exits the
+group. The owner has no parent. Outside `bus/`, this is the only place that starts a task without a task group.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ import anyio
 from anyio.abc import TaskGroup
 
 _owners: Final = set[asyncio.Task[None]]()
-"""Strong references that keep the owner tasks from being garbage collected. The event loop holds only weak ones."""
+"""Strong references to the owner tasks.
+
+The event loop holds only weak references to tasks, so the owners could otherwise be garbage collected.
+"""
 
 
 class OwnedTaskGroup:
@@ -104,7 +107,10 @@ class OwnedTaskGroup:
             self._failure = error
 
     def _cancel_opener(self) -> None:
-        """Cancel the task that opened the group if the group exits unexpectedly. Child tasks may be waiting for it."""
+        """Cancel the task that opened the group, if the group exits unexpectedly.
+
+        Child tasks may be waiting for the opening task, so it must be cancelled along with them.
+        """
         if self._is_closing:
             return
         if self._tasks.cancel_scope.cancel_called:
@@ -115,9 +121,9 @@ class OwnedTaskGroup:
 
 
 async def _wait_for_cleanup(owner: asyncio.Task[None]) -> asyncio.CancelledError | None:
-    """Wait for the owner task to finish its cleanup, which has a time limit.
+    """Wait for the owner task to finish its cleanup. The cleanup itself has a time limit.
 
-    Cancelling the caller does not interrupt the wait. The cancellation is returned instead.
+    Cancelling the caller does not interrupt the wait. Instead, the `CancelledError` is returned when the wait is over.
     """
     cancelled: asyncio.CancelledError | None = None
     with anyio.CancelScope(shield=True):

@@ -110,7 +110,7 @@ class Ref(Generic[M]):
         mailbox = self._mailbox
         if mailbox is None:
             raise self._dead()
-        # Inline the common case of `Mailbox.put_nowait`, because the call would account for a quarter of a tell's cost.
+        # Inline the common case of `Mailbox.put_nowait`. The method call would take about a quarter of the total time.
         items = mailbox.items
         if len(items) < mailbox.capacity:
             items.append(message)

@@ -1,4 +1,4 @@
-"""Context managers that run a coroutine alongside a block."""
+"""Context managers that run a coroutine concurrently with the body of an `async with` block."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Signal handling that stops blocking calls, such as `run()` or a wait in a thread, on SIGTERM or Ctrl-C.
 
-Python can install signal handlers only in the main thread, so ours are active only while a call blocks in that thread.
-They stop all blocking calls in the process, including those in other threads.
+Python can install signal handlers only in the main thread, so these handlers are active only while a call is blocking
+in that thread. A signal stops all blocking calls in the process, including those in other threads.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ Stop = Callable[[str], object]
 
 
 class _Handlers:
-    """The per-process signal handlers. They are recreated after a fork, since blocking calls are not inherited."""
+    """The signal handlers for this process.
+
+    A forked child creates a new instance, because it does not inherit the parent's blocking calls.
+    """
 
     def __init__(self) -> None:
         self.stops: dict[object, Stop] = {}
@@ -51,7 +54,7 @@ class _Handlers:
 
     def restore(self) -> None:
         for number, before in self._before.items():
-            if signal.getsignal(number) == self._on_signal:  # Otherwise the application has replaced our handler.
+            if signal.getsignal(number) == self._on_signal:  # The application may have replaced our handler.
                 signal.signal(number, before)
         self._before.clear()
 
@@ -72,7 +75,8 @@ _handlers = _Handlers()
 def _reset_in_child() -> None:
     """Restore the original handlers after a fork.
 
-    Forwarding signals is not enough: Python delays a handler if the signal arrives just before a blocking system call.
+    Keeping our handlers and forwarding signals to the original ones would be unreliable. If a signal arrives just
+    before a blocking system call, Python does not run the handler until the call returns.
     """
     global _handlers
     _handlers.restore()
@@ -85,7 +89,7 @@ if hasattr(os, "register_at_fork"):  # Windows has no fork.
 
 @contextmanager
 def stopped_by_signals(stop: Stop) -> Generator[None]:
-    """Call `stop` with a reason on the first SIGINT or SIGTERM. On the second, exit with code 130 or 143.
+    """Call `stop` with a reason on the first SIGINT or SIGTERM. On a second signal, exit with code 130 or 143.
 
     Signals that the application handles or ignores are left unchanged.
 
@@ -124,7 +128,7 @@ def stop_signal() -> Generator[anyio.Event]:
 
 
 def ctrl_c_raises() -> bool:
-    """Return whether the first Ctrl-C raises `KeyboardInterrupt` in this thread. Under `asyncio.run` it does not."""
+    """Return whether the first Ctrl-C raises `KeyboardInterrupt` in this thread. This is false under `asyncio.run`."""
     in_main = threading.current_thread() is threading.main_thread()
     return in_main and signal.getsignal(signal.SIGINT) is signal.default_int_handler
 

@@ -1,4 +1,4 @@
-"""Declarative supervision policies that define a supervisor's children and how it responds when one fails.
+"""Declarative policies that define a supervisor's children and how the supervisor responds when a child fails.
 
 The whole tree is validated before anything starts. Restart decisions are pure functions that take the current time and
 the random number generator as arguments.
@@ -16,16 +16,25 @@ from fogactors.core.mailbox import Overflow
 from fogactors.errors import SpecError
 
 Restart = Literal["permanent", "transient", "temporary"]
-"""When a child is restarted. A `permanent` child is always restarted, and a `transient` child only after a failure. A
-`temporary` child is never restarted, and its spec is deleted when it exits."""
+"""The restart policy of a child.
+
+A `permanent` child is always restarted. A `transient` child is restarted only after a failure. A `temporary` child is
+never restarted, and its spec is deleted when the child exits.
+"""
 
 Strategy = Literal["one_for_one", "one_for_all", "rest_for_one"]
-"""Which children are restarted when one fails. `one_for_one` restarts only that child, `one_for_all` restarts all
-children, and `rest_for_one` restarts that child and those started after it."""
+"""The strategy that determines which children are restarted when a child fails.
+
+`one_for_one` restarts only the failed child. `one_for_all` restarts all children. `rest_for_one` restarts the failed
+child and the children that were started after it.
+"""
 
 Exceeded = Literal["escalate", "pause"]
-"""What a supervisor does when its restart limit is exceeded. With `escalate`, it stops its children and fails. With
-`pause`, it retries after increasing delays, which suits connections to external services that may have outages."""
+"""The action that a supervisor takes when its restart limit is exceeded.
+
+With `escalate`, the supervisor stops its children and fails. With `pause`, it keeps retrying with increasing delays.
+Use `pause` for connections to external services that may have outages.
+"""
 
 CANCEL_GRACE_S = 2.0
 """Seconds to wait for a cancelled child to exit before reporting it as stuck."""
@@ -75,8 +84,8 @@ class Backoff:
         first_s: The initial delay in seconds. Defaults to 0.2.
         max_s: The maximum delay in seconds. Defaults to 30.
         factor: The multiplier applied after each attempt. Defaults to 2.
-        jitter: The maximum fraction, from 0 to 1, by which each delay is randomly reduced, so that clients do not all
-            reconnect at the same time. Defaults to 0.5.
+        jitter: The maximum fraction, from 0 to 1, by which each delay is randomly reduced. Jitter prevents clients from
+            all reconnecting at the same time. Defaults to 0.5.
 
     Raises:
         SpecError: A value is out of range.
@@ -89,7 +98,7 @@ class Backoff:
 
     def __post_init__(self) -> None:
         if not 0 < self.first_s <= self.max_s:
-            raise SpecError(f"backoff needs 0 < first_s <= max_s, got {self.first_s} and {self.max_s}")
+            raise SpecError(f"backoff requires 0 < first_s <= max_s, got {self.first_s} and {self.max_s}")
         if self.factor < 1:
             raise SpecError(f"backoff factor must be at least 1, got {self.factor}")
         if not 0 <= self.jitter <= 1:
@@ -112,7 +121,7 @@ class Backoff:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChildSpec:
-    """The specification of a worker, meaning an actor that is not a supervisor.
+    """The specification of a worker, which is any actor other than a supervisor.
 
     Attributes:
         id: The child's ID, which must be unique within its supervisor.
@@ -124,8 +133,8 @@ class ChildSpec:
         overflow: The policy for a full mailbox. Defaults to `block`.
         backoff: The restart delays for this child under a supervisor with `exceeded="pause"`. Defaults to the
             supervisor's `backoff`.
-        slow_after: Exception types from `on_start` that an immediate retry cannot fix, such as a wrong password. After
-            one of these, the supervisor's `backoff` applies instead of the child's.
+        slow_after: The exception types that indicate a startup failure that an immediate retry cannot fix, such as a
+            wrong password. If `on_start` raises one of them, the supervisor's `backoff` applies instead of the child's.
     """
 
     id: str
@@ -158,9 +167,10 @@ class SupervisorSpec:
         exceeded: What to do when the restart limit is exceeded. Defaults to `escalate`.
         backoff: The restart delays for `exceeded="pause"`.
         restart: When the parent restarts this supervisor. Defaults to `permanent`.
-        background_restart: By default, a restart of this supervisor succeeds only if all its children start, and later
-            siblings wait until then. If true, the restart succeeds immediately, the children start in the background,
-            and those that fail are retried. The first start always waits for all children.
+        background_restart: Whether to start the children in the background when this supervisor is restarted. By
+            default, a restart succeeds only after all children have started, and the supervisor's later siblings wait
+            until then. If true, the restart succeeds immediately, and children that fail to start are retried. The
+            first start always waits for all children.
     """
 
     id: str

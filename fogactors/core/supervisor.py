@@ -56,7 +56,8 @@ class StartChild:
 class StopChild:
     """A request to stop a child but keep its spec, so that `RestartChild` can start it again.
 
-    The spec of a `temporary` child is deleted. Depending on the strategy, a sibling's failure may restart the child.
+    The spec of a `temporary` child is deleted instead. Depending on the strategy, the stopped child may be restarted
+    when one of its siblings fails.
 
     Attributes:
         id: The ID of the child.
@@ -107,7 +108,7 @@ class RemoveChild:
 
     Attributes:
         id: The ID of the child.
-        spec: If given, the child is removed only if its spec is this same object.
+        spec: If given, the child is removed only if it was created from this exact spec object.
 
     Raises:
         NoSuchChild: No child matches.
@@ -152,9 +153,10 @@ class ChildInfo:
 class _Child:
     """A child's spec and current state.
 
-    `pauses` is the number of consecutive times that the supervisor paused and the child then failed again.
-    `RemoveChild` sets `is_removed`. When a removed child exits, its spec is deleted and each request in `removal_asks`
-    receives a reply.
+    `pauses` is the number of consecutive supervisor pauses after which the child failed again.
+
+    A `RemoveChild` request sets `is_removed`. When a removed child exits, its spec is deleted and each request in
+    `removal_asks` receives a reply.
     """
 
     spec: ChildSpec | SupervisorSpec
@@ -261,7 +263,7 @@ class Supervisor(Actor[Any]):
             self._pending_start.cancel()
 
     def cancel_start(self) -> None:
-        """Stop this supervisor if it is still starting. Use this when the caller no longer needs it to start."""
+        """Stop this supervisor if it is still starting. Use this when the caller has stopped waiting for startup."""
         if not self.ctx.ref.is_alive:
             self.ctx.request_stop()
             self.on_stop_request()
@@ -282,7 +284,7 @@ class Supervisor(Actor[Any]):
             await self._restart_within_intensity(child)
 
     async def _restart_within_intensity(self, child: _Child) -> None:
-        """Restart a child, or escalate or pause if the restart limit has been exceeded."""
+        """Restart a child. If the restart limit has been exceeded, escalate or pause instead."""
         now = self.ctx.now()
         if child.up_since is not None and now - child.up_since > self.spec.intensity.period_s:
             child.pauses = 0  # The child ran for a full period, so reset its backoff.
@@ -301,7 +303,7 @@ class Supervisor(Actor[Any]):
             if each.is_removed:
                 continue  # The child has exited and was deleted.
             if each.spec.restart == "temporary":
-                self._delete(each)  # A temporary child is never restarted, even with its siblings.
+                self._delete(each)  # A temporary child is never restarted, even when its siblings are.
             elif not await self._start_or_retry(each):
                 return
 
@@ -325,7 +327,7 @@ class Supervisor(Actor[Any]):
 
     async def _pause(self, child: _Child) -> None:
         """Stop the child and any affected siblings, and schedule their restart. Other children keep running."""
-        # If the child is a supervisor, its `backoff` applies to its own children and not to itself.
+        # If the child is itself a supervisor, its `backoff` setting applies to its children, so it is not used here.
         own = child.spec.backoff if isinstance(child.spec, ChildSpec) and not child.failed_slowly else None
         delay_s = (own or self.spec.backoff).delay(child.pauses, self.ctx.system.rng)
         child.pauses += 1
@@ -340,8 +342,8 @@ class Supervisor(Actor[Any]):
     def _schedule_restart(self, child: _Child, delay_s: float, *, after_pause: bool = False) -> None:
         """Send a `_RestartDue` to this supervisor after `delay_s`.
 
-        A timer is used even if the delay is zero, because `_RestartDue` has priority over requests and would otherwise
-        starve them.
+        A timer is used even if the delay is zero. `_RestartDue` messages have priority over requests, so sending them
+        directly could prevent requests from ever being handled.
         """
         child.state = "restarting"
         message = _RestartDue(child, after_pause)
@@ -356,7 +358,7 @@ class Supervisor(Actor[Any]):
                 return  # The retry also starts the remaining children.
 
     async def _start_or_retry(self, child: _Child) -> bool:
-        """Start a child. If that fails, schedule a restart and return false."""
+        """Start a child. If the start fails, schedule a restart and return `False`."""
         try:
             await self._start(child, is_restart=True)
         except StartFailed as failed:

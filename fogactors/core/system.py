@@ -1,4 +1,4 @@
-"""The actor system, which owns the root actors and the clock, timers, events and other state that actors share."""
+"""The actor system, which owns the root actors and their shared state, such as the clock, timers and events."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ class ActorSystem:
                 await root.start_finished.wait()
         except anyio.get_cancelled_exc_class():
             with anyio.CancelScope(shield=True):
-                await self._stop(root)  # The root runs in the system's task group, so it is not cancelled with us.
+                await self._stop(root)  # The root runs in the system's task group, so it must be stopped explicitly.
             raise
         if root.is_up:
             return ref
@@ -148,9 +148,11 @@ class ActorSystem:
     async def run(self, spec: ChildSpec | SupervisorSpec) -> None:
         """Start a tree and wait until it exits.
 
-        SIGTERM or Ctrl-C stops the tree in reverse order, after which this method returns. A second signal terminates
-        the process immediately. If the application installs its own signal handlers, or the event loop does not run in
-        the main thread, cancel this call instead. Exiting the `async with` block then stops the tree.
+        SIGTERM or Ctrl-C stops the actors in reverse start order, and this method then returns. A second signal
+        terminates the process immediately.
+
+        Signals are not handled if the application installs its own signal handlers or the event loop runs outside the
+        main thread. In those cases, cancel this call instead. Exiting the `async with` block then stops the tree.
 
         Args:
             spec: The root of the tree.
@@ -235,6 +237,6 @@ class ActorSystem:
         if not root.is_up or root.exit is None or not root.exit.is_failure:
             return
         if root.exit.error is None and root.context.stop_requested:
-            return  # `_stop` killed the root after its shutdown timeout, which is not a system failure.
+            return  # `_stop` killed the root after its shutdown timeout. This does not count as a system failure.
         self._failure = root.exit.error or ActorDead(f"{root.ref.path} was killed")
         self._tasks.cancel_scope.cancel()

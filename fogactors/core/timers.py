@@ -1,11 +1,11 @@
 """Timers, ask timeouts and one-shot waiters, all driven by a single heap of deadlines.
 
 Creating a cancel scope for each ask would cost more than the ask itself. Timeouts are therefore grouped into 10 ms
-buckets with one heap entry each, so an ask is just added to and removed from a set. A timeout never fires early, and
-fires at most one bucket late.
+buckets with one heap entry each, so an ask only has to be added to a set and later removed. A timeout never fires
+early, and fires at most 10 ms late.
 
-A cancelled timer stays in the heap until it is due or until the heap has doubled in size, at which point all cancelled
-entries are removed. This prevents large numbers of cancelled long timers from accumulating in memory.
+A cancelled timer stays in the heap until it is due or until the next sweep. A sweep removes all cancelled entries and
+runs whenever the heap has doubled in size. This prevents cancelled timers with long delays from accumulating in memory.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ _MIN_SWEEP_SIZE: Final = 1024
 class Waiter(Protocol):
     """A one-shot result that one task awaits and another task sets.
 
-    A waiter carries only results, because asyncio logs an error for a future whose exception is never retrieved.
-    `done` also returns true once the waiting task has been cancelled.
+    A waiter holds a result but never an exception, because asyncio logs an error if a future's exception is not
+    retrieved. The `done` method also returns true once the waiting task has been cancelled.
     """
 
     def done(self) -> bool: ...
@@ -201,7 +201,10 @@ class Timers:
             self._wake.set()
 
     def _sweep(self) -> None:
-        """Remove cancelled entries. The heap doubles between sweeps, so the amortized cost per entry is constant."""
+        """Remove cancelled entries from the heap.
+
+        The heap doubles in size between sweeps, so the amortized cost per entry is constant.
+        """
         self._heap = [entry for entry in self._heap if entry[2].is_needed]
         heapq.heapify(self._heap)
         self._buckets = {number: bucket for number, bucket in self._buckets.items() if bucket.waiters}

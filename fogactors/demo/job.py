@@ -38,13 +38,16 @@ _SMALL: Final = 4 * 1024
 _LARGE: Final = 32 * 1024
 _TOP: Final = 5
 _RATIO_FROM: Final = 1024
-"""The minimum size in bytes for ranking a file by compression ratio. In smaller files, the codec's header dominates."""
+"""The minimum file size in bytes for the compression ratio ranking. In smaller files, codec headers skew the ratio."""
 _IN_FLIGHT: Final = 256
-"""The maximum number of tasks in flight. It is high enough for priorities to matter but far below the queue limit."""
+"""The maximum number of tasks in flight.
+
+The value is high enough to build a backlog in which priorities take effect, but far below the queue length limit.
+"""
 _RETRY_S: Final = 0.5
 """Seconds between attempts to submit a task while the broker is unavailable or a queue is full."""
 RESULT_TIMEOUT_S: Final = 3600.0
-"""Seconds to wait for a result before a task is considered lost. This is longer than all its attempts can take."""
+"""Seconds to wait for a result before a task is considered lost. This exceeds the total time limit of all attempts."""
 
 
 # -- Files
@@ -192,8 +195,8 @@ class Ledger:
     """The expected tasks and their results.
 
     Args:
-        found: The files to process. They alone determine the expected task count, so lost tasks are always detected.
-        tiers: Tier names from smallest to largest. The three kinds of tasks use the first, middle and last.
+        found: The files to process. The expected task count depends only on this list, so lost tasks are detected.
+        tiers: Tier names from smallest to largest. The three kinds of tasks run on the first, middle and last tier.
     """
 
     def __init__(self, found: Found, tiers: tuple[str, ...]) -> None:
@@ -266,7 +269,7 @@ def _keep(heap: list[Any], entry: tuple[float, str, object]) -> None:
 
 
 class JobRun:
-    """A run of the job, which submits the ledger's tasks with bounded concurrency and records their results.
+    """One run of the demo job. It submits the ledger's tasks with bounded concurrency and records their results.
 
     Args:
         on_row: Called with each new row of the ledger.

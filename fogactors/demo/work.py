@@ -63,7 +63,7 @@ class Tokens(Struct, frozen=True, tag="tokens"):
 
 
 class Unparsable(Struct, frozen=True, tag="unparsable"):
-    """The result for a source file that is not valid Python. The standard library's test suite has several."""
+    """The result for a source file that is not valid Python. The standard library's tests include such files."""
 
     reason: str
 

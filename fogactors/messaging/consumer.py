@@ -1,4 +1,4 @@
-"""The base actor for event subscriptions and RPC servers, which handles several messages concurrently."""
+"""The base actor for event subscriptions and RPC servers. It handles several messages concurrently."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class ConcurrentConsumer(ConsumerActor):
 
     Attributes:
         pool: The thread pool for synchronous handlers.
-        is_stopping: Whether the actor is stopping. Messages that have not started are then left for redelivery.
+        is_stopping: Whether the actor is stopping. If so, messages whose handlers have not started are redelivered.
     """
 
     def __init__(self, bus: Bus, drain_s: float) -> None:
@@ -52,7 +52,7 @@ class ConcurrentConsumer(ConsumerActor):
         self._jobs.start(job(*args), f"{self.ctx.path} job")
 
     async def call_handler(self, call: Callable[[], Any], slot: ThreadSlot | None, seconds: float) -> Any:
-        """Call a handler from a job, in the thread of `slot` if there is one. Return its result or `TIMED_OUT`."""
+        """Call a handler, and return its result or `TIMED_OUT`. If `slot` is given, the handler runs in its thread."""
         job = asyncio.current_task()
         try:
             with anyio.move_on_after(seconds) as scope:

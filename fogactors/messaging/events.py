@@ -50,7 +50,10 @@ EVENT_RETRY: Final = RetryPolicy(attempts=4, first_s=1.0, factor=4.0, max_s=65_5
 """The default retry policy: retry after 1, 4 and 16 seconds, then dead-letter the event."""
 HANDLER_S: Final = 60.0
 MAX_HOLD_S: Final = 1500.0
-"""How long a process may hold an event, including its wait for a slot. The broker's consumer timeout is 1,800 s."""
+"""The maximum number of seconds that a process may hold an unacknowledged event, including the wait for a slot.
+
+This limit must be below the broker's consumer timeout of 1,800 seconds.
+"""
 EXTRA_PREFETCH: Final = 9
 """The number of events to prefetch in addition to `concurrency`, so that handlers do not wait for the broker."""
 FORGET_S: Final = 20.0
@@ -83,8 +86,8 @@ class EventBusOptions:
         max_length: The queue length at which `EventGroupFull` is emitted. It should match `[events] max_length`, which
             sets the limit on the broker. Defaults to 100,000.
         depth_poll_s: Seconds between checks of the queue length. Defaults to 5.
-        unknown_for_s: Seconds to wait for another process in the group to accept an event whose data does not match
-            the handler. The event is then dead-lettered. Defaults to 3,600, or to 0 with a `memory://` URL.
+        unknown_for_s: If an event's data does not match the handler, the number of seconds to wait for another process
+            in the group to accept the event before dead-lettering it. Defaults to 3,600, or 0 with a `memory://` URL.
     """
 
     exchange: str = EVENTS

@@ -62,9 +62,11 @@ class EventRetried(DeliveryEvent, frozen=True, kw_only=True):
 
 
 class EventUnknown(DeliveryEvent, frozen=True, kw_only=True):
-    """An event's data does not match this handler, so the event waits up to `timeout_s` seconds for another process.
+    """An event's data does not match the handler's data type.
 
-    Emitted at most once a minute for each subscription.
+    The event waits up to `timeout_s` seconds for another process in the group to accept it.
+
+    This warning is emitted at most once a minute for each subscription.
     """
 
     mismatch: str

@@ -47,7 +47,7 @@ from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import REPLIES, RPC
 
 FIRST_CHECK_S: Final = 1.0
-"""How long a call waits for a reply before the client checks that the service still has a server."""
+"""Seconds that a call waits for a reply before the client checks that the RPC server is still running."""
 CHECK_INTERVAL_S: Final = 5.0
 TICK_S: Final = 0.25
 
@@ -105,7 +105,10 @@ class RPCClient(Connected):
             await session.bus.wait_open()
         await session.require_exchanges(self.exchange, REPLIES)
         self._served: dict[str, str] = {}
-        """The reply key at the last successful server check, by service. The key changes on each reconnect."""
+        """For each service, the reply key that was in use when a running server was last found.
+
+        The reply key changes on each reconnect, which causes the check to be repeated.
+        """
         self._lock = anyio.Lock()
         self.replies = ReplyQueue[Call](session.bus, "reply")
         await self.replies.open()
@@ -139,8 +142,8 @@ class RPCClient(Connected):
         Raises:
             RemoteError: The handler raised an exception, or the request does not match its signature (type
                 `BadRequest`).
-            NoSuchService: The service has no server. The client checks this before its first call to a service, and
-                whenever a call has waited one second for a reply.
+            NoSuchService: No server is running for the service. The client checks this before its first call to a
+                service, and whenever a call has waited one second for a reply.
             CallTimeout: No reply arrived before the timeout. The handler may have run.
             CallLost: The connection was lost during the call. The handler may have run.
             BusUnavailable: There is no connection, or the broker is not accepting messages.
@@ -210,7 +213,10 @@ class RPCClient(Connected):
         return self.replies.is_open and self._served.get(service) == self.replies.key
 
     async def _prepare(self, service: str, deadline: float) -> None:
-        """Wait until the reply queue is open, and check once per connection that the service has a server."""
+        """Wait until the reply queue is open, then check that an RPC server is running for the service.
+
+        The check is performed once per connection.
+        """
         session = self.session
         with anyio.CancelScope(deadline=deadline):
             async with self._lock:  # The lock lets concurrent callers share one broker query.
@@ -230,7 +236,7 @@ class RPCClient(Connected):
         raise CallTimeout(f"call to {service}: timed out while checking for a server; the request was not sent")
 
     async def _watch_servers(self, session: Session) -> None:
-        """Periodically check overdue calls, and fail those whose service no longer has a server."""
+        """Periodically check overdue calls, and fail a call if no server is running for its service."""
         while True:
             await anyio.sleep(TICK_S)
             now = session.actors.clock()
@@ -247,7 +253,10 @@ class RPCClient(Connected):
 
 
 async def _missing(session: Session, service: str) -> ErrorCode | None:
-    """Return an error code if a service has no server. Return `None` if it has one or the check is not permitted."""
+    """Return an error code if no RPC server is running for a service.
+
+    Return `None` if a server is running, or if the broker user lacks permission to check.
+    """
     try:
         info = await session.bus.inspect(service_queue(service))
     except QueueMissing:

@@ -52,7 +52,10 @@ from fogactors.wire.topology import REPLIES, RPC, RPC_PREFIX, Binding, Queue, To
 BAD_REQUEST: Final = "BadRequest"
 """The `RemoteError` type for a request that does not match the handler's signature."""
 MISMATCH: Final = "the request does not fit"
-"""The message prefix that distinguishes a `BAD_REQUEST` error from a handler's exception with the same name."""
+"""The prefix of `BAD_REQUEST` error messages.
+
+It distinguishes these errors from a handler's own exception that is also named `BadRequest`.
+"""
 BAD_REPLY: Final = "BadAnswer"
 """The `RemoteError` type used when the handler ran but its reply cannot be sent."""
 TICK_S: Final = 0.25
@@ -274,7 +277,7 @@ class RequestHandler:
             raise function.definition_error("it must have one parameter for the request, or one for each field")
         else:
             self._takes = Decoder(function, lambda: function.typed("request", function.hint(first.annotation)))
-        with suppress(NameError):  # The reply is only encoded, so its type need not be defined at run time.
+        with suppress(NameError):  # The server only encodes replies, so the return type may be undefined at run time.
             function.typed("return value", function.hint(function.returns))
         # `RemoteFunction.call` decodes the reply as the annotated return type. Other callers choose the type.
         self.result_codec = Decoder(
@@ -396,7 +399,7 @@ class _ServerActor(ConcurrentConsumer):
             await self._reject(delivery, error)
             return True
         if received.unread_s >= request.timeout_s and not delivery.redelivered:
-            return False  # The request may have expired. Requeue it, and the broker will drop it if so.
+            return False  # Requeue the request. The broker will drop it if it has expired.
         deadline = received.at + request.timeout_s
         left = deadline - self.ctx.now()
         if left <= 0:
@@ -446,7 +449,10 @@ class _ServerActor(ConcurrentConsumer):
             return ErrorInfo(type=BAD_REPLY, message=text)
 
     async def _reject(self, delivery: Delivery, error: Exception) -> None:
-        """Send an error reply to an unreadable request, using the reply address in its AMQP properties, if any."""
+        """Send an error reply for a request that cannot be decoded.
+
+        The reply address is taken from the request's AMQP properties. If there is none, no reply is sent.
+        """
         request = RpcRequest(
             id=delivery.correlation_id or "",
             service=self._server.service,

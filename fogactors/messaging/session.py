@@ -7,9 +7,9 @@ The event bus, task queues and RPC are all built on a session::
         ref = await session.start(ChildSpec(id="reader", factory=lambda: Reader(session.bus)))
 
 The supervision tree is `rest_for_one`, with the connection as its first child. When the connection is lost, all actors
-stop, and they restart after it is restored. Each actor has a dedicated supervisor, which reports a restart as
-successful immediately and retries in the background. An actor that fails, for example because its queue was deleted,
-therefore does not affect the others.
+stop, and they restart after the connection is restored. Each actor has a dedicated supervisor. That supervisor reports
+a successful restart immediately, and keeps trying to start the actor in the background. As a result, one failing actor,
+such as a consumer whose queue was deleted, does not affect the others.
 """
 
 from __future__ import annotations
@@ -231,7 +231,7 @@ class Session:
         await self._root.ask(RemoveChild(id), timeout=self.timings.supervisor_timeout_s + drain_s)
 
     async def _undo_start(self, spec: SupervisorSpec) -> None:
-        """Stop a child whose start was cancelled, which would otherwise keep running without an owner."""
+        """Stop a child after a cancelled `start` call. Otherwise, the child would keep running without an owner."""
         supervisors = self.actors.supervisors
         root = supervisors.get(self._root.path)
         if root is None or all(each.spec is not spec for each in root.children):

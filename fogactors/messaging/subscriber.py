@@ -10,8 +10,8 @@
 - If processes have crashed too often while holding the event, it is dead-lettered without calling the handler.
 
 If the process is killed between any two steps, the broker redelivers the event. Retries wait in the broker, so that a
-failing event does not occupy a slot. A subscription without a group has no queue that outlives the connection, so its
-retries wait in this process, and events that fail permanently are dropped.
+failing event does not occupy a slot. A subscription without a group is an exception, because its queue is deleted when
+the connection closes. Its retries wait in this process, and events that fail permanently are dropped.
 """
 
 from __future__ import annotations
@@ -54,11 +54,15 @@ if TYPE_CHECKING:
     from fogactors.messaging.events import EventBus
 
 SUSPECT: Final = 2
-"""The number of unsettled deliveries after which an event is suspected of causing crashes and is run in isolation."""
-CRASH_LIMIT: Final = 10
-"""The number of unsettled deliveries after which an event is dead-lettered.
+"""The number of unacknowledged deliveries after which an event is suspected of crashing its consumers.
 
-Lost connections also count. The broker would discard the event after 20 deliveries.
+A suspect event is handled in isolation, with no other events running.
+"""
+CRASH_LIMIT: Final = 10
+"""The number of unacknowledged deliveries after which an event is dead-lettered.
+
+A delivery counts whether it ended in a crash or a lost connection. This limit must be below the broker's delivery limit
+of 20, at which the broker would discard the event.
 """
 MISMATCH_REPORT_S: Final = 60.0
 """The minimum interval between two `EventUnknown` warnings, so that a backlog does not flood the log."""
@@ -151,7 +155,7 @@ class Deduplicator:
 
 @dataclass(slots=True)
 class EventStats:
-    """A subscription's counters, covering this process since it subscribed.
+    """The counters for a subscription. They cover only this process, starting from the `subscribe` call.
 
     Attributes:
         handled: The number of events that were handled successfully.
@@ -174,7 +178,9 @@ class EventStats:
 
 @dataclass(eq=False, repr=False, kw_only=True)
 class Subscription:
-    """A subscription created by `EventBus.subscribe`. It outlives its actor, which restarts after each reconnect.
+    """A subscription created by `EventBus.subscribe`.
+
+    This object stays valid across reconnects, although the actor that consumes the queue is restarted.
 
     Attributes:
         bus: The event bus that created the subscription.
@@ -287,7 +293,10 @@ class Subscriber(ConcurrentConsumer):
         self.start_job(self._work, message)
 
     async def monitor(self) -> None:
-        """Warn when the queue is full. Queues declared by the application are skipped, as their limits are unknown."""
+        """Warn when the queue is full.
+
+        Queues that the application declared itself are not monitored, because their length limits are unknown.
+        """
         spec, limit = self._spec, self._options.max_length
         while limit and (spec.is_ours or not spec.queue):
             await anyio.sleep(self._options.depth_poll_s)
@@ -423,7 +432,7 @@ class Subscriber(ConcurrentConsumer):
     async def _postpone(self, delivery: Delivery, wire: EventMessage) -> None:
         """Return an event to the group's queue. This does not count as an attempt.
 
-        This is used when timed-out threads occupy all local slots, since another process may have a free slot.
+        This is used when all local slots are occupied by timed-out threads. Another process may have a free slot.
         """
         error = TimeLimitExceeded(f"no thread is free: earlier calls to {self._spec.function.name} have not returned")
         if not self._spec.queue:

@@ -62,7 +62,11 @@ T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
 TASK_RETRY: Final = RetryPolicy(attempts=4, first_s=1.0, factor=4.0, max_s=1024.0, jitter=False)
-"""The default retry policy, with delays of 1, 4, 16, 64, 256 and at most 1,024 s. `max_retries` sets the count."""
+"""The default retry policy for tasks.
+
+The delays are 1, 4, 16, 64 and 256 seconds, and 1,024 seconds for each further retry. Each task's `max_retries` sets
+the number of retries.
+"""
 UNDO_S: Final = 10.0
 """The time allowed for cleaning up after a failed start, in addition to `drain_s`."""
 LEVELS_SINCE: Final = (4, 3)
@@ -124,13 +128,14 @@ class TaskQueueOptions:
 
     Attributes:
         exchange: An existing exchange through which tasks are routed. Defaults to `taskqueues.topic`.
-        declared: Whether the queue is declared in `actors.toml`. Such a queue has no `work.` prefix and has the limits
-            configured there. `TaskQueue` does not declare it.
+        declared: Whether the queue is defined in `actors.toml`. If so, the queue name has no `work.` prefix, the limits
+            come from that file, and `TaskQueue` does not create the queue on the broker.
         priority: How priorities are implemented. `"bands"` (the default) uses three queues: high (7 to 10), normal (4
             to 6) and low (0 to 3). `"levels"` orders tasks strictly by priority and requires RabbitMQ 4.3 or later.
             Submitters and workers must use the same value.
         store: The URL of the store (Redis or `memory://`) for results, cancellations and idempotency keys. Without a
-            store, tasks are still run, retried and dead-lettered. With a `memory://` broker, it defaults to that URL.
+            store, tasks are still run, retried and dead-lettered. With a `memory://` broker, the default is the
+            broker's URL.
         source: The name of this worker or submitter, which also appears in the connection name. Defaults to the
             hostname and process ID.
         result_ttl_s: Seconds to keep results. Defaults to 900.

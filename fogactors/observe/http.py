@@ -1,7 +1,8 @@
 """The HTTP server for probes and metrics.
 
-It has a dedicated thread and event loop, so it responds even while the main loop is blocked. Its clients never log in,
-so the pre-login limits of `fogactors.listener` always apply. Each connection is closed after one request.
+The server has a dedicated thread and event loop, so it responds even while the main loop is blocked. Clients are not
+authenticated, so the limits that `fogactors.listener` sets for unauthenticated connections always apply. Each
+connection is closed after one request.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ CLOSE_S: Final = 2.0
 
 
 class Handler(BaseHTTPRequestHandler):
-    """A request handler that works on bytes instead of a socket, so that a slow client cannot block it."""
+    """A request handler that uses in-memory buffers instead of a socket, so that a slow client cannot block it."""
 
     def setup(self) -> None:
         self.rfile = BytesIO(self.request)

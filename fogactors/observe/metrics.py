@@ -50,8 +50,8 @@ _TIER_GAUGES: Final[tuple[tuple[str, str, Callable[[TierLoad], float]], ...]] = 
 class ReportsCollector(Collector):
     """A collector that rebuilds all series on each scrape, so that a process leaves no stale series when it exits.
 
-    All of a process's series exist from its first report, with 0 as the default value. Prometheus's `increase()`
-    ignores the first value of a series, so an alert would otherwise miss the first event.
+    All series for a process are created when its first report arrives, with a default value of 0. Otherwise an alert
+    would miss the first event, because Prometheus's `increase()` ignores the first value of a series.
     """
 
     def __init__(self, reports: Reports) -> None:

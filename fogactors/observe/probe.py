@@ -1,7 +1,7 @@
 """The `/livez` and `/readyz` health probes, served on a dedicated port.
 
-A separate thread handles the requests, so that it can report a blocked event loop. The loop records its health twice a
-second, and the thread reads the latest record.
+Requests are handled in a separate thread, so that the probes can respond even if the event loop is blocked. The event
+loop runs the health checks twice a second, and the thread serves the latest results.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from fogactors.role_config import HeartbeatConfig
 from fogactors.roles.health import Health
 
 TICK_S: Final = 0.5
-"""Seconds between health checks, which is also the maximum age of the data in a response."""
+"""The interval in seconds between health checks. A probe response is at most this old."""
 
 
 class _Handler(Handler):

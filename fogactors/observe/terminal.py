@@ -13,7 +13,7 @@ from rich.text import Text
 from fogactors.text import printable
 
 UNLIMITED_WIDTH: Final = 1_000_000
-"""The console width for pipes. By default, Rich assumes 80 columns and would truncate or wrap the piped output."""
+"""The console width used when output is piped. Rich's default of 80 columns would truncate or wrap long lines."""
 
 
 def create_console(*, stderr: bool = False) -> Console:

@@ -4,10 +4,10 @@ The `dlq.parked` stream holds the dead letters and their state changes, and an i
 states. Dead letters are selected from the index and read from the stream. Reading neither removes a message nor counts
 as a delivery attempt.
 
-Dead letters are processed individually, and each is immediately marked in both the stream and the index, so an
-interrupted command continues where it stopped when it is run again. The one exception is a process that is killed
-between publishing a dead letter and marking it. That message is published twice, but both copies have the same task ID
-and generation, so the result is recorded only once.
+Dead letters are processed one at a time, and each is immediately marked in both the stream and the index. Rerunning an
+interrupted command therefore resumes where it stopped. If the process is killed between publishing a dead letter and
+marking it, the message is published twice. Both copies have the same task ID and generation, so the result is recorded
+only once.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ from fogactors.wire.topology import DLQ, DLQ_STREAM, TASKS
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Selection:
-    """A set of dead letters: those listed in `ids`, or otherwise those that match all filters.
+    """A selection of dead letters, either by ID or by filter. If no `ids` are given, all filters must match.
 
     Args:
         reasons: The reasons to match. An empty set matches any reason.
@@ -102,7 +102,7 @@ class Selection:
 async def find(store: Store, selection: Selection) -> AsyncGenerator[list[DeadLetterEntry]]:
     """Yield the selected index entries in batches, in stream order. Raises `StoreUnavailable`.
 
-    Entries that are indexed during the scan are excluded, such as dead letters that were replayed and failed again.
+    Entries added to the index during the scan are skipped. This excludes replayed messages that fail again.
     """
     index, now = store.dlq, store.clock.now()
     if selection.ids:
@@ -139,7 +139,10 @@ def _missing_error(id_: str) -> str:
 PREFETCH: Final = 32
 """The number of dead letters to read ahead. Each may be a megabyte in size."""
 NEAR: Final = 256
-"""The maximum number of records to read and discard instead of seeking, which costs several round trips."""
+"""The maximum number of records to skip by reading them. The reader seeks past larger gaps.
+
+Seeking is avoided for small gaps because it costs several round trips.
+"""
 CLOSE_S: Final = 3.0
 
 
@@ -157,7 +160,7 @@ class HistoryEntry:
 
 
 class _Id(msgspec.Struct):
-    """The ID field of a stream record, which is faster to decode than the whole record."""
+    """A stream record with only its ID field. Decoding only the ID is faster than decoding the whole record."""
 
     id: str = ""
 
@@ -191,7 +194,7 @@ class StreamReader:
         if found is None:
             raise DeadLetterMissing(
                 f"dead letter {entry.id!r}: its body is no longer in the stream {DLQ_STREAM}; run "
-                "`fogactors dlq purge` to remove it from the index",
+                "`fogactors dlq purge` to remove the dead letter from the index",
                 code="expired",
             )
         dead_letter = _decode_dead_letter(found)
@@ -312,9 +315,12 @@ def edited(dead_letter: DeadLetter, arguments: bytes, definition: TaskDef[..., A
 
 BY: Final = "fogactors dlq"
 FULL_WAIT_S: Final = 60.0
-"""Seconds to wait for space in a full queue. Replays to that queue then fail, but replays to other queues continue."""
+"""Seconds to wait for space in a full queue.
+
+After this timeout, the remaining replays to that queue fail. Replays to other queues continue.
+"""
 PURGE_CONCURRENCY: Final = 50
-"""The number of dead letters to purge concurrently. Each purge only has to wait for a publisher confirm."""
+"""The number of dead letters to purge concurrently. Each purge mostly waits for a publisher confirm."""
 
 
 @dataclass(slots=True)
@@ -337,7 +343,7 @@ class Tally:
 
 
 class _Skipped(Exception):
-    """The dead letter needs no action. The message gives the reason."""
+    """Raised to skip a dead letter that needs no action. The exception message gives the reason."""
 
 
 class _Stopped(Exception):
@@ -404,7 +410,7 @@ class Operator:
             return await reader.history(entry, max(entry.offset, await self.store.dlq.position() or 0))
 
     async def lag(self) -> str | None:
-        """Return a warning if no reaper is updating the index, which may therefore be incomplete."""
+        """Return a warning that the index may be incomplete if no reaper is running, or `None` otherwise."""
         dlq = await self._bus.inspect(DLQ)
         if dlq.consumers:
             return None
@@ -562,7 +568,7 @@ class Operator:
 
     async def _publish(self, replay: Replay) -> None:
         if replay.exchange != TASKS:
-            # Check that the destination queue exists. A delay queue accepts any routing key and would stall otherwise.
+            # Check that the destination exists. A delay queue stalls if it cannot route an expired message.
             await self._bus.inspect(replay.key)
         where, tries, deadline = replay.key, 0, anyio.current_time() + self._full_wait_s
         while True:

@@ -30,7 +30,7 @@ ANY: Final = (".*", "^.*$")
 
 
 class Installation(Struct, kw_only=True):
-    """An installation and its settings.
+    """The state and settings of an installation, as collected for `fogactors doctor`.
 
     Attributes:
         differences: The differences between the configured topology and the broker.
@@ -165,7 +165,7 @@ def _check_topology(setup: Installation) -> Iterator[Problem]:
 def _group_by_fix(setup: Installation, kind: Literal["operator", "other"]) -> dict[str, list[Difference]]:
     """Group differences of one kind by the command that fixes them.
 
-    `topology apply` never removes policies created outside fogactors, so those need a different command.
+    `topology apply` never removes policies that were created outside fogactors. Removing them takes another command.
     """
     clear = "clear_operator_policy" if kind == "operator" else "clear_policy"
     groups: dict[str, list[Difference]] = {}

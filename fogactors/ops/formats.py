@@ -15,7 +15,7 @@ from fogactors.errors import ConfigError
 from fogactors.text import printable_json
 
 MAX_DEPTH: Final = 32
-"""The maximum JSON nesting depth to process. It is limited because each level reprocesses the nested data."""
+"""The maximum JSON nesting depth to process. Deep nesting is expensive, because the data is reparsed at each level."""
 _UNITS_S: Final = {"d": 86400, "h": 3600, "min": 60, "m": 60, "s": 1}
 
 
@@ -52,7 +52,7 @@ def span(seconds: float | None) -> str:
 
 
 def number(value: float | None) -> str:
-    """Format a number with thousands separators, or with one decimal place if it is below 10."""
+    """Format a number with thousands separators. Numbers below 10 are shown with one decimal place."""
     if value is None:
         return ""
     return f"{value:,.0f}" if abs(value) >= 10 else f"{round(value, 1):g}"

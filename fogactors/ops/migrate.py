@@ -1,8 +1,8 @@
 """Migrate messages and stored data from `fogactors up` to RabbitMQ and Redis.
 
-The migration runs inside `fogactors up` if it is running, and otherwise inside `fogactors migrate`. It consists of
-short steps that are safe to repeat. A message is removed from the source only after the target has confirmed it, so a
-crash in between leaves the message in both brokers.
+If `fogactors up` is running, it performs the migration. Otherwise, the `fogactors migrate` process does. A migration
+consists of short steps that are safe to repeat. A message is removed from the source only after the target has
+confirmed it, so a crash between those two operations leaves the message in both brokers.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ MIGRATION: Final = "fogactors.migrate"
 BATCH_SIZE: Final = 500
 """The maximum number of messages or store keys in flight."""
 CONSUMER_PRIORITY: Final = 100
-"""The migration's consumer priority. It is higher than the workers' priority, so the migration gets messages first."""
+"""The priority of the migration's consumers. It is high so that they receive messages before the workers do."""
 READ_TIMEOUT_S: Final = 1.0
 
 T = TypeVar("T")
@@ -53,7 +53,7 @@ class MigrationStep(Struct, frozen=True, kw_only=True, omit_defaults=True):
         to: The URL of the new broker.
         store: The URL of the new store, if there is one.
         after: The offset of the first dead letter to copy.
-        duration_s: The step's time budget in seconds. No new batch of messages is started once it has elapsed.
+        duration_s: The step's time limit in seconds. After this time, the step starts no new batch of messages.
     """
 
     part: Literal["store", "queues", "letters"]
@@ -70,7 +70,7 @@ class MigrationProgress(Struct, frozen=True, kw_only=True, omit_defaults=True):
         counts: The number of moved or copied items, by queue or by kind.
         left: The number of queued messages that remain for the next step.
         held: The number of messages held by workers. They are removed from the source when their tasks finish.
-        after: The value of `after` for the next step.
+        after: The dead letter offset at which the next step should resume.
         full: The target queues that rejected messages.
     """
 
@@ -85,7 +85,7 @@ class MigrationProgress(Struct, frozen=True, kw_only=True, omit_defaults=True):
 async def serving_migration(
     session: Session, settings: Settings, broker: MemoryBroker, store: Keyspace
 ) -> AsyncGenerator[None]:
-    """Run the steps that `fogactors migrate` requests."""
+    """Serve RPC requests from `fogactors migrate`. Each request runs one migration step."""
 
     async def migrate(step: MigrationStep) -> MigrationProgress:
         return await run_step(settings, broker, store, step)
@@ -167,7 +167,7 @@ async def _move_queues(
     broker: MemoryBroker, source: MemoryBus, target: BrokerAdmin, deadline: float
 ) -> MigrationProgress:
     names = [each.name for each in broker.topology().queues if _is_moved(each.name) and each.name != DLQ_STREAM]
-    # Delay queues come first, because their messages could otherwise expire into queues that were already moved.
+    # Move delay queues first. Otherwise, expired messages could be routed to queues that were already moved.
     names.sort(key=lambda name: (not delayed_s(name), not is_delay_queue(name)))
     counts, full = dict[str, int](), tuple[str, ...]()
     for name in names:
@@ -187,7 +187,10 @@ async def _move_queues(
 async def _move(
     broker: MemoryBroker, source: MemoryBus, target: BrokerAdmin, queue: str, deadline: float, offset: int | None = None
 ) -> MigrationProgress:
-    """Move messages to the same queue on the target until the deadline. A stream is copied, starting at `offset`."""
+    """Move a queue's messages to the queue with the same name on the target, stopping at the deadline.
+
+    A stream is copied instead of moved, starting at `offset`.
+    """
     waiting: list[Delivery] = []
     moved, is_full = 0, False
     consumer = await source.consume(
@@ -221,7 +224,7 @@ async def _move(
 
 
 async def _wait_for_messages(broker: MemoryBroker, queue: str, waiting: list[Delivery]) -> bool:
-    """Wait for the broker to load more of a long queue from disk. Return whether any messages are available."""
+    """Wait for the broker to load more messages from disk, and return whether any messages are available."""
     with anyio.move_on_after(READ_TIMEOUT_S):
         while not waiting and broker.depths()[queue].ready and not broker.queue(queue).is_stream:
             await broker.next_change().wait()

@@ -1,8 +1,8 @@
 """`fogactors probe`: check whether a process on this machine or in this container is alive or ready.
 
-Health checks run this command every few seconds in every container, often on small machines. It therefore avoids Typer
-and the settings loader, which take four times as long as the rest of the command. It reads its two settings directly
-and leaves unusual cases to `fogactors.cli.probe`.
+Health checks run this command every few seconds in every container, often on small machines, so it must start quickly.
+Loading Typer and the settings would take four times as long as the rest of the command. This module therefore reads the
+host and port directly, and falls back to `fogactors.cli.probe` in unusual cases.
 """
 
 from __future__ import annotations
@@ -26,7 +26,10 @@ _FILE: Final = "actors.toml"
 
 
 def main(words: list[str]) -> int | None:
-    """Handle the arguments after `probe`. Return the exit code, or `None` if the full command must handle them."""
+    """Run the probe with the given command-line arguments, and return the exit code.
+
+    Return `None` if the arguments require the full command in `fogactors.cli.probe`.
+    """
     if len(words) != 1 or words[0] not in QUESTIONS:
         return None
     address = plain_address(os.environ)
@@ -39,7 +42,10 @@ def main(words: list[str]) -> int | None:
 
 
 def plain_address(env: Mapping[str, str]) -> tuple[str, int] | None:
-    """Return the configured host and port, or `None` if a secret file or an invalid value requires the full loader."""
+    """Return the configured probe host and port.
+
+    Return `None` if the full settings loader is needed, because a secret file is used or a value is invalid.
+    """
     if any(name.startswith(_SETTING) and name.endswith("_FILE") for name in env):
         return None
     host: Any = env.get(f"{_SETTING}HOST")

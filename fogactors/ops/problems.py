@@ -276,7 +276,7 @@ def _is_helped(queue: QueueState, snapshot: SystemStatus) -> bool:
     for beat in snapshot.processes or ():
         if beat.role == f"{WORKER}{service}" if service else beat.role.startswith("tier-executor"):
             served.update((beat.tier or "").split(","))
-    # If the tier's own executor is running but not consuming the queue, it must be paused.
+    # If this tier has a running executor that is not consuming the queue, that executor is probably paused.
     return tier not in served and not served.isdisjoint(larger)
 
 

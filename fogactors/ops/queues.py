@@ -42,16 +42,16 @@ QUEUES: Final = "fogactors.queues"
 MEASURE_S: Final = 1.0
 REPLY_TIMEOUT_S: Final = 10.0
 PAUSED_S: Final = 1.0
-"""The timeout for reading the list of paused queues from the store. If it expires, the paused state is omitted."""
+"""The timeout for reading the list of paused queues from the store. On timeout, no queue is reported as paused."""
 AGED: Final = 20
-"""The maximum number of RabbitMQ queues, longest first, for which to estimate the age of the oldest message.
+"""The maximum number of RabbitMQ queues for which the age of the oldest message is estimated.
 
-Each estimate takes one or two requests.
+The longest queues are chosen. Each estimate takes one or two management API requests.
 """
 SAMPLES: Final = ((600, 5), (3600, 60))
 """RabbitMQ's default sample retention, as pairs of maximum age and sampling interval in seconds."""
 WORKER: Final = "worker-"
-"""The prefix of the role name that service workers report in their heartbeats."""
+"""The role name prefix that identifies a service worker's heartbeat."""
 
 
 class QueueState(Struct, frozen=True, kw_only=True):
@@ -60,7 +60,7 @@ class QueueState(Struct, frozen=True, kw_only=True):
     Attributes:
         ready: The number of messages that are waiting for a consumer.
         held: The number of messages that were delivered to consumers but are not yet settled.
-        delayed: The number of messages whose delay has expired but that are waiting for space in the queue.
+        delayed: The number of delayed messages that are due but are waiting for space in the queue.
         in_per_s: Messages received per second.
         out_per_s: Messages settled per second.
         oldest_s: Seconds that the next message has waited. For RabbitMQ, this is an estimate; see `oldest_s_of`.
@@ -68,7 +68,7 @@ class QueueState(Struct, frozen=True, kw_only=True):
         max_length: The maximum queue length.
         drops_oldest: Whether the queue drops its oldest message when it is full, instead of rejecting the new one.
         is_system: Whether the queue belongs to fogactors rather than to an application.
-        has_tasks: Whether executors consume the queue, which means that it can be paused.
+        has_tasks: Whether this is a task queue. Only task queues can be paused.
     """
 
     name: str
@@ -93,7 +93,7 @@ class QueueState(Struct, frozen=True, kw_only=True):
 
     @property
     def is_feed(self) -> bool:
-        """Whether the queue only buffers messages for optional readers, so that having no consumer is normal."""
+        """Whether the queue is a feed, which buffers messages for optional readers and may have no consumer."""
         return self.name == DLQ_STREAM or (self.name in _FEEDS and not self.consumers)
 
     @property
@@ -105,7 +105,7 @@ class QueueState(Struct, frozen=True, kw_only=True):
 
 
 _OWN: Final = control_queue("")
-"""The prefix of the per-process queues for commands and replies."""
+"""The name prefix of the per-process queues that carry commands and replies."""
 _CALLS: Final = f"{RPC_PREFIX}fogactors."
 """The name prefix of the RPC queues that `fogactors up` serves."""
 _FEEDS: Final = ("results.success", "results.failed", "metrics.node")
@@ -174,7 +174,9 @@ def merged(found: Iterable[QueueState], system: set[str]) -> tuple[tuple[QueueSt
 
 
 def unfolded(queues: Sequence[QueueState]) -> list[QueueState]:
-    """Filter out idle system queues, and the idle priority and tier variants of application queues.
+    """Return the queues that are worth displaying by default.
+
+    Idle system queues are omitted, as are the idle priority and tier variants of application queues.
 
     A feed queue (see `QueueState.is_feed`) without consumers counts as idle, regardless of its length.
     """
@@ -234,8 +236,9 @@ async def _estimate_oldest(management: Management, queue: str) -> float | None:
 def oldest_s_of(row: Mapping[str, Any]) -> float:
     """Estimate a lower bound on the age of a queue's oldest message, in seconds, from management API samples.
 
-    RabbitMQ does not report this for quorum queues, and peeking at the message would count as a delivery. However, if
-    more messages were queued at some point than have been delivered since, at least one of them is still queued.
+    RabbitMQ does not report the age for quorum queues, and peeking at the message would count as a delivery. Instead,
+    this function compares each past queue length with the number of deliveries since that sample. If the length is
+    greater, at least one message from that time is still queued.
     """
     lengths: list[dict[str, int]] = row.get("messages_ready_details", {}).get("samples", [])
     counts: list[dict[str, int]] = row.get("message_stats", {}).get("deliver_get_details", {}).get("samples", [])
@@ -246,7 +249,7 @@ def oldest_s_of(row: Mapping[str, Any]) -> float:
 
 def state_of_row(row: Mapping[str, Any]) -> QueueState:
     """Return the state of a queue from its row in the management API."""
-    policy: dict[str, Any] = row.get("effective_policy_definition") or {}  # Without a policy, this is an empty list.
+    policy: dict[str, Any] = row.get("effective_policy_definition") or {}  # The API returns [] if there is no policy.
     arguments: dict[str, Any] = row.get("arguments") or {}
     lengths = [each for each in (policy.get("max-length"), arguments.get("x-max-length")) if each is not None]
     overflow = policy.get("overflow") or arguments.get("x-overflow")
@@ -267,7 +270,10 @@ def _rate(row: Mapping[str, Any], what: str) -> float:
 
 
 async def _by_declares(clients: Clients, names: Sequence[str]) -> Queues:
-    """Inspect the queues whose names are known: those in the settings, and those of services with a running worker."""
+    """Inspect queues with passive declares.
+
+    This requires the queue names, so it covers only configured queues and those of services with a running worker.
+    """
     known = [queue.name for queue in topology_of(clients.settings).queues if queue.type == "quorum"]
     with suppress(StoreError):
         store = await clients.open_store()
@@ -302,7 +308,7 @@ async def serving_queues(session: Session, broker: MemoryBroker) -> AsyncGenerat
         before, started_at = broker.depths(), anyio.current_time()
         await anyio.sleep(request.seconds)
         passed_s = anyio.current_time() - started_at
-        # Exclude the internal RPC queues, where this request itself would appear.
+        # Exclude the internal RPC queues, so that this request is not counted.
         depths = {name: depth for name, depth in broker.depths().items() if not name.startswith(_CALLS)}
         queues = [_measured(before.get(name), after, passed_s) for name, after in depths.items()]
         queues = [it if it.is_feed else replace(it, oldest_s=_waited_s(broker.head(it.name))) for it in queues]

@@ -1,7 +1,7 @@
 """Collect the status of an installation's broker, store, processes, queues and dead letters.
 
-`read_status` takes a snapshot, and `fogactors.ops.problems` evaluates it. An unavailable server is recorded in the
-snapshot instead of raising an exception.
+`read_status` takes a snapshot, and `fogactors.ops.problems` evaluates it. If a server is unavailable, the error is
+recorded in the snapshot rather than raised.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class BrokerStatus(Struct, kw_only=True):
         address: The hosts and the virtual host.
         kind: The server's name and version.
         error: The reason why the broker is unreachable, or an empty string.
-        nodes: The members of the cluster. Empty if they are unknown or the broker is `fogactors up`.
+        nodes: The cluster members. Empty if the members are unknown or the broker is `fogactors up`.
     """
 
     address: str = field(name="place")
@@ -105,7 +105,8 @@ class DeadLetterSummary(Struct, frozen=True, kw_only=True):
 class SystemStatus(Struct, kw_only=True):
     """A snapshot of an installation.
 
-    `at` is the snapshot time according to the store's clock. A field is `None` if its server is unavailable.
+    `at` is the snapshot time according to the store's clock. A field is `None` if the server that provides its data is
+    unavailable.
     """
 
     at: datetime
@@ -155,7 +156,7 @@ def _address(url: str) -> str:
 
 
 async def _read_broker(clients: Clients, status: SystemStatus) -> None:
-    """Fill in `broker` and `queues`."""
+    """Query the broker, and set `status.broker` and `status.queues`."""
     try:
         bus = await clients.open_bus()
         version = ".".join(map(str, bus.version))
@@ -175,7 +176,7 @@ async def _read_broker(clients: Clients, status: SystemStatus) -> None:
 
 
 def node_of_row(row: Mapping[str, Any]) -> BrokerNode:
-    """Return a member of the cluster from its row in the management API."""
+    """Convert a node's row in the management API to a `BrokerNode`."""
     alarms = [what for what, key in (("memory", "mem_alarm"), ("disk", "disk_free_alarm")) if row.get(key)]
     return BrokerNode(
         name=row["name"], running=row.get("running", False), alarms=tuple(alarms), data_dir=row.get("db_dir", "")
@@ -186,7 +187,7 @@ def node_of_row(row: Mapping[str, Any]) -> BrokerNode:
 
 
 async def _read_store(clients: Clients, status: SystemStatus, known: DeadLetterSummary | None) -> None:
-    """Fill in `at`, `store`, `processes` and `letters`."""
+    """Query the store, and set the `at`, `store`, `processes` and `letters` fields of `status`."""
     try:
         store = await clients.open_store()
         status.at = store.clock.now()

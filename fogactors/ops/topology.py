@@ -19,7 +19,7 @@ from fogactors.errors import BusUnavailable, ConfigError
 from fogactors.wire.topology import Topology
 
 HOST_TIMEOUT_S: Final = 3.0
-"""The timeout for a broker's first response, after which the next host is tried."""
+"""Seconds to wait for a broker's first response before trying the next host."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +32,10 @@ class Applied:
 
 
 def management_urls(settings: Settings) -> list[str]:
-    """Return `[bus] management_url`, or derive a management URL from each host and the credentials in `[bus] url`."""
+    """Return the management API URLs.
+
+    If `[bus] management_url` is not set, one URL is derived for each host in `[bus] url`, with the same credentials.
+    """
     if settings.bus.management_url:
         return [settings.bus.management_url]
     if settings.store.url.startswith("amqp"):

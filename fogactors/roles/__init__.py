@@ -38,7 +38,7 @@ class Role:
 
 
 CONSOLE: Final = "console"
-"""The console depends on `ops` and `web`, which this package cannot import, so the CLI builds its tree."""
+"""The name of the console role. The CLI builds this role's tree, because this package cannot import `ops` or `web`."""
 
 ROLES: dict[str, Role] = {
     role.name: role
@@ -72,7 +72,7 @@ def up_tree(
         context: The context passed to each role.
         names: The names of the roles.
         tiers: The tiers that the executors serve.
-        added_later: Services whose executors are added later. Heartbeats and reports include those executors.
+        added_later: The services whose executors will be added after startup. Heartbeats and reports cover them too.
     """
     running = [tier_executor.name_of(tier, context.service) for tier in tiers if "tier-executor" in names]
     running += [tier_executor.name_of(tier, service) for service in added_later for tier in tiers]
@@ -86,7 +86,10 @@ def up_tree(
 
 
 def _process(names: tuple[str, ...], executors: list[str], service: str) -> str:
-    """Return the process name: its role or tier if it runs only one, and otherwise `worker-<service>` or `up`."""
+    """Return a name for this process.
+
+    A process with a single role or tier is named after it. Any other process is named `worker-<service>` or `up`.
+    """
     roles = executors + [name for name in names if name not in ("tier-executor", "heartbeat")]
     if len(roles) <= 1 and (roles or not service):
         return (roles or ["heartbeat"])[0]

@@ -1,4 +1,4 @@
-"""The context that every role is given, and the supervision tree that all roles have in common."""
+"""The context passed to every role, and the supervision tree structure that all roles share."""
 
 from __future__ import annotations
 
@@ -38,12 +38,12 @@ class RoleContext:
         history: The task history limits that the reaper applies, or `None` to apply no limits.
         serve_metrics: Starts the metrics server. It is injected because only `observe` may import Prometheus.
         memory: This process's memory budget, shared by the executors of all its tiers.
-        health: The registry to which a role adds its health checks.
+        health: The registry where roles register their health checks.
         request_stop: Asks the program to stop, as SIGTERM does. The `drain` command calls it.
-        broker_node: Returns the RabbitMQ node whose heartbeat this process writes, such as `rabbit@rabbitmq1`, or an
-            empty string if no node is up. It is called from the heartbeat thread.
+        broker_node: Returns the name of the RabbitMQ node that this process writes heartbeats for, such as
+            `rabbit@rabbitmq1`, or an empty string if no node is up. It is called from the heartbeat thread.
         executors: The actor paths of the executors in this process.
-        process: The name of this process in its heartbeats, which keeps processes on the same node distinct.
+        process: The process name used in heartbeats. It distinguishes processes that run on the same node.
         cluster: The configuration of `node-sentinel`.
         definitions: Returns the RabbitMQ definitions to import. Its argument specifies whether to include queues.
     """
@@ -85,9 +85,10 @@ def controlled(context: RoleContext, id: str, bus: Bus, *children: ChildSpec) ->
 
 
 def with_link(context: RoleContext, id: str, bus: Bus, *children: ChildSpec) -> SupervisorSpec:  # noqa: A002
-    """Return a tree that depends on the broker. It restarts with the broker link, and is not ready while disconnected.
+    """Return a supervision tree for actors that need a broker connection.
 
-    A broker outage is not a bug, so the tree pauses instead of failing.
+    The actors restart whenever the broker link restarts, and the readiness check fails while the link is disconnected.
+    Broker outages are expected, so the tree pauses during an outage instead of failing.
     """
     state = LinkState()
     context.health.ready(f"broker/{id}", lambda: None if bus.is_open else f"not connected: {state.error}")

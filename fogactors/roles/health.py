@@ -1,7 +1,7 @@
 """Liveness and readiness checks for a process.
 
-A check is a small function that returns immediately, using only cached state. Checks run on the event loop. A separate
-thread (`fogactors.observe.probe`) serves their results to probes, so that it can also report a blocked loop.
+A check is a small function that reads cached state and returns immediately. Checks run on the event loop. Their results
+are served by a separate thread (see `fogactors.observe.probe`), which can respond even if the event loop is blocked.
 """
 
 from __future__ import annotations
@@ -44,11 +44,11 @@ class Report:
 class Health:
     """The health checks of one process.
 
-    The process is live while its event loop is responsive, and ready if every check also passes. A broker outage
-    therefore does not cause a restart of the processes that are waiting for the broker.
+    The process is live as long as its event loop is responsive. It is ready if it is live and every check passes. A
+    broker outage therefore affects only readiness, and does not cause waiting processes to be restarted.
 
-    `dead_s` is the number of seconds after which a blocked loop counts as dead, as it does for the heartbeat. If it is
-    too small, a handler that blocks briefly can get a healthy container killed.
+    `dead_s` is the number of seconds that the event loop may be blocked before it is considered dead. The heartbeat
+    uses the same threshold. If the value is too low, a handler that blocks briefly can get a healthy container killed.
     """
 
     def __init__(self, *, dead_s: float = HeartbeatConfig().loop_dead_s) -> None:

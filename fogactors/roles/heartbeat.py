@@ -1,8 +1,9 @@
 """`heartbeat` reports that this process is alive, and detects a blocked event loop.
 
-A thread writes the heartbeats, because a handler that blocks the loop for a second must not make a healthy node look
-dead. Each heartbeat includes the loop's lag. Heartbeats stop once the loop has been blocked for `loop_dead_s`;
-otherwise the thread would hide a dead loop forever. A process deletes its last heartbeat when it stops gracefully.
+Heartbeats are written from a separate thread, so that a handler that briefly blocks the event loop does not make a
+healthy node look dead. Each heartbeat includes the event loop lag. The thread stops writing heartbeats once the loop
+has been blocked for `loop_dead_s`, so that a hung process does not appear to be alive. A process deletes its last
+heartbeat when it stops gracefully.
 """
 
 from __future__ import annotations
@@ -39,8 +40,8 @@ RETRY_S: Final = 1.0
 class LoopBlocked(Struct, frozen=True, kw_only=True):
     """The event loop has been blocked for `blocked_s` seconds.
 
-    `task_name` is the task that is blocking it, and `location` is the file, line and function being executed. The
-    heartbeat thread logs the event immediately. Subscribers receive it when the loop resumes.
+    `task_name` is the task that is blocking the loop, and `location` is the file, line and function being executed. The
+    heartbeat thread logs this event immediately, but subscribers only receive it when the loop resumes.
     """
 
     at: datetime
@@ -90,9 +91,9 @@ class ClockSynchronized(Struct, frozen=True, kw_only=True):
 
 
 class _HeartbeatThread:
-    """The thread that writes heartbeats and monitors the event loop. It reads shared state and never awaits the loop.
+    """The thread that writes heartbeats and monitors the event loop.
 
-    `emit` passes an event to the loop.
+    The thread only reads shared state, and never waits for the loop. It calls `emit` to pass events to the loop.
     """
 
     def __init__(self, context: RoleContext, loop: asyncio.AbstractEventLoop, emit: Callable[[object], None]) -> None:
@@ -179,7 +180,7 @@ class _HeartbeatThread:
         return not error
 
     def _check_loop(self, silent_s: float) -> None:
-        """Report a loop that has been blocked for too long, once per occurrence."""
+        """Report that the event loop has been blocked for too long. Each incident is reported only once."""
         if silent_s < self._context.heartbeat.loop_blocked_s:
             self._alarmed = False
         elif not self._alarmed:
@@ -207,7 +208,7 @@ class HeartbeatActor(Actor[Any]):
         loop = asyncio.get_running_loop()
 
         def emit(event: object) -> None:
-            with suppress(RuntimeError):  # the loop is closed
+            with suppress(RuntimeError):  # The event loop may already be closed.
                 loop.call_soon_threadsafe(self.ctx.emit, event)
 
         self._heartbeat = _HeartbeatThread(self._context, loop, emit)

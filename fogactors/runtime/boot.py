@@ -43,7 +43,7 @@ GC_AFTER: Final = 20_000
 
 
 class Stopping:
-    """A shutdown request, triggered by the first signal or by a stuck actor. `event` is set when that happens."""
+    """The shutdown state of the process. `event` is set when a signal or a stuck actor triggers a shutdown."""
 
     def __init__(self, budget_s: float, events: Events | None = None) -> None:
         self.event = anyio.Event()
@@ -88,7 +88,7 @@ class Stopping:
 
 
 def run(main: Callable[[], Awaitable[int]], *, debug: bool = False) -> int:
-    """Run `main` and return the exit code. An error is printed instead of raised."""
+    """Run `main` and return the exit code. Exceptions are printed instead of propagated."""
     try:
         return run_loop(main)
     except KeyboardInterrupt:
@@ -122,10 +122,10 @@ def notify_ready() -> None:
 
 
 def _hide_memory() -> None:
-    """Prevent other processes run by the same user, such as tasks, from reading passwords in this process's memory.
+    """Protect the passwords in this process's memory from other processes of the same user, such as task processes.
 
-    This also protects environment variables, and prevents debugging and core dumps. It works only on Linux, and does
-    not restrict root.
+    This also hides the environment variables, and disables debugging and core dumps. The protection works only on
+    Linux, and does not apply to root.
     """
     if sys.platform == "linux":
         import ctypes
@@ -134,7 +134,7 @@ def _hide_memory() -> None:
 
 
 def _on_stray_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """Handle unretrieved event loop errors, ignoring failed host name lookups.
+    """Handle an exception that the event loop could not deliver to any task. Ignore failed DNS lookups.
 
     uvloop does not cancel a lookup when its connection attempt is canceled, so a store outage would otherwise log a
     traceback every few seconds.
@@ -156,7 +156,7 @@ def report(error: BaseException, *, debug: bool) -> int:
     lines = [
         str(each) if isinstance(each, FogError) and str(each) else f"{type(each).__name__}: {each}" for each in causes
     ]
-    for line in dict.fromkeys(lines):  # many tasks may fail for the same reason
+    for line in dict.fromkeys(lines):  # Many tasks may fail for the same reason.
         print(f"fogactors: {printable(line)}", file=sys.stderr)
     if not debug and any(not isinstance(cause, FogError) for cause in causes):
         print("fogactors: this is a bug; use --debug to show the traceback", file=sys.stderr)

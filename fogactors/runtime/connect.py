@@ -97,7 +97,7 @@ class Clients:
         """Return the broker client, making one connection attempt if it is not already connected.
 
         Args:
-            timeout: The time limit in seconds, `[bus] boot_wait_s` by default. At least one second is allowed.
+            timeout: The timeout in seconds. Defaults to `[bus] boot_wait_s`. Values below one second are raised to one.
 
         Raises:
             BusUnavailable: The broker is unreachable.
@@ -187,14 +187,14 @@ async def embedded_servers(
 
 
 async def wait_for_servers(settings: Settings, required: Topology, stop: anyio.Event | None = None) -> None:
-    """Wait until the broker has the required topology and neither server rejects the login.
+    """Wait until the required topology exists and neither the broker nor the store rejects the login.
 
     An unavailable store does not delay startup, because results are kept on the broker until it recovers.
 
     Raises:
         BusUnavailable: The broker is unreachable after `[bus] boot_wait_s`.
         AccessRefused, StoreRejected: The login is still rejected after `[bus] setup_wait_s`.
-        TopologyMismatch: A queue or exchange has another type, or is missing after `[bus] setup_wait_s`.
+        TopologyMismatch: A queue or exchange has the wrong type, or is still missing after `[bus] setup_wait_s`.
         StoppedAtBoot: `stop` was set.
     """
     stop = stop or anyio.Event()
@@ -232,7 +232,7 @@ async def _check_topology(bus: Bus, required: Topology) -> None:
         more = f" (and {len(missing) - 1} more; `fogactors topology diff` lists them)" if len(missing) > 1 else ""
         raise _TopologyIncomplete(f"{missing[0]}{more}; run `fogactors topology apply`")
     try:
-        # Everything exists, so this creates nothing. Unlike a passive declare, it also verifies the types.
+        # Everything already exists, so this call creates nothing. It verifies the types, unlike a passive declare.
         with suppress(AccessRefused):  # Roles are not required to have permission to declare.
             await bus.declare(replace(required, bindings=()))
     except TopologyMismatch as error:

@@ -6,12 +6,12 @@ A *link directory* contains symbolic links to instance files:
     services/<name>     the instance that a service has used
     durable             the project's last instance that had a data directory
 
-Links outlive the instance. A client whose service has a link therefore waits or fails while the instance is stopped,
-and never falls back to an in-memory broker.
+Links remain after the instance stops. If a service has a link to a stopped instance, its clients wait or fail. They
+never fall back to an in-memory broker.
 
-Each link is written to two directories, because either one alone misses some clients. The project's `.fogactors` is
-found regardless of user and environment, as under cron or sudo. The user's state directory is found regardless of where
-the code is installed. `FOGACTORS_RUNTIME_DIR` replaces both.
+Each link is written to two directories, because neither is visible to all clients. The project's `.fogactors` directory
+can be found by any user in any environment, including cron and sudo. The user's state directory can be found wherever
+the code is installed. If `FOGACTORS_RUNTIME_DIR` is set, it is used instead of both directories.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def find(service: str = "", origin: Path = Path()) -> Path | None:
 
 
 def find_for_command(service: str = "") -> Path | None:
-    """Return the link for a command or worker. Outside any project, use the user's running instance."""
+    """Return the instance link for a command or worker. Outside a project, fall back to the user's running instance."""
     return find(service) or next(filter(_is_running, (each / INSTANCE_FILE for each in _user_directories())), None)
 
 
@@ -92,7 +92,7 @@ def use(link: Path, service: str = "", origin: Path = Path()) -> Instance:
     """
     if (instance := running_instance(link)) is None:
         raise BusUnavailable(_not_running(link, service))
-    if instance.project:  # Instances of earlier versions have no project and no links.
+    if instance.project:  # Instances started by earlier versions have no project and no links.
         if not _override() and not any(_target(each).is_relative_to(instance.project) for each in (origin, Path())):
             _log.warning(
                 "using the `fogactors up` instance started in another directory: %s; "
@@ -132,8 +132,9 @@ def with_instance(settings: Settings, url: str) -> Settings:
 def data_directory(services: Sequence[str] = ()) -> Path:
     """Return the default data directory for the project in the working directory.
 
-    A project keeps the directory that it or its services last used, so that moving the code does not strand queued
-    tasks. Otherwise the user's first project gets `fogactors/up`, and each later project a separate directory.
+    If the project or one of its services has used a data directory before, that directory is reused. Queued tasks are
+    therefore not lost when the code is moved. Otherwise the user's first project is assigned `fogactors/up`, and each
+    later project is assigned a separate directory.
 
     Raises:
         ConfigError: The user has no home directory.
@@ -141,7 +142,7 @@ def data_directory(services: Sequence[str] = ()) -> Path:
     project, *user = _link_directories(Path.cwd())
     links = [*_service_links([project], *services), project / "durable"]
     for link in _service_links(user, *services):
-        # A stopped instance that ran this service is an earlier release; a running one belongs to another project.
+        # If the service's instance is stopped, it was an earlier release. If it is running, it is another project's.
         if (last := read_instance(link)) and link.name in last.services and not _is_running(link):
             links.append(link)
     for link in filter(_is_own, links):
@@ -161,11 +162,13 @@ def memory_directory() -> Path:
 
 
 def register(path: Path, services: Sequence[str]) -> list[str]:
-    """Link the working directory and its services to a newly started instance. Running instances keep their links.
+    """Link the working directory and its services to a newly started instance.
+
+    Links that point to another running instance are left unchanged.
 
     Args:
         path: The instance file.
-        services: The services that the instance runs. If empty, it adopts all of the project's services.
+        services: The services that the instance runs. If empty, all of the project's services are linked to it.
 
     Returns:
         Warnings for the operator.
@@ -229,7 +232,7 @@ def legacy_file() -> Path | None:
 
 
 def stopped_legacy_instance() -> Instance | None:
-    """Return the stopped instance left by an earlier version, if any. The first new instance reuses its URL."""
+    """Return the stopped instance left by an earlier version, if any. Its URL is reused after the upgrade."""
     path = legacy_file()
     return read_instance(path) if path and not _project_of(path) and not _is_running(path) else None
 
@@ -267,7 +270,7 @@ def _project_directories(*starts: Path) -> list[Path]:
 
 
 def _is_shared(directory: Path) -> bool:
-    """Return whether a directory may hold unrelated projects, as the root, home and temporary directories do."""
+    """Return whether a directory may contain unrelated projects, such as the root, home or temporary directory."""
     is_home = str(directory) == os.environ.get("HOME")
     return is_home or directory == directory.parent or bool(directory.stat().st_mode & stat.S_ISVTX)
 
@@ -300,7 +303,7 @@ def _all_service_links(directory: Path) -> list[Path]:
 
 
 def _link_service(service: str, path: Path, instance: Instance) -> None:
-    """Add the missing links from a service to an instance."""
+    """Link a service to an instance in each link directory that does not have such a link yet."""
     directories = _link_directories(Path(instance.project))
     links = _service_links(directories, service)
     if (first := next(filter(_exists, links), None)) and (previous := _target(first)) != path and _is_durable(previous):
@@ -312,7 +315,7 @@ def _link_service(service: str, path: Path, instance: Instance) -> None:
 
 
 def _write_link(directory: Path, link: Path, target: Path) -> None:
-    """Point a link in a link directory at an instance file. Raises `OSError`."""
+    """Create or update `link` in the link directory so that it points to the instance file. Raises `OSError`."""
     is_project = directory.name == PROJECT_LINKS
     for each in (directory, link.parent):
         with suppress(FileExistsError):

@@ -1,7 +1,8 @@
 """The instance file of `fogactors up`, which holds its address and password.
 
-The file is `up.json` in the data directory. The process keeps it locked while it accepts connections, so clients can
-tell a stopped instance from a running one without sending the password to whichever program now owns the port.
+The file is `up.json` in the data directory. The process holds a lock on the file while it accepts connections. Clients
+check the lock to find out whether the instance is running. Connecting instead could send the password to an unrelated
+program that now uses the same port.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ class Instance(Struct, frozen=True):
         url: The URL of the broker and the store, including the password.
         pid: The ID of the process that wrote the file.
         project: The directory in which that process was started.
-        services: The services that it ran.
+        services: The services that the process ran.
     """
 
     url: str
@@ -50,7 +51,7 @@ def publishing(path: Path, instance: Instance) -> Generator[None]:
         try:
             stack.enter_context(_written(path, instance))
         except OSError:
-            # On a full disk, the previous file is sufficient if its URL is correct.
+            # If the disk is full, keep using the previous file, provided that it contains the correct URL.
             previous = read_instance(path)
             if not previous or previous.url != instance.url or not lock(stack.enter_context(path.open("rb"))):
                 raise

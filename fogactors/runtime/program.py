@@ -59,7 +59,7 @@ START_S: Final = 30.0
 
 @dataclass(slots=True)
 class Program:
-    """A running program, which serves the tiers in `tiers`."""
+    """A running program. `tiers` lists the tiers whose tasks it runs."""
 
     settings: Settings
     system: ActorSystem
@@ -95,7 +95,7 @@ class Program:
             request_stop: Called by the `drain` command.
             stop: An event that cancels the wait for the broker.
             health: The health checks reported to probes, if any.
-            needs: The access roles whose part of the topology must exist. Defaults to `roles`.
+            needs: The roles whose queues and exchanges must exist before startup. Defaults to `roles`.
             service: The service whose tasks the executors run, instead of consuming the tiers' own queues.
             added_later: The names of the services whose executors `serve` will add.
             journal: The journal in which the embedded broker and store persist their data.
@@ -106,7 +106,7 @@ class Program:
             StartFailed, RestartIntensityExceeded: The tree failed. Errors from `wait_for_servers` also propagate.
         """
         if settings.bus.is_embedded and not is_shared:
-            # The broker is private, so no other executor can run unknown tasks and no console can read the history.
+            # Only this process uses the broker, so do not keep unknown tasks for other executors or record history.
             tasks, history = replace(settings.tasks, unknown_for_s=0.0), replace(settings.history, retention_s=0.0)
             settings = replace(settings, tasks=tasks, history=history)
         registry.import_modules(() if service else settings.tasks.modules)
@@ -201,7 +201,10 @@ class Program:
 
 
 def _required_topology(settings: Settings, roles: tuple[str, ...], tiers: tuple[str, ...] | None) -> Topology:
-    """Return the part of the topology that these roles use and may inspect. The default role is `submitter`."""
+    """Return the queues and exchanges that the given roles use and are permitted to inspect.
+
+    If no roles are given, the `submitter` role is assumed.
+    """
     known: list[AccessRole] = [role for role in ACCESS_ROLES if role in roles]
     names = tiers_of(settings).names
     return topology_for_roles(topology_of(settings), known or ["submitter"], names, tiers or names)

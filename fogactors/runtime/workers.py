@@ -1,4 +1,4 @@
-"""Run roles in supervised processes, as `fogactors demo --amqp` does with its executors."""
+"""Run roles in supervised subprocesses. `fogactors demo --amqp` runs its executors this way."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ class WorkerExited(FogError):
 
 
 class CommandActor(Actor[Any]):
-    """An actor that runs `fogactors <args>` and fails if it exits. On stop, it sends SIGTERM and waits for the exit."""
+    """An actor that runs `fogactors <args>` in a subprocess, and fails if the subprocess exits.
+
+    When the actor stops, it sends SIGTERM to the subprocess and waits for it to exit.
+    """
 
     def __init__(self, args: tuple[str, ...], env: dict[str, str], shutdown_s: float) -> None:
         self._args = args
@@ -87,7 +90,7 @@ def worker_tree(settings: Settings, modules: tuple[str, ...], config: str | None
 
 
 def stop_with(parent: int) -> None:
-    """Arrange to receive SIGTERM when the parent process exits, even if it is killed. Works only on Linux."""
+    """Arrange for this process to receive SIGTERM when its parent exits or is killed. This works only on Linux."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGTERM), 0, 0, 0)
     if os.getppid() != parent:  # The parent exited before the call.

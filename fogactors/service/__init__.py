@@ -1,1 +1,1 @@
-"""`Service`, the application API."""
+"""The `Service` class, which is the main API for applications."""

@@ -49,9 +49,10 @@ class BlockingService(Facade["Service"]):
         return self._service
 
     def connect(self) -> None:
-        """Connect the service, unless it already runs in another event loop of this process.
+        """Connect the service.
 
-        In that case, calls are forwarded to that event loop.
+        If the service is already running in another event loop in this process, calls are forwarded to that loop
+        instead.
 
         Raises:
             BusUnavailable: No broker was reachable within `[bus] boot_wait_s`.
@@ -125,7 +126,7 @@ class BlockingService(Facade["Service"]):
         return [BlockingHandle(self, handle) for handle in self.ask(lambda service: service.submit_many(ready))]
 
     def handle(self, task_id: str) -> BlockingHandle[Any]:
-        """Return a handle for an existing task, which any process may have submitted.
+        """Return a handle for an existing task, even one that was submitted by another process.
 
         Args:
             task_id: The task ID.
@@ -136,7 +137,7 @@ class BlockingService(Facade["Service"]):
         return BlockingHandle(self, self._service.handle(task_id))
 
     def flow(self, flow_id: str) -> BlockingFlowHandle[Any]:
-        """Return a handle for an existing flow, which any process may have submitted.
+        """Return a handle for an existing flow, even one that was submitted by another process.
 
         Args:
             flow_id: The flow ID.

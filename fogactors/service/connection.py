@@ -36,12 +36,15 @@ class Host:
 
 current_host: Final[RunVar[Host | None]] = RunVar("fogactors host of services", None)
 remote_hosts: Final[list[Host]] = []
-"""The hosts that use an external broker, which any event loop can reach, including the `blocking` background loop."""
+"""The hosts that use an external broker.
+
+Any event loop can connect to an external broker, including the background loop of the `blocking` API.
+"""
 
 
 @asynccontextmanager
 async def hosting(settings: Settings, services: Sequence[object], config: Path | None) -> AsyncGenerator[None]:
-    """Connect each service on first use and close them all on exit, so that running tasks can submit other tasks.
+    """Connect services on first use, so that running tasks can submit other tasks. Disconnect them on exit.
 
     Args:
         settings: The process's settings. They also apply to services that do not specify a different broker.
@@ -66,7 +69,7 @@ class _LoopState:
     Attributes:
         lock: Held while the link opens or closes.
         users: The number of active `async with` blocks.
-        forwarded: The number of additional blocks that use the link of another event loop.
+        forwarded: The number of additional `async with` blocks whose calls are forwarded to another event loop.
     """
 
     lock: anyio.Lock = field(default_factory=anyio.Lock)
@@ -80,8 +83,8 @@ class _LoopState:
 class ServiceConnection:
     """A service's connection, which maintains one reference-counted `Link` per event loop.
 
-    An in-memory broker belongs to one event loop. The connection is then pinned to that loop, and calls from other
-    loops are forwarded to it.
+    An in-memory broker can be used from only one event loop. With such a broker, the connection is pinned to the
+    broker's loop, and calls from other loops are forwarded to that loop.
     """
 
     def __init__(self, name: str, open_link: Callable[[], AbstractAsyncContextManager[Link]]) -> None:
@@ -116,7 +119,7 @@ class ServiceConnection:
         if link is None and self.pinned_loop not in (None, asyncio.get_running_loop()):
             state.forwarded += 1
         elif state.is_closing and correlation_id() is not None:
-            state.users += 1  # `release` holds the lock and waits for this task.
+            state.users += 1  # Skip the lock, because `release` holds it while waiting for this task to finish.
         else:
             async with state.lock:
                 if state.link is None:
@@ -133,7 +136,7 @@ class ServiceConnection:
         state.users -= 1
         if state.users or state.is_closing:
             return
-        with anyio.CancelScope(shield=True):  # Everything on the stack has its own timeout.
+        with anyio.CancelScope(shield=True):  # Shielding is safe, because every cleanup step has a timeout.
             async with state.lock:
                 if state.users:  # Another caller acquired the connection while we waited for the lock.
                     return
@@ -147,7 +150,7 @@ class ServiceConnection:
                     state.is_closing = False
 
     async def run(self, function: Callable[[Link], Awaitable[T]], creates_work: bool = False) -> T:
-        """Call `function` with the link, in the event loop that holds it.
+        """Call `function` with the link as its argument, in the event loop that owns the link.
 
         Raises:
             ConfigError: The service is not connected, its event loop is blocked, or `creates_work` is true and the

@@ -20,13 +20,16 @@ from fogactors.wire.codec import decode
 from fogactors.wire.topology import delayed_s
 
 RECHECK_S: Final = 0.05
-"""The minimum interval between checks for a `fogactors up` instance. A check takes longer than submitting a task."""
+"""The minimum interval between checks for a `fogactors up` instance, in seconds.
+
+Checks are throttled because a check takes longer than submitting a task.
+"""
 
 _log: Final = logging.getLogger("fogactors.service")
 
 
 class Fallback:
-    """A guard for a service that runs in memory only because no broker was configured or found."""
+    """A guard for a service that fell back to an in-memory broker because no other broker was configured or found."""
 
     def __init__(self, service: str, origin: Path) -> None:
         self._service = service
@@ -34,7 +37,7 @@ class Fallback:
         self._next_check = 0.0
 
     def check(self) -> None:
-        """Raise `ConfigError` if the service now uses `fogactors up`, unless the caller is a running task."""
+        """Raise `ConfigError` if the service has since switched to `fogactors up`. Running tasks are exempt."""
         if time.monotonic() < self._next_check or causation_id() is not None:
             return
         if find(self._service, self._origin):

@@ -70,7 +70,7 @@ class Link:
         return await (await self._client(RPCClient)).call(function, request, timeout=timeout, returns=returns)
 
     async def _client(self, kind: Callable[..., C], **options: Any) -> C:
-        # Clients open on first use, because the broker user may lack permission for events or calls.
+        # Clients are opened on first use, because the broker user may lack permission for events or remote calls.
         async with self._lock:
             if kind not in self._clients:
                 with anyio.move_on_after(CONNECT_TIMEOUT_S):
@@ -90,7 +90,7 @@ async def settings_of(service: Service) -> Settings:
 
 
 async def discover(service: Service, settings: Settings) -> Settings:
-    """Point `settings` at the service's `fogactors up` instance, if there is one and no broker is configured.
+    """If no broker is configured, point `settings` at the service's `fogactors up` instance, if it has one.
 
     Raises:
         BusUnavailable: The instance did not start within `[bus] boot_wait_s`.
@@ -139,7 +139,7 @@ async def open_test_link(service: Service, fog: Fog, unknown_for_s: float) -> As
 async def _open_clients(service: Service, settings: Settings) -> AsyncGenerator[Link]:
     name = service.name
     async with connect(settings, name) as clients, open_session(settings, name) as session, AsyncExitStack() as stack:
-        if settings.uses_up:  # Fail early if the URL points to RabbitMQ, which serves no store.
+        if settings.uses_up:  # Fail early if the URL points to RabbitMQ, which does not provide a store.
             with suppress(StoreUnavailable):
                 await clients.store.check_writable()
         if service.registry.names():

@@ -17,7 +17,7 @@ from fogactors.tasks.resources import Use
 
 CALL_S = 30.0
 RETRY_S = 0.02
-"""The minimum delay before retrying a call that a worker rejected because of a signature mismatch."""
+"""The minimum delay, in seconds, before retrying a call that was rejected because of a signature mismatch."""
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -25,7 +25,7 @@ C = TypeVar("C")
 
 
 class Calls(Protocol):
-    """A callable that sends a request to a function's workers, with the signature of `RPCClient.call`."""
+    """A callable that sends a request to a remote function. It has the same signature as `RPCClient.call`."""
 
     def __call__(self, service: str, request: Raw, *, timeout: float, returns: Any) -> Awaitable[Any]: ...
 
@@ -115,7 +115,7 @@ class RemoteFunction(Generic[P, R, C]):
             try:
                 return await self._calls(self.name, request, timeout=self._timeout - waited_s, returns=returns)
             except RemoteError as error:
-                # Any other error may come from the function, which must not run twice.
+                # Do not retry other errors, because the function may already have run.
                 if error.type != BAD_REQUEST or not error.detail.startswith(MISMATCH):
                     raise
                 await anyio.sleep(max(RETRY_S, waited_s / 4))
@@ -124,7 +124,7 @@ class RemoteFunction(Generic[P, R, C]):
                     raise
 
     def decode_result(self, raw: bytes) -> R:
-        """Decode JSON according to the function's return annotation. Raises `ValueError` if it does not match."""
+        """Decode a JSON result according to the function's return annotation. Raises `ValueError` on a mismatch."""
         return self._result.decode(raw)
 
     def ready(self) -> None:

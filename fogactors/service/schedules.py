@@ -22,7 +22,10 @@ if TYPE_CHECKING:
     from fogactors.tasks.schedules.manage import ScheduleStatus
 
 ARGS_LIMIT: Final = 16_384
-"""The size limit for a schedule's arguments, in bytes. They are rewritten to the store on every schedule update."""
+"""The maximum size of a schedule's arguments, in bytes.
+
+The limit is low because the arguments are written to the store again on every schedule update.
+"""
 
 _NAME: Final = re.compile(r"[\w.:@-]{1,100}", re.ASCII)
 
@@ -188,7 +191,7 @@ class Schedules:
         if len(call.args) > ARGS_LIMIT:
             raise ScheduleError(f"arguments are {len(call.args)} bytes (limit {ARGS_LIMIT}); pass a reference instead")
         template = Template(name=task.name, args=call.args, deadline_s=settings.deadline_s, **settings.message_fields())
-        # Encode and decode the definition so that a wrongly typed option fails here rather than in every worker.
+        # Encode and decode the definition, so that an option of the wrong type fails here instead of in every worker.
         return decode(encode(Definition(timing=timing, task=template, retry_s=settings.retry.max_s)), Definition)
 
 

@@ -224,9 +224,9 @@ class Service:
     ) -> _EveryDecorator:
         """Return a decorator that runs a task on a cron schedule or at an interval.
 
-        One task is submitted per due time, however many workers are running. If the decorated function is not yet a
-        task, it is registered as one. To set retries or other task options, put `@shop.task(...)` below this
-        decorator::
+        Each scheduled run is submitted only once, regardless of how many workers are running. If the decorated function
+        is not yet a task, it is registered as one. To set retries or other task options, put `@shop.task(...)` below
+        this decorator::
 
             @shop.every("30 2 * * *", tz="Europe/Berlin")
             @shop.task(retry=2)
@@ -247,8 +247,8 @@ class Service:
             tz: The time zone of the cron expression. Defaults to UTC.
             overlap: What to do when a run is due before the previous run has finished: `skip` the new run (the
                 default), `queue` one run, `allow` both runs, or `replace` the previous run.
-            missed: What to do about due times that no worker handled within a minute: run only the latest (`once`, the
-                default), run each of them (`all`), or run none (`skip`).
+            missed: What to do with runs that were not submitted within a minute of their scheduled time: submit only
+                the latest (`once`, the default), submit all of them (`all`), or submit none (`skip`).
             missed_within_s: With `missed="once"`, the maximum number of seconds that the run may be late. Defaults to
                 one day.
             missed_max: With `missed="all"`, the maximum number of missed runs to submit. The most recent ones are
@@ -554,14 +554,14 @@ class Service:
         return [handle.of(self) for handle in await self._send(lambda link: link.submitter.submit_many(checked))]
 
     def _check(self, task: TaskDef[..., Any]) -> bool:
-        """Reject a task that belongs to another service, because that service's workers would never receive it."""
+        """Raise an error if the task belongs to another service, whose workers would never receive it."""
         owner = getattr(task, "service", None)
         if isinstance(owner, Service) and owner is not self:
             raise TaskDefinitionError(f"task {task.name} belongs to service {owner.name}; use that service to submit")
         return True
 
     def handle(self, task_id: str) -> Handle[Any]:
-        """Return a handle for an existing task, which any process may have submitted.
+        """Return a handle for an existing task, even one that was submitted by another process.
 
         Args:
             task_id: The task ID. This method does not check that the task exists.
@@ -624,7 +624,7 @@ class Service:
     # -- flows
 
     def flow(self, flow_id: str) -> FlowHandle[Any]:
-        """Return a handle for an existing flow, which any process may have submitted.
+        """Return a handle for an existing flow, even one that was submitted by another process.
 
         Args:
             flow_id: The flow ID. This method does not check that the flow exists.
@@ -700,12 +700,12 @@ class Service:
         return await self._send(lambda link: link.publish(self.name, event_type, data))
 
     async def _call(self, service: str, request: Any, *, timeout: float, returns: Any) -> Any:
-        # The called function may need the slot of the calling task.
+        # Release the calling task's slot during the wait, because the remote function may need that slot.
         return await waiting(lambda: self.connection.run(lambda link: link.call(service, request, timeout, returns)))
 
 
 def _caller_directory() -> Path:
-    """Return the directory of the nearest calling module other than this one."""
+    """Return the directory of the first module on the call stack other than this module."""
     frame = currentframe()
     while frame is not None and frame.f_globals is globals():
         frame = frame.f_back

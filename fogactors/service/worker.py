@@ -52,7 +52,8 @@ async def serve_messages(
         service: The service. Its resources must be open.
         session: The broker connection.
         store: The URL of the store in which workers record handled events, or `None` if this is the only worker.
-        unknown_for_s: Seconds that an event waits for another worker if its data does not match this worker's handler.
+        unknown_for_s: How long an event waits for a compatible worker if this worker's handler cannot decode the
+            event's data, in seconds.
     """
     async with AsyncExitStack() as stack:
         if service.event_handlers:  # A service without handlers may lack the broker permissions for events.

@@ -15,7 +15,7 @@ from fogactors.store.results import attempt_key, result_key
 from fogactors.store.transport import LuaScript, Operations, ttl_ms
 
 UNCOUNTED: Final = -1
-"""The return value of `start_attempt` when starts cannot be counted. The attempt may run."""
+"""The value that `start_attempt` returns when starts cannot be counted. In that case, the attempt is allowed to run."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -23,7 +23,7 @@ class AttemptStart:
     """A record that a worker has started one copy of a task attempt.
 
     If a worker crashes after publishing a retry but before acknowledging the original, the broker holds two copies of
-    the task. Only one may run, or each would use up all remaining attempts.
+    the task. Only one copy may run, because otherwise each copy would run all of the remaining attempts.
 
     Args:
         task_id: The ID of the task.
@@ -78,9 +78,9 @@ class AttemptOperations(Operations):
         """Record that an attempt has started. The record lasts `ttl_s` seconds or until the task's result expires.
 
         Returns:
-            0 if the attempt must not run, because a later attempt or another copy of this one has started. Otherwise,
-            the number of unfinished starts of this copy, including this one. Each of the others belongs to a process
-            that crashed or has not released its start yet.
+            0 if the attempt must not run, because a later attempt or another copy of the same attempt has started.
+            Otherwise, the number of times this copy has been started without finishing, including the current start.
+            Each earlier start was recorded by a process that either crashed or has not yet called `release_start`.
         """
         keys = [attempt_key(start.generation, start.task_id), result_key(start.task_id), _starts_key(start)]
         args = [start.attempt, start.mark, start.hops, ttl_ms(ttl_s), start.generation, start.start]

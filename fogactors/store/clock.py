@@ -16,7 +16,10 @@ from typing import Final
 SKEW_WARNING_S: Final = 5.0
 """The clock skew in seconds at which a warning is shown. Skew is harmless, because deadlines use the store's clock."""
 SLOW_REPLY_S: Final = 1.0
-"""A measurement with a longer round trip does not replace an earlier one, because it can be off by half that time."""
+"""The round-trip time above which a clock measurement is considered unreliable, in seconds.
+
+A measurement can be off by half its round-trip time, so a slower one never replaces an earlier measurement.
+"""
 
 _steady: Callable[[], float] = time.monotonic
 if sys.platform == "linux":  # On Linux, `monotonic` stops while the machine is suspended.

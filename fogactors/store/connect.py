@@ -72,7 +72,10 @@ async def close_store(store: Store) -> None:
 
 
 class Storeless(Store):
-    """A null store for task queues that have none. It records nothing and rejects cancellation and idempotency keys."""
+    """A stand-in for task queues that are configured without a store.
+
+    It records nothing, and raises an error if the caller tries to cancel a task or use an idempotency key.
+    """
 
     def __init__(self, name: str) -> None:
         super().__init__(LocalTransport(Keyspace(), Clock()))

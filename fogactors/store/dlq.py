@@ -31,7 +31,11 @@ from fogactors.store.transport import LuaScript, Operations, transient
 from fogactors.wire.codec import decode, encode
 
 BATCH = 1000
-"""The number of entries per request. Reading 50,000 entries takes few requests, and none blocks the store for long."""
+"""The number of entries per request.
+
+The value is large enough to read 50,000 entries in a small number of requests, and small enough that no request blocks
+the store for long.
+"""
 LARGEST_PAGE: Final = 2000
 """The upper limit on entries per reply, because Lua cannot return more than about 8,000 values."""
 SWEEP_BATCH: Final = 500
@@ -238,7 +242,10 @@ class DeadLetterIndex(Operations):
         return await self._run("index dead letters", _APPLY, "" if after is None else after, upto, *args)
 
     async def mark(self, update: DeadLetterUpdate) -> None:
-        """Apply an update without waiting for the stream, so that a second replay can detect the first one."""
+        """Apply an update immediately, before it has been read from the stream.
+
+        This lets a second attempt to replay a dead letter detect that it has already been replayed.
+        """
         id, generation, _, state, body, age = _script_args(update)  # noqa: A001
         await self._run("mark a dead letter", _MARK, id, generation, state, body, age)
 
@@ -312,5 +319,5 @@ def _decode_entry(body: bytes | None, offset: bytes | None, update_body: bytes |
 
 
 def _us(at: datetime) -> int:
-    """Convert a time to microseconds, which preserves its full resolution and is exact as a sorted set score."""
+    """Convert a time to microseconds. No precision is lost, even when the result is used as a sorted set score."""
     return round(at.timestamp() * 1_000_000)

@@ -21,7 +21,10 @@ _OPERATION: Final = "copy the store"
 
 
 def copy_plan(source: Keyspace, target: Store) -> dict[str, tuple[Callable[[bytes], Awaitable[None]], list[bytes]]]:
-    """Map each kind of data to an idempotent function that copies one item, and the list of items to copy."""
+    """Return the plan for copying an embedded store to `target`.
+
+    The plan maps each kind of data to a pair: an idempotent function that copies one item, and the items to copy.
+    """
     read, write = source.execute, partial(target.transport.command, _OPERATION)
 
     async def copy_key(key: bytes) -> None:

@@ -53,7 +53,7 @@ END: Final = "0:0"
 
 PAGE: Final = 500
 PAGE_BYTES: Final = 256 * 1024
-"""The page size limit in bytes. A request or reply ends when it reaches this size or contains `PAGE` entries."""
+"""The maximum page size in bytes. A page is full when it reaches this size or contains `PAGE` entries."""
 
 StepState = TaskState | Literal["pending", "submitted"]
 
@@ -101,7 +101,10 @@ class FlowNode(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
 
 
 class ReadyStep(Struct, frozen=True):
-    """A step to publish. `is_repeat` is true if the step was taken before, so the broker may already have it."""
+    """A step that is ready to be published.
+
+    `is_repeat` is true if `take` has returned the step before. In that case, the broker may already have the step.
+    """
 
     number: int
     task: Raw
@@ -140,7 +143,10 @@ class FlowState(Struct, frozen=True):
 
 
 class ResultPage(Struct, frozen=True):
-    """One page of a node's results, out of `total`. An integer in `items` is the node number of a nested gather."""
+    """One page of a node's results.
+
+    `total` is the number of results across all pages. An integer in `items` is the node number of a nested gather.
+    """
 
     items: list[TaskResult | int]
     total: int = 1
@@ -356,8 +362,8 @@ class FlowStore(Operations):
         """Add the next batch of nodes to a flow. If the flow has already finished, add nothing and return `False`.
 
         Adding step 1 creates the flow. A gather must be added after its members, and the node with the slot `END` must
-        be added last. Until then, each call must follow the previous one within `lease_s` seconds. Otherwise, the
-        `START` node finishes the flow without a result.
+        be added last. Until that node is added, each call must follow the previous call within `lease_s` seconds. If a
+        call is late, the `START` node finishes the flow without a result.
         """
         pairs = [
             (encode(msgspec.structs.replace(node, task=_NO_TASK)).decode(), bytes(node.task).decode()) for node in nodes

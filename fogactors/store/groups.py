@@ -16,12 +16,12 @@ CLUSTER_MEMBERS: Final = "rabbitmq:cluster:members"
 CLUSTER_STOPPING: Final = "fog:cluster:stopping"
 """The lease that a node must hold to stop its broker."""
 CLUSTER_RECOVERING: Final = "fog:cluster:recovering"
-"""The lease that a node holds while it forms a new cluster. No other node joins until it has finished."""
+"""The lease that a node holds while it forms a new cluster. Other nodes cannot join until the cluster is formed."""
 CLUSTER_WATCH: Final = "fog:cluster:watch"
 """The time at which the holder of the master lease started monitoring heartbeats."""
 
 PAUSED_QUEUES: Final = "fog:paused"
-"""The set of paused queues. Executors do not consume tasks from them."""
+"""The set of paused queues. Executors do not consume tasks from a paused queue."""
 
 _EXPIRE_MEMBERS: Final = LuaScript("""
 -- KEYS: members, lease, fence, watch. ARGV: owner, token, minimum watch time in ms. Returns the removed members, or nil

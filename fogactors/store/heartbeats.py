@@ -52,7 +52,8 @@ class HeartbeatOperations(Operations):
         Raises:
             StoreUnavailable: The store is unreachable, full or a replica, or Redis cannot write to its disk.
         """
-        # The key never exists, so this changes nothing, but Redis rejects it whenever it would reject a write.
+        # The key never exists, so this command changes nothing. Redis still rejects the command whenever it would
+        # reject a real write.
         await self.transport.command("write to the store", "SET", _PREFIX, "", "XX")
 
 

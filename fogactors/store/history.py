@@ -21,11 +21,11 @@ from fogactors.store.transport import LuaScript, Operations
 
 KEEP_S: Final = 7 * 24 * 3600.0
 MAX_MB: Final = 64
-"""The default size limit in MiB. `KEEP_S` is the default age limit."""
+"""The default size limit for the history, in MiB. `KEEP_S` is the default age limit."""
 CHUNK_BYTES: Final = 256 * 1024
-"""The maximum chunk size in bytes. Pages also end when they reach this size, so that each fits in one message."""
+"""The maximum size of a chunk in bytes. The same limit applies to pages, so that each page fits in one message."""
 OVERHEAD_BYTES: Final = 200
-"""Bytes added to the size of each chunk to account for the approximate size of its index entries."""
+"""The approximate size of a chunk's index entries in bytes. It is added to the size of each chunk."""
 
 
 class Page(Struct, frozen=True):

@@ -45,7 +45,10 @@ class IdempotencyOperations(Operations):
     """The `Store` methods for idempotency keys."""
 
     async def claim(self, key: str, task_id: str, *, ttl_s: float) -> Claim:
-        """Claim a key for `ttl_s` seconds and return the claim. If another task holds the key, return its claim."""
+        """Claim a key for `ttl_s` seconds and return the claim.
+
+        If another task already holds the key, return that task's claim instead.
+        """
         held = await self.transport.run("claim an idempotency key", _CLAIM, [claim_key(key)], [task_id, ttl_ms(ttl_s)])
         state, _, holder = held.decode().partition(":")
         return Claim(holder, confirmed=state == "c")

@@ -63,7 +63,10 @@ class LeaseOperations(Operations):
     """The `Store` methods for leases."""
 
     async def acquire(self, name: str, owner: str, ttl_s: float) -> Lease | None:
-        """Acquire a free lease, or extend one that `owner` holds. Return `None` if it has another owner."""
+        """Acquire a free lease, or extend a lease that `owner` already holds.
+
+        Return `None` if another owner holds the lease.
+        """
         token = await self.transport.run("acquire a lease", _ACQUIRE, [name, fence_key(name)], [owner, ttl_ms(ttl_s)])
         return Lease(name, owner, int(token), ttl_s) if token else None
 

@@ -10,9 +10,9 @@ loses its data. Rate limiting uses the generic cell rate algorithm (ITU-T I.371)
 | `fog:limit:permits:<key>` | sorted set | Permit holders, scored by expiry time |
 | `fog:limit:waiting:<key>` | sorted set | Tickets, all with a score of 0 |
 
-`next_start` is the earliest start time that the rate allows. `moved` is the last time that a permit was acquired, or
-became free after all permits were in use. `hurry_until` is when the current `HURRY_S` period expires. `run_s` and
-`lag_s` are described in `PermitWait`.
+`next_start` is the earliest start time that the rate limit allows. `moved` is the last time that a permit was acquired,
+or that a permit became free while all permits were in use. `hurry_until` is the end of the current `HURRY_S` period.
+`run_s` and `lag_s` are described in `PermitWait`.
 """
 
 from __future__ import annotations
@@ -25,20 +25,37 @@ from msgspec.structs import astuple
 from fogactors.store.transport import LuaScript, Operations, transient
 
 SKIP_AFTER_S: Final = 2.0
-"""How long a free permit is reserved for the first task in the waiting list. This allows enough time for a requeue."""
+"""How long a free permit is reserved for the first task in the waiting list, in seconds.
+
+The reservation is long enough for the task to be requeued and delivered again.
+"""
 SKIP_NEXT_S: Final = 0.2
 HURRY_S: Final = 15.0
-"""After a ticket is skipped, the shorter `SKIP_NEXT_S` timeout applies for this many seconds, so that a series of stale
-tickets does not stall the waiting list."""
+"""How long the shorter `SKIP_NEXT_S` timeout replaces `SKIP_AFTER_S` after a ticket is skipped, in seconds.
+
+The shorter timeout prevents a series of stale tickets from stalling the waiting list.
+"""
 STAGGER_S: Final = 0.1
-"""An extra wait, multiplied by the logarithm of a ticket's position, so that earlier tickets are served first."""
+"""The factor that staggers the retries of waiting tasks, in seconds.
+
+It is multiplied by the logarithm of a ticket's position in the waiting list and added to the retry delay. As a result,
+earlier tickets are served first.
+"""
 CATCH_UP_S: Final = 0.25
-"""If a task starts less than this many seconds late, the next start is not postponed. This prevents latency from
-lowering the rate."""
+"""How late a task may start without delaying the next start, in seconds.
+
+Without this tolerance, latency would push the actual rate below the configured rate.
+"""
 KEEP_S: Final = 120.0
-"""How long the keys of an unused limit are kept, in addition to its lease duration and interval."""
+"""How long the store keeps the keys of an unused limit, in seconds.
+
+The limit's lease duration and its interval between starts are added to this time.
+"""
 LAG_S: Final = 0.05
-"""The maximum lag sample to include in the average. Longer lags indicate a missing task rather than latency."""
+"""The upper bound on each sample in the average `PermitWait.lag_s`, in seconds.
+
+Longer samples are capped at this value, because they are caused by a missing task rather than by latency.
+"""
 SMOOTHING: Final = 0.1
 """The weight of the latest sample in a moving average."""
 
@@ -48,7 +65,7 @@ class Permit(Struct, frozen=True):
 
     Attributes:
         key: The name of the limit. It must not contain line breaks.
-        channel: The channel that receives the notification `<key>\\n<ticket>` when that ticket should retry.
+        channel: The notification channel. When a waiting task should retry, `<key>\\n<ticket>` is published on it.
         ticket: The task's entry in the waiting list. Tickets are served in lexicographic order.
         holder: An identifier for the delivery.
         at_once: The number of permits. If 0, concurrency is unlimited and no permits are stored.
@@ -177,10 +194,10 @@ class LimitStore(Operations):
     async def acquire(self, permit: Permit) -> PermitWait | None:
         """Acquire a permit and return `None`, or add the ticket to the waiting list and return a `PermitWait`.
 
-        Only the first ticket can acquire a permit. If it leaves a permit unused for `SKIP_AFTER_S`, a later ticket
-        acquires it, and the skipped tickets are removed from the list until their tasks retry. Repeating a successful
-        call does not acquire a second permit. If `at_once` is 0, the repeated call waits for the next allowed start,
-        which can lower the rate but never exceeds it.
+        Only the first ticket in the list can acquire a permit. If that ticket leaves a free permit unused for
+        `SKIP_AFTER_S` seconds, a later ticket acquires the permit. The skipped tickets are removed from the list until
+        their tasks retry. Repeating a successful call does not acquire a second permit. If `at_once` is 0, the repeated
+        call waits for the next allowed start. This can lower the actual rate, but the limit is never exceeded.
         """
         durable = permit.at_once > 0 or permit.interval_s >= 1  # Intervals under 1 s need not survive a restart.
         reply = await self._run("acquire a permit", ACQUIRE, permit, durable=durable)

@@ -35,17 +35,26 @@ CALL_TIMEOUT_S: Final = 3.0
 RETRIES: Final = 1
 """The number of times redis-py retries a request. A retry is needed when the server has closed a pooled connection."""
 RETRY_AFTER: Final = (ConnectionError, ReadOnlyError, MasterDownError)
-"""Errors after which redis-py reconnects and retries. After a failover, the old master is a replica that rejects
-writes, and the host name resolves to the new master. Timeouts are not retried, because that would make an unavailable
-store appear merely slow."""
+"""The errors that make redis-py reconnect and retry.
+
+Reconnecting is necessary after a failover: the old master becomes a replica that rejects writes, and the host name
+resolves to the new master. Timeouts are not retried, because retrying would make an unavailable store appear merely
+slow.
+"""
 CONNECTIONS: Final = 16
-"""The maximum number of concurrent requests. Redis handles one request at a time, so additional requests would only
-queue on the server. redis-py also raises an error at 100 connections."""
+"""The maximum number of concurrent requests.
+
+Redis handles one request at a time, so additional requests would only queue on the server. The limit also avoids the
+error that redis-py raises when its pool reaches 100 connections.
+"""
 
 POLL_S: Final = 1.0
 """How often a waiting subscriber checks whether it has been closed, in seconds."""
 SILENCE_S: Final = 3.0
-"""Seconds without any message or ping reply after which a subscriber considers the store unavailable."""
+"""The subscription timeout in seconds.
+
+A subscriber considers the store unavailable if it receives no message or ping reply for this long.
+"""
 
 
 class RedisTransport(Transport):
@@ -131,7 +140,8 @@ class RedisTransport(Transport):
 class _Notifications:
     """A Redis subscription that implements `Notifications`.
 
-    redis-py resubscribes when a connection breaks, but it cannot detect one that dies silently, so we send pings.
+    redis-py resubscribes when a connection breaks, but it cannot detect a connection that dies silently. This class
+    sends pings to detect that case.
     """
 
     def __init__(self, pubsub: PubSub) -> None:

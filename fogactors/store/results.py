@@ -113,7 +113,7 @@ class ResultOperations(Operations):
     """The `Store` methods for results and cancellations. Recording the result of a flow step also advances its flow."""
 
     async def record(self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S) -> Recorded:
-        """Store a result and notify its `done_channel`, unless one exists for the same or a newer generation.
+        """Store a result and notify the task's `done_channel`, unless the same or a newer generation has a result.
 
         Returns:
             `duplicate` if a different result was kept, otherwise `recorded`. Storing an identical result also returns
@@ -127,7 +127,7 @@ class ResultOperations(Operations):
     async def record_new(self, results: Sequence[TaskResult], *, ttl_s: float = RESULT_TTL_S) -> list[int]:
         """Store several results in one request, for tasks whose attempts were not registered with `start_attempt`.
 
-        Each channel receives one notification with its task IDs, separated by spaces.
+        Each channel receives a single notification that lists the IDs of its finished tasks, separated by spaces.
 
         Returns:
             The indexes of the results that were not stored. Pass each of those results to `record`.
@@ -182,7 +182,7 @@ class ResultOperations(Operations):
 
 
 def done_channel(task_id: str) -> str:
-    """Return the channel on which the task's submitter listens: the part of the ID before its last dash."""
+    """Return the channel on which the task's submitter listens. The channel name is the task ID up to the last dash."""
     return f"fog:done:{task_id.rpartition('-')[0] or task_id}"
 
 

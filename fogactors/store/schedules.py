@@ -1,7 +1,7 @@
 """Storage for schedule state.
 
-A client reads a schedule, computes its next state, and writes it back unless another client has changed it
-(compare-and-swap). The scheduling rules are in `fogactors.tasks.schedules`.
+A client reads a schedule and computes its next state. The new state is written only if no other client has changed the
+schedule in the meantime (compare-and-swap). The scheduling rules are in `fogactors.tasks.schedules`.
 
 | Key | Type | Content |
 |---|---|---|

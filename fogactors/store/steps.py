@@ -12,7 +12,10 @@ from typing import Final
 from fogactors.store.transport import LuaScript, Operations
 
 STEP_TTL_S: Final = 7 * 24 * 3600.0
-"""How long an unfinished task's step results are kept by default, in seconds. This matches dead letter retention."""
+"""The default time to live for an unfinished task's step results, in seconds.
+
+The value matches the retention period for dead letters.
+"""
 
 
 _GET: Final = LuaScript("return redis.call('HGET', KEYS[1], ARGV[1])")

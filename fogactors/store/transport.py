@@ -24,14 +24,15 @@ _transient_prefixes: Final[list[bytes]] = []
 
 
 class LuaScript:
-    """An atomic store operation. Create it at module level, which registers it with the embedded store.
+    """An atomic store operation. Define scripts at module level so that they are registered with the embedded store.
 
     A script must be safe to run twice, because redis-py repeats a command whose reply was lost.
 
     Args:
         source: Lua 5.1 code.
-        wall_clock: Whether `TIME` returns the system time in the embedded store, as timestamps require. By default,
-            `TIME` is monotonic there, so that changing the system clock does not expire leases.
+        wall_clock: Whether the `TIME` command returns the system time in the embedded store. Enable this for scripts
+            that record timestamps. By default, the embedded store uses a monotonic clock, so that changing the system
+            clock does not expire leases.
     """
 
     def __init__(self, source: str, *, wall_clock: bool = False) -> None:
@@ -62,7 +63,8 @@ class BlockingTransport:
     """A connection for a thread without an event loop. It may only write transient keys.
 
     Attributes:
-        transact: Takes a description for errors and a list of commands, runs them atomically and returns their replies.
+        transact: Runs a list of commands atomically and returns their replies. Its first argument describes the
+            operation for use in error messages.
         close: Closes the connection.
     """
 
@@ -84,8 +86,8 @@ class Transport(ABC):
     async def command(self, operation: str, *command: Argument, durable: bool = True) -> Any:
         """Run a Redis command and return its reply.
 
-        redis-py converts replies that contain scores, hashes or a status. Read those in a script, whose replies are the
-        same on every transport.
+        redis-py converts replies that contain scores, hashes or a status, so these replies differ between transports.
+        Run such commands in a script instead, because script replies are the same on every transport.
 
         Args:
             operation: A description to use in error messages, such as `read a result`.
@@ -121,7 +123,7 @@ class Transport(ABC):
             raise StoreUnavailable(f"{operation}: this client is closed")
 
     def adjust_clock(self, reply: Sequence[bytes | int], asked: float) -> None:
-        """Adjust the clock, given the reply to `TIME` and the value of `Clock.steady` before the request."""
+        """Adjust the clock using a reply to `TIME`. `asked` is the value of `Clock.steady` just before the request."""
         if not self.is_local:
             self.clock.measured(int(reply[0]) + int(reply[1]) / 1e6, asked)
 

@@ -1,5 +1,5 @@
 """The task engine: define, submit, run and settle tasks.
 
-This module exports nothing. Worker processes import `fogactors.tasks.task` through their task modules, and should not
-have to load the event loop and the broker client, which they never use.
+This module deliberately exports nothing. Worker processes import it indirectly through `fogactors.tasks.task`, and
+exports would force them to load the event loop and the broker client, which they never use.
 """

@@ -1,10 +1,13 @@
-"""Control commands for running roles. `CommandClient` sends them and `ControlActor` executes them.
+"""Commands that control a running role, such as an executor.
+
+`CommandClient` sends the commands, and `ControlActor` executes them.
 
 Each command has a dedicated exchange, and the broker's permissions determine who may publish to it. A role therefore
 ignores a command that arrives through another exchange.
 
-A role has a command queue only while it is connected, so it must store any lasting effect, such as a pause, itself.
-The client cannot know how many roles will reply, and collects replies for a fixed time or until it has enough.
+A role's command queue exists only while the role is connected. The role is therefore responsible for storing any
+lasting effect of a command, such as a pause. The client does not know how many roles will reply, so it collects replies
+for a fixed time or until it has received enough.
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import CONTROL, REPLIES, command_exchange
 
 COMMAND_WAIT_S: Final = 1.0
-"""The default number of seconds to collect replies."""
+"""The default time to wait for replies to a command, in seconds."""
 BUS_TIMEOUT_S: Final = 2.0
 """The timeout in seconds for connecting to the broker and for the broker to confirm a command."""
 
@@ -169,7 +172,7 @@ class ControlActor(ConsumerActor):
         self._on_listening = on_listening
 
     async def on_start(self) -> None:
-        """Subscribe before the role starts, so that no command is missed. If this fails, `run` tries again."""
+        """Subscribe before the role starts, so that no command is missed. If subscribing fails, `run` retries."""
         with suppress(BusError):
             await self._subscribe()
 
@@ -184,7 +187,7 @@ class ControlActor(ConsumerActor):
         if not self.consumers:
             await self._subscribe()
         if self._on_listening is not None:
-            with suppress(ActorError):  # The actor to notify is down. It reloads its state when it restarts.
+            with suppress(ActorError):  # The target actor is down, and will reload its state when it restarts.
                 await self._on_listening(self)
         await super().run()
 
@@ -217,8 +220,8 @@ class ControlActor(ConsumerActor):
                 return  # The client will time out.
 
     def _is_addressed(self, control: Control) -> bool:
-        # `tier-executor` matches every tier and `tier-executor-light` matches one, in both cases for all services.
-        # A leading `=` requires an exact match.
+        # `tier-executor` matches the executors of every tier, and `tier-executor-light` matches those of one tier. Both
+        # names match across all services. A leading `=` requires an exact match.
         role = control.role
         right_role = role is None or self._role == role.removeprefix("=") or self._role.startswith(f"{role}-")
         return right_role and control.node in (None, self._node)

@@ -223,7 +223,7 @@ _running: Final[WeakValueDictionary[str, ProgressReporter]] = WeakValueDictionar
 
 
 def keep(task_id: str, reporting: ProgressReporter) -> None:
-    """Register a task's progress reporter with `progress_of`. The registry holds only a weak reference to it."""
+    """Register a task's progress reporter so that `progress_of` can find it. Only a weak reference is kept."""
     _running[task_id] = reporting
 
 

@@ -1,7 +1,7 @@
 """Creating, publishing, indexing and replaying dead letters.
 
 A dead letter records its original queue, so a replay does not need to specify a destination. Tasks are republished to
-their exchange. Other messages are sent to the delay queues, which forward them through the default exchange, so that
+their exchange. Other messages are sent to the delay queues, which forward them through the default exchange. This way,
 replaying them requires no additional permissions.
 """
 
@@ -36,10 +36,10 @@ from fogactors.wire.topology import (
 from fogactors.wire.work import work_delay_queue
 
 DEAD_LETTER_TYPE: Final = "dead_letter"
-"""The AMQP `type` of a `DeadLetter`. Messages that the broker dead-letters keep their own type."""
+"""The AMQP `type` of a `DeadLetter` message. Messages dead-lettered by the broker keep their original type."""
 
 UPDATE_TYPE: Final = "dead_letter_fate"
-"""The AMQP `type` of a `DeadLetterUpdate`, which appears after its dead letter in the stream."""
+"""The AMQP `type` of a `DeadLetterUpdate` message. In the stream, an update follows the dead letter it refers to."""
 
 DEAD_LETTER_KEY: Final = "task.failed"
 
@@ -53,7 +53,10 @@ _FINAL_STATE: Final[dict[Reason, TaskState]] = {"expired": "expired", "worker_lo
 _TASK: Final = "task"
 _TASK_QUEUES: Final = "tasks."
 ERROR_LIMIT: Final = 300
-"""The maximum length of an error in the index, in characters. The dead letter itself keeps the full text."""
+"""The maximum length of an error message in the dead-letter index, in characters.
+
+The dead letter itself keeps the full text.
+"""
 
 
 async def publish_dead_letter(bus: Bus, exchange: str, dead_letter: DeadLetter, *, timeout: float) -> None:
@@ -139,8 +142,8 @@ def from_delivery(delivery: Delivery, at: datetime, worker: str | None = None) -
             )
         case detail:
             reason, error = "rejected", ErrorInfo(type="Rejected", message=f"the broker dead-lettered it: {detail}")
-    # Derive the number of runs from the reason instead of the broker's delivery count. Only some broker versions
-    # include that count in a dead letter, and it keeps increasing in `dlq` each time a reaper crashes.
+    # Infer the number of attempts from the dead-letter reason, because the broker's delivery count is unreliable. Only
+    # some broker versions include the count, and it keeps increasing in `dlq` each time a reaper crashes.
     runs = {"delivery_limit": TASK_DELIVERY_LIMIT + 1, "rejected": 1}.get(death.reason if death else "", 0)
     dead_letter = from_task(task, delivery, reason, error, attempts=task.attempt - 1 + task.crashes + runs, at=at)
     dead_letter.origin = death.queue if death else task.origin
@@ -211,7 +214,8 @@ def _from_bytes(delivery: Delivery, reason: Reason, error: ErrorInfo, at: dateti
 def _origin(delivery: Delivery) -> str | None:
     """Return the queue that a message was published to.
 
-    The death history identifies that queue only for messages in `dlq`. Elsewhere, it may refer to a delay queue.
+    The broker's dead-lettering history identifies the original queue only for messages in `dlq`. For other messages,
+    the history may refer to a delay queue.
     """
     if delivery.queue != DLQ:
         return delivery.queue
@@ -225,7 +229,7 @@ class DlqPolicy:
     Attributes:
         replay_after_s: Seconds before a task is replayed, or 0 to disable automatic replays.
         max_replays: The maximum number of times that a task is replayed.
-        retention_s: Seconds before a dead letter is purged, or 0 to keep it for as long as the stream does.
+        retention_s: Seconds before a dead letter is purged, or 0 to keep it until it expires from the stream.
     """
 
     replay_after_s: Delay = 0.0
@@ -276,7 +280,7 @@ class Replay:
 
     @property
     def is_task(self) -> bool:
-        """Whether the message is a task. Only tasks carry a generation number, which marks them as replays."""
+        """Whether the message is a task. Only tasks have a generation number, which identifies a replayed message."""
         return self.message.type == _TASK
 
 

@@ -4,7 +4,7 @@ An event is a `Struct` or a dataclass. These optional class attributes control h
 
 - `level`: `debug`, `info` (the default), `warning` or `error`.
 - `logger`: the name of the logger, by default `fogactors.actors`.
-- `logged_at_source`: the emitter calls `log_event` itself, so `Log` skips the event.
+- `logged_at_source`: if true, the code that emits the event calls `log_event` itself, so `Log` skips the event.
 """
 
 from __future__ import annotations
@@ -128,8 +128,8 @@ def _log(logger: logging.Logger, level: int, event: object, **extra: float) -> N
     name, (fields, error) = type(event).__name__, describe(event)
     trace = fields.pop("traceback", None)
     fields |= extra
-    # Record factories and filters read the trace from the context. Errors in log handlers are suppressed, because they
-    # must not unsubscribe the log or crash the emitter, and they cannot be logged.
+    # Set the trace context, because log record factories and filters read it. Suppress errors from log handlers: such
+    # errors cannot be logged, and must not cancel the event subscription or crash the code that emitted the event.
     with traced(getattr(event, "traceparent", None)), suppress(Exception):
         record = logger.makeRecord(logger.name, level, __file__, 0, f"{name} %s", (format_fields(fields),), None)
         record.event, record.fields = name, fields
@@ -142,8 +142,8 @@ def _log(logger: logging.Logger, level: int, event: object, **extra: float) -> N
 def describe(event: object) -> tuple[dict[str, Any], BaseException | None]:
     """Return an event's fields, keyed by the names used in the log, and its exception if it has one.
 
-    The event's time is omitted, because events use different clocks. A handler's failure is available only as text,
-    possibly from another process, and is returned as a `RemoteError`.
+    The event's timestamp is omitted, because different events use different clocks. A handler's exception is returned
+    as a `RemoteError`, because it may come from another process and is available only as text.
     """
     if isinstance(event, Struct):
         names = event.__struct_fields__

@@ -24,7 +24,7 @@ class WorkerEvent(Struct, frozen=True, kw_only=True):
 
 
 class TaskEvent(WorkerEvent, frozen=True, kw_only=True):
-    """An event about one task. `queue_tier` is the queue's tier, which may be smaller than the executor's tier."""
+    """An event about one task. `queue_tier` is the tier of the task's queue, and may be smaller than the executor's."""
 
     task_id: str
     name: str
@@ -54,7 +54,7 @@ class TaskFinished(TaskEvent, frozen=True, kw_only=True):
 class TaskRetried(TaskEvent, frozen=True, kw_only=True):
     """An attempt failed, and the task will be retried in `delay_s` seconds.
 
-    Only the first attempt's event has a `traceback`, because later ones usually repeat it.
+    `traceback` is set only for the first attempt, because later attempts usually have the same traceback.
     """
 
     error: str
@@ -71,14 +71,17 @@ class TaskRequeued(TaskEvent, frozen=True, kw_only=True):
 
 
 class DuplicateResult(TaskEvent, frozen=True, kw_only=True):
-    """A duplicate delivery was ignored because the task had finished or another delivery had already done this work.
+    """A duplicate delivery was ignored because the task had already finished or was handled by another delivery.
 
     The stored result is unchanged.
     """
 
 
 class ThreadAbandoned(TaskEvent, frozen=True, kw_only=True):
-    """A task running in a thread exceeded its time limit. The thread cannot be killed and keeps its slot until exit."""
+    """A task running in a thread exceeded its time limit.
+
+    The thread cannot be killed, so it occupies its slot until it exits.
+    """
 
     level = "warning"
 
@@ -143,7 +146,7 @@ class LimitsUnavailable(WorkerEvent, frozen=True, kw_only=True):
 
 
 class ConsumerStalled(WorkerEvent, frozen=True, kw_only=True):
-    """A consumer is receiving no deliveries although its queue has `ready` messages. The executor resubscribes.
+    """A consumer is idle even though `ready` messages are waiting in its queue. The executor will resubscribe.
 
     `silent_s` is the number of seconds since the last delivery, or since the queue was last empty.
     """
@@ -175,7 +178,10 @@ class FlowDelayed(WorkerEvent, frozen=True, kw_only=True):
 
 
 class ResultStoreUnavailable(WorkerEvent, frozen=True, kw_only=True):
-    """The store is unavailable, so results go to `results.pending`. `unrecorded` counts the results sent so far."""
+    """The store is unavailable, so results are being sent to the `results.pending` queue.
+
+    `unrecorded` is the number of results sent to that queue so far.
+    """
 
     unrecorded: int = 0
     error: str
@@ -213,7 +219,7 @@ class DeadLetterStored(WorkerEvent, frozen=True, kw_only=True):
 
 
 class DeadLetterReplayed(WorkerEvent, frozen=True, kw_only=True):
-    """A policy has replayed a dead-lettered task as a new `generation`, which starts in `delay_s` seconds."""
+    """A dead-lettered task was replayed automatically. The new `generation` will start in `delay_s` seconds."""
 
     task_id: str
     name: str

@@ -18,7 +18,10 @@ CHECK_INTERVAL_S: Final = 0.05
 MIN_GROWTH_BYTES: Final = 32 << 20
 GROWTH_RATIO: Final = 0.25
 BACKOFF_FACTOR: Final = 50
-"""If a collection frees little memory, the next check is delayed by the collection's CPU time times this factor."""
+"""The backoff factor that applies when a garbage collection frees little memory.
+
+The collection's CPU time is multiplied by this factor and added to the delay before the next check.
+"""
 
 
 class Collector:
@@ -30,7 +33,7 @@ class Collector:
         self._next_check = -math.inf
 
     def check(self) -> None:
-        """Collect garbage if the process has grown enough, unless the application has disabled the collector."""
+        """Collect garbage if memory usage has grown past the threshold, unless the application has disabled `gc`."""
         now = time.monotonic()
         if now >= self._next_check and gc.isenabled():
             self._next_check = now + CHECK_INTERVAL_S

@@ -1,7 +1,7 @@
 """Task history: one record per state change, written to the store in chunks.
 
-Tasks never wait for their records to be written. Records are flushed twice a second, so a process that is killed loses
-its most recent ones. Results and dead letters do not depend on the history.
+Tasks never wait for their records to be written. Records are flushed twice a second, so the most recent records are
+lost if a process is killed. Results and dead letters do not depend on the history.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ WRITE_EVERY_S: Final = 0.5
 CLOSE_S: Final = 1.0
 """The timeout in seconds for writing the remaining records at shutdown."""
 JSON_BYTES: Final = 4096
-"""The maximum number of bytes to store in a record for a task's arguments, and separately for its result."""
+"""The maximum number of bytes of JSON to keep in a record. The limit applies separately to arguments and results."""
 CHUNK_RECORDS: Final = 1000
 UNWRITTEN_BYTES: Final = 8 << 20
 """The maximum number of bytes to buffer while the store is unavailable. The oldest records are dropped first."""
@@ -152,7 +152,8 @@ class HistoryWriter:
         while self._chunks:
             chunk = self._chunks[0]
             await self._store.history.append(chunk)
-            if self._chunks and self._chunks[0] is chunk:  # It may have been dropped or written during the await.
+            # The chunk may have been dropped or written during the await.
+            if self._chunks and self._chunks[0] is chunk:
                 self._chunks.popleft()
 
     def _seal(self) -> None:

@@ -17,7 +17,7 @@ from fogactors.tasks.tracing import causation_id, correlation_id, trace_id, trac
 from fogactors.text import printable, printable_json
 
 _CHATTY: Final = ("asyncio", "redis")
-"""Libraries whose messages below WARNING are not useful to applications."""
+"""The libraries whose log messages are too noisy to be useful below the WARNING level."""
 
 
 class LogStyle(Struct, frozen=True, array_like=True):
@@ -47,7 +47,8 @@ def add_ids(record: logging.LogRecord) -> bool:
         Always `True`, so that no record is filtered out.
     """
     current = {"message_id": causation_id(), "correlation_id": correlation_id()}
-    current["trace_id"] = trace_id(traceparent()) or getattr(record, "trace_id", "")  # Applications use this name too.
+    # Applications may set `trace_id` too.
+    current["trace_id"] = trace_id(traceparent()) or getattr(record, "trace_id", "")
     fields = _event_fields(record) or {}
     for name, value in current.items():
         setattr(record, name, fields.get(name) or value or "")
@@ -150,7 +151,10 @@ _RECORD: Final = "LogRecord"
 
 _OWN: Final = ("asctime", "event", "level", "logger", "message", "traceback", "ts")
 _NO_EXTRA: Final = {*vars(logging.makeLogRecord({})), *_OWN}
-"""Record attributes to omit from the extra fields, because they are built in or would overwrite a standard field."""
+"""The log record attributes that are not treated as extra fields.
+
+These attributes are either built into `logging` or would overwrite a standard field.
+"""
 
 
 def _plain(value: object) -> object:

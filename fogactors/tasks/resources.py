@@ -186,7 +186,7 @@ async def _open_with_retry(resource: Resource[Any], stack: AsyncExitStack) -> No
             return await resource.open(stack)
         except Exception as error:
             text = "cannot open resource %s: %s: %s; this worker accepts no tasks until it opens; retrying in %g s"
-            # Log only the first traceback, because later ones usually repeat it.
+            # Log a traceback only for the first failure, because later failures usually have the same traceback.
             trace = error if wait_s == MIN_RETRY_S else None
             _log.warning(text, resource.name, type(error).__name__, error, wait_s, exc_info=trace)
         await anyio.sleep(wait_s)

@@ -23,12 +23,12 @@ if TYPE_CHECKING:
 
 
 MIN_DELAY_S: Final = 0.1
-"""The minimum retry delay in seconds. Without it, jitter could make a failing task retry in a tight loop."""
+"""The minimum retry delay in seconds. It prevents jitter from making a failing task retry in a tight loop."""
 
 MIN_STEP_S: Final = 1.0
 """The TTL of the shortest delay queue, in seconds. A task that is due within this time runs immediately."""
 MAX_DELAY_S: Final = 31_536_000.0
-"""The longest delay, one year. Larger values are rejected early because they could overflow a `datetime`."""
+"""The maximum delay in seconds (one year). Longer delays are rejected because they could overflow a `datetime`."""
 
 
 class Retry(Exception):
@@ -84,8 +84,8 @@ class PermanentError(Exception):
 def retry_traceback(error: ErrorInfo, attempt: int) -> str | None:
     """Return the traceback to log before a retry, or `None` to log no traceback.
 
-    Only the first attempt's traceback is logged, because later ones usually repeat it. An explicit `Retry` is not a
-    bug, so its traceback is never logged.
+    Only the first attempt's traceback is logged, because later attempts usually have the same traceback. An explicit
+    `Retry` is not a bug, so its traceback is never logged.
     """
     asked = error.type in (Retry.__name__, RetryableError.__name__)
     return None if asked or attempt > 1 else error.traceback
@@ -213,7 +213,7 @@ def next_delay(
 
 
 def step_for(rest_s: float, steps: Sequence[int]) -> int:
-    """Return the longest delay queue TTL that does not exceed `rest_s`, or the shortest TTL if all of them do.
+    """Return the longest delay queue TTL that is at most `rest_s`. If there is none, return the shortest TTL.
 
     `steps` lists the TTLs in seconds, in ascending order. Rounding down keeps tasks from being late: a task that leaves
     its delay queue early is simply delayed again.
@@ -224,7 +224,8 @@ def step_for(rest_s: float, steps: Sequence[int]) -> int:
 def close_enough(rest_s: float) -> bool:
     """Return whether a task that is due in `rest_s` seconds may run now.
 
-    The tolerance is fixed at one second. A delay of less than a day takes twelve republishes on average. A tolerance
-    of 10% would save only two of them, and a task scheduled for tomorrow could run two hours early.
+    A task may start up to one second early. With this fixed tolerance, a task that is delayed by less than a day is
+    republished twelve times on average. A tolerance of 10% of the delay would save only two republishes, but could
+    start a task scheduled for tomorrow two hours early.
     """
     return rest_s <= MIN_STEP_S

@@ -1,7 +1,7 @@
 """A task's slot in its executor, which the task releases while it waits for another task's result.
 
-Without this, tasks that wait for other tasks could occupy every slot of a tier and deadlock, because the tasks they are
-waiting for could never start. The slot is kept in a context variable, so threads and asyncio tasks inherit it.
+If waiting tasks kept their slots, they could occupy every slot in a tier. The tasks they are waiting for could then
+never start, causing a deadlock. The slot is kept in a context variable, so threads and asyncio tasks inherit it.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ async def waiting(wait: Callable[[], Awaitable[T]]) -> T:
     """Wait for another task. If the caller is itself a task, release its slot during the wait.
 
     Raises:
-        TaskError: The caller is a worker process, which cannot release its slot. This is raised without waiting.
+        TaskError: The caller is a worker process, which cannot release its slot. The error is raised immediately.
     """
     if is_worker_process():
         raise TaskError(

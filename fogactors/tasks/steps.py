@@ -41,7 +41,7 @@ class StepClient:
 
     Args:
         store: The store that holds the step results.
-        ttl_s: How long a task's steps are kept after its most recent step, in seconds.
+        ttl_s: How long a task's step results are kept after its most recent step, in seconds.
         max_bytes: The maximum size of a step's result, in bytes.
         timings: Internal timeouts and intervals.
 
@@ -71,7 +71,8 @@ class StepClient:
 
     def from_thread(self, method: Callable[..., Awaitable[T]], *args: str) -> T:
         """Run an async method of this client in the executor's event loop, and wait for its result."""
-        # `anyio.from_thread` would reject a thread that has exceeded its time limit, but its step must still be stored.
+        # Avoid `anyio.from_thread`, which rejects calls from a thread that has exceeded its time limit. The result of
+        # that thread's step must still be stored.
         return LoopCall(self._loop, method, *args).result(2 * self._wait_s)
 
 
@@ -174,7 +175,10 @@ class Step:
         return value.decode()
 
     def _decode(self, value: str) -> Any:
-        """Decode a result. New results are decoded too, so that every attempt sees the same value."""
+        """Decode a step's result.
+
+        A newly computed result is also encoded and decoded, so that every attempt sees the same value.
+        """
         try:
             return self._decode_result(value.encode())
         except BAD_VALUE as error:

@@ -74,7 +74,7 @@ _NAME_LIMIT: Final = 200
 # The limit is in bytes. The name is part of the routing key `results.failed.<task>`, which AMQP limits to 255 bytes.
 
 LEASE_S: Final = 15.0
-"""The default number of seconds before a crashed worker's permit is released."""
+"""The default duration of a permit's lease, in seconds. If a worker crashes, its permits expire after this time."""
 
 _UNITS_S: Final = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
 _RATE: Final = re.compile(rf"(\d{{1,9}}(?:\.\d{{1,3}})?)/([1-9]\d{{0,3}})?({'|'.join(_UNITS_S)})")
@@ -110,7 +110,10 @@ class Limit(Struct, frozen=True):
         return cls(at_once or 0, 0.0 if rate is None else _interval_s(rate), path)
 
     def key(self, arguments: Mapping[str, Any]) -> str:
-        """Hash the value that `per` selects, so that arguments never reach the store. Raises `ValueError`."""
+        """Return a hash of the value that `per` selects. Raises `ValueError` if the selected field is missing.
+
+        The value is hashed so that task arguments are not exposed in the store.
+        """
         value: Any = arguments
         for name in self.per:
             try:
@@ -254,7 +257,7 @@ class TaskDef(Generic[P, R]):
     limit: Limit | None = None
     """The limit defined by the `at_once`, `rate` and `per` options, if any."""
     _args_shape: Any = dict
-    """The type that the JSON arguments must decode to in order to be well-formed."""
+    """The type used to check that the JSON arguments are well-formed."""
 
     def __init__(self, function: Function, name: str, module: str, mode: Mode, settings: TaskOptions) -> None:
         self.fn: Callable[P, Any] = function.fn
@@ -450,13 +453,14 @@ class TaskDef(Generic[P, R]):
     def mismatch(self, raw: Raw | bytes) -> str | None:
         """Return why the arguments do not match this version of the task's signature, or `None` if they match.
 
-        Another version may accept them. Malformed arguments also return `None`, and are reported when the task runs.
+        A different version of the task may accept mismatched arguments. This method also returns `None` for malformed
+        arguments, because those are reported when the task runs.
         """
         try:
             self.decode_args(raw)
         except TaskArgumentError as error:
             return str(error) if is_json(raw, self._args_shape) else None
-        except BaseException:  # A user's validator failed or exited. The attempt reports that with its traceback.
+        except BaseException:  # A user-defined validator failed or exited. The error is reported when the task runs.
             return None
         return None
 
@@ -478,17 +482,17 @@ class TaskDef(Generic[P, R]):
         return args, kwargs
 
     def fill(self, raw: Raw | bytes, about: AttemptInfo) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Return `(args, kwargs)` like `bind`, but without resources, which a worker process does not have."""
+        """Return `(args, kwargs)` like `bind`, but omit resources, because they are unavailable in a worker process."""
         args, kwargs = self.decode_args(raw)
         if self._contexts:
             kwargs.update(dict.fromkeys(self._contexts, Context.of(about, self.name)))
         return args, kwargs
 
     def encode_result(self, value: object) -> Raw:
-        """Encode a result as JSON. Raises `TaskResultError` if it cannot be encoded or does not round-trip."""
+        """Encode a result as JSON. Raises `TaskResultError` if the result cannot be encoded and then decoded again."""
         try:
             return Raw(self._result.encode_result(value))
-        except Exception as error:  # A method of the value may raise any exception.
+        except Exception as error:  # Encoding may call the value's methods, which can raise any exception.
             raise TaskResultError(reason(error)) from error
 
     def decode_result(self, raw: Raw | bytes) -> R:

@@ -28,13 +28,14 @@ ThreadSlot = Callable[[Callable[[], Any]], Awaitable[Any]]
 """A reserved thread. Call it with a function to run that function in the thread."""
 
 current_scope: Final[ContextVar[ThreadScope | None]] = ContextVar("fogactors thread scope", default=None)
-"""The cancel scope of the current worker thread. Calls from that thread into the event loop inherit it."""
+"""The cancel scope of the current worker thread. Calls from the thread into the event loop run in this scope."""
 
 
 class ThreadCall:
-    """A function call that runs in a thread. Threads cannot be killed, so it may continue after the caller gives up.
+    """A function call that runs in a thread.
 
-    The thread calls `run`. The constructor and all other methods are called from the event loop.
+    Threads cannot be killed, so the call may continue after the caller stops waiting. The thread calls `run`. The
+    constructor and all other methods are called from the event loop.
     """
 
     def __init__(
@@ -47,7 +48,10 @@ class ThreadCall:
         self._on_exit: Callable[[], None] | None = None
         self._value: Any = None
         self._error: BaseException | None = None
-        """The thread's exception. It is cleared once raised or abandoned, to break a reference cycle."""
+        """The exception that the function raised.
+
+        To break a reference cycle, it is cleared when it is re-raised or when the call is abandoned.
+        """
         self.scope: ThreadScope | None = None
         """The scope that `abandon` cancels. It must be set before `run` is called."""
 
@@ -77,10 +81,10 @@ class ThreadCall:
                 self._loop.call_soon_threadsafe(on_exit)
 
     def abandon(self, on_abandoned: Callable[[], Callable[[], None]]) -> bool:
-        """Stop waiting for the call, and return whether it is still running. If it has not started, it is skipped.
+        """Stop waiting for the call, and return whether it is still running.
 
-        If the call is still running, `on_abandoned` is called immediately. It returns a callback, which runs in the
-        event loop when the call finishes.
+        A call that has not started is skipped. If the call is still running, `on_abandoned` is called immediately.
+        `on_abandoned` must return a callback, which runs in the event loop when the call finishes.
         """
         with self._lock:
             if self._state == "running":
@@ -171,7 +175,7 @@ class ThreadPool:
             if thread.is_abandoned:
                 return
             self._finished.append(done)
-            del call, context, thread, done  # Otherwise they would stay alive until the next call.
+            del call, context, thread, done  # Do not keep these objects alive until the next call.
             if not self._will_wake:  # One wakeup covers every call that finishes before the event loop handles it.
                 self._will_wake = True
                 try:
@@ -204,11 +208,11 @@ class ThreadLimiter:
         self._running: dict[str, asyncio.Event]
 
     async def acquire(self, pool: ThreadPool, key: str = "") -> ThreadSlot:
-        """Wait for a free slot, which the caller must use exactly once.
+        """Wait for a free thread slot and return it. The caller must use the slot exactly once.
 
         Args:
             pool: The pool that will run the call.
-            key: If not empty, first wait for any running call with the same key.
+            key: If this is not empty, wait for any running call with the same key to finish before taking a slot.
         """
         loop = asyncio.get_running_loop()
         if loop is not self._loop:  # Threads cannot release their slots once their event loop has closed.
@@ -241,9 +245,9 @@ class ThreadScope:
     """The cancel scope of one worker thread. Use it only from the event loop.
 
     anyio runs each `from_thread.run` call as a new asyncio task in the thread's cancel scope, but it stops delivering a
-    cancellation as soon as the scope is empty. A thread that is cancelled between two calls would therefore never
-    notice. To close that gap without polling, the first cancellation installs a task factory that restarts the delivery
-    for each later call.
+    cancellation as soon as the scope is empty. A thread that is cancelled between two calls would therefore miss the
+    cancellation. To prevent this without polling, the first cancellation installs a task factory. The factory makes
+    anyio deliver the cancellation again for each later call.
     """
 
     def __init__(self) -> None:
@@ -291,7 +295,10 @@ class ThreadScope:
 
 
 class _TaskFactory:
-    """A wrapper around a loop's task factory that notifies a `ThreadScope` when its thread creates a task."""
+    """A wrapper around an event loop's task factory.
+
+    It notifies a `ThreadScope` whenever that scope's thread creates an asyncio task.
+    """
 
     def __init__(self, wrapped: Callable[..., Any] | None) -> None:
         self._wrapped = wrapped

@@ -9,9 +9,9 @@ from fogactors.tasks.retry import MAX_DELAY_S
 from fogactors.wire.topology import CONSUMER_TIMEOUT_S
 
 SETTLE_MARGIN_S: Final = 60.0
-"""Seconds between the maximum time limit and the consumer timeout, reserved for killing a task and saving its result.
+"""The safety margin between the maximum time limit and the broker's consumer timeout, in seconds.
 
-RabbitMQ 4.0 checks the timeout once a minute.
+The margin leaves time to kill a task and save its result. RabbitMQ 4.0 checks the consumer timeout once a minute.
 """
 
 TIME_LIMIT_S: Final = 1500.0
@@ -21,7 +21,10 @@ DRAIN_S: Final = 20.0
 """The default number of seconds that running tasks may continue after their worker is asked to stop."""
 
 UNKNOWN_FOR_S: Final = 3600.0
-"""The default number of seconds to wait for an executor that recognizes a task. It allows for a rolling deploy."""
+"""The default time that an unrecognized task waits for an executor that can run it, in seconds.
+
+The wait gives a rolling deploy time to finish.
+"""
 
 
 def utc_now() -> datetime:
@@ -30,7 +33,7 @@ def utc_now() -> datetime:
 
 
 def longest_s(consumer_timeout_s: float = CONSUMER_TIMEOUT_S) -> float:
-    """Return the maximum time limit, in seconds. The broker would redeliver a task that runs longer."""
+    """Return the maximum time limit for a task, in seconds. The broker would redeliver a task that ran longer."""
     return consumer_timeout_s - SETTLE_MARGIN_S
 
 

@@ -49,7 +49,8 @@ class Tracer:
         return NO_SPAN
 
     def handling(self, message: Traceable, destination: str) -> Span:
-        # A consumer that was started inside a trace inherits that trace, and must clear it for each message.
+        # A consumer that was started inside a trace inherits that trace. Clear it so that unrelated messages do not
+        # become part of it.
         if message.traceparent is None and _current.get() is None:
             return NO_SPAN
         return self._propagating(message.traceparent)
@@ -99,8 +100,8 @@ def traced(parent: str | None) -> AbstractContextManager[None]:
 def sending(message: Traceable, destination: str) -> Span:
     """Return the span in which to encode and publish a message. The span sets the message's `traceparent`.
 
-    A message that already has a `traceparent` stays in that trace. `destination` is the queue of a task, the exchange
-    of an event or the name of a call.
+    A message that already has a `traceparent` stays in that trace. `destination` is the queue name for a task, the
+    exchange name for an event, or the function name for a remote call.
     """
     return _tracer.sending(message, destination)
 

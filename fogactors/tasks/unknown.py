@@ -1,4 +1,7 @@
-"""Delays for tasks and events that this worker does not recognize but another might, as during a rolling deploy."""
+"""Delays for tasks and events that this worker does not recognize.
+
+Another worker may be able to handle such a message, for example during a rolling deploy.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from fogactors.wire.topology import RETRY_STEPS_S
 
 
 def next_delay_s(waited_s: float) -> int:
-    """Return how many seconds to delay a message that has already waited `waited_s` for a matching worker."""
+    """Return the next delay, in seconds, for a message that has waited `waited_s` seconds for a compatible worker."""
     return step_for(waited_s / 4, RETRY_STEPS_S)
 
 

@@ -45,10 +45,10 @@ def build_worker(
         store: The store client.
         registry: The tasks to run.
         tiers: All tiers, including those that this worker does not serve.
-        create_pool: Creates a process pool of the given size.
+        create_pool: A function that creates a process pool of the given size.
         memory: The memory budget shared with other executors in this process.
         commands: Handlers for additional commands.
-        ref: The executor's ref, if the two actors have different supervisors.
+        ref: A reference to the executor. It is needed only if the two actors have different supervisors.
 
     Raises:
         NoTierFits: The configured tier does not exist.
@@ -64,11 +64,12 @@ def build_worker(
         "inspect": lambda control, _: ask(control, Inspect()),
         **(commands or {}),
     }
-    # The broker may deliver this many tasks at once. A smaller pool would make small tasks wait despite free capacity.
+    # Size the pool for the maximum number of tasks that the broker may deliver at once. With a smaller pool, small
+    # tasks would have to wait for a process even when CPU and memory are available.
     pool = partial(create_pool, 3 * (config.prefetch(tiers) + len(tiers.smaller_than(config.tier))))
     factory = partial(TierExecutor, config, bus, store, registry, tiers, pool, PauseState(), memory)
     return (
         ChildSpec(id=EXECUTOR, factory=factory, shutdown_s=config.drain_s + DRAIN_MARGIN_S),
-        # A task may be cancelled after the executor has read the store and before the control actor has subscribed.
+        # Refresh after subscribing, because a task may have been cancelled since the executor last read the store.
         control_child(bus, config.node, role, handlers, lambda control: ask(control, Refresh())),
     )

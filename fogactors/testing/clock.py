@@ -34,7 +34,8 @@ def run_virtual(main: Callable[..., Awaitable[T]], *args: Any, within_s: float =
     Args:
         main: The async function to run.
         args: Its positional arguments.
-        within_s: The timeout in virtual seconds, which a deadlock reaches immediately. Defaults to 30 days.
+        within_s: The timeout in virtual seconds. Defaults to 30 days. If the function deadlocks, the timeout expires
+            immediately.
 
     Returns:
         The return value of `main`.
@@ -114,7 +115,7 @@ class SkewedClock:
 
     def now(self) -> datetime:
         """Return the clock's date and time in UTC."""
-        # Derive this from the monotonic time, so that the two agree even if the system clock is changed.
+        # Derive the date from the monotonic time, so that `now` and `monotonic` agree even if the system clock changes.
         return self._start_of_day + timedelta(seconds=self.monotonic() - self._start)
 
     def advance(self, seconds: float) -> None:

@@ -16,8 +16,8 @@ from fogactors.timings import Timings
 class Failures:
     """The errors to inject into each task's upcoming attempts.
 
-    An error is consumed when the task's function would be called. A delivery that is requeued, cancelled or not yet due
-    does not consume one.
+    An error is consumed just before the task's function would be called. No error is consumed if the task is requeued,
+    cancelled or not yet due.
     """
 
     def __init__(self) -> None:

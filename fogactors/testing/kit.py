@@ -12,13 +12,13 @@ To inject failures, use `system.fail_next(thumbnail, OSError("no space"))`, `sys
 `system.store`, or `system.kill("tier-executor-light")`. Permanent failures appear in `system.dead_letters`.
 
 Tests do not have to wait for delays. The system has its own `SkewedClock`, which controls broker delays, timestamps and
-deadlines. When the broker is idle (see `fogactors.bus.embedded.idle`), the clock jumps to when the next delay expires.
+deadlines. When the broker is idle (see `fogactors.bus.embedded.idle`), the clock jumps to the end of the next delay.
 A task scheduled for tomorrow therefore runs immediately, with the clock showing tomorrow's date.
 
 While any message is ready, in transit or being processed, time passes normally. Sleeps in tasks, time limits,
 supervisor pauses and waits in the test all use real time. The store also uses real time, because leases and heartbeats
-are renewed in real time, so skipping a delay never expires a result. Only its rate limits and idempotency keys follow
-the system's clock.
+are renewed in real time. Skipping a delay therefore never causes a result to expire. Within the store, only rate limits
+and idempotency keys follow the system's clock.
 """
 
 from __future__ import annotations
@@ -168,9 +168,9 @@ class Fog:
     ) -> list[TaskResult]:
         """Advance the clock by the given period, pausing at each due time until the scheduled runs finish.
 
-        Schedules run only during this call, so they do not interfere with other tests. Time skipped with `advance` is
-        treated as an outage of all workers. To submit due runs without waiting for them, call
-        `await fog.scheduler.tick()`.
+        Schedules run only during this call, so they do not interfere with other tests. If you skip time with
+        `advance`, the scheduler behaves as if all workers had been down for that period. To submit due runs without
+        waiting for them, call `await fog.scheduler.tick()`.
 
         Args:
             days: Days to advance.
@@ -204,7 +204,7 @@ class Fog:
                 return results
 
     async def _wait_for_run(self, task_id: str, timeout: float) -> TaskResult:
-        # The submitter is notified only about task IDs that it generated. For other IDs, it polls once a second.
+        # The submitter is notified only about task IDs that it generated. It would poll other IDs only once a second.
         await eventually(lambda: self.store.result(task_id) is not None, f"the result of {task_id}", timeout)
         return await self.submitter.wait(task_id, timeout)
 
@@ -262,7 +262,7 @@ class Fog:
         The role's broker connection is closed. For an executor, each unfinished attempt counts as a crash.
 
         Args:
-            role: The name of the role's tree, such as `tier-executor-light`.
+            role: The name of the role's supervision tree, such as `tier-executor-light`.
             reason: The reason reported for the closed connection.
 
         Returns:
@@ -279,7 +279,7 @@ class Fog:
         """Close a role's broker connection. The role keeps running and reconnects.
 
         Args:
-            role: The name of the role's tree, such as `tier-executor-light`.
+            role: The name of the role's supervision tree, such as `tier-executor-light`.
             reason: The reason reported for the closed connection.
 
         Returns:
@@ -385,7 +385,7 @@ async def fog(
         raise ValueError(f"unknown role {unknown[0]!r}; the roles are: {', '.join(ROLES)}")
     events = Events()
     Log().attach(events)
-    # There are no other workers that could run an unknown task, so a mistyped name fails immediately.
+    # Fail unknown tasks immediately, because there is no other worker that could run them.
     executor = {"drain_s": 2.0, "help_after_s": 0.05, "help_grace_s": 0.2, "unknown_for_s": 0.0} | executor
     clock, failures = SkewedClock(start), Failures()
     registry = FailingRegistry(registry, failures)
@@ -401,7 +401,7 @@ async def fog(
         broker.declare(fog_topology(tuple(tier.name for tier in tiers)))
 
         def skip_for_rate(seconds: float) -> bool:
-            # Skip short waits here. The executor holds on to the task during them, so the broker never becomes idle.
+            # Skip short waits here. The executor keeps the task while it waits, so the broker would never become idle.
             if not skip_delays or seconds > 2 * AHEAD_S:
                 return False
             clock.advance(seconds)

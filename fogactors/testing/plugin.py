@@ -37,7 +37,7 @@ def fogactors(request: pytest.FixtureRequest) -> Callable[..., Awaitable[Fog]]:
         async with services:
             await test(*args, **kwargs)
 
-    # Wrap the test function, because its event loop may be closed before fixture teardown runs.
+    # Wrap the test function, because the test's event loop may be closed before fixture teardown runs.
     request.node.obj = run
 
     async def start(service: Any, **options: Any) -> Fog:

@@ -75,7 +75,7 @@ class Behavior:
     """The start and stop behavior of a scripted child. A test may change it at any time.
 
     Attributes:
-        fail_starts: The number of upcoming starts that fail.
+        fail_starts: The number of upcoming start attempts that should fail.
         start_takes_s: Seconds to spend in `on_start`.
         stop_takes_s: Seconds to spend in `on_stop`.
         error: The exception class that a failed start raises.
@@ -135,7 +135,7 @@ class Script:
 
         Args:
             id: The child's ID.
-            fail_starts: The number of initial starts that fail.
+            fail_starts: The number of start attempts that should fail before one succeeds.
             start_takes_s: Seconds to spend in `on_start`.
             stop_takes_s: Seconds to spend in `on_stop`.
             **spec: Additional `ChildSpec` fields.
@@ -207,7 +207,7 @@ class ScriptedChild(Actor[Any]):
             await anyio.sleep(self.part.start_takes_s)
             if self.part.fail_starts > 0:
                 self.part.fail_starts -= 1
-                raise self.part.error(f"{self.ctx.path} was told to fail its start")
+                raise self.part.error(f"{self.ctx.path} was scripted to fail on startup")
         except BaseException:
             self._note("start failed")
             self.script.record_stop(self.ctx.path)

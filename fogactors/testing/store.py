@@ -17,9 +17,10 @@ from fogactors.wire.codec import decode
 
 
 class KitKeyspace(Keyspace):
-    """A keyspace for tests that adds inspection methods and applies skipped time to rate limits and idempotency keys.
+    """A keyspace for tests, with additional methods for inspecting its contents.
 
-    Everything else expires in real time, because leases and heartbeats are renewed in real time.
+    When a test skips time, rate limits and idempotency keys age accordingly. Everything else expires in real time,
+    because leases and heartbeats are renewed in real time.
 
     Args:
         clock: Returns monotonic seconds.
@@ -68,7 +69,7 @@ class KitKeyspace(Keyspace):
         """Expire results, idempotency claims or leases immediately.
 
         Args:
-            what: The kind of entry. A task's attempts expire with its result.
+            what: The kind of entry. Expiring a task's result also expires its attempt records.
             key: A task ID, an idempotency key or the name of a lease. By default, all entries of that kind expire.
 
         Raises:
@@ -81,7 +82,10 @@ class KitKeyspace(Keyspace):
             self.execute("DEL", name if what == "leases" else prefix + name)
 
     def mark_crashed(self, worker: str) -> None:
-        """Simulate a worker crash by renaming the records of its running attempts, so that it cannot release them."""
+        """Simulate a worker crash.
+
+        The records of the worker's running attempts are renamed, so the worker can no longer release them.
+        """
         for key in self.keys("fog:attempt:starts:*"):
             for start in self.execute("SMEMBERS", key):
                 if start.startswith(f"{worker}:".encode()):
@@ -102,7 +106,10 @@ class KitKeyspace(Keyspace):
                 return super().execute(*command)
 
     def _age(self, key: str) -> None:
-        """Backdate the timestamps of a limit or idempotency key by the time skipped since it was last used."""
+        """Apply skipped time to a rate limit or idempotency key.
+
+        The key's timestamps are moved back by the amount of time that the test has skipped since the key was last used.
+        """
         if not key.startswith((limits.STATE, claim_key(""))):
             return
         seconds = self._skipped_s() - self._aged_s.get(key, 0.0)

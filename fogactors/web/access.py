@@ -29,9 +29,10 @@ MAX_SESSIONS: Final = 1000
 MAX_FAILURES_PER_MINUTE: Final = 10
 """The number of failed logins per minute after which an address is rate limited."""
 UNGUESSABLE_LENGTH: Final = 24
-"""The minimum length of a password or token that bypasses the rate limit when it is correct.
+"""The length at which a password or token is considered impossible to guess.
 
-This prevents other clients at the same address from locking a user out.
+A correct password or token of at least this length is accepted even while the client's address is rate limited. This
+prevents other clients at the same address from locking a user out.
 """
 
 HEADERS: Final = {
@@ -139,7 +140,10 @@ class Access:
         return None
 
     def _sign_in_by_link(self, request: Request) -> Response:
-        """Exchange the token for a cookie. The redirect removes even an invalid token from the address bar."""
+        """Exchange the token in a login link for a session cookie.
+
+        The response is always a redirect, which removes the token from the address bar even if the token is invalid.
+        """
         response = RedirectResponse(f"{self.prefix}/", 303)
         # Images or scripts on another site must not use up the operator's login attempts.
         if request.headers.get("sec-fetch-dest", "document") == "document":
@@ -156,10 +160,13 @@ class Access:
 
 
 def _cookie_name(request: Request) -> str:
-    """Return the session cookie name. It depends on the port, because browsers share cookies across a host's ports."""
+    """Return the session cookie name.
+
+    The name is different for each port, because browsers share cookies between all ports on a host.
+    """
     return f"fogactors_console_{zlib.crc32(request.headers.get('host', '').encode()):08x}"
 
 
 def relative_url(request: Request) -> str:
-    """Return the path and the query of a request, without the prefix."""
+    """Return a request's path and query string, without the proxy prefix."""
     return f"{quote(request.scope['path'])}?{request.query_params}".removesuffix("?")

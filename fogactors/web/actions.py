@@ -1,7 +1,7 @@
 """The changes that an operator can make in the console.
 
 An action on selected items, or on all items that match a filter, is a `BulkJob`. The IDs are fixed when the preview is
-created, so the job never affects items that appear later. It runs in the background, even if its page is closed.
+created, so the job never affects items that appear later. The job runs in the background, even if its page is closed.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ async def _cancel(monitor: Monitor, job: BulkJob, ids: Sequence[str]) -> None:
     for id_ in ids:
         row, dead_letter = await monitor.index.task(id_), await monitor.store.dlq.get(id_)
         generation = dead_letter.latest_generation if dead_letter else 0
-        # Check the history, because the store would accept a cancellation once a finished task's result has expired.
+        # Check the history first. After a finished task's result expires, the store would accept a cancellation.
         if row is not None and row["state"] in FINAL_STATES and row["generation"] >= generation:
             job.note(f"{id_} has already finished: {row['state']}")
             continue
@@ -251,7 +251,7 @@ def _check(parameters: Sequence[ParameterInfo], args: dict[str, Raw]) -> None:
 
 
 async def edit(monitor: Monitor, user: str, form: Query) -> str:
-    """Change the arguments of a dead-lettered task, replay it if the form requests that, and return its ID.
+    """Change the arguments of a dead-lettered task, optionally replay the task, and return the dead letter's ID.
 
     Raises:
         ConfigError: The arguments are invalid, or the dead letter has changed since the form was shown.
@@ -286,7 +286,7 @@ async def submit(monitor: Monitor, user: str, form: Query) -> str:
     """
     task = (await monitor.signatures()).get(form.get("task", ""))
     if task is None:
-        raise ConfigError("no running worker has this task registered; start a worker that does")
+        raise ConfigError("this task is not registered on any running worker; start a worker that defines it")
     args: dict[str, Raw] = {}
     for each in task.parameters:
         if text := form.get(f"arg.{each.name}"):

@@ -15,7 +15,11 @@ POINTS: Final = 90
 
 
 class Chart(Struct, frozen=True):
-    """A time series chart. `lines` maps each label to one value per Unix time in `times`, or `None` if unknown."""
+    """A time series chart.
+
+    `times` holds Unix timestamps. `lines` maps each label to a list with one value per timestamp. Unknown values are
+    `None`.
+    """
 
     title: str
     unit: str

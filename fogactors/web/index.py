@@ -33,13 +33,14 @@ ROWS: Final = 50
 """The number of rows per page."""
 WORDS: Final = 8
 BUCKET_S: Final = 5
+"""The time resolution of the charts, in seconds."""
 TOTALS_S: Final = 24 * 3600
-"""The resolution and the time span of the charts, in seconds."""
+"""The longest period that the charts cover, in seconds."""
 FINE_S: Final = 4000
 COARSE_S: Final = 240
-"""Totals older than `FINE_S` are merged to this resolution, which matches the six-hour chart."""
+"""The bucket size in seconds for totals that are older than `FINE_S`. It matches the six-hour chart's resolution."""
 SETTLE_S: Final = 30.0
-"""The grace period, in seconds, for a change to appear in the history and in the broker's statistics."""
+"""Seconds to allow for a state change to appear in the history and in the broker's statistics."""
 
 FINAL_STATES: Final[tuple[str, ...]] = get_args(TaskState)
 FAILURES: Final = ("failed", "expired", "worker_lost")
@@ -98,7 +99,7 @@ total(count) FILTER (WHERE state IN ('retrying', 'crashed')) AS retried, total(r
 sum(wait_s) / sum(runs) AS wait_s, max(max_wait_s) AS max_wait_s,
 sum(run_s) / sum(runs) AS run_s, max(max_run_s) AS max_run_s
 """
-# Executors do not report running flows, so treat a flow as running if a step is unfinished or has just finished.
+# Executors do not report running flows. A flow counts as running if one of its steps is unfinished or just finished.
 _RUNNING_FLOWS: Final = f"""
 SELECT id FROM tasks AS flow WHERE rank < 2 AND state IN ('running', 'unknown') AND id GLOB '*{FLOW}'
     AND EXISTS (SELECT 1 FROM tasks WHERE parent = flow.id AND state != 'unknown' AND (rank < 2 OR at >= ?))
@@ -163,7 +164,7 @@ def _condition(word: str) -> tuple[str, list[str]]:
 
 
 def _open_database() -> sqlite3.Connection:
-    """Open a temporary database: in a file if SQLite can write one, otherwise in memory."""
+    """Open a temporary database. It is stored in a file if SQLite can write one, and in memory otherwise."""
     try:
         # Test writing now, because SQLite creates the file only when its cache overflows, which could take days.
         with closing(sqlite3.connect("")) as trial:
@@ -230,7 +231,7 @@ class Index:
 
     def _task_row(self, position: int, it: Record) -> tuple[Any, ...]:
         rank = 0 if it.state == "queued" else 2 if it.state in FINAL_STATES else 1
-        # Cap the timestamp so that a node whose clock is ahead cannot keep a task at the top of the list.
+        # Cap the timestamp. Otherwise, a task from a node with a fast clock would stay at the top of the list.
         at = min(it.at.timestamp(), position / 1e6)
         due, started = it.due and it.due.timestamp(), it.started and it.started.timestamp()
         return (
@@ -253,7 +254,7 @@ class Index:
 
         Args:
             running: The IDs of the tasks that executors report as running.
-            crowded: The executors that are running more tasks than they list in their replies.
+            crowded: The executors whose replies list only some of their running tasks.
             empty: The queues that have no waiting tasks.
         """
         unknown = "UPDATE tasks SET state = 'unknown' WHERE rank < 2 AND max(at, ifnull(due, 0)) < ?"

@@ -1,4 +1,7 @@
-"""The console's view of an installation. It polls in the background, so pages load even if a server is unavailable."""
+"""The console's view of an installation.
+
+Data is polled in the background, so pages load even if a server is unavailable.
+"""
 
 from __future__ import annotations
 
@@ -34,10 +37,11 @@ from fogactors.web.redaction import Redactor
 from fogactors.wire.codec import decode
 
 WATCHED_S: Final = 1.0
+"""The polling interval in seconds while a console page is open."""
 UNWATCHED_S: Final = 15.0
-"""The polling interval in seconds: `WATCHED_S` while a page is open, and `UNWATCHED_S` otherwise."""
+"""The polling interval in seconds while no console page is open."""
 CATCH_UP_S: Final = 0.4
-"""Seconds that a page waits for the index before it reports that the history is still loading."""
+"""Seconds to wait for the index to catch up. After that, the page reports that the history is still loading."""
 CHARTED: Final = 5
 """The number of queues to include in the queue length chart. The longest queues are chosen."""
 
@@ -158,7 +162,7 @@ class Monitor:
                 await self._wake.wait()
 
     async def _read_status(self) -> None:
-        bus = self.bus if self.bus.is_open else None  # If closed, try a new connection so that its error is reported.
+        bus = self.bus if self.bus.is_open else None  # With `None`, the status call reconnects and reports any error.
         snapshot = self.snapshot = await read_status(self.settings, self.snapshot, bus, self.store)
         now = self.now()
         if snapshot.queues:

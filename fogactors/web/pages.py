@@ -27,7 +27,7 @@ View = Callable[[Monitor, Query], Awaitable[Values]]
 
 WINDOWS_S: Final = {"5m": 300, "15m": 900, "1h": 3600, "6h": 6 * 3600, "24h": 24 * 3600}
 STORE_S: Final = 1.0
-"""The timeout for store queries on pages that are still useful without the store."""
+"""The timeout in seconds for optional store queries. On timeout, the page is rendered without the store's data."""
 BODY_BYTES: Final = 65_536
 """The maximum number of bytes of a dead letter to display. Longer arguments cannot be edited in the console."""
 

@@ -17,7 +17,7 @@ from fogactors.ops.formats import MAX_DEPTH
 
 HIDDEN: Final = b'"(hidden)"'
 _STRING: Final = re.compile(rb'("(?:[^"\\]|\\.)*+"?)(\s*:)?')
-"""A JSON string, which may be truncated. If a colon follows, the string is a key."""
+"""A pattern that matches a complete or truncated JSON string. A string followed by a colon is an object key."""
 
 
 class Redactor:
@@ -28,7 +28,7 @@ class Redactor:
         self._hides_short = lru_cache(4096)(self._matches)
 
     def hides(self, task: str, key: str) -> bool:
-        """Return whether a key is hidden. If the task name is empty, every pattern applies regardless of its task."""
+        """Return whether a key's value is hidden. If `task` is empty, the `TASK:` part of each pattern is ignored."""
         return (self._hides_short if len(key) < 100 else self._matches)(task, key)
 
     def _matches(self, task: str, key: str) -> bool:

@@ -1,7 +1,7 @@
 """The `console` role, which consists of a web server actor and a broker connection.
 
-`monitor` collects the data that the pages show, and `index` makes the history searchable. `access` checks each request,
-and `site` routes it either to `pages`, which only read data, or to `actions`, which make changes.
+`monitor` collects the data that the pages show, and `index` makes the history searchable. `access` authorizes each
+request. `site` then routes the request to `pages`, which only reads data, or to `actions`, which makes changes.
 """
 
 from __future__ import annotations
@@ -37,7 +37,10 @@ CLOSE_S: Final = 2
 """Seconds that requests are given to finish during shutdown."""
 CONNECT_S: Final = 3.0
 MAX_ANONYMOUS_BYTES: Final = 32 * 1024
-"""The maximum number of bytes to read before login. This is enough for the largest headers and the login form."""
+"""The maximum number of bytes to read from an unauthenticated connection.
+
+The limit is large enough for the largest headers and the login form.
+"""
 
 
 class _Server(uvicorn.Server):
@@ -52,7 +55,10 @@ class _Server(uvicorn.Server):
 
 
 class LinkStarter(Actor[Any]):
-    """An actor that waits for the broker before starting the link, because a failed first start is not retried."""
+    """An actor that starts the broker link once the broker is reachable.
+
+    The wait is necessary because the supervisor does not retry a link that fails on its first start.
+    """
 
     def __init__(self, bus: Bus, link: SupervisorSpec) -> None:
         self._bus = bus
@@ -150,7 +156,7 @@ async def serving_console(program: Program, settings: Settings, *, is_guest: boo
         tree = await program.system.start(
             SupervisorSpec(id=TREE, exceeded="pause", backoff=context.backoff, children=(web,))
         )
-        # Add the starter once the supervisor is running, because it calls the supervisor immediately.
+        # The starter calls the supervisor immediately, so add it only after the supervisor is running.
         await tree.ask(StartChild(starter))
         host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(config.host, config.host)  # noqa: S104 - browsers block these
         host = f"[{host}]" if ":" in host else host
@@ -160,7 +166,10 @@ async def serving_console(program: Program, settings: Settings, *, is_guest: boo
 
 
 def _check(settings: Settings) -> None:
-    """Validate the TLS certificate. This is not a global check, because other roles cannot read the console's key."""
+    """Validate the TLS certificate and key.
+
+    This is not part of the general settings validation, because other roles cannot read the console's key file.
+    """
     config = settings.console
     if config.cert_file or config.key_file:
         try:

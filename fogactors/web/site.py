@@ -51,7 +51,10 @@ MAX_JOBS: Final = 100
 
 
 class ConsoleAction(Struct, frozen=True, kw_only=True):
-    """A log event for a change made by an operator. `ids` holds the first few of the `count` affected IDs."""
+    """A log event for a change made by an operator.
+
+    `count` is the number of affected items, and `ids` holds the IDs of the first few.
+    """
 
     at: datetime
     user: str
@@ -251,7 +254,7 @@ class ConsoleApp:
     async def _send_form(
         self, view: View, act: Callable[[Monitor, str, Query], Awaitable[str]], request: Request
     ) -> Response:
-        """Process a form and redirect to its task. On error, show the form again with the user's input."""
+        """Process a form and redirect to the task's page. On error, show the form again with the user's input."""
         form, user = await _form(request), self._name(request)
         try:
             id_ = await act(self._monitor, user, form)
@@ -280,7 +283,7 @@ def _explained(error: Exception) -> tuple[int, str]:
 
 
 def _printable(value: object) -> object:
-    """Escape control characters, which could reverse the text direction or be pasted into a terminal."""
+    """Escape control characters, which could reverse the text direction or be harmful when pasted into a terminal."""
     if isinstance(value, str) and not isinstance(value, Markup):
         return printable(value, keep="\n\r\t")
     return "" if value is None else value

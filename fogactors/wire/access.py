@@ -63,8 +63,11 @@ broker and Redis, and `redis-admin` administers only Redis."""
 ACCESS_ROLES: Final[tuple[AccessRole, ...]] = get_args(AccessRole)
 
 TAG: Final = "fogactors"
-"""The tag that marks users created by fogactors. It grants no management API access. It distinguishes obsolete users,
-left behind when a login is renamed, from users that were created manually."""
+"""The RabbitMQ user tag that marks accounts created by fogactors.
+
+The tag grants no access to the management API. Renaming a login leaves an obsolete account behind, and the tag
+distinguishes such accounts from those that were created manually.
+"""
 NOTHING: Final = "^$"
 """A permission pattern that matches nothing."""
 
@@ -305,7 +308,7 @@ def control_queue(user: str, *parts: str) -> str:
 
 
 def reply_key(user: str, *parts: str) -> str:
-    """Return a routing key on `replies.topic` to which only this user can bind a queue: `reply.<user>.<parts>`."""
+    """Return the routing key `reply.<user>.<parts>`. Only this user can bind that key on `replies.topic`."""
     return ".".join(("reply", user, *parts))
 
 
@@ -359,7 +362,8 @@ def _quoted(name: str) -> str:
 def _family(prefix: str, services: tuple[str, ...] = ()) -> str:
     """Return a pattern for names with this prefix that belong to one of the services.
 
-    It excludes the exchange `events.topic`, because a permission does not distinguish exchanges from queues.
+    The pattern excludes the `events.topic` exchange, because RabbitMQ permissions do not distinguish between exchange
+    names and queue names.
     """
     other = f"(?!{_quoted(EVENTS.removeprefix(prefix))}$)" if EVENTS.startswith(prefix) else ""
     return f"{_quoted(prefix)}{other}{_named(services if prefix != LIVE_PREFIX else ())}"
@@ -445,8 +449,9 @@ def redis_rules(user: User) -> str:
 def redis_acl(users: Iterable[User]) -> str:
     """Return the contents of the Redis ACL file, listing the users that have a password.
 
-    The `default` user is disabled, so it cannot log in, but it still needs all permissions. Redis replays its
-    append-only file as this user, and skips any transaction (such as a script's writes) that the user may not run.
+    The `default` user is disabled so that no client can log in with it. It still needs all permissions, because Redis
+    replays its append-only file as this user. During the replay, Redis skips any transaction (such as a script's
+    writes) that the user is not allowed to run.
     """
     lines = [f"user {user.name} {redis_rules(user)}" for user in users if user.sha256]
     return "\n".join(("user default off resetpass ~* &* +@all", *lines, ""))

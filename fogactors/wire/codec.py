@@ -30,7 +30,7 @@ M = TypeVar("M", bound=Struct)
 
 
 class _Head(Struct):
-    """The `schema` field alone, used in the error message for a body that failed to decode."""
+    """The `schema` field of a message. It is decoded separately to improve the error message when decoding fails."""
 
     schema: str = ""
 
@@ -52,7 +52,7 @@ class _Plan:
         self.name = self.schema.partition("/")[0]
 
     def check_schema(self, found: str) -> None:
-        """Raise `WireError` unless `found` is this type's name with a version of at least 1."""
+        """Raise `WireError` unless the schema string `found` names this message type with a version of 1 or more."""
         name, _, version = found.partition("/")
         if name != self.name:
             raise WireError(
@@ -192,7 +192,7 @@ def _explain(body: bytes | bytearray | memoryview, plan: _Plan, content_type: st
 
 
 def _one_line(error: BaseException) -> str:
-    """Return the error message as one truncated line, because msgspec quotes unknown values in full."""
+    """Return the error message as a single line. It is truncated, because msgspec quotes unknown values in full."""
     text = " ".join(str(error)[:_QUOTED].split())
     return text if len(text) < _QUOTED else f"{text} ..."
 

@@ -1,4 +1,4 @@
-"""Find dead-letter cycles in a topology: queues whose dead letters return to them.
+"""Find dead-letter cycles in a topology. In a cycle, a dead letter is routed back to the queue that it came from.
 
 RabbitMQ silently drops a message that reaches the same queue twice, unless a consumer rejected it in between. A cycle
 that consists only of rejections is allowed if one of its queues delays the message. Without a delay, the message would
@@ -43,8 +43,8 @@ def _dead_letters_automatically(queue: Queue) -> bool:
 def _targets(topology: Topology) -> dict[str, list[str]]:
     """Map each queue to the queues that its dead letters may be routed to.
 
-    A queue is omitted if it dead-letters to the default exchange with the original routing key, which only the
-    publisher knows.
+    A queue is omitted if it dead-letters to the default exchange with the original routing key. The target then depends
+    on the key that the publisher chose, so it cannot be determined from the topology.
     """
     kinds = {each.name: each.type for each in topology.exchanges}
     keys, bindings = _keys(topology), defaultdict[str, list[Binding]](list)

@@ -1,7 +1,7 @@
 """Convert a topology to RabbitMQ policies and to a definitions file that the broker can import.
 
-Limits are policies instead of queue arguments, so that they can be changed without deleting the queue. Each queue has
-one policy, `fog.<queue>`, because RabbitMQ applies only one at a time.
+Queue limits are set through policies instead of queue arguments, so that they can be changed without deleting the
+queue. Each queue has a single policy, `fog.<queue>`, because RabbitMQ applies only one policy to a queue at a time.
 """
 
 from __future__ import annotations
@@ -89,7 +89,10 @@ def _policy(queue: Queue) -> dict[str, Any]:
 
 
 def _family_policy(family: QueueFamily, families: tuple[QueueFamily, ...]) -> dict[str, Any]:
-    """Return a family's policy. Per-queue policies and the policies of narrower families take precedence over it."""
+    """Return the policy for a queue family.
+
+    Per-queue policies take precedence over this policy, and so do the policies of families with a longer prefix.
+    """
     wider = sum(each is not family and family.prefix.startswith(each.prefix) for each in families)
     return {**_policy(family.queue), "pattern": f"^{re.escape(family.prefix)}", "priority": 5 + wider}
 
@@ -98,7 +101,8 @@ def policies(topology: Topology) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield all policies with their names."""
     prefixes = tuple(family.prefix for family in topology.families)
     for queue in topology.queues:
-        # Skip a family's queues that have only default settings, because their policies would override the family's.
+        # Skip queues that belong to a family and have only default settings. A per-queue policy would override the
+        # family policy.
         if policy_definition(queue) and not (queue.policy == Policy() and queue.name.startswith(prefixes)):
             yield policy_name(queue.name), _policy(queue)
     for family in topology.families:

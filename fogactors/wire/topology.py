@@ -9,9 +9,10 @@ has two consequences:
   `dlx` instead, because `dlq` is bound to `dlx` with `#` and would receive every stored copy again.
 
 After waiting in `retry.<step>`, a message for a task queue passes through that queue's delay queue, `due.<queue>`.
-RabbitMQ limits the number of dead letters in flight per queue, and those for a full target keep occupying their slots.
-Without the delay queues, a thousand messages for one full queue would block the retries of every other queue. A higher
-limit would only postpone the problem, and each message in flight costs the broker 10 KiB of memory.
+RabbitMQ limits the number of in-flight dead letters per queue, and dead letters whose target is full keep counting
+toward that limit. Without the delay queues, a thousand messages for one full queue would block the retries of every
+other queue. A higher limit would only postpone the problem, and each in-flight message costs the broker 10 KiB of
+memory.
 """
 
 from __future__ import annotations
@@ -34,28 +35,36 @@ TASK_CONTROL: Final = "tasks.fanout"
 CLUSTER: Final = "cluster.fanout"
 """The exchange on which sentinels announce changes to the RabbitMQ cluster."""
 REPLIES: Final = "replies.topic"
-"""The exchange for results and replies to a single client. The routing key is `reply.<user>.<id>`, and users may bind
-only their own keys. It carries no other traffic, so permission to reply does not grant any other write access."""
+"""The exchange for results and replies that are addressed to a single client.
+
+The routing key is `reply.<user>.<id>`, and users may bind only their own keys. The exchange carries no other traffic,
+so a user who is allowed to reply cannot use that permission to publish anything else.
+"""
 TASK_QUEUES: Final = "taskqueues.topic"
-"""The exchange for application task queues. It is a topic exchange because RabbitMQ checks binding keys only on topic
-exchanges. A user who may bind a queue to a direct exchange can copy all of its messages."""
+"""The exchange for application task queues.
+
+It is a topic exchange because RabbitMQ checks permissions for binding keys only on topic exchanges. With a direct
+exchange, any user who may bind a queue could receive a copy of every message.
+"""
 EVENTS: Final = "events.topic"
 RPC: Final = "calls.topic"
 """The exchange for remote calls, which are routed by service name."""
 DLX: Final = "dlx"
 DLQ_STREAM: Final = "dlq.parked"
-"""The stream of stored dead letters, and its fanout exchange."""
+"""The name of the stream that stores dead letters. The stream's fanout exchange has the same name."""
 DLQ: Final = "dlq"
 RESULTS_PENDING: Final = "results.pending"
-"""The queue of results that are waiting to be stored, and its routing key on `results.topic`."""
+"""The name of the queue for results that are waiting to be stored. It is also the routing key on `results.topic`."""
 
 RETRY_STEPS_S: Final = (1, 4, 16, 64, 256, 1024, 4096, 16384, 65536)
 """Seconds that a message waits in each `retry.<step>`. Longer delays combine several steps."""
 
 TASK_DELIVERY_LIMIT: Final = 20
-"""The number of redeliveries after which the broker dead-letters a task. The broker also counts redeliveries after lost
-connections, which can be frequent while the broker is unstable. This limit is only a fallback, because executors keep
-an exact count of crashes."""
+"""The number of redeliveries after which the broker dead-letters a task.
+
+The broker's count includes redeliveries caused by lost connections, which can be frequent while the broker is unstable.
+This limit is only a fallback, because executors keep an exact count of crashes.
+"""
 
 CONSUMER_TIMEOUT_S: Final = 1800.0
 """Seconds that an executor may hold a task before the broker redelivers it. This is RabbitMQ's default, but it is also
@@ -194,7 +203,10 @@ class Topology:
 
 
 def command_exchange(command: Command) -> str:
-    """Return the exchange on which this command must arrive. Its write permission controls who may send the command."""
+    """Return the exchange to which this command must be published.
+
+    Only users with write permission on that exchange can send the command.
+    """
     return TASK_CONTROL if command in ("cancel", "where") else CONTROL
 
 
@@ -215,7 +227,8 @@ def task_queue(priority: Priority, tier: str, light: str = "light") -> str:
 def due_queue(queue: str) -> str:
     """Return the routing key to use on a retry exchange for messages that should return to `queue`.
 
-    For a task queue, this is the name of its delay queue. For any other queue, it is the queue's name.
+    For a task queue, the key is the name of the corresponding delay queue. For any other queue, the key is the name of
+    the queue itself.
     """
     return f"{_DUE_PREFIX}{queue}" if queue.startswith((_TASK_PREFIX, WORK_PREFIX)) else queue
 

@@ -1,9 +1,9 @@
 """The broker queues that back an application's task queue.
 
 For example, the task queue `research.tasks` uses three broker queues: `work.research.tasks.high`, `work.research.tasks`
-and `work.research.tasks.low`. They are created on first use, and the policies of the `work.` and `due.work.` families
-apply. The broker queues of a declared task queue have no `work.` prefix and have dedicated policies. Like the tier
-queues, they are part of the topology.
+and `work.research.tasks.low`. These queues are created on first use and are covered by the policies of the `work.` and
+`due.work.` queue families. A declared task queue is different: its broker queues have no `work.` prefix, and each has a
+dedicated policy. Like the tier queues, they are part of the topology.
 
 Each broker queue has a delay queue, `due.<queue>`; see `topology.py` for the reason. A family policy cannot specify a
 different target for each queue, so messages leave the delay queue through `taskqueues.topic`. The target queue is bound

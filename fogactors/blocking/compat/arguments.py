@@ -1,4 +1,4 @@
-"""Support for the older library's parameter names and order."""
+"""Support for the parameter names and argument order of the older messaging library."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def also_accepts(*positional: str, **aliases: str) -> Callable[[F], F]:
 
     Args:
         positional: The parameters that can be passed by position, in order.
-        aliases: The current name for each old keyword.
+        aliases: A mapping from each old keyword argument name to its current name.
     """
 
     def decorate(method: Any) -> Any:

@@ -35,7 +35,11 @@ from fogactors.wire.work import priority_of, work_delay_queue, work_queue, work_
 T = TypeVar("T")
 
 _BY_QUEUE_NAME: Final = Exchange("queues.direct", "direct")
-"""A substitute for the default exchange, which is not allowed because it grants write access to every queue."""
+"""The exchange that routes messages by queue name.
+
+It replaces the AMQP default exchange. Access to the default exchange is denied because it would allow publishing to
+every queue.
+"""
 _PROPERTIES: Final = ("content_type", "correlation_id", "message_id", "priority", "reply_to", "type")
 """The properties that have the same name and type in pika, `Message` and `Delivery`."""
 
@@ -51,7 +55,8 @@ class MessageQueueClient:
         connection_name: The connection name displayed by the broker. Defaults to the program's name.
         heartbeat: Ignored. A background thread sends heartbeats, even while a callback blocks.
         blocked_connection_timeout: The timeout for each publish, in seconds. Defaults to 300.
-        owner: A blocking object whose connection this client shares. By default, the client opens a new connection.
+        owner: Another blocking object whose connection this client should share. By default, the client opens a new
+            connection.
         events_exchange: The exchange for `publish_event`. Defaults to `events.topic`.
     """
 
@@ -121,8 +126,8 @@ class MessageQueueClient:
         Args:
             queue_name: The queue name.
             durable: Must be true, because replicated queues are always durable.
-            arguments: Limits and dead-letter settings, such as `x-max-length`. Without them, an existing queue of any
-                type is accepted.
+            arguments: Limits and dead-letter settings, such as `x-max-length`. If no arguments are given and the queue
+                already exists, it is used regardless of its type.
 
         Raises:
             ConfigError: An argument is unsupported, or `durable` is false.
@@ -181,7 +186,7 @@ class MessageQueueClient:
         return not self._call(lambda session: session.bus.check(Topology(queues=(Queue(queue),))))
 
     def _task_queues(self, name: str) -> dict[messages.Priority, str]:
-        """Return the broker queue name for each priority of a `TaskQueue`, or an empty dict if it does not exist.
+        """Return the broker queue names of a `TaskQueue` by priority, or an empty dict if there is no such `TaskQueue`.
 
         A `TaskQueue` is detected by checking whether its delay queue exists.
         """
@@ -412,7 +417,7 @@ class PikaChannel:
 
 
 class ClientMixin(Facade[T]):
-    """A facade with the older library's `client` attribute."""
+    """A facade that provides a `client` attribute, for compatibility with the older messaging library."""
 
     url: str | None
 
@@ -444,7 +449,7 @@ class _Consumer(ConsumerActor):
         self._queue, self._prefetch, self._inbox = queue, prefetch, inbox
 
     async def on_start(self) -> None:
-        with suppress(Empty):  # The broker redelivers the messages that the previous connection prefetched.
+        with suppress(Empty):  # Discard messages prefetched on the previous connection. The broker redelivers them.
             while True:
                 self._inbox.get_nowait()
         await self.consume(self._queue, self._inbox.put, self._prefetch)

@@ -2,10 +2,11 @@
 
 During a memory alarm, the broker stops reading from connections that publish, but consumers must still be able to ack.
 Infrequent operations (declare, inspect, purge) also use the second connection, each on a separate channel. Using a
-client library for them would require a third connection. The library also could not declare our exclusive queues,
-because those belong to the connection that declares them.
+client library for these operations would require a third connection. That connection could not declare our exclusive
+queues either, because an exclusive queue belongs to the connection that declares it.
 
-The bus does not reconnect. When `wait_lost` returns, the link that owns the bus fails, and its supervisor restarts it.
+The bus does not reconnect. When `wait_lost` returns, the `BusLink` actor that owns the bus fails and is restarted by
+its supervisor.
 """
 
 from __future__ import annotations
@@ -43,16 +44,25 @@ from fogactors.wire.definitions import policy_definition
 from fogactors.wire.topology import Topology
 
 HEARTBEAT_S: Final = 30
-"""The heartbeat interval. The event loop can be blocked for 30 s without losing the connection. Heartbeats detect a
-frozen broker within 90 s, and the kernel detects an unreachable host within 7 s."""
+"""The heartbeat interval in seconds.
+
+With this value, the event loop can be blocked for 30 s without losing the connection. Heartbeats detect a frozen broker
+within 90 s. The kernel detects an unreachable host within 7 s.
+"""
 CLOSE_S: Final = 1.0
-"""How long to wait for the broker to confirm that a connection is closed. `BusLink` allows 3 s for the whole close."""
+"""How long to wait for the broker to confirm that a connection is closed.
+
+`BusLink` allows a total of 3 s for closing the bus.
+"""
 DECLARE_TIMEOUT_S: Final = 60.0
 """The timeout for declaring one queue, exchange or binding. A majority of the nodes must store each declaration."""
 SENDING_MAX: Final = 1000
 """The maximum number of messages that `send` buffers while waiting for the broker. Additional messages are dropped."""
 FIRST_CONFIRM_S: Final = 5.0
-"""The timeout for the first confirm on a new connection. It allows enough time for a queue to elect a leader."""
+"""The timeout for the first publisher confirm on a new connection.
+
+The timeout is long enough for a queue to elect a leader.
+"""
 
 
 class AmqpBus:
@@ -97,8 +107,8 @@ class AmqpBus:
     async def open(self, timeout: float = 10.0) -> None:
         """Connect to one of the hosts, in the order given by `Hosts.order`.
 
-        Raises `AccessRefused` only if every host rejects the login. A node that has just lost its data has no users,
-        but its peers still do.
+        Raises `AccessRefused` only if every host rejects the login. A single rejection is not conclusive, because a
+        node that has just lost its data has no user accounts, while the other nodes still have them.
         """
         deadline = anyio.current_time() + timeout
         with anyio.CancelScope() as scope:
@@ -262,9 +272,10 @@ class AmqpBus:
     def _require_first_confirm(self) -> None:
         """Abort a replacement connection if the broker does not confirm any message on it in time.
 
-        While queues elect leaders, a broker may accept a connection but not read from it until it has declared the
-        failed node down, up to 14 s later. A newer connection is served immediately. If the newer connection is also
-        unresponsive, it is kept, because the cause must lie elsewhere.
+        While queues are electing new leaders after a node failure, a broker may accept a connection but not read from
+        it. The stall lasts until the broker marks the failed node as down, which takes up to 14 s. Reconnecting avoids
+        this wait, because a newer connection is served immediately. If the newer connection is also unresponsive, the
+        problem has a different cause, so that connection is not aborted.
         """
         connection = self._publishing
 

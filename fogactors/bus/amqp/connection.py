@@ -38,17 +38,26 @@ REPLY_TIMEOUT_S: Final = 10.0
 BLOCKED_S: Final = 1.0
 """If a timer fires this many seconds late, the event loop is assumed to have been blocked."""
 BACKLOG_BYTES: Final = 256 * 1024
-"""The size limit of the write buffer. Above it, publishers wait, so that memory use stays bounded if the broker stops
-reading."""
+"""The size limit of the write buffer.
+
+Publishers wait while the buffer exceeds this limit. This keeps memory use bounded if the broker stops reading.
+"""
 SILENT_TICKS: Final = 5
-"""The connection is aborted after this many ticks (half heartbeat intervals) without data from the broker. Counting
-ticks instead of elapsed time prevents a blocked event loop from dropping a healthy connection."""
+"""The number of ticks without data from the broker after which the connection is aborted.
+
+A tick is half a heartbeat interval. Counting ticks instead of elapsed time prevents a healthy connection from being
+dropped just because the event loop was blocked.
+"""
 TCP_USER_TIMEOUT_MS: Final = 4000
 """How long the kernel waits for a TCP acknowledgment before it reports an error. This is short enough for publishers to
 fail over within 5 s, and long enough to survive a brief outage of a radio link."""
 KEEPALIVE_IDLE_S: Final = 2
 KEEPALIVE_INTERVAL_S: Final = 1
-"""Keepalive probes let the kernel detect a dead host on an idle connection too. Heartbeats alone take over a minute."""
+"""The interval between TCP keepalive probes, in seconds.
+
+The probes let the kernel detect a dead host even when the connection is idle. With AMQP heartbeats alone, detection
+takes over a minute.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +75,7 @@ class CloseReason:
     by_client: bool = False
 
     def error(self, purpose: str) -> BusError:
-        """Return the error for a call on a channel that was closed for this reason."""
+        """Return the exception to raise when a call is made on a channel that was closed for this reason."""
         text = f"{purpose}: {self.text}"
         match self.code:
             case 0:
@@ -207,7 +216,7 @@ class ControlChannel(AmqpChannel):
 
 
 class AmqpConnection(asyncio.Protocol):
-    """A socket and its channels. `fogactors.bus.amqp.login.connect` opens one."""
+    """A TCP connection to the broker and its AMQP channels. Use `fogactors.bus.amqp.login.connect` to open one."""
 
     def __init__(self, address: str) -> None:
         self.loop = asyncio.get_running_loop()
@@ -219,7 +228,7 @@ class AmqpConnection(asyncio.Protocol):
         self.version: tuple[int, int] = (0, 0)
         self.frame_max = 0
         self.is_blocked = False
-        """Whether the broker has a memory or disk alarm and accepts no messages."""
+        """Whether the broker has stopped accepting messages because of a memory or disk alarm."""
         self.has_confirmed = False
         """Whether the broker has confirmed or rejected any message on this connection."""
         self.on_closed: Callable[[str], None] = _ignore
@@ -395,8 +404,8 @@ def resolve(future: asyncio.Future[Any], result: Any) -> None:
 def start_timeout(due: float, callback: Callable[..., None], *args: Any) -> asyncio.TimerHandle:
     """Call `callback` at the event loop time `due`.
 
-    If the event loop was blocked at that time, the reply may have arrived but not been read yet, so the call is
-    postponed by one second. A postponed call cannot be cancelled.
+    If the event loop was blocked at that time, the broker's reply may have arrived without being read yet. In that
+    case, the callback is postponed by one second and can no longer be cancelled.
     """
     loop = asyncio.get_running_loop()
 
@@ -410,7 +419,7 @@ def start_timeout(due: float, callback: Callable[..., None], *args: Any) -> asyn
 
 
 class Timeouts:
-    """A set of deadlines for futures. They share a single timer, because timers are more expensive than futures.
+    """A set of deadlines for futures. All deadlines share one timer, because a timer per future would be expensive.
 
     As with `start_timeout`, deadlines that pass while the event loop is blocked are extended by one second.
     """

@@ -28,8 +28,9 @@ _CANCEL: Final = commands.Basic.Cancel.index.to_bytes(4)
 class AmqpConsumer(AmqpChannel):
     """A `fogactors.bus.base.Consumer`: a subscription and its channel.
 
-    When the broker cancels the consumer, this class also closes the channel. On RabbitMQ 4.3, a late ack on such a
-    channel would settle nothing and would revive the consumer, whose deliveries would then never be handled.
+    When the broker cancels the consumer, this class also closes the channel. If the channel stayed open, a late ack
+    would fail to settle its message on RabbitMQ 4.3 and would also reactivate the consumer. The broker would then send
+    deliveries that are never handled.
     """
 
     def __init__(
@@ -78,7 +79,7 @@ class AmqpConsumer(AmqpChannel):
     def ack(self, tag: int) -> None:
         """Acknowledge a delivery, batched with the other acks from the same event loop iteration.
 
-        One frame for many acks is cheaper for the client, and adds only one command to the queue's log on the broker.
+        Sending many acks in one frame is cheaper for the client. It also adds only one entry to the broker's queue log.
         """
         if not self._acks:
             self.connection.loop.call_soon(self._send_acks)
@@ -117,7 +118,7 @@ class AmqpConsumer(AmqpChannel):
         self._is_subscribed = False
 
     def _run(self, handler: Callable[[Any], None], argument: Any) -> None:
-        """Call a handler and report any exception, which would otherwise close the connection."""
+        """Call a handler and report any exception it raises. An uncaught exception would close the connection."""
         try:
             handler(argument)
         except Exception as error:
@@ -237,8 +238,8 @@ class AmqpDelivery:
 class Acks:
     """A channel's pending acks, which have not been sent to the broker yet.
 
-    An ack with `multiple` settles its tag and all lower tags, so it may be sent only when all of those are settled.
-    Tags are consecutive and start at 1.
+    An ack with the `multiple` flag settles its own delivery tag and all lower tags. It may therefore be sent only after
+    all of those deliveries have been settled locally. Tags are consecutive and start at 1.
     """
 
     def __init__(self) -> None:
@@ -256,7 +257,7 @@ class Acks:
         self.skip(tag)
 
     def skip(self, tag: int) -> None:
-        """Mark a tag as settled without sending an ack for it, as after a reject."""
+        """Mark a tag as settled without sending an ack for it, for example because the delivery was rejected."""
         self._above.add(tag)
         while self._lowest in self._above:
             self._above.remove(self._lowest)

@@ -4,8 +4,8 @@ A frame consists of a type (1 byte), a channel number (2 bytes), a size (4 bytes
 A message spans several frames: a method (`basic.publish` or `basic.deliver`), a content header with the body size and
 the properties, and as many body frames as needed. An empty body has no body frames.
 
-pamqp encodes and decodes most methods. Only the code that runs for every message is handwritten: it splits the stream
-into frames and handles publishes, acks and properties.
+pamqp encodes and decodes most methods. Only the hot path is handwritten: splitting the stream into frames, and handling
+publishes, acks and message properties.
 """
 
 from __future__ import annotations
@@ -160,7 +160,10 @@ def read_body_size(header: bytes) -> int:
 
 
 def is_json(header: bytes) -> bool:
-    """Return whether the content type is JSON, as it nearly always is. It is the first property in the header."""
+    """Return whether a content header specifies the JSON content type.
+
+    Nearly all messages are JSON. The content type is the first property in the header.
+    """
     return header.startswith(_JSON_TYPE, _CONTENT.size) and header[_CONTENT.size - 2] >= 0x80
 
 

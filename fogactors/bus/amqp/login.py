@@ -27,7 +27,7 @@ CAPABILITIES: Final[FieldTable] = {
 }
 """The RabbitMQ protocol extensions that this client supports. The broker enables only those that a client lists."""
 HOST_TIMEOUT_S: Final = 2.0
-"""The connection timeout for each host, as long as there are other hosts left to try."""
+"""The connection timeout for each host except the last one tried, in seconds."""
 
 T = TypeVar("T")
 
@@ -112,7 +112,7 @@ def login_mechanism(hosts: Hosts) -> str:
 
 
 def tls_context(hosts: Hosts, address: str) -> ssl.SSLContext | None:
-    """Return the TLS context for an `amqps://` URL. Raises `AccessRefused` if its files are unusable."""
+    """Return the TLS context for an `amqps://` URL. Raises `AccessRefused` if the TLS files cannot be loaded."""
     if hosts.scheme != "amqps":
         return None
     options = dict(hosts.options)

@@ -16,8 +16,11 @@ from fogactors.bus.base import Message
 from fogactors.errors import AccessRefused, BusError, BusUnavailable, MessageTooLarge, QueueFull, Unroutable
 
 UNCONFIRMED_MAX: Final = 5000
-"""The maximum number of unconfirmed messages; additional publishes wait. This bounds the number of duplicates after a
-channel error, and how far a queue can exceed its length limit."""
+"""The maximum number of unconfirmed messages. Additional publishes wait.
+
+The limit bounds the number of duplicates that a channel error can cause. It also bounds how far a queue can exceed its
+length limit.
+"""
 
 _ACK: Final = commands.Basic.Ack.index.to_bytes(4)
 _NACK: Final = commands.Basic.Nack.index.to_bytes(4)
@@ -142,7 +145,8 @@ class Publisher(AmqpChannel):
     def on_message(self, method: bytes, header: bytes, body: bytes) -> None:
         """Handle a message that the broker returned as unroutable.
 
-        The return arrives before the ack and has no tag, so it is matched by exchange, routing key and message ID.
+        The broker returns the message before it sends the ack. A returned message has no delivery tag, so it is matched
+        to its publish by exchange, routing key and message ID.
         """
         returned: Any = read_method(method)
         what = (returned.exchange, returned.routing_key, read_properties(header).get("message_id"))
@@ -190,8 +194,9 @@ class Sender(AmqpChannel):
 def _closure_error(it: Publish, reason: CloseReason) -> BusError | bool:
     """Return the error for a publish whose channel was closed, or false if another publish was the cause.
 
-    The broker identifies the cause only in its reply text. If the text does not match a specific publish, all sent
-    publishes fail. Otherwise, the faulty publish would be retried forever, closing the shared channel each time.
+    Only the broker's reply text indicates which publish caused the channel to close. If the text does not identify a
+    specific publish, every publish that was already sent fails. Retrying them instead would repeat the faulty publish
+    forever and close the shared channel each time.
     """
     text, message, size = reason.text, it.message, _SIZE.search(reason.text)
     match reason.code:

@@ -144,7 +144,7 @@ class MemoryBroker:
     def _log_for(self, queue: MemoryQueue | MemoryStream) -> QueueLog | None:
         """Return the log that saves a queue's messages, or `None` if they are not saved.
 
-        Remote calls are not saved, because their callers are notified when this process exits and can call again.
+        Remote calls are not saved, because callers are notified when this process exits and can then retry.
         """
         return None if queue.is_transient or queue.name.startswith(RPC_PREFIX) else self._log
 
@@ -156,7 +156,7 @@ class MemoryBroker:
 
     @property
     def journal(self) -> Journal | None:
-        """The journal that saves messages, or `None` if they are kept only in memory."""
+        """The journal that persists messages, or `None` if messages are kept only in memory."""
         return None if self._log is None else self._log.journal
 
     def declare(self, topology: Topology, *, auto_delete: bool = False) -> None:
@@ -392,7 +392,10 @@ class MemoryBroker:
         return subscription
 
     def get(self, connection: MemoryConnection, name: str) -> MemoryDelivery | None:
-        """Fetch one message without a consumer (`basic.get`). A temporary subscription holds it until it is settled."""
+        """Fetch one message without a consumer (`basic.get`).
+
+        A temporary subscription holds the message until the client settles it.
+        """
         queue = self.queue(name, connection)
         if isinstance(queue, MemoryStream):
             raise BusError(f"{name!r} is a stream, which only a consumer can read")

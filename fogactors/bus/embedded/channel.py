@@ -24,7 +24,7 @@ class Settlement(Enum):
 
 
 class WireMessage(Message, frozen=True):
-    """A message from an AMQP client. `header` is its raw content header, which preserves all of its properties."""
+    """A message from an AMQP client. `header` is the raw content header, which preserves all message properties."""
 
     header: bytes = b""
 

@@ -17,18 +17,25 @@ from fogactors.bus.embedded.queue import MemoryQueue, MessageSource, Pump
 from fogactors.core.timers import Timers
 
 IDLE_S: Final = 0.001
-"""How long the broker must be inactive, in real seconds. This exceeds the usual gap between an ack and a publish."""
+"""How long the broker must be inactive to count as idle, in seconds of real time.
+
+The value is longer than the usual gap between an ack and the next publish.
+"""
 
 IDLE_TURNS: Final = 5
-"""The number of event loop iterations that must also pass without activity. On a busy machine, `IDLE_S` can elapse
-before the loop runs at all."""
+"""The number of event loop iterations that must pass without activity before the broker counts as idle.
+
+`IDLE_S` alone is not enough, because on a busy machine that time can elapse before the event loop runs at all.
+"""
 
 
 class IdleSkipper:
-    """A task that calls `skip(seconds)` when the broker is idle, with the time until the next delayed message is due.
+    """A background task that advances the test clock to the next delayed message whenever the broker is idle.
 
-    The broker is idle when, for a short period, no delivery is unsettled, no queued message has a consumer (including
-    one that is expected to reconnect), and no publish is waiting for a connection or a confirm.
+    The task calls `skip(seconds)` with the time remaining until that message is due. The broker is idle when three
+    conditions have held for a short period: all deliveries are settled, no queue has both messages and a consumer, and
+    no publish is waiting for a connection or a confirm. A consumer that is expected to reconnect also counts as a
+    consumer.
     """
 
     def __init__(

@@ -71,7 +71,10 @@ class QueueLog:
         self.journal.remove_queue(queue, self._last)
 
     def read(self, ids: Sequence[int], found: Callable[[int, dict[int, StoredMessage]], None]) -> None:
-        """Read messages from the journal, then call `found` with the last ID checked and the messages by ID."""
+        """Read messages from the journal and pass them to the `found` callback.
+
+        The callback receives the last ID that was checked and a dictionary of the messages, keyed by ID.
+        """
         self.journal.read(ids, lambda last, saved: found(last, {each.id: self.decode(each) for each in saved}))
 
     # -- called by the broker

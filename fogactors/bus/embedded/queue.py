@@ -26,13 +26,17 @@ PRIORITIES = 32
 """The number of priority levels. Quorum queues in RabbitMQ 4.3 support priorities 0 to 31."""
 IN_MEMORY = 2_000
 IN_MEMORY_BYTES = 8 * 1024 * 1024
-"""A journaled queue keeps at most `IN_MEMORY` messages per priority, and this many bytes in total, in memory. The
-remaining messages are stored only on disk."""
+"""The maximum total size in bytes of the messages that a journaled queue keeps in memory.
+
+The queue also keeps at most `IN_MEMORY` messages per priority. The remaining messages are stored only on disk.
+"""
 _LOW_WATER = 0.8
 """A full queue accepts publishes again when it shrinks to this fraction of its limit (`LOW_LIMIT` in rabbit_fifo)."""
 _IN_FLIGHT = 1_000
-"""The maximum number of dead letters in flight per queue; any others wait their turn. We configure the same limit in
-RabbitMQ with `dead_letter_worker_consumer_prefetch`, whose default is 32."""
+"""The maximum number of in-flight dead letters per queue. Additional dead letters wait.
+
+fogactors configures the same limit in RabbitMQ with `dead_letter_worker_consumer_prefetch`, which defaults to 32.
+"""
 
 Reason = Literal["rejected", "expired", "maxlen", "delivery_limit"]
 
@@ -59,8 +63,9 @@ class QueueDepth(QueueInfo):
 class Pump:
     """A loop that lets each queue deliver its messages in turn.
 
-    When a handler publishes or a message is dead-lettered, the target queue is only added to the loop. This avoids
-    recursion, so the stack depth does not depend on the topology.
+    When a handler publishes a message or a message is dead-lettered, the target queue does not deliver it right away.
+    Instead, the queue is scheduled to run later in the loop. This avoids recursion, so the stack depth does not depend
+    on the topology.
     """
 
     def __init__(self) -> None:
@@ -100,14 +105,14 @@ class Pump:
 class ReadyList:
     """The messages that are ready for delivery. Requeued messages come first; the rest are ordered by priority and age.
 
-    Each priority has a deque, and a bit mask tracks the non-empty ones, so no operation has to search. A long queue
-    keeps only its first messages in memory, and holds the journal IDs of the rest.
+    Each priority has its own deque. A bit mask tracks which deques are non-empty, so no operation has to search them.
+    In a long queue, only the messages near the front are kept in memory; the rest are represented by their journal IDs.
     """
 
     def __init__(self) -> None:
         self._priorities: list[deque[StoredMessage]] = [deque() for _ in range(PRIORITIES)]
         self._on_disk: dict[int, deque[int]] = {}
-        """For each priority, the IDs of the messages that follow those in memory."""
+        """The IDs of the messages that are stored only on disk, by priority. They come after the in-memory messages."""
         self._reading: set[int] = set()
         self._filled = 0
         self._returned: deque[StoredMessage] = deque()
@@ -181,7 +186,10 @@ class ReadyList:
         self._length += len(on_disk) - before
 
     def to_read(self) -> Iterator[tuple[int, list[int]]]:
-        """Yield `(priority, IDs to read)` for priorities with few messages in memory. Call `push_read` for each one."""
+        """Yield `(priority, IDs to read from disk)` for each priority that is running low on in-memory messages.
+
+        The caller must call `push_read` for each yielded pair.
+        """
         for priority, ids in self._on_disk.items():
             left = len(self._priorities[priority])
             is_short = not left or (left < IN_MEMORY // 2 and self._bytes < IN_MEMORY_BYTES // 2)
@@ -265,7 +273,10 @@ class PendingDeadLetter:
 
 
 def with_death(stored: StoredMessage, queue: str, reason: Reason) -> tuple[Death, ...]:
-    """Return the dead-letter history with a new first entry, merging any earlier one for the same queue and reason."""
+    """Return a message's dead-letter history with a new entry at the front.
+
+    An earlier entry with the same queue and reason is merged into the new entry.
+    """
     deaths = stored.deaths
     count = sum(each.count for each in deaths if (each.queue, each.reason) == (queue, reason))
     rest = tuple(each for each in deaths if (each.queue, each.reason) != (queue, reason))
@@ -343,8 +354,8 @@ class MessageSource:
 class MemoryQueue(MessageSource):
     """A queue with its messages, consumers and dead letters.
 
-    With the at-least-once strategy, dead letters that their target rejects stay in this queue, count toward its length,
-    and are retried every `dead_letter_retry_s` seconds.
+    With the at-least-once strategy, a dead letter stays in this queue if the target queue rejects it. Such dead letters
+    count toward this queue's length and are retried every `dead_letter_retry_s` seconds.
 
     The `dead_letter` callback routes a dead letter and returns whether every target accepted it. The `unused` callback
     is called when the queue expires without consumers. While `exclusive_consumer` is active, no other consumer may
@@ -628,15 +639,15 @@ class MemoryQueue(MessageSource):
 
     @property
     def has_work(self) -> bool:
-        """Whether a consumer holds a message, or will receive one as soon as it has capacity or reconnects."""
+        """Whether a consumer has an unsettled message, or will receive a message once it has capacity or reconnects."""
         return self.unsettled > 0 or (len(self._ready) > 0 and (self._orphaned or bool(self._consumers)))
 
     @property
     def next_expiry(self) -> float | None:
-        """The time at which the first message leaves a delay queue, or `None` for other queues.
+        """The time at which the next delayed message is due, or `None` if this is not a delay queue or it is empty.
 
-        A per-message expiration does not count as a delay. It only limits the wait for a consumer, which may still
-        subscribe.
+        A per-message expiration does not count as a delay. It only limits how long the message waits for a consumer,
+        and a consumer may still subscribe before then.
         """
         head = None if self._policy.message_ttl_ms is None else self._ready.peek()
         return None if head is None else head.expires

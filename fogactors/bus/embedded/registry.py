@@ -1,7 +1,7 @@
 """The registry of embedded brokers, which holds one broker per `memory://` URL and event loop.
 
-A broker runs while it has connections, but its state lasts as long as the event loop, so durable queues keep their
-messages between connections. `memory://` and `memory://shop` are separate brokers.
+A broker runs only while clients are connected to it. Its state is kept for the lifetime of the event loop, so durable
+queues keep their messages between connections. `memory://` and `memory://shop` are separate brokers.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def register_broker(broker: MemoryBroker) -> str:
 
 
 def per_loop(holder: RunVar[dict[str, T]]) -> dict[str, T]:
-    """Return the running event loop's dictionary, creating it on first use."""
+    """Return the dictionary that `holder` stores for the running event loop, creating it on first use."""
     try:
         return holder.get()
     except LookupError:

@@ -13,10 +13,10 @@ from fogactors.wire.topology import Policy
 
 
 class MemoryStream(MessageSource):
-    """A log of messages, indexed by offset from 0. Settling a message only frees a slot in the consumer's prefetch.
+    """A log of messages, indexed by offset starting at 0. Settling a message only frees a prefetch slot.
 
-    Old messages are removed when a message is appended or a consumer is added, not by a timer. RabbitMQ is similar: it
-    removes them only when a segment is full.
+    Old messages are removed when a message is appended or a consumer is added, rather than by a timer. RabbitMQ behaves
+    similarly: it removes old messages only when a segment is full.
     """
 
     type = "stream"
@@ -52,8 +52,8 @@ class MemoryStream(MessageSource):
     def attach(self, subscription: MemoryConsumer, offset: int | Literal["first", "next"] | None = None) -> None:
         """Add a consumer that starts at `offset`.
 
-        As in RabbitMQ, the default is `"next"`. If the offset has been removed, the consumer starts at the oldest
-        remaining message.
+        As in RabbitMQ, the default is `"next"`. If the message at that offset has been removed, the consumer starts at
+        the oldest remaining message.
         """
         if self._policy.max_age_s is not None:
             self._remove_old(self._timers.clock())

@@ -15,7 +15,7 @@ from fogactors.tasks.flows.advance import Advancer
 from fogactors.tasks.history import HistoryWriter
 
 CONCURRENCY: Final = 8
-"""The number of flows advanced concurrently. The limit leaves some store connections free for dead letters."""
+"""The maximum number of flows to advance concurrently. This keeps some store connections free for dead letters."""
 
 
 class FlowRepairer(Actor[None]):

@@ -1,8 +1,8 @@
 """The part of `dlq-reaper` that keeps the dead-letter index in sync with the dead-letter stream.
 
-The index stores its stream position atomically with the records, so the indexer needs no state of its own. It resumes
-from that position, or from the beginning if the index was wiped. If two reapers read the same records, the second finds
-that they have already been applied.
+The index saves its stream position atomically with the records, so the indexer is stateless. The indexer resumes from
+the saved position, or from the beginning if the index was wiped. If two reapers read the same records, the second
+reaper detects that they have already been applied.
 """
 
 from __future__ import annotations
@@ -28,7 +28,10 @@ from fogactors.wire.codec import decode
 from fogactors.wire.topology import DLQ_STREAM
 
 PREFETCH: Final = 64
-"""The maximum number of unacknowledged records, and thus the batch size. It is low because a record can be 1-2 MB."""
+"""The maximum number of unacknowledged records, which also limits the batch size.
+
+The value is low because a single record can be 1-2 MB.
+"""
 SWEEP_TIMEOUT_S: Final = 10.0
 
 Step = Callable[[], Awaitable[None]]
@@ -38,8 +41,8 @@ T = TypeVar("T")
 class DeadLetterIndexReset(Struct, frozen=True, kw_only=True):
     """The index was wiped or rolled back, or the stream was recreated.
 
-    The indexer rereads the stream after `position`, or from the beginning if that is `None`. `previous` is the position
-    before the reset.
+    The indexer rereads the stream after `position`, or from the beginning if `position` is `None`. `previous` is the
+    position before the reset.
     """
 
     at: datetime
@@ -68,7 +71,10 @@ class DeadLetterIndexRecovered(Struct, frozen=True, kw_only=True):
 
 
 class DeadLetterRecordSkipped(Struct, frozen=True, kw_only=True):
-    """The stream record at `offset` is not a dead letter or an update. `total` counts skipped records since startup."""
+    """A stream record was skipped because it is neither a dead letter nor an update to one.
+
+    `offset` is the record's position in the stream. `total` is the number of records skipped since startup.
+    """
 
     at: datetime
     worker: str
@@ -82,8 +88,8 @@ class DeadLetterRecordSkipped(Struct, frozen=True, kw_only=True):
 class DLQIndexer(Actor[Step]):
     """The actor that applies stream records to the index in batches.
 
-    Records are buffered in a deque rather than the mailbox, so that all pending records form one batch. They are
-    acknowledged once they are indexed. Until then, the prefetch limit stops the broker from sending more.
+    Records are buffered in a deque rather than the mailbox, so that all pending records form one batch. A record is
+    acknowledged only after it has been indexed, so the prefetch limit also limits the size of the buffer.
     """
 
     def __init__(self, context: RoleContext, bus: Bus) -> None:
@@ -99,9 +105,9 @@ class DLQIndexer(Actor[Step]):
         self._position: int | None = None
         """The last known position of the index."""
         self._unverified_since: float | None = None
-        """When reading started from `_position`, or `None` once the stream has delivered a record."""
+        """The time at which the consumer started at `_position`. It is `None` once the first record has arrived."""
         self._rewound = False
-        """Whether a recreated stream is being read from the start, in which case offsets may precede `_position`."""
+        """Whether a recreated stream is being read from the start. If so, offsets may be lower than `_position`."""
         self._unavailable = False
         self._skipped = 0
 
@@ -165,7 +171,7 @@ class DLQIndexer(Actor[Step]):
         return None
 
     async def _apply(self, fresh: list[Delivery]) -> bool:
-        """Apply records to the index. Return false if the index was at a different position."""
+        """Apply records to the index. Return false if the index was not at the expected stream position."""
         records = [record for record in map(self._read, fresh) if record is not None]
         upto = stream_offset(fresh[-1])
         position = await self._call_store(self._store.dlq.apply(self._position, records, upto))
@@ -203,10 +209,12 @@ class DLQIndexer(Actor[Step]):
         await self._open(position)
 
     async def _open(self, position: int | None, *, rewind: bool = False) -> None:
-        """Consume the stream from `position`, or from the start if `rewind` is set because the stream is too short.
+        """Start consuming the stream at `position`, or at the beginning if `rewind` is true.
 
-        The record at `position` is read again to verify that this is the stream that was indexed. Given an offset past
-        the end of a stream, the broker would wait without reporting an error.
+        The caller sets `rewind` if the stream ends before `position`.
+
+        The record at `position` is read again to verify that the stream has not been recreated. This check is needed
+        because the broker does not report an error for an offset past the end of a stream; it just waits.
         """
         await self._close()
         waiting: deque[Delivery] = deque()
@@ -240,9 +248,10 @@ class DLQIndexer(Actor[Step]):
     # -- expiry
 
     async def _sweep(self) -> None:
-        """Remove index entries that have expired from the stream or exceeded the retention period for their reason.
+        """Remove expired dead letters from the index.
 
-        Raises `StoreError`. Dead letters that are not processed in time are left for the next sweep.
+        A dead letter expires when the stream discards it, or when the retention period for its failure reason ends.
+        Any that cannot be removed in time are left for the next sweep. Raises `StoreError`.
         """
         now, index = self._now(), self._store.dlq
         await self._call_store(index.sweep(now - timedelta(seconds=self._dlq.retention_s)))

@@ -1,11 +1,14 @@
-"""`dlq-reaper` records a result for each dead-lettered task, so that no caller waits forever, and stores dead letters.
+"""The `dlq-reaper` role stores dead letters and records their task results, so that no caller waits forever.
 
-A task that the broker dead-lettered has no result yet, so the reaper records it as `worker_lost` unless a result turns
-out to exist. While the store is unavailable, that result is queued in `results.pending` like an executor's results, and
-dead letters are not delayed. When an executor dead-letters a task, it records the result itself before acknowledging.
-If the reaper recorded it too, the executor would treat its own result as a duplicate and never announce it.
+A task that was dead-lettered by the broker normally has no result, so the reaper records a `worker_lost` result unless
+one already exists. If the store is unavailable, the reaper queues the result in `results.pending`, as executors do. A
+store outage therefore does not delay dead letters.
 
-Every dead letter is published to the `dlq.parked` stream before it is acknowledged. A policy may replay it in between.
+When an executor dead-letters a task, the executor records the result before acknowledging the message. The reaper must
+not record that result too, or the executor would treat its own result as a duplicate and never announce it.
+
+The reaper publishes every dead letter to the `dlq.parked` stream, replays the task if a policy requires it, and then
+acknowledges the message.
 
 | Step | Effect of a crash after this step |
 |---|---|
@@ -62,13 +65,22 @@ from fogactors.wire.topology import DLQ, DLQ_STREAM, DLX, RESULTS, RESULTS_PENDI
 
 PREFETCH: Final = 32
 RESULTS_PREFETCH: Final = 100
-"""The maximum number of unacknowledged results. They are recorded concurrently, so that the store can batch its disk
-writes. Recording them one at a time would take several minutes for each minute of heavy load."""
+"""The maximum number of unacknowledged messages from `results.pending`.
+
+The results are recorded concurrently, so that the store can batch its disk writes. If they were recorded one at a time,
+the backlog from one minute of heavy load would take several minutes to clear.
+"""
 LIMIT_EVERY_S: Final = 60.0
-"""The interval for reapplying the history limits, which expires old records and restores limits that the store lost."""
+"""The interval in seconds at which the task history limits are reapplied.
+
+Each pass expires old records and restores any limits that are missing from the store.
+"""
 UNANNOUNCED: Final = "result.untold"
-"""The message type for a result in `results.pending` that has not been announced yet. The message carries the task's
-`reply_to`. Executors do not use this type, because they announce their results before publishing them there."""
+"""The message type for a result in `results.pending` that has not been announced yet.
+
+The message includes the task's `reply_to` address. Executors never use this type, because they announce a result before
+they publish it to `results.pending`.
+"""
 
 Step = Callable[[], Awaitable[None]]
 """A unit of work for the reaper. A step that raises `BusError` is retried later."""
@@ -86,7 +98,7 @@ class _Held:
 
 
 class DLQReaper(ConsumerActor):
-    """The consumer of dead letters. They are rare, so it handles one at a time, which preserves their order."""
+    """The actor that consumes dead letters. Dead letters are rare, so it handles them one at a time and in order."""
 
     def __init__(self, context: RoleContext, bus: Bus, history: HistoryWriter | None = None) -> None:
         super().__init__(bus)
@@ -98,7 +110,7 @@ class DLQReaper(ConsumerActor):
         self._publish_s, self._result_ttl_s = config.publish_timeout_s, config.result_ttl_s
         self._dlq = context.dlq
         self._now = context.now
-        # A rejected call to the index must not keep results from being recorded.
+        # Only outages open the breaker. A rejected index call must not prevent results from being recorded.
         self._breaker = CircuitBreaker(self._timings.store_timeout_s, self._timings.retry_s, opens_on=StoreUnavailable)
         self._results: list[Delivery] = []
 
@@ -174,7 +186,8 @@ class DLQReaper(ConsumerActor):
     async def _finish(self, result: TaskResult, reply_to: str | None) -> None:
         """Record the result, or publish it to `results.pending`. Raises `BusError` if both fail.
 
-        A result published to `results.pending` is not announced yet, because the store may already have another one.
+        A result published to `results.pending` is not announced yet, because the store may already contain a different
+        result for the same task.
         """
         recorded = await self._record(result)
         if recorded is None:
@@ -187,7 +200,7 @@ class DLQReaper(ConsumerActor):
     # -- replay by policy
 
     async def _replay(self, held: _Held, dead_letter: DeadLetter) -> None:
-        """Republish the task, or leave it in the stream if it cannot be replayed. Raises `BusError`."""
+        """Republish the task. If that is not possible, leave its dead letter in the stream. Raises `BusError`."""
         if held.update is None:
             replay = self._replay_of(dead_letter)
             if replay is None:
@@ -213,7 +226,7 @@ class DLQReaper(ConsumerActor):
             held.update = DeadLetterUpdate(
                 id=dead_letter.id, generation=dead_letter.generation, state="replayed", at=at, by=by
             )
-        # Update the index directly, ahead of the stream, so that after a crash the next reaper sees the replay.
+        # Update the index without waiting for the stream, so that the replay is not repeated after a crash.
         await self._breaker.try_call(self._store.dlq.mark, held.update)
         await publish_update(self._open_bus(), held.update, timeout=self._publish_s)
 
@@ -307,7 +320,7 @@ class DLQReaper(ConsumerActor):
 
     def _open_bus(self) -> Bus:
         if not self.bus.is_open:  # Publishing would deadlock, because the link is waiting for this actor to stop.
-            raise BusUnavailable("the connection is lost")
+            raise BusUnavailable("the broker connection was lost")
         return self.bus
 
 

@@ -1,7 +1,7 @@
 """Publish a process's metrics to `metrics.topic`: the node's load, the tasks in each tier, and the running totals.
 
-The reporter can start without a broker connection. A report that cannot be sent is dropped, because the next one
-contains the same information. While the broker is unavailable, the reporter tries to connect once per report.
+The reporter can start without a broker connection. A report that cannot be sent is dropped, because the next report
+supersedes it. While the broker is unavailable, the reporter makes one connection attempt per report.
 """
 
 from __future__ import annotations
@@ -35,7 +35,10 @@ SEND_S: Final = 3.0
 LAST_S: Final = 1.0
 """The timeout in seconds for the final report at shutdown."""
 CLOSE_S: Final = 0.5
-"""The timeout in seconds for closing the connection. `LAST_S + CLOSE_S` must fit in the time left after a drain."""
+"""The timeout in seconds for closing the connection.
+
+`LAST_S + CLOSE_S` must not exceed the shutdown time that remains after the executors have been drained.
+"""
 
 
 class MetricsLost(Struct, frozen=True, kw_only=True):
@@ -132,7 +135,7 @@ class Reporter(Actor[Any]):
                 await self._bus.open(timeout=OPEN_S)
             if report.process is not None:
                 report.process.queues = await self._depths()
-            # Reports expire, so that a sink that recovers from a long outage does not list dead processes as alive.
+            # Reports expire. Otherwise, after a long outage, the sink would read old ones and list dead processes.
             message = Message(encode(report), type="node_metrics", persistent=False, expiration=self._config.silent_s)
             key = f"metrics.node.{self._node}.{self._role}"
             await self._bus.publish(METRICS, key, message, mandatory=False, timeout=SEND_S)
@@ -169,7 +172,10 @@ def _tier_load(load: Load) -> TierLoad:
 
 
 def trees(context: RoleContext, roles: Iterable[str], tiers: tuple[str, ...]) -> tuple[SupervisorSpec, ...]:
-    """Return the reporter's tree for a process with these roles and tiers, or an empty tuple if it sends no reports."""
+    """Return the reporter's supervision tree for the given roles and tiers.
+
+    The result is an empty tuple if this process sends no reports.
+    """
     # The heartbeat runs alongside every role, so it does not count as a separate role.
     names, config = [role for role in roles if role != "heartbeat"], context.metrics
     if config is None or config.interval_s <= 0 or not set(names) & set(REPORTING):

@@ -19,11 +19,14 @@ ALL_ROLES: Final = "up"
 """The role name reported by a process that runs several roles."""
 
 MAX_PROCESSES: Final = 2000
-"""The maximum number of processes tracked. Any client can send reports, and each process adds a few hundred series."""
+"""The maximum number of processes to track.
+
+The limit is needed because any client can send reports, and each process adds a few hundred time series.
+"""
 MAX_BUCKETS: Final = 50
-"""The maximum number of histogram buckets. The report specifies their bounds, and each bucket is a series."""
+"""The maximum number of histogram buckets in a report. Each bucket adds a time series."""
 REPLACED: Final = 8
-"""The number of earlier incarnations remembered for each process ID, so that their reports can be ignored."""
+"""The number of previous runs (incarnations) to remember for each process. Late reports from these runs are ignored."""
 
 _NODE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
 _ROLES: Final = frozenset((*REPORTING, ALL_ROLES))
@@ -32,7 +35,7 @@ ReportOutcome = Literal["accepted", "stale", "rejected"]
 
 
 class MetricsServer(Protocol):
-    """The `/metrics` server. It is implemented in `observe`, which may import the Prometheus library."""
+    """The interface of the `/metrics` server. Only `observe` may import Prometheus, so the implementation is there."""
 
     def close(self) -> None:
         """Stop serving."""
@@ -82,9 +85,11 @@ class Reports:
     def take(self, report: NodeMetrics) -> ReportOutcome:
         """Process a report and return the outcome.
 
-        A report is `stale` if a later one has been received, as after a redelivery. Reports from an earlier incarnation
-        are also stale: a rolling update keeps the old process running until the new one is up, and counters would
-        otherwise alternate between the two. A report is `rejected` if it has unknown names or is inconsistent.
+        The outcome is `stale` if a later report has already been received, for example after a redelivery. It is also
+        `stale` if the report comes from an earlier incarnation of the process. During a rolling update, the old and new
+        processes run at the same time, and the counters would otherwise alternate between their values.
+
+        The outcome is `rejected` if the report contains unknown names or is inconsistent.
         """
         now, process = self._clock(), report.process
         if process is None or not self._is_ours(report, process):
@@ -109,7 +114,7 @@ class Reports:
         return "accepted"
 
     def reject(self) -> ReportOutcome:
-        """Count a message that is not a valid report as rejected."""
+        """Record that a message was rejected because it is not a valid report."""
         self.counts["rejected"] += 1
         return "rejected"
 

@@ -30,7 +30,7 @@ CLOSE_S: Final = 2.0
 
 
 class ReportRejected(Struct, frozen=True, kw_only=True):
-    """A report was rejected, for example because its node has different tiers.
+    """A report was rejected, for example because the sending node is configured with different tiers.
 
     `total` is the number of rejections so far. The event is emitted only when that number is a power of two.
     """
@@ -90,7 +90,10 @@ class MetricsSink(ConsumerActor):
 
 
 def trees(context: RoleContext) -> tuple[SupervisorSpec, ...]:
-    """Return the sink's trees, or an empty tuple if no port is set, which is the default for `fogactors up`."""
+    """Return the sink's supervision trees, or an empty tuple if no metrics port is set.
+
+    By default, `fogactors up` has no metrics port.
+    """
     config, serve = context.metrics, context.serve_metrics
     if config is None or serve is None or config.port == 0:
         return ()

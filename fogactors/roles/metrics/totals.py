@@ -43,8 +43,8 @@ _HEARTBEAT: Final = "/heartbeat/beat"
 class Totals:
     """The counters of one process. Pass the `count` method to `Events.subscribe`.
 
-    Memory use depends on the number of tiers, priorities and reasons, but not on the number of tasks. The object
-    outlives the reporter actor, because its incarnation ID identifies the process rather than the actor.
+    Memory use depends on the number of tiers, priorities and reasons, but not on the number of tasks. This object is
+    kept when the reporter actor restarts, because its incarnation ID must stay the same for the life of the process.
 
     Args:
         tiers: The tiers whose tasks the process runs. The first report includes their counters with a value of 0.
@@ -64,14 +64,17 @@ class Totals:
         self.runs_missed = 0
         self.runs_skipped = 0
         self.store_unavailable: set[str] = set()
-        """Workers that cannot record results at the moment, and `_HEARTBEAT` if heartbeats cannot be written."""
+        """The workers that currently cannot record results. The set also contains `_HEARTBEAT` if heartbeats fail."""
         self._incarnation = secrets.token_hex(4)
         self._cluster: set[tuple[ClusterCondition, str, str]] = set()
         self._broker_exits = 0
         self._seq = 0
 
     def next(self) -> ProcessTotals:
-        """Return the totals for the next report. Encode them immediately, because they share the live counters."""
+        """Return the totals for the next report.
+
+        The result refers to the live counters instead of copying them, so the caller must encode it immediately.
+        """
         self._seq += 1
         return ProcessTotals(
             id=os.getpid(),

@@ -31,22 +31,29 @@ from fogactors.store import CLUSTER_MASTER, CLUSTER_RECOVERING, Lease
 
 STORE_S: Final = 5.0
 POLL_S: Final = 1.0
-"""The interval in seconds between polls that query only the port mappers and Redis."""
+"""The polling interval in seconds when a poll only needs to query the Erlang port mappers and Redis."""
 BOOT_POLL_S: Final = 2.0
 """The interval in seconds between status calls during boot. Each call competes with the broker for CPU time."""
 PAUSE_FACTOR: Final = 2.0
-"""The minimum delay between status calls, as a multiple of the previous call's duration. On a busy machine, each call
-takes seconds of CPU time away from the brokers."""
+"""The minimum delay between status calls, as a multiple of the previous call's duration.
+
+On a busy machine, each call uses several seconds of CPU time that the brokers need.
+"""
 MAX_PAUSE_S: Final = 10.0
 MAX_DISAGREEMENTS: Final = 3
 """The maximum number of consecutive polls in which a peer's member list may differ from this node's."""
 MAX_UNRESPONSIVE: Final = 3
-"""The number of consecutive status timeouts that triggers a local-only responsiveness check of a settled node."""
+"""The number of consecutive status timeouts after which the builder checks whether a settled node is responsive.
+
+Unlike a status call, this check does not involve the node's peers.
+"""
 ANNOUNCEMENT_TTL_S: Final = 60.0
-"""The lifetime in seconds of an announcement that a node is blank or joining. The node renews it each time it polls its
-peers, which can take almost a minute on a busy machine."""
+"""The time to live, in seconds, of an announcement that a node is blank or joining.
+
+The node renews the announcement each time it polls its peers. On a busy machine, one poll can take almost a minute.
+"""
 RECOVER_S: Final = 600.0
-"""The time in seconds that other nodes wait for a recovery if the recovering sentinel has crashed."""
+"""The duration of the recovery lease in seconds. If the recovering sentinel crashes, other nodes wait this long."""
 RETRY_S: Final = 5.0
 """The delay in seconds before restarting a crashed server, so that a persistent fault does not keep a core busy."""
 
@@ -56,7 +63,10 @@ class NotFormed(FogError):
 
 
 def blank_lease(node: str) -> str:
-    """Return the lease key that marks a node as blank. The holder is the node itself, or the peer it is joining."""
+    """Return the key of the lease that marks a node as blank.
+
+    The lease holder is set to the node's own name, or to the name of the peer that the node is joining.
+    """
     return f"fog:cluster:blank:{node}"
 
 
@@ -178,7 +188,7 @@ class ClusterBuilder(SentinelActor):
         store = await self._store(peers, data, server)
         if store is not None:
             peers = tuple([await self._with_announcement(peer) for peer in peers])
-        bootstraps = frozenset((state.node,)) if state.fresh else frozenset[str]()  # no other node can be a member yet
+        bootstraps = frozenset((state.node,)) if state.fresh else frozenset[str]()  # No other node has joined yet.
         return plan.View(
             node=state.node,
             nodes=state.config.nodes,
@@ -211,7 +221,7 @@ class ClusterBuilder(SentinelActor):
                 return "up", state.status, False  # The node is slow or waiting for an unresponsive peer, but not down.
             state.unsettle(f"the server's status check failed: {error}")
             if state.has_started:
-                return "starting", None, False  # Never kill a server that has been up, even if it stops responding.
+                return "starting", None, False  # Never kill a server that booted successfully, even if it hangs.
             booting_s = time.monotonic() - server.started_at
             if booting_s > state.config.boot_timeout_s:
                 await server.kill()
@@ -228,13 +238,13 @@ class ClusterBuilder(SentinelActor):
         return "up", own, False
 
     async def _check_join(self, own: Status) -> None:
-        """Remove the marker of a completed join. Raises `NotFormed` if the node is the only member."""
+        """Remove the `joining` marker after a successful join. Raises `NotFormed` if the node is the only member."""
         state = self._state
         if own.members == frozenset((state.node,)):
             # The node found no peer during boot and formed a separate cluster. Stop it before anything relies on it.
             await state.server.kill()
             state.data.clear_joining()
-            raise NotFormed(f"{state.node} did not find the cluster to join; retrying")
+            raise NotFormed(f"{state.node} could not find the cluster that it was joining; retrying")
         state.data.unmark("joining")
 
     async def _ask_peers(
@@ -254,11 +264,14 @@ class ClusterBuilder(SentinelActor):
         return self._peers
 
     def _is_poll_expensive(self) -> bool:
-        """Return whether the last poll ran a RabbitMQ CLI tool, which happens if any peer's Erlang VM is running."""
+        """Return whether the last poll ran a RabbitMQ CLI tool. This is the case if any peer's Erlang VM is running."""
         return any(peer.reachability in ("up", "refused") for peer in self._peers)
 
     async def _store(self, peers: tuple[plan.Peer, ...], data: str, server: str) -> plan.StoreView | None:
-        """Return the state in Redis, or `None` if it is unavailable. A blank node also requests the bootstrap lease."""
+        """Return the cluster state stored in Redis, or `None` if Redis is unavailable.
+
+        If the local node is blank, also try to acquire the bootstrap lease.
+        """
         state, config, store = self._state, self._state.config, self._state.store
         if server != "stopped":
             return plan.StoreView()  # The plan does not need the store in this state.
@@ -281,7 +294,12 @@ class ClusterBuilder(SentinelActor):
             return None
 
     async def _announce(self, node: str | None) -> None:
-        """Announce that the local node is blank (pass its own name), is joining `node`, or has data (pass `None`)."""
+        """Announce the local node's state to its peers.
+
+        Args:
+            node: The local node's name if it is blank, the name of the peer that it is joining, or `None` if it has
+                data.
+        """
         store, key = self._state.store, blank_lease(self._state.node)
         with suppress(StoreError, TimeoutError), anyio.fail_after(STORE_S):
             announced = await store.holder(key)
@@ -294,7 +312,7 @@ class ClusterBuilder(SentinelActor):
                 await store.acquire(key, node, ANNOUNCEMENT_TTL_S)
 
     async def _with_announcement(self, peer: plan.Peer) -> plan.Peer:
-        """Return the peer, updated with its sentinel's announcement."""
+        """Return `peer` with the state that its sentinel has announced in the store."""
         if peer.reachability != "up":
             with suppress(StoreError, TimeoutError), anyio.fail_after(STORE_S):
                 announced = await self._state.store.holder(blank_lease(peer.name))
@@ -314,7 +332,8 @@ class ClusterBuilder(SentinelActor):
     async def _recover(self) -> None:
         """Recover the node as a single-node cluster.
 
-        A lease keeps other nodes from joining during the recovery. If Redis is unavailable, blank nodes wait anyway.
+        A lease keeps other nodes from joining during the recovery. The lease is not needed if Redis is unavailable,
+        because blank nodes do not join without Redis.
         """
         state = self._state
         state.unsettle("the node is recovering as a single-node cluster")
@@ -329,7 +348,7 @@ class ClusterBuilder(SentinelActor):
                 await state.store.release(lease)
 
     async def _settle(self, missing: tuple[str, ...]) -> bool:
-        """Record that the node is running in its cluster. Return false if no peer has confirmed that yet."""
+        """Record that the node is a running cluster member. Return false if no peer has confirmed its membership."""
         state, own = self._state, self._own_status
         if own is None:
             return False
@@ -353,7 +372,7 @@ class ClusterBuilder(SentinelActor):
         return True
 
     async def _a_peer_agrees(self, own: Status) -> bool:
-        """Return whether a running peer reports the same members, or true if no peer is running.
+        """Return whether a running peer reports the same members as this node. Return true if no peer is running.
 
         The lists differ briefly while a member joins or leaves. Raises `NotFormed` if the difference persists.
         """
@@ -367,15 +386,18 @@ class ClusterBuilder(SentinelActor):
             if theirs is None or state.node not in theirs.running or theirs.members != own.members:
                 self._disagreements += 1
                 if self._disagreements > MAX_DISAGREEMENTS:
-                    raise NotFormed(f"{state.node} reports being in the cluster of {peer}, which does not confirm it")
+                    raise NotFormed(f"{state.node} reports that it is clustered with {peer}, but {peer} does not agree")
                 return False
         self._disagreements = 0
         return True
 
     def _wait(self, reason: str, on: plan.On) -> float:
-        """Return the seconds to sleep. Raises `NotFormed` when the wait times out, so that the reason is reported."""
+        """Return the number of seconds to sleep before the next poll.
+
+        Raises `NotFormed` with `reason` if the node has been waiting for too long.
+        """
         state = self._state
-        if self._own_status is not None:  # the node runs, but its cluster has no majority
+        if self._own_status is not None:  # The node is running, but its cluster has no majority.
             known = state.is_known(self._own_status)
             state.settle(self._own_status, reason)
             if not known:

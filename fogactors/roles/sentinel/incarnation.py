@@ -1,9 +1,11 @@
 """Detect outdated node data by means of an incarnation number that is stored with the data.
 
-When a node bootstraps or joins a cluster, its data gets a number that is larger than any earlier one. Once the node has
-settled, the number is also stored in Redis and in the cluster's global parameters. A node that is moved back to a host
-with an older volume would vote without the messages that it confirmed elsewhere, and the smaller number reveals this.
-Redis may have lost its data in the same move, so the running nodes are queried too.
+When a node bootstraps or joins a cluster, its data is assigned a number that is larger than any earlier one. Once the
+node is a confirmed member, the number is also stored in Redis and in the cluster's global parameters.
+
+If a node is moved back to a host with an older volume, it lacks the messages that it confirmed in the meantime and must
+not vote. The smaller number on that volume reveals the problem. The running nodes are queried as well as Redis, because
+Redis may have lost its data in the same move.
 
 Unlike random IDs, numbers are ordered. If Redis is restored from a backup, its smaller number shows that Redis is
 outdated and that the broker's data is valid.
@@ -27,12 +29,15 @@ QUERY_TIMEOUT_S: Final = 2.0
 
 
 def incarnation_key(node: str) -> str:
-    """Return the Redis key for a node's set of incarnation numbers. The largest is current; the rest are pruned."""
+    """Return the key of the Redis set that holds a node's incarnation numbers.
+
+    The largest number in the set is the current one. Older numbers are pruned.
+    """
     return f"fog:incarnation:{node}"
 
 
 class Incarnations:
-    """The incarnation numbers of one node's data. They are timestamps in milliseconds, but only their order matters."""
+    """The incarnation numbers for one node. Each number is a timestamp in milliseconds, used only for ordering."""
 
     def __init__(self, state: SentinelState) -> None:
         self._state = state
@@ -62,7 +67,7 @@ class Incarnations:
         with (
             suppress(StoreError, TimeoutError),
             anyio.fail_after(QUERY_TIMEOUT_S),
-        ):  # the brokers must start without Redis
+        ):  # The brokers must be able to start without Redis.
             in_redis = await self.in_redis()
         return max(in_cluster, in_redis)
 
@@ -78,10 +83,12 @@ class Incarnations:
             self._in_cluster = own
 
     async def save_to_redis(self) -> int:
-        """Record the local data as the latest in Redis, after the node has settled.
+        """Save the local incarnation number in Redis as the latest one. Call this after the node has settled.
 
-        This does nothing while Redis is unavailable, and is called again on each poll. Returns the number of any newer
-        data that was unknown when the node started, or 0. Raises `DataError`.
+        If Redis is unavailable, nothing is saved, and the next poll tries again. Raises `DataError`.
+
+        Returns:
+            The incarnation number of newer data that was unknown when the node started, or 0 if there is no such data.
         """
         data = self._state.data
         with suppress(StoreError, TimeoutError), anyio.fail_after(QUERY_TIMEOUT_S):

@@ -21,7 +21,10 @@ RETRY_S: Final = 1.0
 
 
 class LeaseKeeper(SentinelActor):
-    """The actor that renews the lease three times per lease period. `beats_s` is a heartbeat's lifetime in seconds."""
+    """The actor that renews the master lease three times per lease period.
+
+    `beats_s` is the time in seconds after which a heartbeat expires.
+    """
 
     def __init__(self, state: SentinelState, beats_s: float) -> None:
         super().__init__(state)
@@ -79,8 +82,8 @@ class LeaseKeeper(SentinelActor):
             return
         if not state.has_started:
             await state.store.renew(state.master)  # Keep the lease while bootstrapping, to exclude other nodes.
-        # The node is partitioned or its broker is paused. Let the lease expire, so that a node with a majority acquires
-        # it. Do not release it immediately, because a cluster that is adding a member briefly looks the same.
+        # The node is partitioned or its broker is paused. Let the lease expire, so that a node in the majority can take
+        # over. Do not release the lease immediately, because this state also occurs briefly while a member is joining.
         elif await state.store.holder(CLUSTER_MASTER) != state.node:
             self._drop()
 

@@ -1,8 +1,8 @@
 """Configure the cluster's virtual host, users, permissions, policies, topology and feature flags.
 
 The holder of the master lease runs these steps, and each is idempotent. Users are created as soon as the cluster is up,
-so that clients can log in. Queues are deferred until all nodes are running, because a queue gets no replica on a node
-that is missing when it is declared. They are declared again whenever the last missing node returns.
+so that clients can log in. Queues are declared only when all nodes are running, because RabbitMQ does not place
+replicas on nodes that are down at that time. Queues are declared again whenever the last missing node returns.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class ClusterSetup(SentinelActor):
         return float("inf") if self._queues_done else max(0.1, self._since + LATE_S - self.ctx.now())
 
     async def _remove_users(self) -> None:
-        """Remove RabbitMQ's default user, and users that fogactors created but that are no longer in `[users]`.
+        """Remove RabbitMQ's default user, and any users created by fogactors that are no longer in `[users]`.
 
         Their old passwords would otherwise stay valid. If `[users]` is empty, users created by fogactors are kept.
         """
@@ -76,7 +76,7 @@ class ClusterSetup(SentinelActor):
             self._emit_done(f"removed users that are not in [users]: {', '.join(removed)}")
 
     async def _import(self, *, queues: bool) -> None:
-        """Import the definitions through a private temporary file, because they contain password hashes."""
+        """Import the definitions. They contain password hashes, so they are passed in a private temporary file."""
         file = Path(self._state.config.data_dir) / DEFINITIONS
         try:
             private_file(file, json.dumps(self._state.definitions(queues)))

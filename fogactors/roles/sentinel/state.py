@@ -54,10 +54,10 @@ class ClusterSettled(_NodeEvent, frozen=True, kw_only=True):
 
 
 class StaleData(_NodeEvent, frozen=True, kw_only=True):
-    """The node has settled with outdated data, because Redis was unavailable when it started.
+    """The node has rejoined its cluster with outdated data, because Redis was unavailable when the node started.
 
-    Messages that it confirmed with the newer data may be lost. `own` is the incarnation of the local data, and `known`
-    is that of the newer data. From now on, the local data counts as the latest.
+    Messages that the node confirmed while it ran with newer data may be lost. `own` is the incarnation number of the
+    local data, and `known` is the number of the newer data. From now on, the local data is treated as the latest.
     """
 
     own: int
@@ -67,7 +67,7 @@ class StaleData(_NodeEvent, frozen=True, kw_only=True):
 
 
 class BrokerStarted(_NodeEvent, frozen=True, kw_only=True):
-    """The server process was started. `start` is the number of starts so far."""
+    """The server process was started. `start` is the number of times that it has been started so far."""
 
     pid: int
     start: int
@@ -204,10 +204,10 @@ async def first_of(*waits: Callable[[], Awaitable[object]], timeout_s: float = f
 
 
 class SentinelActor(Actor[Any]):
-    """An actor that works on the shared state. It can safely crash at any point, because every step is idempotent.
+    """The base class for actors that use the shared sentinel state.
 
-    `_tick` runs whenever the state changes, and after the delay that its previous call returned. Actors that wait for
-    other events override `run`.
+    Every step is idempotent, so these actors can safely crash at any point. `_tick` runs whenever the state changes,
+    and when the delay returned by the previous `_tick` expires. Actors that wait for other events override `run`.
     """
 
     def __init__(self, state: SentinelState) -> None:
@@ -221,5 +221,8 @@ class SentinelActor(Actor[Any]):
         raise StopRequested
 
     async def _tick(self) -> float:
-        """Do any pending work and return the delay in seconds until the next tick. A state change ends the delay."""
+        """Do any pending work and return the maximum delay in seconds until the next tick.
+
+        The next tick runs sooner if the state changes.
+        """
         raise NotImplementedError

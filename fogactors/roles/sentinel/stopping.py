@@ -23,7 +23,7 @@ POLL_S: Final = 1.0
 class ServerKeeper(SentinelActor):
     """The actor that reports unexpected server exits, and stops the server after all other actors have stopped.
 
-    It never starts the server (the builder does), and its own crash leaves the server running.
+    This actor never starts the server; `ClusterBuilder` does. If this actor crashes, the server keeps running.
     """
 
     async def run(self) -> None:
@@ -51,8 +51,8 @@ class ServerKeeper(SentinelActor):
 class Stopper(SentinelActor):
     """The actor that prepares the server for shutdown.
 
-    It waits until no other node is stopping and this node can stop without any queue losing quorum, then drains it.
-    Each step has a deadline, after which the shutdown continues anyway.
+    The actor waits until no other node is stopping and this node can stop without any queue losing quorum. It then
+    drains the node. Each step has a deadline, after which the shutdown continues anyway.
     """
 
     async def run(self) -> None:
@@ -74,7 +74,7 @@ class Stopper(SentinelActor):
             tasks.cancel_scope.cancel()
 
     async def _acquire_stop_lease(self, deadline: float) -> str:
-        """Acquire the stop lease, so that nodes that are stopped simultaneously shut down one at a time."""
+        """Acquire the stop lease, which ensures that only one node shuts down at a time."""
         state, wait_s = self._state, self._state.config.stop_wait_s
         holder: str | None = None
         replied_at = anyio.current_time()
@@ -95,7 +95,10 @@ class Stopper(SentinelActor):
 
     @property
     def _lease_s(self) -> float:
-        """The lease duration in seconds. It must outlast the server's shutdown, during which it is not renewed."""
+        """The duration of the stop lease in seconds.
+
+        The lease is not renewed while the server is stopping, so it must last for the whole shutdown.
+        """
         return self._state.config.stop_timeout_s + 30.0
 
     async def _renew(self) -> None:
@@ -107,8 +110,8 @@ class Stopper(SentinelActor):
     async def _quorum_without_us(self, timeout: float) -> None:
         """Wait until this node can stop without any queue losing quorum.
 
-        RabbitMQ's command blocks until then, but fails immediately if a queue does not respond, for example during a
-        leader election. It is therefore retried.
+        RabbitMQ has a command that waits for this condition. However, the command fails immediately if a queue does not
+        respond, for example during a leader election, so this method retries it.
         """
         deadline = anyio.current_time() + timeout
         while True:

@@ -70,7 +70,7 @@ def state_of(context: RoleContext, inherited: Mapping[str, str] = os.environ) ->
 
 
 def tree(context: RoleContext, state: SentinelState | None = None) -> SupervisorSpec:
-    """Return the sentinel's tree. `Stopper` is the last child and stops first; `ServerKeeper` stops last."""
+    """Return the sentinel's supervision tree. On shutdown, `Stopper` stops first and `ServerKeeper` stops last."""
     state = state or state_of(context)
     config, bus = state.config, context.create_bus(ROLE)
     context.health.ready("broker", lambda: state.reason)

@@ -40,7 +40,10 @@ class Condition(NamedTuple):
 
 
 def conditions_of(status: Status, nodes: tuple[str, ...], critical: str, own: str) -> frozenset[Condition]:
-    """Return the active conditions in the status from node `own`. `critical` lists queues that need it for quorum."""
+    """Return the active cluster problems, based on the status reported by the local node.
+
+    `own` is the name of the local node. `critical` lists the queues that would lose quorum if that node stopped.
+    """
     conditions = [Condition("node_down", node) for node in sorted({*nodes, *status.members} - status.running)]
     conditions += [Condition("alarm", node, resource) for node, resource in sorted(status.alarms)]
     conditions += [
@@ -81,7 +84,7 @@ class Watcher(SentinelActor):
         conditions = conditions_of(status, self._state.config.nodes, critical or "", self._state.node)
         if critical is None:  # The tool failed, so keep the previous result.
             conditions |= {condition for condition in self._conditions if condition.what == "quorum_critical"}
-        # Announce cleared conditions first. If only a detail has changed, the last message must show it as active.
+        # Announce cleared conditions first. If a condition's detail has changed, its last message must say "active".
         for condition in sorted(self._conditions - conditions):
             await self._announce(condition, on=False)
         for condition in sorted(conditions - self._conditions):
@@ -103,7 +106,7 @@ class Watcher(SentinelActor):
     async def _critical(self, status: Status) -> str | None:
         """Return the queues that would lose quorum if this node stopped, or `None` if the check failed.
 
-        The check runs only while a node is down. At other times, a replica is missing only while it is being added.
+        The check runs only while a node is down. When all nodes are up, any missing replica is about to be added.
         """
         if set(self._state.config.nodes) <= status.running or len(status.running) < majority(len(status.members)):
             return ""

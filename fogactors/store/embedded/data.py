@@ -145,7 +145,7 @@ class Database:
         return int(is_new)
 
     def remove(self, kind: Kind, key: bytes, fields: Iterable[bytes]) -> int:
-        """Remove fields from a collection, and delete it if it becomes empty. Return the number of removed fields."""
+        """Remove fields from a collection and return the number removed. An empty collection is deleted."""
         collection = self.collection(kind, key)
         found = {field for field in fields if field in collection.fields}
         for field in found:
@@ -192,7 +192,10 @@ class Database:
             journal.put("expiry", key.decode("latin-1"), repr(self._system_time(at)).encode())
 
     def _system_time(self, at: float) -> float:
-        """Convert a time to the system clock, for use after a restart. `now` ignores suspends and clock changes."""
+        """Convert a time from the store's clock to the system clock, so that it is still valid after a restart.
+
+        The two clocks can differ, because `now` is not affected by system suspends or changes to the system clock.
+        """
         return at - self.now + time.time()
 
     def _schedule(self, key: bytes, at: float) -> None:

@@ -70,8 +70,9 @@ class Keyspace:
     def submit(self, commands: Sequence[Sequence[bytes]], respond: Callable[[Any], None], *, durable: bool) -> None:
         """Run a client's commands atomically, and then send the notifications and the response.
 
-        Both are delayed until the journal has saved this request and all earlier ones, so that no client observes a
-        write that a crash could undo. If saving fails, only the requests that modified data fail.
+        The notifications and the response are delayed until the journal has saved this request and all earlier ones. As
+        a result, no client observes a write that a crash could undo. If saving fails, only the requests that modified
+        data fail.
 
         Args:
             commands: The name and the arguments of each command.
@@ -137,7 +138,7 @@ class Keyspace:
         script = SCRIPTS.get(sha.decode())
         if script is None:
             raise NotImplementedError(
-                "`fogactors up` does not know this script; run the same version of fogactors there and in its clients"
+                "`fogactors up` does not recognize this script; it must run the same fogactors version as its clients"
             )
         if script.source.startswith("#!lua"):
             self._check_memory()

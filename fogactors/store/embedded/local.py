@@ -20,7 +20,8 @@ from fogactors.store.transport import Argument, BlockingTransport, Notifications
 class LocalTransport(Transport):
     """A transport that calls a keyspace directly.
 
-    Each request first yields to the event loop, so that the races between Redis clients also occur in tests.
+    Each request first yields to the event loop, so that tests can reproduce the race conditions that occur between real
+    Redis clients.
     """
 
     is_local = True

@@ -22,7 +22,10 @@ MAX_REQUEST_BYTES: Final = 64 * 1024 * 1024
 
 
 class StoreRequest(Struct, array_like=True):
-    """A request to run commands atomically. If set, `channels` first replaces the connection's subscriptions."""
+    """A request to run commands atomically.
+
+    If `channels` is set, it replaces the connection's subscriptions before the commands run.
+    """
 
     id: int
     commands: list[list[bytes]]
@@ -62,7 +65,7 @@ def frame(content: Struct | bytes) -> bytes:
 
 
 def pop_frame(buffer: bytearray) -> bytearray | None:
-    """Remove the first frame from a buffer and return its body, or `None` if it is incomplete."""
+    """Remove the first frame from a buffer and return its body. Return `None` if the frame is incomplete."""
     end = 4 + int.from_bytes(buffer[:4])
     if len(buffer) < end:
         return None

@@ -96,7 +96,7 @@ class RemoteTransport(Transport):
 
 
 class _StoreClientProtocol(asyncio.Protocol):
-    """A connection that matches replies to requests. `failure` is the reason why it was closed."""
+    """A connection that matches replies to requests. After the connection closes, `failure` holds the reason."""
 
     def __init__(self, hosts: Hosts) -> None:
         self.inboxes: set[Inbox] = set()

@@ -27,7 +27,10 @@ from fogactors.store.embedded.protocol import (
 )
 
 MAX_UNREAD_BYTES: Final = 4 * 1024 * 1024
-"""While a client has this much unread output, its requests are deferred and its notifications are dropped."""
+"""The limit on a client's unread output, in bytes.
+
+While a client is at this limit, the server defers its requests and drops its notifications.
+"""
 
 
 @asynccontextmanager

@@ -1,4 +1,4 @@
-"""Upgrade the store in a data directory from journal version 2 to Redis keys.
+"""Convert the store data in a data directory from the version 2 journal format to Redis keys.
 
 Version 2 had one kind of journal entry per feature. The new keys are first built in a temporary keyspace. A single
 journal transaction then saves them, deletes the old entries and sets the version, so a crash or a full disk leaves the
@@ -33,7 +33,7 @@ _KINDS: Final = ("flow", "result", "cancelled", "claim", "attempt", "steps", "li
 _FLOW_WINDOW: Final = 2000
 """The maximum number of steps that a flow had in flight in version 2."""
 _RPC_QUEUE: Final = "rpc.fogactors.store"
-"""The queue through which version 2 served the store."""
+"""The name of the queue on which version 2 received store requests."""
 
 
 class _FlowChange(Struct):
@@ -155,7 +155,10 @@ def _copy_keys(source: Keyspace, target: Keyspace) -> None:
 
 
 def _index_history(journal: Journal, keyspace: Keyspace) -> None:
-    """Index the saved chunks as entries of the history stream. The chunks can be large, so they stay in the journal."""
+    """Add the saved history chunks to the history stream.
+
+    The chunks can be large, so their content stays in the journal and the stream only refers to them.
+    """
     put, total, last = keyspace.database.put, 0, 0
     for number, (last, size) in enumerate(journal.chunk_sizes()):
         put("stream", b"fog:history:log", last.to_bytes(8) + bytes(8), last)

@@ -86,20 +86,21 @@ class IdempotencyKeys:
         try:
             await self._store.confirm(scoped, task_id, ttl_s=ttl_s)
         except StoreError:
-            # Do not raise, because the task is already published and the caller would submit it again. A rejected
-            # confirmation is also retried, because the missing permission may be granted later.
+            # Do not raise an error: the task is already published, and the caller would submit it again. The
+            # confirmation is retried even if the store rejected it, because the missing permission may be granted
+            # later.
             self._unconfirmed[scoped] = task_id, ttl_s
             self._has_unconfirmed.set()
 
     async def _is_finished(self, task_id: str) -> bool:
-        """Return whether a task has a result, which proves that it was published before its submitter crashed."""
+        """Return whether a task has a result. A result proves that the task was published before a submitter crash."""
         try:
             return await self._store.result(task_id) is not None
         except WireError:  # A result exists, but a newer version wrote it.
             return True
 
     async def retry_confirms(self) -> None:
-        """Retry failed claim confirmations until cancelled."""
+        """Keep retrying the claim confirmations that failed. This method runs until it is cancelled."""
         while True:
             await self._has_unconfirmed.wait()
             for scoped, (task_id, ttl_s) in list(self._unconfirmed.items()):

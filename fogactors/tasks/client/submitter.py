@@ -55,7 +55,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 MAX_IN_FLIGHT: Final = 200
-"""The maximum number of unconfirmed publishes in `submit_many`."""
+"""The maximum number of messages that `submit_many` allows to await broker confirmation at one time."""
 CLOSE_S: Final = 3.0
 """The timeout in seconds for closing the reply queue."""
 CLOCK_S: Final = 30.0
@@ -124,7 +124,7 @@ class Submitter:
         self._advancer = Advancer(bus, store, self._now, result_ttl_s, "submitter", log_event, self._history, timings)
         self._ids = (f"{self.id}-{number:x}" for number in itertools.count(1))
         self._waiting: dict[str, dict[asyncio.Event, anyio.CancelScope]] = {}
-        """The pending waits by task ID. Each has an event that wakes it and a scope that cancels it."""
+        """The active waits for results, by task ID. Each wait has a wakeup event and a cancel scope."""
         self._is_closed = False
 
     async def __aenter__(self) -> Submitter:
@@ -479,7 +479,7 @@ class Submitter:
         level = task.level if self._routes.levels else None
         rest_s = task.wait_s or 0.0
         if rest_s >= RETRY_STEPS_S[0]:
-            # Omit the AMQP priority. A queue only expires the message at its head, and priorities would reorder it.
+            # Omit the AMQP priority. Messages expire only at the head of a queue, and priorities would reorder them.
             exchange, key, level = (
                 retry_exchange(step_for(rest_s, RETRY_STEPS_S)),
                 self._routes.retry_routing_key(queue),
@@ -498,7 +498,10 @@ class Submitter:
             self._history.add(task, queue, "queued", task.created)
 
     async def _read_clock(self) -> None:
-        """Read the store's clock periodically. Roles do this on each heartbeat, but clients have no heartbeat."""
+        """Read the store's clock periodically.
+
+        Workers and other server roles read the clock on each heartbeat, but clients do not send heartbeats.
+        """
         wait_s = CLOCK_S if self._store.clock.is_shared else self._timings.retry_s
         while True:
             await anyio.sleep(wait_s)
@@ -528,7 +531,7 @@ def _correlate(task: TaskMessage) -> TaskMessage:
 
 
 def _until(not_before: datetime, now: datetime) -> float:
-    """Return the seconds until a task may start. Raises `TaskDefinitionError` if that is more than a year."""
+    """Return the number of seconds until a task may start. Raises `TaskDefinitionError` if the delay exceeds a year."""
     rest_s = (not_before - now).total_seconds()
     if (problem := delay_error(rest_s)) is not None:
         raise TaskDefinitionError(f"not_before={not_before.isoformat()}: {problem}")

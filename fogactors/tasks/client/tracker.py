@@ -1,7 +1,7 @@
 """Task status lookup and cancellation.
 
 The store holds the results of finished tasks. The state of an unfinished task is known only to the executor that holds
-it, so all executors are queried. A task that no executor holds is queued, is delayed or does not exist.
+it, so all executors are queried. If no executor holds the task, then it is queued, delayed or nonexistent.
 """
 
 from __future__ import annotations
@@ -209,7 +209,8 @@ class Tracker:
     async def _record(self, task_id: str, name: str) -> TaskResult:
         """Record a task as cancelled unless it has already finished, and return its current result.
 
-        The generation is read from the dead letter, because the earlier result may expire while a replay is pending.
+        The result's generation number is taken from the task's dead letter, if there is one. The previous result cannot
+        be used for this, because it may expire while a replay is pending.
         """
         dead_letter = await self._store.dlq.get(task_id)
         generation = dead_letter.latest_generation if dead_letter is not None else 0
@@ -217,7 +218,7 @@ class Tracker:
         return await self._store.cancel(result, ttl_s=self._result_ttl_s, keep_s=max(CANCEL_KEEP_S, self._result_ttl_s))
 
     async def _is_replayed(self, record: TaskResult) -> bool:
-        """Return whether the task was replayed after this result was recorded, and so may be queued or running."""
+        """Return whether the task was replayed after this result was recorded. If so, it may be queued or running."""
         dead_letter = await self._store.dlq.get(record.task_id)
         return dead_letter is not None and dead_letter.latest_generation > record.generation
 
@@ -232,7 +233,7 @@ class Tracker:
 
 
 def _held(reply: ControlReply) -> HeldTaskStatus | None:
-    """Return the task status from an executor's reply, or `None` if it is missing or has an incompatible format."""
+    """Return the task status in an executor's reply, or `None` if the status is missing or cannot be decoded."""
     try:
         found: Any = msgspec.json.decode(bytes(reply.data or b"null"), type=HeldTaskStatus | None)
     except (msgspec.DecodeError, ValueError, RecursionError):

@@ -1,7 +1,8 @@
 """Advance a flow by publishing the steps that are ready, or by recording the flow's outcome.
 
-The submitter advances a flow after adding steps, and an executor advances it after a step finishes. The reaper also
-advances every flow that is due, which recovers from a crash at any of these points:
+The submitter advances a flow after adding steps, and an executor advances it after a step finishes. The store also
+marks a flow as due when it needs to be advanced, and the reaper advances all due flows. This allows a flow to recover
+from a crash at any of these points:
 
 - After a step's result is recorded: the flow is already marked as due.
 - After steps are claimed: they are claimed again after `Timings.flow_lease_s`.
@@ -34,12 +35,17 @@ from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import TASK_QUEUES, TASKS, WORK_PREFIX
 
 WINDOW: Final = 2000
-"""The maximum number of published, unfinished steps per flow. The remaining steps wait in the store, so that a large
-flow does not fill its queue, which holds 10,000 tasks."""
+"""The maximum number of steps per flow that can be published but unfinished at one time.
+
+The remaining steps wait in the store. This keeps a large flow from filling its queue, which holds 10,000 tasks.
+"""
 PUBLISH_S: Final = 5.0
 
 GATHERED: Final = "the results of a gather are kept with its flow; read them with service.flow(id).result()"
-"""The note stored in place of the result when a flow ends with a gather, since the list could exceed the size limit."""
+"""The note that is stored instead of a result when a flow ends with a gather.
+
+The list of results is not stored as one value, because it could exceed the size limit.
+"""
 _ABANDONED: Final = ErrorInfo(
     type="PartiallySubmitted", message="the submitter stopped before the flow was complete; submit it again"
 )
@@ -85,8 +91,8 @@ class Advancer:
                 elif taken.steps:
                     await self._publish_all(flow_id, taken.steps)
                 published += len(taken.steps)
-                # A full window of steps has to finish before more can be published. The executors that finish those
-                # steps continue to advance the flow, so this call can stop after one window.
+                # Stop after publishing `WINDOW` steps, because no more can be published until they finish. The
+                # executors that run those steps will continue to advance the flow.
                 if not taken.has_more or published >= WINDOW:
                     return taken.in_flight
         except FogError as error:
@@ -117,8 +123,8 @@ class Advancer:
             await self.store.record(failed, ttl_s=self.result_ttl_s)
 
     async def _publish(self, task: TaskMessage) -> None:
-        # The exchange is not stored with the step, because that would let a submitter publish to any exchange with the
-        # reaper's permissions.
+        # The exchange is not stored with the step. Otherwise, a submitter could use the reaper's permissions to publish
+        # to any exchange.
         queue = task.origin or ""
         exchange, key = (TASK_QUEUES, queue) if queue.startswith(WORK_PREFIX) else (TASKS, queue.removeprefix("tasks."))
         message = Message(encode(task), type="task", correlation_id=task.correlation_id)
@@ -144,7 +150,7 @@ class Advancer:
         is_new = await self.store.record(result, ttl_s=self.result_ttl_s) == "recorded"
         if self.history is not None and (is_new or state.end == START):
             flow = as_task(state.head)
-            # Only the last step's record includes the value, because the console redacts values by task name.
+            # The console redacts values by task name, so record the value only for the last step, not for the flow.
             self.history.add(flow, None, result.state, result.finished, flow.created, error=result.error)
         await flows.close(flow_id, self.result_ttl_s)
 
@@ -176,8 +182,8 @@ def _task_of(step: ReadyStep, now: datetime) -> TaskMessage:
     if task.wait_s:
         task.not_before = now + timedelta(seconds=task.wait_s)
     elif task.after is not None and task.after < START:
-        # Give duplicates different start times. Only one of them can then start (see `AttemptStart`), so the step after
-        # a gather does not run twice.
+        # Give each duplicate a different start time, so that only one of them can start (see `AttemptStart`). This
+        # prevents the step after a gather from running twice.
         task.not_before = task.not_before + timedelta(microseconds=now.microsecond) if task.not_before else now
     task.created = now
     task.hops = int(step.is_repeat)  # This makes the executor check for an existing result before running a duplicate.

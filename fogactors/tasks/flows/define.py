@@ -1,6 +1,7 @@
 """The `chain` and `gather` functions, and the plan that converts a flow into nodes for the store.
 
-They correspond to Celery's chain and chord. `errors="return"` works like `return_exceptions` in `asyncio.gather`.
+`chain` and `gather` correspond to Celery's chain and chord. `errors="return"` works like `return_exceptions` in
+`asyncio.gather`.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from fogactors.tasks.task import PartialCall, TaskCall, TaskDef
 R = TypeVar("R")
 
 MAX_DEPTH: Final = 100
-"""The maximum nesting depth of gathers. The plan and the store both traverse them recursively."""
+"""The maximum nesting depth of gathers. A limit is needed because the plan and the store traverse them recursively."""
 
 
 class Flow(Generic[R]):
@@ -57,7 +58,8 @@ class Flow(Generic[R]):
         """Submit the flow to the service that its tasks belong to.
 
         This method returns once the whole flow is in the store, and does not wait for the steps to finish. Large flows
-        are stored in batches, so the first steps may start earlier. If an error occurs after that, the flow fails.
+        are stored in batches, so the first steps may start before the method returns. If an error occurs after the
+        first batch has been stored, the flow fails.
 
         Returns:
             A handle for getting the flow's result, checking its status or cancelling it.
@@ -96,7 +98,8 @@ class _Chain(Flow[R]):
     def __init__(self, kind: str, steps: tuple[object, ...]) -> None:
         super().__init__(kind, steps[0])
         self.steps: list[object] = []
-        for step in map(_checked, steps):  # Flatten nested chains, so that extending one in a loop adds no depth.
+        # Flatten nested chains, so that extending a chain in a loop does not increase its depth.
+        for step in map(_checked, steps):
             self.steps += step.steps if isinstance(step, _Chain) else [step]
 
 
@@ -197,7 +200,11 @@ def _checked(step: object) -> TaskCall[Any] | PartialCall[Any] | _Chain[Any] | _
 
 
 class Planned(NamedTuple):
-    """A flow node whose message is not built yet. Steps have a `call` and, optionally, a `parameter` for the input."""
+    """A flow node whose message has not been built yet.
+
+    If the node is a step, `call` is its task call, and `parameter` is the parameter that receives the previous result,
+    if any.
+    """
 
     node: FlowNode
     call: TaskCall[Any] | PartialCall[Any] | None = None

@@ -19,7 +19,10 @@ ReadPage = Callable[[int, int], Awaitable[ResultPage | None]]
 """A function that reads one page of a flow's results. It is `FlowStore.results` with the flow ID already bound."""
 
 current_results: Final[ContextVar[Callable[[], AsyncIterator[Any]]]] = ContextVar("fogactors results")
-"""A function that reads the current step's `Results`. This is a context variable because arguments must be JSON."""
+"""A function that reads the `Results` argument of the current step.
+
+The function is passed in a context variable, because task arguments must be JSON-serializable.
+"""
 
 
 class Outcome(Struct, Generic[T], frozen=True):
@@ -104,7 +107,7 @@ async def read_items(read: ReadPage, node: int) -> AsyncGenerator[bytes]:
 
 
 def error_of(result: TaskResult) -> ErrorInfo | None:
-    """Return the error that explains why a step has no value, or `None` if it has one."""
+    """Return the error that explains why a step produced no value, or `None` if the step produced a value."""
     if result.state == "succeeded" and result.note is None:
         return None
     step = " ".join(filter(None, ("step", result.name, result.task_id)))

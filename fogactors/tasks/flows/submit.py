@@ -26,7 +26,7 @@ R = TypeVar("R")
 
 ABORT_S: Final = 3.0
 MAX_STEP_BYTES: Final = 512 * 1024
-"""The maximum step size in bytes. It ensures that a batch always fits in one request to the embedded store."""
+"""The maximum size of a step, in bytes. This limit ensures that a batch fits in one request to the embedded store."""
 
 
 class Submission(Generic[R]):
@@ -56,7 +56,7 @@ class Submission(Generic[R]):
             correlation_id=correlation_id() or id_,
             causation_id=causation_id(),
         )
-        # Use one span for all steps. Outside a trace, a span per step would start a separate trace for each step.
+        # Use one span for all steps. If no trace is active, separate spans would each start a new trace.
         with sending(whole := as_task(head), flow.name):
             self._head = replace(head, traceparent=whole.traceparent)
         self._flow = flow

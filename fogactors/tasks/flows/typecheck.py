@@ -1,8 +1,8 @@
 """Check that a step's result type is compatible with the next step's parameter.
 
 Results are sent as JSON, so the check compares JSON schemas instead of classes. For example, a `Path` is compatible
-with a `str`, and a struct is compatible with another that requires only some of its fields. Undecidable cases are
-accepted, because the worker validates each value anyway.
+with a `str`, and a struct is compatible with any struct that requires a subset of its fields. If compatibility cannot
+be determined, the check passes, because the worker validates each value anyway.
 """
 
 from __future__ import annotations

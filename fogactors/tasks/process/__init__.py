@@ -1,4 +1,4 @@
-"""Child processes for tasks that must be killable."""
+"""Child processes for running tasks that may need to be killed."""
 
 import sys
 

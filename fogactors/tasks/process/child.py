@@ -43,7 +43,10 @@ if TYPE_CHECKING:
 
 _PR_SET_PDEATHSIG: Final = 1
 _DESCRIPTORS: Final = 65_536
-"""The file descriptor number at which to stop closing. The process's actual limit may be a thousand times higher."""
+"""The upper bound of the file descriptors that are closed at startup.
+
+The process's descriptor limit is not used as the bound, because it may be a thousand times higher.
+"""
 
 
 def main() -> None:
@@ -70,8 +73,8 @@ def main() -> None:
 def _exit_with_parent(parent: int) -> None:
     """Ask the kernel to kill this process when its parent exits.
 
-    The kernel tracks the parent thread that started this process, which is the event loop's thread. On systems other
-    than Linux, this process exits after it finishes its current task.
+    The kernel actually watches the thread that started this process, which is the parent's event loop thread. This
+    feature is available only on Linux. On other systems, this process exits after it finishes its current task.
     """
     if sys.platform == "linux":
         import ctypes
@@ -99,10 +102,11 @@ def _ignore(_signal: int, _frame: FrameType | None) -> None:
 def _take_pipes() -> tuple[BinaryIO, BinaryIO]:
     """Move the pipes to other descriptors, so that `print()` or `input()` in a task cannot corrupt the protocol.
 
-    A task's subprocesses do not inherit the pipes. In a forked child, they are replaced with `/dev/null`. Otherwise,
-    the pipes would stay open after this process exits, and the parent would keep waiting for a reply.
+    A task's subprocesses do not inherit the pipes. If a task forks, the pipes are replaced with `/dev/null` in the
+    forked process. Otherwise, they would stay open after this process exits, and the parent would keep waiting for a
+    reply.
     """
-    # uvloop leaves copies of the pipes in the child, which a task's subprocesses would inherit.
+    # uvloop leaks copies of the pipes into this process. Close them so that subprocesses do not inherit them.
     os.closerange(3, _DESCRIPTORS)
     pipe_in, pipe_out = os.dup(0), os.dup(1)
     null = os.open(os.devnull, os.O_RDWR)

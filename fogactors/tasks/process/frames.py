@@ -1,6 +1,7 @@
 """The protocol between a worker process and its parent. Each frame is a 4-byte big-endian length and MessagePack data.
 
-This is a separate module because the child runs as `__main__`, so structs in its module would be defined twice.
+The protocol needs a separate module because the child runs as `__main__`. Any struct in the child's module would be
+defined twice: once in `__main__` and once on import.
 """
 
 from __future__ import annotations
@@ -17,7 +18,10 @@ from fogactors.tasks.logs import LogStyle
 
 HEADER: Final = struct.Struct("!I")
 MAX_FRAME: Final = 64 * 1024 * 1024
-"""The maximum frame size in bytes. It is far above the message size limit, and only protects the parent's memory."""
+"""The maximum frame size in bytes.
+
+This is far above the message size limit. Its only purpose is to keep the parent from running out of memory.
+"""
 
 
 class Initialize(Struct, frozen=True, array_like=True, tag="setup"):
@@ -80,8 +84,8 @@ class Failed(Struct, frozen=True, array_like=True, tag="failed"):
 
     Attributes:
         error: A serializable description of the exception.
-        retryable: Whether the retry policy covers the exception. The child decides this, because only it has access to
-            the exception class.
+        retryable: Whether the retry policy allows a retry for this exception. The child process decides, because the
+            parent does not have access to the exception class.
         retry_after_s: The delay that the task requested by raising `Retry`.
     """
 

@@ -27,16 +27,22 @@ from fogactors.errors import MemoryLimitExceeded
 from fogactors.timings import Timings
 
 _FILL_MB_S: Final = 4096.0
-"""The assumed maximum allocation rate in MiB/s, used to schedule the next check. One thread can reach 1,300 MiB/s."""
+"""The assumed maximum rate of memory allocation in MiB/s, used to schedule the next memory check.
+
+For comparison, a single thread can allocate 1,300 MiB/s.
+"""
 _DIVIDE_SHARE: Final = 0.05
-"""The maximum fraction of time spent reading the PSS while the RSS is above the limit and the PSS is below it."""
+"""The maximum fraction of time to spend measuring the proportional set size (PSS).
+
+The PSS is measured repeatedly when it is within the memory limit but the resident set size (RSS) is not.
+"""
 
 _LISTS_CHILDREN: Final = Path(f"/proc/self/task/{os.getpid()}/children").exists()
 _MIB: Final = 1024 * 1024
 
 
 class ProcessTree:
-    """A process and its descendants, except daemons, which have left the process tree. Sizes are in MiB."""
+    """A process and its descendants. Daemonized processes leave the tree and are not included. Sizes are in MiB."""
 
     def __init__(self, pid: int) -> None:
         self._pid = pid
@@ -71,7 +77,10 @@ class ProcessTree:
         return sum(map(_proportional, self._members.values())) / _MIB
 
     def kill(self) -> None:
-        """Kill every process in the tree, including those in a new session, which a group signal would miss."""
+        """Kill every process in the tree.
+
+        This includes processes that started a new session, which a signal to the process group would not reach.
+        """
         for member in self._members.values():
             with suppress(psutil.Error):
                 member.kill()  # psutil checks that the PID has not been reused.
@@ -87,7 +96,7 @@ class MemoryWatch:
         self._limit_mb = limit_mb
         self._before_mb = tree.resident_mb()
         self.pause_s = self._pause_s(self._before_mb)
-        """Seconds to wait for the task before the next check."""
+        """How long to wait for the task to finish before checking its memory usage again, in seconds."""
 
     async def check(self) -> None:
         """Kill the process tree and raise `MemoryLimitExceeded` if the tree exceeds the limit."""

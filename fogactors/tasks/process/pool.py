@@ -47,7 +47,10 @@ if TYPE_CHECKING:
 
 
 _REAP_S: Final = 5.0
-"""How long to wait for a killed process to exit. It exits almost immediately unless it hangs in the kernel."""
+"""How long to wait for a killed process to exit, in seconds.
+
+A killed process normally exits almost immediately, but it can be stuck in the kernel.
+"""
 
 
 class _Child:
@@ -69,7 +72,7 @@ class _Child:
 
         Raises:
             ChildCrashed: The process exited or closed its pipe.
-            MemoryLimitExceeded: The process exceeded the limit of `watch`.
+            MemoryLimitExceeded: The process exceeded the memory limit that `watch` enforces.
         """
         frame = encode(command)
         try:
@@ -99,8 +102,8 @@ class _Child:
     def should_recycle(self, memory_mb: float) -> bool:
         """Return whether the process retains too much memory from earlier tasks to run the next one.
 
-        `memory_mb` is the next task's limit. The process is recycled if its retained memory takes up more than half of
-        the headroom that a fresh process would have under that limit.
+        `memory_mb` is the next task's memory limit. The headroom is the difference between that limit and the memory
+        usage of a fresh process. The process is recycled if its retained memory exceeds half of the headroom.
         """
         headroom_mb = memory_mb - self.fresh_mb
         return 0 < headroom_mb < 2 * (self.tree.resident_mb() - self.fresh_mb)
@@ -120,7 +123,8 @@ class _Child:
 
     def kill(self) -> None:
         """Kill the process group, which includes any subprocesses that the task has started."""
-        with suppress(ProcessLookupError, PermissionError):  # macOS raises the latter for a group of zombies.
+        # macOS raises PermissionError if the group contains only zombie processes.
+        with suppress(ProcessLookupError, PermissionError):
             os.killpg(self.process.pid, signal.SIGKILL)
 
     async def close_stdin(self) -> None:
@@ -158,7 +162,7 @@ class ProcessPool:
         self._start_s = start_s
         self._slots = anyio.Semaphore(size, fast_acquire=True)
         self._children: set[_Child] = set()
-        # This is a stack, because the most recently used child has warm caches and the others can stay swapped out.
+        # Reuse the most recently used child first. Its caches are warm, and the other children can stay swapped out.
         self._idle: list[_Child] = []
         self._closed = False
 
@@ -246,7 +250,7 @@ class ProcessPool:
         env["PYTHONPATH"] = os.pathsep.join(path)
         command = [sys.executable, "-P", "-m", "fogactors.tasks.process.child", str(os.getpid())]
         try:
-            # Shield the start, because cancelling it would leak the process.
+            # Shield process startup from cancellation, which would leak the process.
             with anyio.fail_after(self._start_s, shield=True):
                 process = await anyio.open_process(
                     command, stdin=PIPE, stdout=PIPE, stderr=None, env=env, start_new_session=True

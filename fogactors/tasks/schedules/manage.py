@@ -21,7 +21,7 @@ S = TypeVar("S", bound=Schedule | None)
 PAGE: Final = 1000
 """The maximum number of schedule IDs to read per store request."""
 MAX_ATTEMPTS: Final = 50
-"""The maximum number of attempts to apply a change that conflicts with writes from other clients."""
+"""The maximum number of attempts to update a schedule when other clients are writing to it concurrently."""
 
 
 class ScheduleStatus(Struct, frozen=True, kw_only=True):

@@ -25,13 +25,13 @@ from fogactors.tasks.schedules.timing import describe, due_since, next_due
 ON_TIME_S: Final = 60
 """How many seconds late a run can be before it counts as missed. This allows enough time for a worker to restart."""
 PUBLISH: Final = timedelta(seconds=5)
-"""How long a worker has to publish the outbox before any worker may publish it again."""
+"""How long a worker has to publish the runs in the outbox. After this time, any worker may republish them."""
 CHECK_RESULT: Final = timedelta(seconds=10)
 """How often to poll for the result of an unfinished run, so that the result is read before it expires."""
 DECLARATION: Final = timedelta(seconds=60)
 """How long a definition from code or settings remains in effect after a worker last confirmed it."""
 QUEUED_S: Final = 3600
-"""Seconds that a run may spend in queues before it is presumed lost."""
+"""How long a run may spend in queues before it is presumed lost, in seconds."""
 
 
 # -- Log events. See `fogactors.tasks.event_log` for `level` and `logger`.
@@ -55,7 +55,7 @@ class ScheduleChanged(ScheduleEvent, frozen=True, kw_only=True):
 
 
 class RunSubmitted(ScheduleEvent, frozen=True, kw_only=True):
-    """The broker confirmed a run's task."""
+    """A scheduled run was submitted, and the broker confirmed it."""
 
     task_id: str
     due: str
@@ -130,14 +130,14 @@ def finish_run(schedule: Schedule, run: ScheduleRun, state: TaskState | Literal[
 
 
 def confirm(schedule: Schedule, published: Collection[datetime]) -> None:
-    """Remove the runs that the broker has confirmed from the outbox."""
+    """Remove runs from the outbox once the broker has confirmed them."""
     schedule.outbox = tuple(due for due in schedule.outbox if due not in published)
     if not schedule.outbox:
         schedule.replaced = schedule.error = ""
 
 
 def longest_run_s(definition: Definition, time_limit_s: float) -> float:
-    """Return the longest a run can take to finish, in seconds. `time_limit_s` is the task's default time limit."""
+    """Return the maximum duration of a run, in seconds. `time_limit_s` is used if the task has no time limit."""
     attempts = definition.task.max_attempts
     return QUEUED_S + attempts * (definition.task.time_limit or time_limit_s) + (attempts - 1) * definition.retry_s
 
@@ -151,7 +151,8 @@ def advance(schedule: Schedule, now: datetime, events: list[ScheduleEvent]) -> b
         events: The list to append log events to. Emit them only after the change has been stored.
     """
     if schedule.outbox and schedule.last is not None:
-        # Claim nothing until the outbox is empty. Otherwise, it would keep growing while a queue is full.
+        # Do not claim more runs until the outbox is empty. Otherwise, the outbox would keep growing while the task's
+        # queue is full.
         if now < schedule.last.submitted + PUBLISH:
             return False
         schedule.last = replace(schedule.last, submitted=now)
@@ -175,7 +176,7 @@ def _is_missed(due: datetime, now: datetime) -> bool:
 
 
 def _claim(schedule: Schedule, now: datetime, events: list[ScheduleEvent]) -> list[datetime]:
-    """Advance `next_due` past `now`, and return the due times that the `missed` policy keeps."""
+    """Advance `next_due` past `now`, and return the due times that should run according to the `missed` policy."""
     timing, first = schedule.definition.timing, schedule.next_due
     schedule.next_due = next_due(timing, now)
     if not _is_missed(first, now):

@@ -46,7 +46,7 @@ from fogactors.tasks.schedules.timing import describe
 POLL_S: Final = 1.0
 """How often to poll the store for schedules that other clients have changed."""
 CONFIRM: Final = DECLARATION / 4
-"""How often a worker confirms its definitions."""
+"""How often a worker confirms in the store that its schedule definitions are still in use."""
 CONCURRENCY: Final = 8
 """The maximum number of schedules that a worker advances concurrently."""
 GRACE_S: Final = 1.0
@@ -63,7 +63,7 @@ class Scheduler:
         submitter: The submitter that publishes runs to `bus`.
         emit: A callback that receives log events.
         time_limit_s: The default time limit for tasks that do not specify one.
-        result_ttl_s: How long to keep the result of a replaced run.
+        result_ttl_s: How long to keep the result of a run that was cancelled by a newer run, in seconds.
         is_draining: A function that returns whether the worker is shutting down. A draining worker only records the
             outcomes of its runs.
     """
@@ -86,7 +86,10 @@ class Scheduler:
         self._watching_since: datetime | None = None
 
     def reset_timeouts(self) -> None:
-        """Reset the timeouts used to detect lost workers and runs, which cannot report progress during an outage."""
+        """Restart the timeouts that detect lost workers and runs.
+
+        Workers and runs cannot report progress during an outage, so they would otherwise be presumed lost.
+        """
         self._watching_since = None
 
     async def declare(self) -> None:
@@ -250,7 +253,7 @@ class Scheduler:
             await broadcast_cancel(self.bus, task_id)
 
     def _report(self, schedule_id: str, error: FogError | None) -> None:
-        """Emit an event when a schedule starts failing, rather than on every tick."""
+        """Emit an event when a schedule starts failing. The event is not repeated on later ticks."""
         if error is None:
             self._failing.discard(schedule_id)
         elif schedule_id not in self._failing:
@@ -259,7 +262,10 @@ class Scheduler:
 
 
 class SchedulerActor(Actor[Any]):
-    """An actor that calls `Scheduler.tick` on a timer, and also when a local run finishes so the next can start."""
+    """An actor that calls `Scheduler.tick` periodically.
+
+    It also calls `tick` when a run finishes on this worker, so that the next run can start without delay.
+    """
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler

@@ -4,8 +4,8 @@ Daylight saving time is handled as in Debian's cron(8). An expression with a fix
 after a skipped hour, and only once in a repeated hour. An expression whose hour or minute field starts with `*` follows
 elapsed time.
 
-Only naive wall-clock times are passed to cronsim. When given a time zone, it returns a time in the past if it starts in
-a repeated hour, and it omits runs in zones whose clocks change by half an hour.
+Only naive wall-clock times are passed to cronsim, because its time zone support has two problems. It returns a time in
+the past if the search starts in a repeated hour, and it omits runs in zones whose clocks change by half an hour.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from fogactors.tasks.times import utc_now
 UNITS_S: Final = {"days": 86_400, "hours": 3600, "minutes": 60, "seconds": 1}
 LONGEST_S: Final = 366 * 86_400
 MISSED_LIMIT: Final = 1000
-"""The upper limit for `missed_max`. It is needed because waiting due times are stored in the schedule's record."""
+"""The maximum value of `missed_max`. A limit is needed because every waiting run is stored in the schedule's record."""
 COUNT_LIMIT: Final = 20_000
 """The maximum number of due times to count for a cron expression. Counting more would stall the event loop."""
 SEARCH_YEARS: Final = 50
@@ -89,7 +89,8 @@ def _check_cron(timing: Timing) -> None:
     if len(fields) != 5:
         raise ScheduleError(f"cron expression {timing.cron!r} must have five fields: minute, hour, day, month, weekday")
     try:
-        for at, field in enumerate(fields):  # Check fields separately, or cronsim rejects February 30 as a bad day.
+        # Validate each field separately. Otherwise, cronsim would report February 30 as an invalid day.
+        for at, field in enumerate(fields):
             CronSim("* " * at + field + " *" * (4 - at), now)
     except CronSimError as error:
         raise ScheduleError(f"invalid cron expression {timing.cron!r}: {str(error).lower()}") from None
@@ -156,7 +157,8 @@ def _cron_times(cron: str, zone: tzinfo, after: datetime) -> Iterator[datetime]:
             wall += timedelta(minutes=1)
         for instant in instants[:1] if is_fixed else instants:
             heapq.heappush(found, instant)
-        # Times in the second occurrence of a repeated hour stay in the heap until the first occurrence is over.
+        # A time in the second occurrence of a repeated hour must stay in the heap until all times in the first
+        # occurrence have been yielded.
         while instants and found and found[0] <= instants[0]:
             if (due := heapq.heappop(found)) > after:
                 after = due

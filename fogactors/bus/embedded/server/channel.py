@@ -46,7 +46,7 @@ F = TypeVar("F", bound=Frame)
 
 
 def _unchecked(kind: type[F]) -> type[F]:
-    """Return a method class without pamqp's name validation, which is stricter than RabbitMQ's."""
+    """Return a variant of a pamqp method class that skips name validation. pamqp is stricter than RabbitMQ."""
 
     def validate(_: Frame) -> None: ...
 
@@ -136,7 +136,7 @@ class ServerChannel:
         self._connection.remove(self._number)
 
     def _when_saved(self, callback: Callable[[str], None]) -> None:
-        """Call `callback` once all earlier publishes are saved. It receives an error message if saving failed."""
+        """Call `callback` once all earlier publishes are saved. If saving failed, pass it the error message."""
         if (journal := self._broker.journal) is None:
             callback("")
         else:

@@ -33,7 +33,7 @@ from fogactors.wire.topology import Exchange, Topology
 
 FRAME_MAX: Final = 131_072
 FRAME_MIN: Final = 4096
-"""The smallest frame size limit that AMQP allows a client to request. It also applies before the login."""
+"""The smallest frame size limit that AMQP allows a client to request. This is also the limit before login."""
 CHANNEL_MAX: Final = 2047
 HEARTBEAT_S: Final = 60
 OPEN_S: Final = 10.0
@@ -41,9 +41,12 @@ OPEN_S: Final = 10.0
 CLOSE_S: Final = 3.0
 """The timeout for a client to confirm that the connection is closed."""
 SILENT_TICKS: Final = 4
-"""A connection is closed after this many ticks (half heartbeat intervals) without data from the client."""
+"""The number of ticks without data from the client after which the connection is closed.
+
+A tick is half a heartbeat interval.
+"""
 UNREAD_BYTES: Final = 1024 * 1024
-"""Deliveries to a client pause while more than this many bytes are waiting for it to read."""
+"""The limit on a client's unread output, in bytes. Deliveries to the client pause while the limit is exceeded."""
 
 CAPABILITIES: Final[dict[str, Any]] = {
     "publisher_confirms": True,
