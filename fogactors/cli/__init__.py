@@ -102,7 +102,8 @@ def main(program: typer.Typer = app) -> None:
     except typer.Abort:
         code = 130
     except typer.TyperException as error:
-        print(f"fogactors: {error.format_message()} (see `fogactors --help`)", file=sys.stderr)
+        if message := error.format_message():  # The message is empty if Typer has printed the help instead.
+            print(f"fogactors: {message} (see `fogactors --help`)", file=sys.stderr)
         code = error.exit_code
     except Exception as error:
         code = boot.report(error, debug=state.debug)

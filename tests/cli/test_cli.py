@@ -79,7 +79,7 @@ def test_submit_prints_the_result(fog, here):
     assert fog("submit", f"{here}.add", "a=1", "b=2", "-i", here) == (0, "3\n", "")
 
 
-def test_submit_as_json(fog, here):
+def test_submit_can_print_the_result_as_json(fog, here):
     code, out, _ = fog("submit", f"{here}.add", "--args", '{"a": 40}', "-i", here, "--json", "--priority", "high")
     result = json.loads(out)
     assert (code, result["state"], result["value"], result["attempts"]) == (0, "succeeded", 41, 1)
@@ -168,6 +168,11 @@ def test_tree_prints_the_specification(fog):
     assert (code, reaper["strategy"], reaper["exceeded"]) == (0, "rest_for_one", "pause")
     assert [child["id"] for child in reaper["children"]] == ["link", "history", "reaper", "indexer", "flows", "control"]
     assert "tier-executor-heavy" in fog("tree")[1]
+
+
+def test_group_without_subcommand_prints_only_its_help(fog):
+    code, out, err = fog("dlq")
+    assert (code, "replay" in out, err) == (2, True, "")
 
 
 def test_debug_shows_the_traceback(fog):
