@@ -431,7 +431,7 @@ def copy(folder: Path, target: Path) -> int:
             old.backup(new)
     except (OSError, sqlite3.Error) as error:
         copied.unlink(missing_ok=True)
-        raise ConfigError(f"{folder} cannot be copied to {target}: {error}") from error
+        raise ConfigError(f"cannot copy {folder} to {target}: {error}") from error
     return copied.stat().st_size
 
 
@@ -479,7 +479,7 @@ def _open(path: Path, sync: str) -> tuple[sqlite3.Connection, Path | None]:
         return _connect(path, sync), None
     except sqlite3.DatabaseError as error:
         if isinstance(error, sqlite3.OperationalError):  # This indicates a disk error rather than a corrupt file.
-            raise ConfigError(f"{path} cannot be opened: {error}") from error
+            raise ConfigError(f"cannot open {path}: {error}") from error
     aside = path.with_name(f"{path.name}.damaged-{time.strftime('%Y%m%dT%H%M%S')}")
     for end in ("", "-wal", "-shm"):
         with suppress(FileNotFoundError):

@@ -137,7 +137,7 @@ def _item_changes(sent: Mapping[Any, Any], received: Mapping[Any, Any], path: Pa
 
 
 def _is_equivalent(sent: Any, received: Any) -> bool:
-    """Return whether a scalar value is unchanged, apart from any conversion that its annotation requests."""
+    """Return whether a scalar survives a round trip unchanged, ignoring coercion to its annotated type."""
     kind, decoded = _class_of(sent), _class_of(received)
     if kind is not decoded and kind in _SCALARS:
         if kind is str:

@@ -13,6 +13,7 @@ import typer
 from fogactors.cli.common import Json, print_json, print_line
 from fogactors.errors import ConfigError
 from fogactors.observe.terminal import PlainTable, create_console
+from fogactors.ops.problems import count_of
 from fogactors.text import printable
 from swarm import backup as copies
 from swarm import deploy as stacks
@@ -210,7 +211,7 @@ def doctor(
     else:
         for each in findings:
             print_line(f"{each.level}: {each.about}: {each.text}")
-        counts = f"{errors or 'no'} errors, {len(findings) - errors or 'no'} warnings"
+        counts = f"{count_of(errors, 'error')}, {count_of(len(findings) - errors, 'warning')}"
         print(f"{len(found)} nodes, {len(needs)} services: {counts}")
     raise typer.Exit(1 if errors else 0)
 

@@ -76,7 +76,7 @@ class _OpenContext(Generic[A]):
         future = self._call.future
         if future.done() and not future.cancelled():
             return _unwrap(future.exception() or BusUnavailable("the connection was closed"))
-        if future.cancelled() or not self.loop.is_alive:  # A stopping loop cancels its calls one at a time.
+        if future.cancelled() or not self.loop.is_alive:  # During shutdown, the loop cancels its calls one at a time.
             return BusUnavailable("the event loop has stopped")
         return None
 

@@ -315,4 +315,4 @@ def check_publish(exchange: str, key: str, message: Message, max_body: int) -> N
         text = f"publish to {exchange}, key {key}: the body is {len(message.body)} bytes, over the limit of {max_body}"
         raise MessageTooLarge(f"{text}; publish a reference to the data, or raise [bus] max_body_bytes", unsent=message)
     if not exchange:  # Write permission on the default exchange would allow publishing to every queue.
-        raise AccessRefused(f"publish with key {key}: the default exchange is not allowed", unsent=message)
+        raise AccessRefused(f"publish with key {key}: cannot publish to the default exchange", unsent=message)

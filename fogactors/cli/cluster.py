@@ -51,7 +51,7 @@ async def recover(
     config = settings.cluster
     if config.node not in config.nodes:
         raise ConfigError(
-            "[cluster] nodes does not include this node; run this command in the container of the surviving broker"
+            "[cluster] nodes does not include this node; run this command in the surviving broker's container"
         )
     abandoned = frozenset(node_name(each) for each in lost or ())
     if unknown := sorted(abandoned - {*config.peers}):

@@ -189,7 +189,7 @@ def _require_shared_broker(settings: Settings) -> None:
     """
     if settings.bus.is_embedded:
         raise ConfigError(
-            "[bus] url is memory://, so no client could submit tasks to this process; start `fogactors up`, or set "
+            "[bus] url is memory://, so clients cannot submit tasks to this process; start `fogactors up`, or set "
             "FOGACTORS_BUS__URL to a RabbitMQ URL and FOGACTORS_STORE__URL to a Redis URL"
         )
 
@@ -244,7 +244,7 @@ async def _with_data(
             is_new = not await anyio.to_thread.run_sync(os.path.lexists, folder / JOURNAL_FILE)
             journal = await stack.enter_async_context(Journal.open(folder, sync=sync))
         except ConfigError as error:
-            raise ConfigError(f"{error}; use --data DIR, or --memory to keep nothing") from error
+            raise ConfigError(f"{error}; use --data DIR, or --memory to disable persistence") from error
         if journal.set_aside is not None:
             print_stderr(f"the journal was damaged and has been moved to {journal.set_aside}; starting a new one")
         print_stderr(f"data is in {folder}{' (new, empty)' if is_new else ''}")

@@ -58,10 +58,10 @@ def _shutdown(settings: Settings) -> Iterator[Finding]:
 def _heartbeat(settings: Settings) -> Iterator[Finding]:
     beat = settings.heartbeat
     if beat.ttl_s < 2 * beat.interval_s:
-        text = f"{beat.ttl_s} is less than twice interval_s = {beat.interval_s}; a late heartbeat would signal a crash"
+        text = f"{beat.ttl_s} is less than twice interval_s = {beat.interval_s}; one late heartbeat counts as a crash"
         yield Finding("error", "heartbeat.ttl_s", text)
     if beat.loop_dead_s < beat.loop_blocked_s:
-        text = f"{beat.loop_dead_s} is less than loop_blocked_s = {beat.loop_blocked_s}; there would be no warning"
+        text = f"{beat.loop_dead_s} is less than loop_blocked_s = {beat.loop_blocked_s}; no warning will be logged"
         yield Finding("error", "heartbeat.loop_dead_s", text)
 
 
@@ -81,8 +81,8 @@ def _results(settings: Settings) -> Iterator[Finding]:
         yield Finding("warning", "store.result_ttl_s", text)
     if store.result_inline_bytes > bus.max_body_bytes:
         text = (
-            f"{store.result_inline_bytes} is more than [bus] max_body_bytes = {bus.max_body_bytes}; such a result "
-            "could not be kept on the bus while Redis is unavailable"
+            f"{store.result_inline_bytes} is more than [bus] max_body_bytes = {bus.max_body_bytes}; results that large "
+            "cannot be buffered on the bus while Redis is unavailable"
         )
         yield Finding("warning", "store.result_inline_bytes", text)
 

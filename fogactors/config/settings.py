@@ -223,7 +223,7 @@ def conflicts(settings: Settings) -> Iterator[Conflict]:
                 yield (f"tiers.{larger.name}.{key}", f"tiers.{smaller.name}.{key}"), text
     budget_mb, smallest = settings.node.memory_mb, settings.tiers[0]
     if 0 < budget_mb < smallest.memory_mb:
-        text = f"{budget_mb} is less than the {smallest.memory_mb} of [tiers.{smallest.name}]; no tier could be served"
+        text = f"{budget_mb} is less than the {smallest.memory_mb} of [tiers.{smallest.name}]; no tier fits"
         yield ("node.memory_mb", f"tiers.{smallest.name}.memory_mb"), text
     limit_s, longest = settings.tasks.time_limit_s, settings.bus.max_time_limit_s
     if limit_s > longest:
@@ -250,7 +250,7 @@ def conflicts(settings: Settings) -> Iterator[Conflict]:
             yield (dotted("schedules", schedule.name),), str(error)
     timeout_s, drain_s = settings.shutdown.timeout_s, settings.executor.drain_s
     if timeout_s <= drain_s:
-        text = f"{timeout_s} is not more than [executor] drain_s = {drain_s}; a drain could not finish in time"
+        text = f"{timeout_s} must be greater than [executor] drain_s = {drain_s}; otherwise draining may time out"
         yield ("shutdown.timeout_s", "executor.drain_s"), text
 
 
@@ -267,7 +267,7 @@ def _url_conflicts(settings: Settings) -> Iterator[Conflict]:
             yield (f"{table}.url",), problem
     if settings.bus.is_embedded != settings.store.url.startswith("memory:"):
         text = (
-            "[bus] url and [store] url must both be memory:// or neither; "
+            "[bus] url and [store] url must both be memory:// if either one is; "
             f"set the other URL too, e.g. with FOGACTORS_{'BUS' if settings.bus.is_embedded else 'STORE'}__URL"
         )
         yield ("store.url", "bus.url"), text

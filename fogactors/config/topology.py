@@ -170,7 +170,7 @@ def _reserved_names(settings: Tables) -> Iterator[Conflict]:
             text = "the system already has a policy for this prefix; use a longer prefix"
             yield (dotted("policies", each.name),), text
         elif len(around) >= MAX_NESTED:
-            text = f"its name starts with the names of {len(around)} other policies; the limit is {MAX_NESTED - 1}"
+            text = f"this prefix is nested under {len(around)} other policies; the limit is {MAX_NESTED - 1}"
             yield (dotted("policies", each.name),), text
     for table in ("exchanges", "queues", "policies"):
         keys = [dotted(table, row.name) for row in getattr(settings, table)]
@@ -293,7 +293,7 @@ def _cycles(settings: Tables) -> Iterator[Conflict]:
         if queue is None or not getattr(_with_policy(queue, settings.policies), key):
             continue  # The cycle is reported for the consumer's queue instead.
         text = (
-            f"its dead letters return to it ({' -> '.join(way)}); the broker silently drops messages in such a "
+            f"dead-lettering forms a cycle ({' -> '.join(way)}); the broker silently drops messages in such a "
             "cycle, unless a consumer has rejected them"
         )
         yield (dotted("queues", queue.name, key),), text

@@ -111,7 +111,7 @@ class Incarnation:
         try:
             actor = self.actor = self.factory()
             if not isinstance(cast("object", actor), Actor):
-                raise StartFailed(f"{self.ref.path}: its factory returned {actor!r}, which is not an Actor")
+                raise StartFailed(f"the factory for {self.ref.path} returned {actor!r}, which is not an Actor")
             actor.ctx = self.context
             await actor.run_lifecycle(started)
         except Stop:

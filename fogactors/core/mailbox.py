@@ -70,12 +70,12 @@ class Mailbox:
             ActorDead: The mailbox is closed.
         """
         if self.closed:
-            raise ActorDead(f"{self._path}: its mailbox is closed")
+            raise ActorDead(f"the mailbox of {self._path} is closed")
         if len(self.items) >= self.capacity:
             self.overflowed += 1
             if self.overflow != "drop_oldest":
                 self._on_overflow(None, self.overflowed)
-                raise MailboxFull(f"{self._path}: its mailbox is full ({self.capacity} messages)")
+                raise MailboxFull(f"the mailbox of {self._path} is full ({self.capacity} messages)")
             self._on_overflow(self.items.popleft(), self.overflowed)
         self.items.append(item)
         self._wake_reader()

@@ -59,7 +59,7 @@ class Intensity:
         if self.max_restarts < 0:
             raise SpecError(f"restart intensity must not be negative, got {self.max_restarts}")
         if not self.period_s > 0:
-            raise SpecError(f"restart period must be more than 0 s, got {self.period_s}")
+            raise SpecError(f"restart period must be greater than 0 s, got {self.period_s}")
 
     def record(self, restarts: tuple[float, ...], now: float) -> tuple[tuple[float, ...], bool]:
         """Record a restart and check the limit.

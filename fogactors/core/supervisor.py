@@ -323,7 +323,7 @@ class Supervisor(Actor[Any]):
         self.ctx.emit(
             SupervisorEscalated(path=path, at=self.ctx.now(), child=id_, restarts=max_restarts, period_s=period_s)
         )
-        raise RestartIntensityExceeded(f"{path}: {id_} needed more than {max_restarts} restarts in {period_s:g} s")
+        raise RestartIntensityExceeded(f"{path}: {id_} exceeded the limit of {max_restarts} restarts in {period_s:g} s")
 
     async def _pause(self, child: _Child) -> None:
         """Stop the child and any affected siblings, and schedule their restart. Other children keep running."""

@@ -232,7 +232,7 @@ class RPCClient(Connected):
                     self._served[service] = self.replies.key
                 return
         if not session.bus.is_open:
-            raise BusUnavailable(f"call to {service}: there is no connection to the broker")
+            raise BusUnavailable(f"call to {service}: not connected to the broker")
         raise CallTimeout(f"call to {service}: timed out while checking for a server; the request was not sent")
 
     async def _watch_servers(self, session: Session) -> None:

@@ -186,7 +186,7 @@ class RPCServer(Connected, RPCServerOptions):
         """
         if self._handler is not None:
             raise ConfigError(
-                f"{self.service} already has the handler {self._handler.name}; only one is allowed", code="duplicate"
+                f"{self.service} already has a handler ({self._handler.name}); only one is allowed", code="duplicate"
             )
         self._handler = RequestHandler(fn, by_name=by_name)
         return fn
@@ -274,7 +274,7 @@ class RequestHandler:
         if by_name or len(function.parameters) > 1 or (first and first.kind is first.KEYWORD_ONLY):
             self._takes = Arguments(function)
         elif first is None or first.kind in (first.VAR_POSITIONAL, first.VAR_KEYWORD):
-            raise function.definition_error("it must have one parameter for the request, or one for each field")
+            raise function.definition_error("it must take one request parameter, or one parameter per field")
         else:
             self._takes = Decoder(function, lambda: function.typed("request", function.hint(first.annotation)))
         with suppress(NameError):  # The server only encodes replies, so the return type may be undefined at run time.

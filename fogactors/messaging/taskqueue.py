@@ -353,7 +353,7 @@ class TaskQueue(Connected, TaskQueueOptions):
             ConfigError: The queue has no store or is not open.
         """
         if self.store is None:
-            raise ConfigError(f"task queue {self.name} does not keep results: {NO_STORE}")
+            raise ConfigError(f"task queue {self.name} does not store results: {NO_STORE}")
         return await self.submitter.wait(task_id, timeout)
 
     async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:

@@ -243,7 +243,7 @@ class StreamReader:
                 delivery = await self._incoming.get()
         except TimeoutError:
             raise BusUnavailable(
-                f"the stream {DLQ_STREAM} delivered nothing at offset {self._next} within {self._timeout:g} s; "
+                f"the stream {DLQ_STREAM} did not deliver a message at offset {self._next} within {self._timeout:g} s; "
                 "the broker is slow, or the stream was deleted and recreated"
             ) from None
         if isinstance(delivery, str):
@@ -486,7 +486,7 @@ class Operator:
                 current = await self.get(new.id)
             return
         raise FogError(
-            f"{new.id} was edited but is not yet indexed; until dlq-reaper runs, a replay uses the old arguments"
+            f"{new.id} was edited but is not yet indexed; replays use the old arguments until dlq-reaper runs"
         )
 
     async def replay_one(self, entry: DeadLetterEntry, dead_letter: DeadLetter) -> None:
@@ -539,9 +539,9 @@ class Operator:
         # Reload the entry. The batch may be stale in a rate-limited replay, and the reaper also replays dead letters.
         now = await self.store.dlq.get(entry.id)
         if now is None:
-            raise _Skipped("was purged in the meantime")
+            raise _Skipped("has since been purged")
         if now.generation != entry.generation:
-            raise _Skipped("was replayed in the meantime and failed again; repeat the replay to retry it")
+            raise _Skipped("has since been replayed and failed again; replay it again to retry")
         if now.state == "replayed" and not again:
             when = f" at {now.since:%Y-%m-%d %H:%M:%S} UTC" if now.since else ""
             raise _Skipped(f"was already replayed{when} by {now.by or 'an unknown user'}; use --again to replay it")

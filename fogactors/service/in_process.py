@@ -42,7 +42,7 @@ class Fallback:
             return
         if find(self._service, self._origin):
             raise ConfigError(
-                f"service {self._service} now uses `fogactors up`, but this process started earlier and runs it in "
+                f"service {self._service} now uses `fogactors up`, but this process is still running it in "
                 "memory; restart this process"
             )
         self._next_check = time.monotonic() + RECHECK_S

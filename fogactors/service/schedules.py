@@ -185,7 +185,7 @@ class Schedules:
             raise ScheduleError(f"expected a task call, such as report.call(), not {call!r:.80}")
         task, settings = call.task, call.task.settings
         if task.service is not self._service:
-            raise ScheduleError(f"{task.name} is not a task of service {self._service.name}; use the task's service")
+            raise ScheduleError(f"{task.name} is not a task of service {self._service.name}; use its own service")
         if settings.delay_s or settings.not_before or settings.idempotency_key:
             raise ScheduleError("a scheduled task cannot set delay_s, not_before or idempotency_key; remove the option")
         if len(call.args) > ARGS_LIMIT:

@@ -162,7 +162,7 @@ class Service:
     def __init__(self, name: str, *, url: str | None = None, store: str | None = None) -> None:
         if not _NAME.fullmatch(name):
             raise ConfigError(
-                f"invalid service name {name!r:.80}: use 1 to 50 lowercase letters, digits, - and _ (no - or _ first)",
+                f"invalid service name {name!r:.80}: use 1-50 lowercase letters, digits, - and _ (no leading - or _)",
                 code="invalid_name",
             )
         self.name = name
@@ -327,7 +327,7 @@ class Service:
         check_group(group := group or self.name)
         if any((each.pattern, each.group) == (pattern, group) for each in self.event_handlers):
             raise ConfigError(
-                f"group {group} already has a handler for {pattern}; choose another with group='...'", code="duplicate"
+                f"group {group} already has a handler for {pattern}; pass another group='...'", code="duplicate"
             )
         policy = retry if isinstance(retry, RetryPolicy) else replace(EVENT_RETRY, attempts=1 + retry)
         options = {"retry": policy, "concurrency": concurrency, "timeout": time_limit}
@@ -557,7 +557,7 @@ class Service:
         """Raise an error if the task belongs to another service, whose workers would never receive it."""
         owner = getattr(task, "service", None)
         if isinstance(owner, Service) and owner is not self:
-            raise TaskDefinitionError(f"task {task.name} belongs to service {owner.name}; use that service to submit")
+            raise TaskDefinitionError(f"task {task.name} belongs to service {owner.name}; submit it there")
         return True
 
     def handle(self, task_id: str) -> Handle[Any]:

@@ -122,7 +122,7 @@ class CommandClient:
                 await asked.done.wait()
         except AccessRefused as error:
             needs = "operator" if exchange == CONTROL else "submitter"
-            text = f"{command}: user {self._bus.user} may not send this command; log in as a user with the role {needs}"
+            text = f"{command}: user {self._bus.user} is not authorized; log in as a user with the role {needs}"
             raise AccessRefused(text, unsent=message) from error
         finally:
             del self._replies.pending[id_]

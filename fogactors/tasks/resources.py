@@ -50,7 +50,7 @@ class Resource(Generic[T]):
         self.name = getattr(function, "__name__", repr(function))
         self._is_async = inspect.isasyncgenfunction(function)
         if not self._is_async and not inspect.isgeneratorfunction(function):
-            raise ConfigError(f"resource {self.name}: write a generator that yields the resource and then closes it")
+            raise ConfigError(f"resource {self.name}: the function must yield the resource and then close it")
         if read_signature(function).parameters:
             raise ConfigError(f"resource {self.name}: the function must take no arguments")
         self._function = function
@@ -68,7 +68,7 @@ class Resource(Generic[T]):
         try:
             return self._values[asyncio.get_running_loop()]
         except KeyError:
-            raise ConfigError(f"resource {self.name} is not open here; it is only available in a worker") from None
+            raise ConfigError(f"resource {self.name} is not open; it is only available in a worker") from None
 
     async def open(self, stack: AsyncExitStack) -> None:
         """Open the resource and register its cleanup on `stack`. Exceptions from the generator propagate."""
@@ -124,7 +124,7 @@ def use(resource: Resource[T]) -> T:
         ConfigError: `resource` was not defined with `@service.resource`.
     """
     if not isinstance(resource, Resource):  # pyright: ignore[reportUnnecessaryIsInstance]
-        raise ConfigError(f"use() takes a resource, not {resource!r:.80}; put @service.resource above its function")
+        raise ConfigError(f"use() takes a resource, not {resource!r:.80}; decorate the function with @service.resource")
     return cast("T", Use(resource))
 
 

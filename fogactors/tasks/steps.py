@@ -112,7 +112,7 @@ class Step:
         )
         if task_id and is_worker_process():
             raise function.definition_error(
-                "a worker process cannot reach the store; define the task without process=True"
+                "steps cannot access the store from a worker process; define the task without process=True"
             )
         self._function = function
         self._encode_result, self._decode_result = _codec_for(function, call)
@@ -140,7 +140,7 @@ class Step:
         """Run the step like `run`, but synchronously in the task's thread."""
         store = self._store
         if self._function.is_async or (store is not None and in_event_loop()):
-            raise self._function.definition_error("blocking_step is for plain functions; use `await ctx.step(...)`")
+            raise self._function.definition_error("blocking_step is for synchronous code; use `await ctx.step(...)`")
         with self._named():
             value = store and store.from_thread(store.get, self._task_id, self._name)
             if value is None:
@@ -168,7 +168,7 @@ class Step:
             value = self._encode_result(returned)
             if self._store is not None and len(value) > self._store.max_bytes:
                 limit = f"more than {self._store.max_bytes} ([store] result_inline_bytes)"
-                raise ValueError(f"it is {len(value)} bytes, {limit}; return a reference to the data instead")
+                raise ValueError(f"the result is {len(value)} bytes, {limit}; return a reference to the data instead")
         except BAD_VALUE as error:
             text = f"step {self._name!r} ran, but its result cannot be stored: {reason(error)}"
             raise TaskResultError(text) from error

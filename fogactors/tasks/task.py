@@ -126,7 +126,7 @@ class Limit(Struct, frozen=True):
 def _interval_s(rate: object) -> float:
     found = _RATE.fullmatch(str(rate))
     if found is None or not float(found[1]):
-        raise ValueError(f"rate must be a number above 0 per s, min, h or d, as in '10/s' or '300/15min', not {rate!r}")
+        raise ValueError(f"rate must be a positive number per s, min, h or d, e.g. '10/s' or '300/15min', not {rate!r}")
     return int(found[2] or 1) * _UNITS_S[found[3]] / float(found[1])
 
 
@@ -188,7 +188,7 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
         for field in ("cpu", "memory_mb", "time_limit"):
             amount = cast("float | None", getattr(self, field))
             if amount is not None and not 0 < amount < math.inf:
-                raise TaskDefinitionError(f"{field} must be a number above 0, not {amount!r}")
+                raise TaskDefinitionError(f"{field} must be a positive number, not {amount!r}")
         if (
             self.deadline_s is not None and not 0 < self.deadline_s <= MAX_DELAY_S
         ):  # The value is added to a datetime, which could overflow.
@@ -269,7 +269,7 @@ class TaskDef(Generic[P, R]):
         self._contexts = tuple(function.pop_injected(Context))
         self._uses = function.pop_injected(Use)
         if self._uses and mode == "process":
-            raise function.definition_error("a worker process has no resources; open them inside the function instead")
+            raise function.definition_error("worker processes cannot use resources; open them in the function instead")
         self._arguments = Arguments(function)
         self._result = Decoder(function, lambda: function.typed("the result", function.hint(function.returns)))
         # Like functools.update_wrapper, this lets help() and inspect.signature() describe the wrapped function.
@@ -370,7 +370,7 @@ class TaskDef(Generic[P, R]):
         """
         if self.service is None:
             raise TaskDefinitionError(
-                f"task {self.name} belongs to no service; define it with `@service.task`, or use a `Submitter`"
+                f"task {self.name} is not registered with a service; use `@service.task` or a `Submitter`"
             )
         return await self.service.submit(self, *args, **kwargs)
 
@@ -718,7 +718,7 @@ task: Final = TaskDecorator(default_registry)
 
 def _mode(name: str, function: Function, module: str, process: bool) -> Mode:
     if not _NAME.fullmatch(name) or len(name.encode()) > _NAME_LIMIT:
-        raise function.definition_error(f"the name must have no whitespace and at most {_NAME_LIMIT} bytes")
+        raise function.definition_error(f"the name must be at most {_NAME_LIMIT} bytes and contain no whitespace")
     if not process:
         return "async" if function.is_async else "thread"
     if function.is_async:

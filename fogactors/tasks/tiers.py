@@ -68,7 +68,7 @@ class Tiers:
 
     def __init__(self, tiers: tuple[Tier, ...]) -> None:
         if not tiers:
-            raise ConfigError("there must be at least one tier")
+            raise ConfigError("at least one tier is required")
         self._tiers = tiers
 
     def __iter__(self) -> Iterator[Tier]:
@@ -120,7 +120,7 @@ class Tiers:
             raise NoTierFits(f"{amount.cpu:g} cores and {amount.memory_mb:g} MiB: requirements cannot be negative")
         if not home.size.fits(amount):
             raise NoTierFits(
-                f"{amount.cpu:g} cores and {amount.memory_mb:g} MiB do not fit into tier {tier} "
+                f"{amount.cpu:g} cores and {amount.memory_mb:g} MiB exceed the capacity of tier {tier} "
                 f"({home.cpu:g} cores, {home.memory_mb} MiB)"
             )
         return amount

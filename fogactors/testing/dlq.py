@@ -82,7 +82,7 @@ class DeadLetters(Sequence[DeadLetter]):
                     return matching[count - 1]
                 await change.wait()
         what = ", ".join(f"{key}={value!r}" for key, value in filters.items())
-        raise AssertionError(f"no dead letter({what}) x {count} within {timeout:g} s; found: {self!r}")
+        raise AssertionError(f"expected {count} dead letter(s) matching ({what}) within {timeout:g} s; found: {self!r}")
 
     def _all(self) -> list[DeadLetter]:
         dead_letters: dict[tuple[str, int], DeadLetter] = {}

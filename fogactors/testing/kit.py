@@ -291,7 +291,7 @@ class Fog:
         cut = self.broker.kill_connection(role, reason)
         if not cut:
             raise ValueError(
-                f"no connection is named {role!r}; use the name of a role's tree, such as tier-executor-light"
+                f"there is no connection named {role!r}; use the name of a role's tree, such as tier-executor-light"
             )
         return cut
 

@@ -269,7 +269,7 @@ async def edit(monitor: Monitor, user: str, form: Query) -> str:
         by_name = msgspec.json.decode(args, type=dict[str, Raw])
         new = edited(dead_letter, msgspec.json.format(args, indent=-1))
     except BAD_VALUE as error:
-        raise ConfigError(f"cannot use these arguments: {reason(error)}") from None
+        raise ConfigError(f"invalid arguments: {reason(error)}") from None
     known = [each for each in signatures.values() if each.name == task.name]
     if len(known) == 1:  # Otherwise, no worker is running or two services use this name.
         _check(known[0].parameters, by_name)

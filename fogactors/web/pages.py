@@ -37,7 +37,7 @@ def parsed(query: Query, kind: type[T]) -> T:
     try:
         return msgspec.convert({key: value for key, value in query.items() if value}, kind, strict=False)
     except msgspec.ValidationError as error:
-        raise ConfigError(f"the link has an invalid filter: {error}") from None
+        raise ConfigError(f"the URL contains an invalid filter: {error}") from None
 
 
 async def overview(monitor: Monitor, query: Query) -> Values:
@@ -63,7 +63,7 @@ async def tasks(monitor: Monitor, query: Query) -> Values:
 async def task(monitor: Monitor, query: Query) -> Values:
     id_, index, now = query.get("id", ""), monitor.index, monitor.now()
     if not id_:
-        raise HTTPException(404, "the link has no task ID")
+        raise HTTPException(404, "the URL is missing a task ID")
     row, children = await index.task(id_), TaskFilter(parent=id_, sort="oldest")
     letter = result = None
     with anyio.move_on_after(STORE_S), suppress(StoreError, WireError):

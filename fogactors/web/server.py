@@ -175,7 +175,7 @@ def _check(settings: Settings) -> None:
         try:
             ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(config.cert_file, config.key_file or None)
         except OSError as error:
-            raise ConfigError(f"[console] cert_file and key_file cannot be used: {error}") from error
+            raise ConfigError(f"cannot load [console] cert_file and key_file: {error}") from error
 
 
 def _listen(host: str, ports: tuple[int, ...]) -> socket.socket:
@@ -185,4 +185,4 @@ def _listen(host: str, ports: tuple[int, ...]) -> socket.socket:
     except OSError as error:
         if ports[1:]:
             return _listen(host, ports[1:])
-        raise ConfigError(f"the console cannot listen: {error.strerror}; change [console] host or port") from error
+        raise ConfigError(f"cannot start the console: {error.strerror}; change [console] host or port") from error

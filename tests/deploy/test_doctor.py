@@ -220,7 +220,7 @@ STACK = ("--file", str(ROOT / "swarm/stack.yml"))
 
 def test_command_succeeds_on_healthy_swarm(fog, swarm):
     code, out, _ = fog("doctor", *STACK)
-    assert (code, out) == (0, "5 nodes, 10 services: no errors, no warnings\n")
+    assert (code, out) == (0, "5 nodes, 10 services: 0 errors, 0 warnings\n")
     [made] = swarm.calls("service create")
     assert set(made.words[-5:]) == {"8460", "9464", "15672", "15673", "15674"}
 
@@ -231,7 +231,7 @@ def test_management_ui_without_tls_triggers_warning(fog, swarm):
     code, out, _ = fog("doctor", *STACK)
     assert code == 0
     assert out == Mentions("warning", "rabbitmq1", "rabbitmq2", "rabbitmq3")
-    assert out.endswith("no errors, 1 warnings\n")
+    assert out.endswith("0 errors, 1 warning\n")
 
 
 def test_command_lists_errors_and_exits_1(fog, swarm):

@@ -122,7 +122,7 @@ class AmqpBus:
             finally:
                 self._opening.discard(scope)
         if scope.cancelled_caught:
-            raise BusUnavailable("closed by this client while connecting")
+            raise BusUnavailable("the client was closed while connecting")
 
     async def _open_any(self, deadline: float) -> None:
         order = self._hosts.order(self._last_good, self._rng, lost=self._lost_host)

@@ -398,7 +398,7 @@ class MemoryBroker:
         """
         queue = self.queue(name, connection)
         if isinstance(queue, MemoryStream):
-            raise BusError(f"{name!r} is a stream, which only a consumer can read")
+            raise BusError(f"{name!r} is a stream, and can only be read by a consumer")
         got: list[Any] = []
         subscription = MemoryConsumer(connection, queue, got.append, prefetch=1, priority=0, is_consumer=False)
         queue.attach(subscription)

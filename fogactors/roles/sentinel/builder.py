@@ -386,7 +386,7 @@ class ClusterBuilder(SentinelActor):
             if theirs is None or state.node not in theirs.running or theirs.members != own.members:
                 self._disagreements += 1
                 if self._disagreements > MAX_DISAGREEMENTS:
-                    raise NotFormed(f"{state.node} reports that it is clustered with {peer}, but {peer} does not agree")
+                    raise NotFormed(f"{state.node} reports that it is clustered with {peer}, but {peer} disagrees")
                 return False
         self._disagreements = 0
         return True
@@ -411,7 +411,7 @@ class ClusterBuilder(SentinelActor):
             self._waiting = (on, now)
         limit_s = state.timings.cluster_wait_s
         if now - self._waiting[1] > limit_s:
-            raise NotFormed(f"{state.node} waited {limit_s:g} s: {reason}")
+            raise NotFormed(f"{state.node} timed out after {limit_s:g} s: {reason}")
         return state.timings.peer_poll_s if self._is_poll_expensive() else POLL_S
 
     def _emit_action(self, action: plan.Action) -> None:

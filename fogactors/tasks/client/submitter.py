@@ -185,7 +185,7 @@ class Submitter:
         """
         if not isinstance(task, TaskDef):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise TaskDefinitionError(
-                f"submit takes a task and then its arguments, not {task!r}; put @task above the function's definition"
+                f"submit takes a task as its first argument, not {task!r}; decorate the function with @task"
             )
         return await self._submit(task.call(*args, **kwargs))
 
@@ -248,7 +248,7 @@ class Submitter:
         if task.name.startswith("__main__.") and not isinstance(self._bus, MemoryBus):
             raise TaskDefinitionError(
                 f"task {task.name}: executors cannot import interactive or piped code; move the task into a module, "
-                "or use @task(name=...) to specify the name under which executors know it"
+                "or use @task(name=...) to specify the name it is registered under on the executors"
             )
 
     async def submit_raw(
@@ -444,7 +444,7 @@ class Submitter:
                         await event.wait()
                     event.clear()  # The notification may arrive before a replica of the store has the result.
             if self._is_closed:
-                text = "the task is unaffected, so use an open client to look it up by its ID"
+                text = "the task is unaffected and can be looked up by ID from another client"
                 raise SubmitterClosed(f"no result for {task_id}: the client was closed; {text}")
             raise ResultTimeout(f"no result for {task_id} within {timeout:g} s; it may still run{unavailable}")
         finally:
@@ -491,7 +491,7 @@ class Submitter:
             )
             size = len(message.body)
             if self._max_body is not None and size > self._max_body:
-                text = f"task {task.name} is {size} bytes, more than {self._max_body} (max_body)"
+                text = f"task {task.name} is {size} bytes, over the limit of {self._max_body} (max_body)"
                 raise MessageTooLarge(f"{text}; submit a reference to the data instead", unsent=message)
             await self._bus.publish(exchange, key, message, mandatory=True, timeout=self._publish_timeout_s)
         if self._history is not None:

@@ -127,7 +127,7 @@ class Tracker:
             except BusError as error:
                 notified = f"the executors could not be notified either ({error})"
             # Keep the exception type, so that callers can distinguish an outage from a rejected request.
-            text = f"{task_id} is not recorded as cancelled: {unavailable}; {notified}; cancel it again"
+            text = f"{task_id} could not be marked as cancelled: {unavailable}; {notified}; cancel it again"
             raise type(unavailable)(text) from unavailable
         if record.state != "cancelled":
             outcome = "failed permanently" if record.state == "worker_lost" else record.state
@@ -203,7 +203,7 @@ class Tracker:
             )
         if unreadable is not None:
             kind = type(unreadable) if isinstance(unreadable, StoreError) else StoreUnavailable
-            raise kind(f"no executor has {task_id}, and its record cannot be read: {unreadable}") from unreadable
+            raise kind(f"{task_id} is not on any executor and its record is unreadable: {unreadable}") from unreadable
         return TaskStatus(task_id=task_id, state="queued or unknown", name=record.name if record else "")
 
     async def _record(self, task_id: str, name: str) -> TaskResult:

@@ -146,7 +146,7 @@ class Admission:
         size = len(delivery.body)
         if size > self._max_body + GROWTH_BYTES:
             # Other clients may publish larger messages. They could be run, but not retried or kept as a dead letter.
-            text = f"the body is {size} bytes, more than {self._max_body} ([bus] max_body_bytes); submit a reference"
+            text = f"the body is {size} bytes (limit {self._max_body}, [bus] max_body_bytes); submit a reference"
             raise MessageTooLarge(text)
         if task.crashes > CRASHES_ALLOWED:
             # The broker counts anew after each publish, so the message carries the earlier crashes.

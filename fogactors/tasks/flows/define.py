@@ -72,7 +72,7 @@ class Flow(Generic[R]):
             Exception: Any exception that a generator of `gather` members raises is propagated.
         """
         if self.first.service is None:
-            raise FlowDefinitionError(f"task {self.first.name} belongs to no service; define it with `@service.task`")
+            raise FlowDefinitionError(f"task {self.first.name} is not registered with a service; use `@service.task`")
         return await self.first.service.submit(self)
 
     def restore_handle(self, flow_id: str, service: FlowClient) -> FlowHandle[R]:
@@ -192,7 +192,7 @@ def _checked(step: object) -> TaskCall[Any] | PartialCall[Any] | _Chain[Any] | _
     if isinstance(step, TaskDef):
         return cast("TaskDef[..., Any]", step).partial()
     if not isinstance(step, (TaskCall, PartialCall, _Chain, _Gather)):
-        raise FlowDefinitionError(f"{step!r:.80} cannot be a step of a flow; use a task, a task.call(...) or a flow")
+        raise FlowDefinitionError(f"{step!r:.80} is not a valid flow step; use a task, a task.call(...) or a flow")
     return cast("Any", step)
 
 
@@ -257,7 +257,7 @@ class Plan:
             return (yield from self._part(step.steps[-1], before, slot, error_slot))
         task, first = step.task, self._flow.first
         if task.service is not first.service:
-            raise FlowDefinitionError(f"{first.name} and {task.name} belong to different services; a flow must use one")
+            raise FlowDefinitionError(f"{first.name} and {task.name} belong to different services; use one per flow")
         if task.settings.unique or task.settings.idempotency_key is not None:
             raise FlowDefinitionError(
                 f"step {task.name} cannot have an idempotency key or be unique; clear the option with .options()"
@@ -301,7 +301,7 @@ def _parameter(step: PartialCall[Any], before: _Output) -> str | None:
     declared = wanted = task.parameters[receiver].type
     if (item := paged_type(declared)) is not None:
         if before.node > START or task.mode != "async":
-            raise FlowDefinitionError(f"step {task.name}: only an async task after a gather takes Results; use a list")
+            raise FlowDefinitionError(f"step {task.name}: Results needs an async task after a gather; use a list")
         wanted = list[item]
     for given, source in before.types.items():
         if not fits(given, wanted):

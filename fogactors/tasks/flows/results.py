@@ -91,7 +91,7 @@ async def read_items(read: ReadPage, node: int) -> AsyncGenerator[bytes]:
     while position < total:
         page = await read(node, position)
         if page is None:
-            raise TaskResultError("the results of the flow have expired; submit it again")
+            raise TaskResultError("the flow's results have expired; submit the flow again")
         for item in page.items:
             if isinstance(item, int):
                 value, error = await read_value(read, item), None

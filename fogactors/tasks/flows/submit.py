@@ -123,6 +123,6 @@ class Submission(Generic[R]):
         body = encode(task)
         if len(body) > MAX_STEP_BYTES:
             raise MessageTooLarge(
-                f"step {task.name} is {len(body)} bytes, more than {MAX_STEP_BYTES}; submit a reference to the data"
+                f"step {task.name} is {len(body)} bytes (limit {MAX_STEP_BYTES}); submit a reference to the data"
             )
         return replace(node, task=Raw(body))

@@ -184,7 +184,7 @@ def _find(module: str, name: str) -> TaskDef[..., Any]:
     for value in vars(import_module(module)).values():
         if isinstance(value, TaskDef) and value.name == name:
             return cast("TaskDef[..., Any]", value)
-    raise UnknownTask(f"no task is named {name!r} in the module {module!r}")
+    raise UnknownTask(f"module {module!r} has no task named {name!r}")
 
 
 def _failed(error: BaseException, policy: RetryPolicy) -> Failed:

@@ -109,6 +109,6 @@ def encode(frame: Command | Reply) -> bytes:
     _encoder.encode_into(frame, buffer, HEADER.size)
     size = len(buffer) - HEADER.size
     if size > MAX_FRAME:
-        raise ValueError(f"the data is {size} bytes, over the limit of {MAX_FRAME} for a transfer between processes")
+        raise ValueError(f"the data is {size} bytes, over the limit of {MAX_FRAME} for inter-process transfers")
     HEADER.pack_into(buffer, 0, size)
     return bytes(buffer)

@@ -232,4 +232,4 @@ def no_schedule(schedule_id: str) -> ScheduleError:
 
 def _check_undeclared(schedule: Schedule | None, now: datetime) -> None:
     if schedule is not None and schedule.declared is not None and now < schedule.declared + DECLARATION:
-        raise ScheduleError(f"schedule {schedule.id} is declared in the code or settings of a worker; change it there")
+        raise ScheduleError(f"schedule {schedule.id} is declared in a worker's code or settings; change it there")

@@ -65,15 +65,15 @@ def create_timing(cron: str, options: TimingOptions) -> Timing:
     except ValidationError as error:
         raise ScheduleError(_policy_error(given) or f"an option has the wrong type: {error}") from None
     if not 0 < timing.missed_within_s <= LONGEST_S:
-        raise ScheduleError(f"missed_within_s must be above 0 and at most a year, not {timing.missed_within_s:g}")
+        raise ScheduleError(f"missed_within_s must be positive and at most one year, not {timing.missed_within_s:g}")
     if not 1 <= timing.missed_max <= MISSED_LIMIT:
         raise ScheduleError(f"missed_max must be from 1 to {MISSED_LIMIT}, not {timing.missed_max}")
     if cron:
         _check_cron(timing)
     elif not 1 <= every_s <= LONGEST_S or every_s % 1:
-        raise ScheduleError(f"an interval must be whole seconds, from one second to a year, not {every_s:g} s")
+        raise ScheduleError(f"the interval must be 1 second to 1 year, in whole seconds, not {every_s:g} s")
     elif timing.tz != "UTC":
-        raise ScheduleError('an interval has no time zone; for a time of day, use a cron expression like "30 2 * * *"')
+        raise ScheduleError('intervals have no time zone; for a time of day, use a cron expression like "30 2 * * *"')
     return replace(timing, every_s=int(every_s))
 
 
