@@ -87,7 +87,7 @@ async def receive(client, size=1) -> bytes:
 
 
 @on_both_loops
-async def test_flood_evicts_only_pending_connections_and_admits_new_ones():
+async def test_connection_flood_evicts_only_clients_that_have_not_logged_in():
     async with echoing() as (connect, opened):
         user = connect(b"!")
         assert await receive(user) == b"!"
@@ -127,7 +127,7 @@ async def test_slow_event_loop_does_not_evict_clients_before_serving_them():
 
 
 @on_both_loops
-async def test_input_over_pre_login_limit_is_delivered_only_after_login():
+async def test_input_beyond_the_size_limit_is_held_back_until_login():
     async with echoing() as (connect, opened):
         client = connect(b"12345678rest")
         await anyio.wait_readable(client)

@@ -156,7 +156,7 @@ def test_lossless_argument_is_accepted(hint, value):
     assert task_taking(hint).call(value).args
 
 
-def test_flow_step_arguments_are_checked():
+def test_lossy_argument_to_a_flow_step_is_rejected():
     with raises(TaskArgumentError, "bytes", "str"):
         task_taking(dict).partial(value={"scan": b"x"})
 
@@ -173,13 +173,13 @@ async def count(filters: dict) -> dict:
 
 
 @pytest.mark.asyncio
-async def test_call_arguments_are_checked():
+async def test_lossy_argument_to_a_call_is_rejected():
     with raises(WireError, "bytes", "str"):
         await Service("shop").rpc(count).call({"scan": b"x"})
 
 
 @pytest.mark.asyncio
-async def test_call_reply_is_checked():
+async def test_lossy_reply_to_a_call_is_rejected():
     shop = Service("shop")
     remote = shop.rpc(count)
     async with shop.testing():
@@ -188,7 +188,7 @@ async def test_call_reply_is_checked():
 
 
 @pytest.mark.asyncio
-async def test_task_result_is_checked():
+async def test_lossy_task_result_is_rejected():
     shop = Service("shop")
     task = shop.task(count)
     async with shop.testing():
@@ -197,7 +197,7 @@ async def test_task_result_is_checked():
 
 
 @pytest.mark.asyncio
-async def test_step_result_is_checked():
+async def test_lossy_step_result_is_rejected():
     shop = Service("shop")
 
     @shop.task

@@ -161,7 +161,7 @@ async def test_child_task_inherits_the_correlation_id(open_api):
 # -- failures
 
 
-async def test_failure_keeps_its_type_and_traceback(open_api):
+async def test_failure_reports_original_error_type_and_traceback(open_api):
     async with open_api(fail) as api, api.worker():
         handle = await api.submit(fail)
         error = await error_of(handle)
@@ -207,7 +207,7 @@ async def test_permanent_error_is_dead_lettered_without_a_retry(open_api):
         assert dead.worker.startswith(f"{NODE}/")
 
 
-async def test_replay_replaces_the_failure_and_keeps_the_priority(open_api):
+async def test_replay_replaces_the_failure_and_preserves_the_priority(open_api):
     async def fail_until_fixed(run):
         assert is_fixed
         return run.attempt
@@ -271,7 +271,7 @@ async def test_higher_priorities_start_first(open_api, gate):
         assert gate.started == ["first", "high", "normal", "low"]
 
 
-async def test_idempotency_key_creates_one_task(open_api, gate):
+async def test_submits_with_same_idempotency_key_create_one_task(open_api, gate):
     gate.open()
     async with open_api(gate.hold, echo) as api:
         first = await api.submit(gate.hold, 1, idempotency_key="order-7")
@@ -345,7 +345,7 @@ async def test_cancelled_queued_and_delayed_tasks_never_run(open_api, gate):
         assert not gate.started
 
 
-async def test_cancel_keeps_the_result_of_a_finished_task(open_api):
+async def test_cancel_does_not_change_the_result_of_a_finished_task(open_api):
     async with open_api(echo) as api, api.worker():
         handle = await api.submit(echo, 7)
         await handle.result(TIMEOUT_S)

@@ -31,7 +31,7 @@ def bus_at(backend: BlockingBackend, source: str = "shop", **options: Any) -> It
         yield bus
 
 
-def test_connect_publish_subscribe_disconnect(backend: BlockingBackend):
+def test_bus_connects_delivers_published_event_and_disconnects(backend: BlockingBackend):
     s, heard = word(), Heard()
     bus = EventBus(backend.url, source="fabrication-service")
     bus.connect()
@@ -93,7 +93,7 @@ def test_predeclared_queue_is_consumed_without_modification(backend: BlockingBac
             bus.declare_queue(queue, durable=False)
 
 
-def test_stop_lets_start_consuming_return_after_running_handlers(backend: BlockingBackend):
+def test_stop_makes_start_consuming_return_after_running_handlers_finish(backend: BlockingBackend):
     with bus_at(backend) as bus:
         s, heard, entered, go = word(), Heard(), threading.Event(), threading.Event()
 

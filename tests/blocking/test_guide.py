@@ -141,7 +141,7 @@ def stop(*programs: Program) -> None:
         assert program.end() == 0, program.said
 
 
-def test_pattern_1_events(guide: Guide):
+def test_guide_example_delivers_events_to_matching_subscribers(guide: Guide):
     audit, notify = guide.start(AUDIT), guide.start(NOTIFY)
     audit.until("ready")
     notify.until("ready")
@@ -157,7 +157,7 @@ def test_pattern_1_events(guide: Guide):
     assert notify.lines == ["ready", "Print print_123 completed!"]
 
 
-def test_pattern_2_tasks(guide: Guide):
+def test_guide_example_queues_task_until_worker_starts(guide: Guide):
     (said,) = guide.run(SUBMIT)  # No worker is running yet, so the task stays queued.
     assert said.startswith("Task submitted: ")
     worker = guide.start(WORK)
@@ -165,7 +165,7 @@ def test_pattern_2_tasks(guide: Guide):
     stop(worker)
 
 
-def test_pattern_3_calls(guide: Guide):
+def test_guide_example_calls_server_and_prints_reply(guide: Guide):
     server = guide.start(SERVE)
     server.until("ready")
     while True:  # The server prints "ready" shortly before it starts serving.
@@ -177,7 +177,7 @@ def test_pattern_3_calls(guide: Guide):
     stop(server)
 
 
-def test_guide_examples_for_persistence_and_queues(services: Services):
+def test_guide_examples_publish_persistent_events_and_declare_durable_queue(services: Services):
     bus = EventBus(services.amqp_url, source="my-service")
     bus.connect()
     for index in range(100):

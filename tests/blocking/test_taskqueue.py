@@ -115,7 +115,7 @@ def test_worker_concurrency_limits_running_tasks(backend: BlockingBackend):
     assert most == 3
 
 
-def test_guide_example_for_custom_retry_logic(backend: BlockingBackend):
+def test_handler_can_implement_custom_retry_logic_as_shown_in_guide(backend: BlockingBackend):
     heard = Heard()
 
     def process_with_retry(task: QueueTask[str]) -> str:

@@ -74,7 +74,9 @@ def call(client: RPCClient, server: RPCServer, request: Any, timeout: float = 20
 # -- calls
 
 
-def test_thread_that_outlives_caller_keeps_its_slot(backend: BlockingBackend, caplog: pytest.LogCaptureFixture):
+def test_thread_that_outlives_caller_still_occupies_its_slot(
+    backend: BlockingBackend, caplog: pytest.LogCaptureFixture
+):
     caplog.set_level("INFO", "fogactors.calls")
     blocks = Blocks()
     with RPCServer(backend.url, f"{word()}.rpc", concurrency=1) as server, RPCClient(backend.url) as client:
@@ -94,7 +96,7 @@ def test_thread_that_outlives_caller_keeps_its_slot(backend: BlockingBackend, ca
     assert blocks.most == 1
 
 
-def test_abandoned_thread_keeps_slot_after_stop_and_reconnect(backend: BlockingBackend):
+def test_abandoned_thread_still_occupies_its_slot_after_stop_and_reconnect(backend: BlockingBackend):
     blocks = Blocks()
     server = RPCServer(backend.url, f"{word()}.rpc", concurrency=1, drain_s=0.1)
     server.register_handler(blocks.request)
@@ -147,7 +149,7 @@ def test_stop_requeues_requests_waiting_for_thread(backend: BlockingBackend):
 # -- events
 
 
-def test_thread_that_exceeds_timeout_keeps_its_slot(backend: BlockingBackend):
+def test_thread_that_exceeds_timeout_still_occupies_its_slot(backend: BlockingBackend):
     s, blocks = word(), Blocks()
     with EventBus(backend.url, "shop") as bus:
         subscription = bus.subscribe(

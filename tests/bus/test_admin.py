@@ -91,7 +91,7 @@ async def test_forward_preserves_routing_key_and_third_party_properties(kind, n)
     assert received.header.properties.headers["a"] == [1, {"b": None}]
 
 
-async def test_forward_keeps_the_default_priority(n):
+async def test_forward_preserves_the_default_priority(n):
     assert (await forwarded("up", n, Message(b""))).header.properties.priority is None
 
 

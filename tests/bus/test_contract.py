@@ -132,7 +132,7 @@ async def test_messages_are_routed_to_matching_queues(open_world: OpenWorld, n: 
                 await send(bus, n, b"1", key=key)
 
 
-async def test_every_bound_queue_gets_one_copy(open_world: OpenWorld, n: Names):
+async def test_every_bound_queue_receives_one_copy(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus = await world.client()
         await bus.declare(
@@ -276,7 +276,7 @@ async def test_requeued_message_is_delivered_next_and_marked_redelivered(open_wo
         assert (again.body, again.redelivered, again.delivery_count) == (b"1", True, 1)
 
 
-async def test_settling_twice_is_counted_and_changes_nothing(open_world: OpenWorld, n: Names):
+async def test_acking_or_requeuing_after_ack_is_counted_but_has_no_effect(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, inbox = await world.client(), Inbox()
         await bus.declare(work(n))
@@ -395,7 +395,7 @@ async def test_purge_discards_queued_messages(open_world: OpenWorld, n: Names):
         assert (await inbox.one()).body == b"4"
 
 
-async def test_implements_bus_protocol(open_world: OpenWorld):
+async def test_client_implements_the_bus_protocol(open_world: OpenWorld):
     async with open_world() as world:
         bus = await world.client()
         # Since Python 3.12, isinstance() does not see attributes that a wrapper provides through __getattr__.

@@ -169,7 +169,7 @@ async def test_repeated_consumer_crashes_dead_letter_message(open_world: OpenWor
         assert (await dead.one()).death == Death(n("q"), "delivery_limit")
 
 
-async def test_full_queue_raises_with_unsent_message(open_world: OpenWorld, n: Names):
+async def test_publishing_to_full_queue_raises_error_containing_unsent_message(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus = await world.client()
         await bus.declare(work(n, Policy(max_length=5, overflow="reject-publish")))

@@ -16,7 +16,7 @@ def test_omitted_url_parts_use_defaults():
     assert parse_hosts("amqps://u:p@fog1/") == Hosts("amqps", "u", "p", (("fog1", 5671),), "/")
 
 
-def test_parses_multiple_hosts_ports_addresses_and_quoted_parts():
+def test_url_may_contain_multiple_hosts_ports_addresses_and_quoted_parts():
     hosts = parse_hosts("amqp://u%40x:p%2F%3F@fog1:5673,fog2,[::1]:5674,[::2]/%2Ffog")
     assert hosts == Hosts("amqp", "u@x", "p/?", (("fog1", 5673), ("fog2", 5672), ("::1", 5674), ("::2", 5672)), "/fog")
 

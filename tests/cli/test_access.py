@@ -44,7 +44,7 @@ def test_show_lists_permissions_of_each_user(fog):
     assert PASSWORD not in out
 
 
-def test_show_as_json(fog):
+def test_show_can_print_permissions_as_json_without_revealing_passwords(fog):
     code, out, _ = fog("access", "show", "--json", WORKER1=PASSWORD)
     assert code == 0
     users = {each["user"]: each for each in json.loads(out)}

@@ -161,7 +161,7 @@ def test_non_task_body_is_shown_as_truncated_text_or_bytes(capsys, body, text):
     assert len(out) < 70_000
 
 
-def test_messagepack_is_readable(capsys):
+def test_messagepack_body_is_shown_as_readable_json(capsys):
     body = encode(task_of(letter_of("a-1")), "application/msgpack")
     assert '"b": 2' in shown(capsys, letter_of("a-1", body=body, content_type="application/msgpack"))
 
@@ -201,7 +201,7 @@ def test_missing_editor_is_reported_by_name(monkeypatch):
         commands.in_editor(task_of(letter_of("a")))
 
 
-def test_only_named_arguments_change():
+def test_editing_some_arguments_leaves_the_others_unchanged():
     assert json.loads(commands.merged(task_of(letter_of("a")), task_arguments(["b=7", "c=text"], None))) == {
         "a": 1,
         "b": 7,

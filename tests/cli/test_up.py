@@ -228,7 +228,7 @@ def test_duplicate_service_names_are_rejected(here: Path):
     assert fog("up", "one:shop", "two:shop") == (Mentions("fogactors:", "shop"))
 
 
-def test_service_with_separate_broker_is_rejected(here: Path):
+def test_up_rejects_a_service_that_has_its_own_broker_url(here: Path):
     (here / "shop.py").write_text(SHOP.replace('Service("shop")', 'Service("shop", url="amqp://rabbitmq1")'))
     assert fog("up", "shop:shop") == (Mentions("shop", "url=", "fogactors worker"))
 

@@ -31,7 +31,7 @@ def test_directories_of_other_nodes_are_ignored(tmp_path):
     assert DataDir(tmp_path, NODE).state() == "blank"
 
 
-def test_joining_marker_overrides_kept_state(tmp_path):
+def test_data_directory_with_a_joining_marker_is_reported_as_joining(tmp_path):
     filled(tmp_path, NODE)
     data = DataDir(tmp_path, NODE)
     assert data.state() == "kept"

@@ -378,7 +378,7 @@ def test_plan_chooses_running_peer():
     assert wipe.peer in (A, B)
 
 
-def test_ready_lists_missing_nodes():
+def test_plan_for_a_ready_node_lists_the_nodes_that_are_missing():
     seen = view(A, "kept", up(B, "ab"), down(C), server="up", members=names("ab"), running=names("ab"))
 
     assert plan(seen) == Ready((C,))

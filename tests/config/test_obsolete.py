@@ -75,7 +75,7 @@ def test_alias_sets_the_current_key(old):
         assert dict(settings.items())[RENAMED[old]] == 123
 
 
-def test_stack_avoids_names_that_older_images_reject():
+def test_stack_avoids_setting_names_that_older_images_reject():
     sample = load(SAMPLE, {}, default_ok=False)
     variables = {name for file in SAMPLE.parent.glob("swarm/*.yml") for name in re.findall(r"\w+", file.read_text())}
     assert [key for key in RENAMED.values() if sample.source(key) != "default" or env_name(key) in variables] == []

@@ -185,7 +185,7 @@ def test_only_the_otel_module_needs_opentelemetry():
 # -- with OpenTelemetry
 
 
-def test_spans_nest_through_the_blocking_facade_threads_events_and_calls(spans: Spans):
+def test_spans_stay_nested_across_blocking_api_threads_events_and_calls(spans: Spans):
     with shop.blocking, tracer.start_as_current_span("request"):
         shop.blocking.submit(order).result(timeout=30)
     root = "request > send order > process order"
@@ -277,7 +277,7 @@ async def test_unsampled_trace_propagates_without_spans(spans: Spans):
 
 
 @pytest.mark.asyncio
-async def test_invalid_traceparent_starts_new_trace_recorded_in_result(spans: Spans):
+async def test_invalid_traceparent_starts_new_trace_that_is_recorded_in_result(spans: Spans):
     with tracer.start_as_current_span("start of the worker"):
         async with shop.testing(skip_delays=False) as fog:
             uninstrument()
@@ -291,7 +291,7 @@ async def test_invalid_traceparent_starts_new_trace_recorded_in_result(spans: Sp
 
 
 @pytest.mark.asyncio
-async def test_flow_steps_share_one_trace_recorded_in_result(spans: Spans):
+async def test_flow_steps_share_one_trace_that_is_recorded_in_result(spans: Spans):
     async with shop.testing():
         result = await (await chain(in_loop.call(), in_loop.call()).submit()).outcome(30)
     (trace,) = {span.context.trace_id for span in spans.ended}

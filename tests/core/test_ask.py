@@ -41,7 +41,7 @@ async def test_ask_returns_reply_or_raises_remote_error(tree, script):
         pytest.param(lambda ref: ref.tell(Return()), id="return"),
     ],
 )
-async def test_queued_asks_get_replies_when_actor_exits(tree, script, end):
+async def test_queued_asks_are_answered_when_actor_exits(tree, script, end):
     async with tree:
         await tree.grow(script.child("a", restart="temporary"))
         ref, answers = tree["a"], []
@@ -59,7 +59,7 @@ async def test_queued_asks_get_replies_when_actor_exits(tree, script, end):
 
 @pytest.mark.parametrize("end", ["stop", "kill"])
 @pytest.mark.every_loop
-async def test_in_progress_ask_gets_reply_when_actor_exits(tree, script, end):
+async def test_ask_being_handled_is_answered_when_actor_exits(tree, script, end):
     """The current ask and the queued asks receive replies before cleanup starts."""
     async with tree:
         await tree.grow(script.child("a", restart="temporary", shutdown_s=0.05, stop_takes_s=0.04))
@@ -108,7 +108,7 @@ async def test_asks_do_not_wait_for_actor_cleanup(tree):
         assert took == {"queued": 0, "blocked": 0, "too late": 0}
 
 
-async def test_stopping_supervisor_replies_immediately(tree, script):
+async def test_asking_a_supervisor_that_is_stopping_fails_immediately(tree, script):
     async with tree:
         await tree.grow(script.child("a", stop_takes_s=4))
         tree.root.stop()

@@ -106,7 +106,7 @@ async def test_stopping_root_does_not_affect_other_roots(tree, script):
         assert await tree["a"].ask("hello") == "hello"
 
 
-async def test_roots_stop_in_reverse_when_one_exits_during_shutdown(tree, script):
+async def test_remaining_roots_stop_in_reverse_order_if_one_exits_during_shutdown(tree, script):
     async with tree:
         first = await tree.start(script.child("first"))
         await tree.start(script.child("second"))

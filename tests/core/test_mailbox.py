@@ -31,7 +31,7 @@ async def test_block_policy_serves_senders_in_fifo_order(tree, gate):
 
 
 @pytest.mark.every_loop
-async def test_blocked_sender_keeps_position_despite_nonblocking_sends(tree, gate):
+async def test_nonblocking_sends_do_not_overtake_blocked_sender(tree, gate):
     """`tell_nowait` and `ask` may take free space first, but the waiting sender stays first in line."""
 
     async def barge():

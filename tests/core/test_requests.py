@@ -23,7 +23,7 @@ from tests.support.errors import Mentions, raises
 
 
 @pytest.mark.every_loop
-async def test_dynamic_child_lifecycle(tree, script):
+async def test_dynamic_child_can_be_started_stopped_restarted_and_deleted(tree, script):
     async with tree:
         await tree.grow(script.child("a"))
         ref = await tree.root.ask(StartChild(script.child("b")))
@@ -110,7 +110,7 @@ async def test_dynamic_children_stop_first_and_follow_strategy(tree, script):
     assert script.ids("stopped") == ["b", "c", "c", "b", "a"]
 
 
-async def test_request_during_shutdown_gets_reply(tree, script):
+async def test_request_sent_during_shutdown_is_answered(tree, script):
     async with tree:
         await tree.grow(script.child("a"))
         errors = []
@@ -232,7 +232,7 @@ class TestRemove:
             assert await tree.states() == {"b": "running"}
             assert script.ids("started") == ["a", "b"]
 
-    async def test_removal_request_gets_reply_when_tree_stops(self, tree, script):
+    async def test_removal_request_is_answered_when_tree_stops(self, tree, script):
         async with anyio.create_task_group() as removing, tree:
             await tree.grow(script.child("a", stop_takes_s=2), script.child("b"))
             removing.start_soon(tree.root.ask, RemoveChild("a"), 100)

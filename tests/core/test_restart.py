@@ -58,7 +58,7 @@ RESTARTED = {
 
 @pytest.mark.every_loop
 @pytest.mark.parametrize(("end", "restart"), RESTARTED)
-async def test_restart_matrix(tree, script, end, restart):
+async def test_restart_policy_and_exit_kind_determine_whether_child_restarts(tree, script, end, restart):
     async with tree:
         await tree.grow(script.child("a", restart=restart))
         ENDS[end](tree["a"])
@@ -225,7 +225,7 @@ class TestPause:
             assert delays["a"][:4] == [0.1, 0.2, 0.2, 0.2]
             assert delays["b"][:3] == [1, 2, 4]
 
-    async def test_slow_after_errors_use_supervisor_backoff(self, tree, script):
+    async def test_errors_listed_in_slow_after_use_the_supervisors_backoff(self, tree, script):
         async with tree:
             own = replace(script.child("a"), backoff=Backoff(first_s=0.1, max_s=0.1, jitter=0), slow_after=(Refusal,))
             await self.grow(tree, own)
@@ -295,7 +295,7 @@ class TestPause:
                 await tree.recorder.wait_for(ActorStarted, path="root/a", incarnation=incarnation, timeout=10)
             assert [event.delay_s for event in tree.recorder.of(SupervisorPaused)] == [1, 2, 4, 8]
 
-    async def test_tell_to_paused_child_reports_why_it_is_down(self, tree, script):
+    async def test_sending_to_paused_child_reports_why_it_is_down(self, tree, script):
         async with tree:
             await self.grow(tree, *map(script.child, "abc"), strategy="rest_for_one", intensity=Intensity(0, 5))
             await tree["b"].tell(Crash())
@@ -307,7 +307,7 @@ class TestPause:
             await anyio.sleep(1)
             assert await tree["c"].ask("hello") == "hello"
 
-    async def test_stopping_paused_child_keeps_it_stopped(self, tree, script):
+    async def test_child_stopped_while_paused_is_not_restarted(self, tree, script):
         async with tree:
             await self.grow(tree, script.child("a"), intensity=Intensity(0, 5))
             await tree["a"].tell(Crash())

@@ -32,7 +32,7 @@ async def grow(tree, **options):
     return tree["a"], notes
 
 
-async def test_send_after(tree):
+async def test_send_after_delivers_message_after_delay_unless_cancelled(tree):
     async with tree:
         ref, notes = await grow(tree)
         await ref.ask(lambda ctx: ctx.send_after(2, "late") and None)
@@ -45,7 +45,7 @@ async def test_send_after(tree):
         assert notes[1:] == [("early", 1), ("late", 2)]
 
 
-async def test_send_every(tree):
+async def test_send_every_delivers_message_periodically_until_cancelled(tree):
     async with tree:
         ref, notes = await grow(tree)
         timer = await ref.ask(lambda ctx: ctx.send_every(2, "tick"))

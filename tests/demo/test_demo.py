@@ -294,7 +294,7 @@ def test_worker_processes_do_not_inherit_probe_port(monkeypatch):
         assert (env["FOGACTORS_PROBE__PORT"], env.get("FOGACTORS_PROBE__PORT_FILE")) == ("0", None)
 
 
-def test_ledger_derives_expected_count_from_files():
+def test_ledger_derives_the_expected_number_of_results_from_the_files():
     ledger = Ledger(Found(Path("/r"), (File("/r/a.py", 1), File("/r/b", 1)), 0, ()), ("light",))
     assert (ledger.expected, ledger.missing) == (5, 5)
     row = Row(path="a.py", kind="digest", tier="light", priority="high", state="succeeded", attempts=1)

@@ -77,7 +77,7 @@ def test_empty_labels_are_assigned_values():
     }
 
 
-def test_swapped_workers_keep_one_fog_label_each():
+def test_each_worker_has_one_fog_label_after_two_workers_swap_hosts():
     there = [swarm_node(name, manager=name < "n", **FRESH[name]) for name in FRESH]
     changes = plan(there, {"worker1": "w2", "worker2": "w1"})
     assert after(there, changes) == {

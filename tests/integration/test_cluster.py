@@ -226,7 +226,7 @@ async def test_cluster_recovers_from_power_failure_without_redis(brokers):
 
 
 @pytest.mark.slow
-async def test_cluster_recover_uses_last_node_with_data(brokers):
+async def test_recover_command_rebuilds_the_cluster_from_the_last_node_with_data(brokers):
     survivor, *lost = brokers.nodes
     sent = await brokers.publish(100, "two-volumes")
     marks = {node.name: len(node.events("ClusterBlocked")) for node in brokers.nodes}

@@ -123,7 +123,7 @@ async def test_workers_share_rate_limit(fog: Fog, seconds: int):
 
 
 @pytest.mark.slow
-async def test_backlog_of_short_tasks_runs_sequentially(fog: Fog):
+async def test_concurrency_limit_of_one_holds_for_a_large_backlog_of_short_tasks(fog: Fog):
     app = Limited(fog, "at_once=1")
     await app.workers(2)
     await app.submit(10_000)

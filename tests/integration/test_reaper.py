@@ -127,7 +127,7 @@ async def killed_holding(fog: Fog, bus: Bus, count: int, **env: str) -> None:
 
 
 @pytest.mark.slow
-async def test_entry_survives_25_reaper_kills(fog):
+async def test_dead_letter_is_not_lost_when_the_reaper_is_killed_25_times(fog):
     """Reapers are killed first before the stream write and then after it, where each one leaves a duplicate."""
     id_ = f"lost-{uuid4().hex}"
     policy = {"DLQ__WORKER_LOST__REPLAY_AFTER_S": "1"}

@@ -129,7 +129,7 @@ async def without_end(fog: Fog, ids: set[str]) -> set[str]:
     ],
     ids=["killed", "killed-in-a-sync", "power-cut"],
 )
-async def test_every_confirmed_task_has_outcome_after_redis_is_killed(fog, kind, end):
+async def test_every_confirmed_task_has_an_outcome_after_redis_is_killed(fog, kind, end):
     async with (
         redis_of_the_image(fog, kind) as server,
         submitting(fog.services) as submitter,

@@ -101,7 +101,7 @@ async def test_each_due_time_runs_once_while_workers_are_killed(fog: Fog, skewed
 
 
 @pytest.mark.also_up
-async def test_missed_policy_applies_after_week_without_workers(fog: Fog):
+async def test_policy_for_missed_runs_applies_after_a_week_without_workers(fog: Fog):
     hour = (datetime.now(UTC).hour + 12) % 24  # far from now, so that no run is due during the test
     policies = {"all": 7, "once": 1, "skip": 0}
     name = write_service(fog, {each: f'cron = "0 {hour} * * *"\nmissed = "{each}"' for each in policies})

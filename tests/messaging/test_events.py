@@ -316,7 +316,7 @@ async def test_store_deduplicates_events_across_group_members(open_backend: Open
         assert len(got.all) == 2
 
 
-async def test_duplicates_are_kept_without_dedup_window(open_backend: OpenBackend):
+async def test_duplicates_are_delivered_without_a_deduplication_window(open_backend: OpenBackend):
     async with open_backend() as backend, bus_at(backend, dedup_window_s=0) as bus:
         s, got = word(), Got()
         await bus.subscribe(f"{s}.#", got.hear, group="audit")

@@ -154,7 +154,7 @@ def kinds(hint: str, seen: list[int]) -> dict[str, Any]:
 
 
 @ways
-async def test_every_kind_of_callable_gets_the_annotated_type(way: Any, envelope: str):
+async def test_every_kind_of_callable_receives_data_as_its_annotated_type(way: Any, envelope: str):
     seen: list[int] = []
     for n, (kind, fn) in enumerate(kinds(envelope.format("Order"), seen).items(), 1):
         async with way(fn) as send:

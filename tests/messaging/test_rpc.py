@@ -720,7 +720,7 @@ async def test_reply_is_never_treated_as_request(open_backend: OpenBackend):
         assert other.session.bus.stats.delivered == 0
 
 
-async def test_malformed_request_gets_reply_at_reply_to_address(open_backend: OpenBackend):
+async def test_reply_to_malformed_request_is_sent_to_its_reply_address(open_backend: OpenBackend):
     async with open_backend() as backend, serving(backend, Gate()) as server:
         bus = server.session.bus
         recorder = EventRecorder(server.session.events)

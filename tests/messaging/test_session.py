@@ -263,7 +263,7 @@ async def test_error_in_context_body_propagates_unchanged(open_backend: OpenBack
         assert scope.cancelled_caught
 
 
-async def test_oversized_body_is_rejected_but_can_be_republished(open_backend: OpenBackend):
+async def test_session_rejects_oversized_body_that_underlying_bus_accepts(open_backend: OpenBackend):
     async with open_backend() as backend, Session.open(backend.url, "shop", max_body=100) as session:
         queue = await bound(session)
         with raises(MessageTooLarge, 101):

@@ -252,7 +252,7 @@ async def test_high_priority_waits_only_for_running_tasks(open_backend: OpenBack
         assert started < 60
 
 
-async def test_low_priority_gets_every_tenth_slot_under_load(open_backend: OpenBackend):
+async def test_every_tenth_slot_goes_to_low_priority_under_load(open_backend: OpenBackend):
     async with open_backend() as backend, queue_at(backend, word()) as queue:
         order = Got()
 
@@ -440,7 +440,7 @@ async def test_without_store_tasks_run_and_store_features_are_rejected(open_back
         gate.open.set()
 
 
-async def test_supports_custom_exchange_and_declared_queue(open_backend: OpenBackend):
+async def test_task_queue_can_use_custom_exchange_and_predeclared_queue(open_backend: OpenBackend):
     async with open_backend() as backend:
         name, exchange = word(), f"{word()}.tasks"
         with raises(TopologyMismatch, exchange):

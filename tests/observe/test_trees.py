@@ -19,7 +19,7 @@ def row_of(text: str, first: str) -> str:
     return next(" ".join(line.split()) for line in text.splitlines() if line.split()[:1] == [first])
 
 
-def test_tree_spec_renders_supervision_settings():
+def test_tree_specification_is_rendered_with_its_supervision_settings():
     child = ChildSpec(id="a", factory=Actor, restart="transient", start_s=3, shutdown_s=4, mailbox=9, overflow="reject")
     root = SupervisorSpec(
         id="root", children=(child,), strategy="rest_for_one", exceeded="pause", intensity=Intensity(2, 7.0)
@@ -30,7 +30,7 @@ def test_tree_spec_renders_supervision_settings():
     assert re.search(r"^  a", text, re.MULTILINE)
 
 
-def test_tree_live_renders_state_and_counters():
+def test_running_tree_is_rendered_with_states_and_counters():
     child = ActorNode("a", "root/a", "worker", "restarting", 7, 5)
     text = text_of(tree_live([ActorNode("root", "root", "supervisor", "running", 0, 0, (child,))]))
     assert row_of(text, "root") == "root running 0 0"

@@ -57,7 +57,7 @@ async def test_reader_skips_large_gaps_and_seeks_backward():
         assert bus.opened == [0, 600, 5, 5]
 
 
-async def test_expired_offset_is_missing_and_looked_up_once():
+async def test_expired_offsets_are_reported_as_missing_after_a_single_lookup():
     async with desk() as here:
         letters = [letter_of(f"a-{n}") for n in range(10)]
         await here.park(*letters)

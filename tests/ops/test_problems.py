@@ -106,11 +106,11 @@ def test_queues_of_one_service_are_reported_together():
     assert line == Mentions("no_worker", "work.shop, work.shop.low", 4)
 
 
-def test_tasks_served_by_idle_larger_tier_are_not_reported():
+def test_waiting_tasks_are_not_reported_if_a_larger_tier_can_run_them():
     assert with_queue("tasks.normal", 3, 0, executor("tier-executor-heavy", "heavy")) == []
 
 
-def test_paused_executor_does_not_count_as_helper():
+def test_waiting_tasks_are_reported_if_the_only_suitable_executor_is_paused():
     assert len(with_queue("work.shop", 3, 0, executor("worker-shop", "light,medium,heavy"))) == 1
 
 

@@ -30,7 +30,7 @@ def facts(health):
     return health.report("readyz", 0.0).checks
 
 
-async def test_readiness_follows_store_state():
+async def test_readiness_check_fails_while_the_store_is_unavailable_or_full():
     health = Health()
     async with any_fog(roles=()) as system:
         from fogactors.store import local_store

@@ -46,7 +46,7 @@ async def test_tree_has_only_requested_roles(context):
 
 
 @pytest.mark.asyncio
-async def test_metrics_sink_needs_port_and_serves_without_broker(context):
+async def test_metrics_sink_requires_a_port_and_its_endpoint_needs_no_broker(context):
     assert up_tree(context, ("metrics-sink",), ()).children == ()
     made = replace(context, metrics=MetricsConfig(port=1))
     endpoint, sink = up_tree(made, ("metrics-sink",), ()).children
@@ -55,13 +55,13 @@ async def test_metrics_sink_needs_port_and_serves_without_broker(context):
 
 
 @pytest.mark.asyncio
-async def test_interval_of_0_disables_reports(context):
+async def test_metrics_interval_of_zero_disables_reports(context):
     made = replace(context, metrics=MetricsConfig(interval_s=0))
     assert [child.id for child in up_tree(made, ("dlq-reaper",), ()).children] == ["dlq-reaper"]
 
 
 @pytest.mark.asyncio
-async def test_roles_restart_with_connection_and_pause_during_outage(context):
+async def test_roles_restart_with_their_connection_and_pause_during_an_outage(context):
     for child in up_tree(context, ("dlq-reaper", "tier-executor"), ("light",)).children[1:]:
         assert (child.strategy, child.exceeded, child.children[0].id) == ("rest_for_one", "pause", "link")
 

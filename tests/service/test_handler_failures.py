@@ -235,7 +235,7 @@ async def test_failure_does_not_close_a_generator_in_its_traceback():
 @pytest.mark.parametrize("place", [in_loop, in_thread, in_awaited_thread])
 @pytest.mark.parametrize("kind", [GeneratorExit, KeyboardInterrupt, SystemExit])
 @pytest.mark.parametrize("grouped", [False, True])
-async def test_base_exception_settles_the_message(run, place, kind, grouped):
+async def test_base_exception_in_handler_is_reported_as_failure(run, place, kind, grouped):
     def handler(data):
         raise BaseExceptionGroup("all failed", [kind()]) if grouped else kind()
 
@@ -243,7 +243,7 @@ async def test_base_exception_settles_the_message(run, place, kind, grouped):
         assert kind.__name__ in failure.traceback
 
 
-async def test_cancelled_thread_raises_in_every_later_wait(run):
+async def test_every_wait_raises_after_thread_is_cancelled(run):
     resume, outcomes = threading.Event(), []
 
     async def clean_up():

@@ -162,7 +162,7 @@ async def test_task_waits_if_the_child_process_imports_newer_code(tmp_path, monk
             await (await module.mail.submit(1)).result(60)
 
 
-async def test_task_queue_task_waits_for_compatible_worker():
+async def test_task_from_task_queue_waits_for_compatible_worker():
     async with fog() as system, TaskQueue(system.url, "mails", unknown_for_s=3) as queue:
         queue.handler("mail", data_type=int)(lambda task: task.data)
         await queue.start()

@@ -84,7 +84,7 @@ def totals(fog: Fog):
 # -- runs
 
 
-async def test_run_gets_id_due_time_and_arguments_from_schedule():
+async def test_schedule_determines_id_due_time_and_arguments_of_each_run():
     shop = Shop(args={"region": "north"})
     async with shop.testing() as fog:
         first, _ = await fog.run_schedules(hours=2)
@@ -107,7 +107,7 @@ async def test_late_retry_keeps_original_due_time():
         assert [bytes(run.value) for run in await fog.run_schedules(hours=1)] == [b"1"]
 
 
-async def test_concurrent_worker_ticks_publish_one_task():
+async def test_workers_checking_schedule_concurrently_publish_only_one_task():
     shop = Shop()
     async with shop.testing() as fog:
         fog.advance(1800)
@@ -128,7 +128,7 @@ async def test_concurrent_worker_ticks_publish_one_task():
         ({"missed": "all", "missed_max": 500, "overlap": "allow"}, list(range(1, 169))),
     ],
 )
-async def test_missed_policy_applies_after_week_without_workers(options, hours):
+async def test_policy_for_missed_runs_applies_after_a_week_without_workers(options, hours):
     shop = Shop(**options)
     async with shop.testing() as fog:
         fog.advance(168 * HOUR_S)
@@ -276,7 +276,7 @@ async def test_store_outage_is_logged_once_and_delays_run():
         assert (shop.ran, len(fog.recorder.of(ScheduleFailed))) == ([1], 1)
 
 
-async def test_unpublishable_run_reports_error_and_waits_for_fix():
+async def test_run_that_cannot_be_published_is_reported_and_submitted_once_fixed():
     shop = Shop("0 0 1 1 *")
     async with shop.testing() as fog:
         await shop.schedules.add("big", shop.report.options(tier="huge").call(), hours=1)

@@ -109,12 +109,12 @@ async def test_application_is_connected_during_lifespan():
         assert await (await shout.submit("fog")).result(timeout=10) == "FOG"
 
 
-async def test_use_outside_async_with_suggests_fix():
+async def test_error_for_use_outside_async_with_suggests_fix():
     with raises(ConfigError, "shop", "async with"):
         await charge.submit("order-7")
 
 
-async def test_task_without_service_error_suggests_fix():
+async def test_error_for_task_without_service_suggests_fix():
     @task(name="lonely")
     async def lonely() -> None: ...
 
@@ -146,7 +146,7 @@ async def publishes_late() -> None:
     seen.append("published")
 
 
-async def test_nested_waits_through_calls_do_not_deadlock():
+async def test_tasks_that_wait_for_other_tasks_through_calls_do_not_deadlock():
     async with shop:
         handles = [await ask_for_total.submit([1, 2]) for _ in range(12)]
         assert [await handle.result(timeout=20) for handle in handles] == [6] * 12

@@ -131,7 +131,7 @@ async def test_direct_call_without_resource_fails():
         await estimate(100)
 
 
-async def test_resource_open_failure_raises_in_single_process_mode():
+async def test_failure_to_open_resource_raises_in_single_process_mode():
     broken = Service("broken")
 
     @broken.resource

@@ -56,7 +56,7 @@ def test_connection_error_identifies_broker(monkeypatch: pytest.MonkeyPatch):
         away.blocking.connect()
 
 
-def test_use_after_disconnect_suggests_fix():
+def test_error_for_use_after_disconnect_suggests_fix():
     shop.blocking.disconnect()
     with raises(ConfigError, "shop", "connect()"):
         shop.blocking.submit(shout, "fog")

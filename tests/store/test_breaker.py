@@ -42,7 +42,7 @@ async def test_only_one_trial_call_runs_at_a_time():
     assert await asyncio.gather(*(breaker.try_call(asyncio.sleep, 0, n) for n in range(3))) == [0, None, None]
 
 
-async def test_late_read_does_not_close_the_breaker():
+async def test_read_that_succeeds_after_a_failure_does_not_close_the_breaker():
     breaker = CircuitBreaker(60, 0)
     await asyncio.gather(breaker.call(asyncio.sleep, 0, can_close=False), breaker.try_call(fail, StoreUnavailable()))
     assert breaker.is_open

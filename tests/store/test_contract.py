@@ -41,7 +41,7 @@ async def test_implements_store_protocol(store):
     await store.close()
 
 
-async def test_clock_follows_store(store, other):
+async def test_clock_is_synchronized_with_the_store(store, other):
     await store.read_clock()
     assert store.clock.is_shared
     assert other.clock.is_shared  # Clients in one process share the measurement.
@@ -74,14 +74,14 @@ async def test_unknown_result_is_none(store):
     assert await store.result("me-404") is None
 
 
-async def test_result_is_recorded_although_its_bytes_look_like_nan(store):
+async def test_result_is_recorded_even_if_its_bytes_look_like_nan(store):
     # In MessagePack, this number starts with the same bytes as NaN, as do about one in a million result timestamps.
     at = datetime(2030, 1, 1, tzinfo=UTC)
     ended = TaskResult(task_id="a-1", name="a", state="succeeded", value=Raw(b"null"), attempts=0xCB7FF8, finished=at)
     assert await store.record(ended) == "recorded"
 
 
-async def test_first_result_is_kept(store, other):
+async def test_later_results_do_not_overwrite_the_first(store, other):
     await store.record(result(worker="first"))
     assert await other.record(result(worker="second", state="worker_lost")) == "duplicate"
     assert await store.record(result(worker="first", attempts=2)) == "duplicate"
@@ -102,7 +102,7 @@ async def test_only_newer_generation_replaces_result(store, known, new, outcome,
     assert (await store.result("me-1")).generation == kept
 
 
-async def test_concurrent_records_store_one_result(store, other):
+async def test_only_one_of_several_concurrent_results_is_recorded(store, other):
     outcomes: list[str] = []
 
     async def record(client: Store, worker: str) -> None:
@@ -130,7 +130,7 @@ async def test_duplicate_does_not_extend_expiry_time(store, harness):
     assert await store.result("me-1") is None
 
 
-async def test_read_returns_copy(store):
+async def test_mutating_a_result_does_not_change_the_stored_copy(store):
     given = result()
     await store.record(given)
     given.state = "failed"
@@ -267,7 +267,7 @@ async def test_members_join_and_leave_a_group(store, other):
 # -- heartbeats
 
 
-async def test_heartbeats_returns_latest_per_node_and_role_in_order(store, other):
+async def test_latest_heartbeat_of_each_node_and_role_is_listed_in_order(store, other):
     write_beat(store, beat("n2", "sentinel", lag_s=0.5), 60)
     write_beat(store, beat("n2", running=1), 60)
     write_beat(other, beat("n1", "sentinel"), 60)
@@ -297,7 +297,7 @@ def eager_threads():
 
 
 @pytest.mark.usefixtures("eager_threads")
-async def test_heartbeat_writer_works_from_threads(store):
+async def test_heartbeats_can_be_written_from_several_threads_at_once(store):
     def write(node: str) -> None:
         writer = store.heartbeat_writer()
         for n in range(200):

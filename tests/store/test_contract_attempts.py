@@ -88,7 +88,7 @@ async def cancel(store):
 
 
 @pytest.mark.parametrize("end", [record, record_with_others, record_behind_its_end, begin_behind_its_end, cancel])
-async def test_attempt_expires_with_result(store, other, harness, end):
+async def test_attempt_record_expires_together_with_the_task_result(store, other, harness, end):
     others = [replace(COPY, task_id="me-2", generation=1), replace(COPY, task_id="me-2"), replace(COPY, task_id="me-3")]
     for each in (COPY, replace(COPY, generation=1), *others):
         assert await store.start_attempt(each, ttl_s=60)
@@ -107,7 +107,7 @@ async def test_result_from_older_generation_does_not_expire_attempt(store, harne
     assert not await store.start_attempt(replace(AGAIN, generation=1), ttl_s=60)
 
 
-async def test_result_from_other_generation_never_expires_attempt(store, harness):
+async def test_result_from_another_generation_never_makes_an_attempt_expire(store, harness):
     assert await store.start_attempt(replace(COPY, generation=1), ttl_s=60)
     await record(store)
     await harness.advance(1.1)
@@ -127,7 +127,7 @@ async def test_each_start_is_counted_until_released(store, other):
     assert await other.start_attempt(start("n4:d"), ttl_s=60) == 3
 
 
-async def test_repeated_start_or_release_counts_once(store):
+async def test_repeating_a_start_or_a_release_does_not_change_the_count(store):
     assert [await store.start_attempt(start("n1:a"), ttl_s=60) for _ in range(2)] == [1, 1]
     for _ in range(2):
         await store.release_start(start("n1:a"))

@@ -42,7 +42,7 @@ async def test_cancelling_a_finished_task_changes_nothing(store, other, state):
     assert await other.cancelled() == {}
 
 
-async def test_first_cancellation_is_kept(store, other):
+async def test_later_cancellations_do_not_overwrite_the_first(store, other):
     await store.cancel(cancellation(worker="first"))
     assert (await other.cancel(cancellation(worker="second"))).worker == "first"
 
@@ -102,7 +102,7 @@ async def test_cancelled_returns_more_than_one_batch(store):
 # -- idempotency keys
 
 
-async def test_first_claim_holds_key(store, other):
+async def test_key_belongs_to_the_first_task_that_claims_it(store, other):
     assert await store.claim("k", "me-1", ttl_s=60) == Claim("me-1", confirmed=False)
     assert await other.claim("k", "you-1", ttl_s=60) == Claim("me-1", confirmed=False)
     assert await store.claim("k", "me-1", ttl_s=60) == Claim("me-1", confirmed=False)

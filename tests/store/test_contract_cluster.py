@@ -12,7 +12,7 @@ pytestmark = pytest.mark.asyncio
 ONE, TWO, THREE = "rabbit@rabbitmq1", "rabbit@rabbitmq2", "rabbit@rabbitmq3"
 
 
-async def test_lost_master_lease_cannot_remove_members(store, other, harness):
+async def test_node_that_lost_the_master_lease_cannot_remove_members(store, other, harness):
     await store.join(CLUSTER_MEMBERS, ONE)
     old = await store.acquire(CLUSTER_MASTER, TWO, 1)
     await harness.advance(1.1)
@@ -68,7 +68,7 @@ async def test_members_without_a_heartbeat_are_removed(store, other, harness):
     assert await store.members(CLUSTER_MEMBERS) == {ONE, TWO}
 
 
-async def test_thread_writes_broker_heartbeat(store):
+async def test_broker_heartbeat_can_be_written_from_a_thread(store):
     def write() -> None:
         writer = store.heartbeat_writer()
         writer.broker_heartbeat(ONE, 60)

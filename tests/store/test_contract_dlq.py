@@ -82,7 +82,7 @@ async def test_dead_letter_is_returned_unchanged(index, second):
     assert await all_of(second) == [full, letter("b", 1)]
 
 
-async def test_read_returns_copy(index):
+async def test_mutating_a_dead_letter_does_not_change_the_stored_copy(index):
     given = letter()
     await index.apply(None, [given], 0)
     given.error = "changed"
@@ -94,7 +94,7 @@ async def test_read_returns_copy(index):
 # -- the position
 
 
-async def test_records_are_applied_from_index_position(index, second):
+async def test_applying_records_at_the_current_position_advances_the_index(index, second):
     assert await index.apply(None, [letter("a", 3)], 5) == 5
     assert await second.position() == 5
     assert await second.apply(5, [letter("b", 6)], 6) == 6
@@ -219,7 +219,7 @@ async def test_copies_of_purged_dead_letter_are_ignored(index, copy):
     assert len(await all_of(index)) == 1
 
 
-async def test_newer_generation_of_purged_dead_letter_is_new_entry(index):
+async def test_newer_generation_of_a_purged_dead_letter_is_indexed_as_a_new_entry(index):
     again = letter("a", 2, generation=1)
     await build(index, letter("a", 0), fate("purged"), again)
     assert await all_of(index) == [again]
@@ -232,7 +232,7 @@ async def test_update_applies_to_dead_letter_indexed_later(index):
     assert await all_of(index) == [replayed(letter("b", 3))]
 
 
-async def test_mark_is_visible_immediately_and_can_be_reapplied(index, second):
+async def test_marking_a_dead_letter_takes_effect_immediately_and_is_idempotent(index, second):
     await build(index, letter("a", 0), letter("b", 1))
     for _ in range(2):
         await index.mark(fate("replayed"))

@@ -40,7 +40,7 @@ async def states(store) -> list[str]:
     return [each.state for each in await store.flows.steps(ID, 1)]
 
 
-async def test_gather_joins_once_despite_repeated_adds_and_records(store):
+async def test_gather_joins_once_even_if_steps_and_results_are_written_twice(store):
     assert await store.flows.add(HEAD, joined(), 60)
     assert await take(store) == [1, 2]
     for generation in (0, 0, 1):
@@ -77,7 +77,7 @@ async def test_unconfirmed_steps_are_taken_again_after_lease_expires(store, harn
     assert await store.flows.due(10) == [ID]
 
 
-async def test_window_counts_steps_until_they_finish(store):
+async def test_steps_count_against_the_concurrency_window_until_they_finish(store):
     await store.flows.add(HEAD, joined(5), 60)
     assert await take(store, window=2) == [1, 2]
     await store.record(result(1))
@@ -97,7 +97,7 @@ async def test_first_failure_or_cancellation_ends_flow(store, number):
     assert not await store.flows.add(HEAD, [step(4)], 60)
 
 
-async def test_failed_step_reports_error_for_unfinished_gather_member(store):
+async def test_failed_step_supplies_the_error_for_the_gather_member_it_belongs_to(store):
     await store.flows.add(HEAD, [step(1, error_slot="-1:0")], 60)
     await store.record(result(1, "failed"))
     inner = [step(3, slot="-2:0", error_slot="-1:1"), FlowNode(number=-2, slot="-1:1", members=1)]
@@ -110,7 +110,7 @@ async def test_failed_step_reports_error_for_unfinished_gather_member(store):
 
 
 @pytest.mark.parametrize(("added", "is_finished"), [(3, True), (4, False)])
-async def test_only_incomplete_flow_ends_when_submitter_lease_expires(store, harness, added, is_finished):
+async def test_submitter_lease_expiry_ends_a_flow_only_if_it_is_partly_submitted(store, harness, added, is_finished):
     await store.flows.add(HEAD, joined()[:added], 0.05)
     await take(store, lease_s=0.05)
     await store.flows.confirm(ID, [1, 2])
@@ -118,7 +118,7 @@ async def test_only_incomplete_flow_ends_when_submitter_lease_expires(store, har
     assert (await store.flows.take(ID, 10, 60)).is_finished == is_finished
 
 
-async def test_flow_and_results_expire_only_after_close(store, harness):
+async def test_flow_and_its_results_expire_only_after_the_flow_is_closed(store, harness):
     await store.flows.add(HEAD, joined(), 60)
     await store.record(result(1, "failed"), ttl_s=0.05)
     await harness.advance(0.1)

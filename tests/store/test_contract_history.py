@@ -39,7 +39,7 @@ async def test_size_limit_applies_to_all_writers(store, other):
     assert await chunks_in(store) == [b"c", b"d"]
 
 
-async def test_old_chunks_expire_without_a_write(store):
+async def test_old_chunks_expire_even_if_nothing_new_is_written(store):
     await store.history.append(b"old")
     await store.history.limit(60, 1000)
     assert await chunks_in(store) == [b"old"]
@@ -47,7 +47,7 @@ async def test_old_chunks_expire_without_a_write(store):
     assert await store.history.read(0) == Page(None, [])
 
 
-async def test_zero_retention_keeps_nothing(store):
+async def test_no_history_is_stored_when_retention_is_zero(store):
     await store.history.limit(0, 1000)
     await store.history.append(b"secret")
     assert await chunks_in(store) == []

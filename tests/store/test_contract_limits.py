@@ -14,7 +14,7 @@ def permit(ticket, *, key="k", at_once=1, interval_s=0.0, lease_s=60.0):
     return Permit(key, CHANNEL, ticket, f"holder of {ticket}", at_once, interval_s, lease_s)
 
 
-async def test_permits_for_key_are_shared_across_clients(store, other):
+async def test_clients_share_the_permits_for_a_key(store, other):
     assert await store.limits.acquire(permit("a", at_once=2)) is None
     assert await other.limits.acquire(permit("b", at_once=2)) is None
     wait = await store.limits.acquire(permit("c", at_once=2))
@@ -43,7 +43,7 @@ async def test_released_permit_goes_to_first_waiter_and_notifies_it(store, other
     assert await store.limits.acquire(permit("b")) is None
 
 
-async def test_unresponsive_waiter_is_skipped_but_keeps_position(store, harness):
+async def test_unresponsive_waiter_is_skipped_without_losing_its_place_in_line(store, harness):
     for ticket in "abcd":
         await store.limits.acquire(permit(ticket))
     await store.limits.release(permit("a"), 0.0)
@@ -91,7 +91,7 @@ async def test_starts_are_spaced_by_interval_even_after_pause(store, harness):
     assert wait.retry_after_s == wait.rate_s == pytest.approx(100, abs=10)
 
 
-async def test_waiting_tasks_receive_mean_run_time(store):
+async def test_waiting_tasks_are_told_the_average_run_time(store):
     for ticket, run_s in (("a", 1.0), ("b", 2.0)):
         await store.limits.acquire(permit(ticket))
         await store.limits.release(permit(ticket), run_s)

@@ -19,7 +19,7 @@ def stored(schedule_id: str, revision: str, wake_s: float = 0) -> Schedule:
     return Schedule(id=schedule_id, revision=revision, definition=definition, next_due=AT, wake=wake, outbox=(AT,))
 
 
-async def test_first_write_to_revision_wins(store, other):
+async def test_only_the_first_write_based_on_a_given_revision_succeeds(store, other):
     assert await store.schedules.swap(ID, "", stored(ID, "a"))
     assert not await other.schedules.swap(ID, "", stored(ID, "b"))
     assert await other.schedules.swap(ID, "a", stored(ID, "c"))

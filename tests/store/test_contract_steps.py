@@ -5,7 +5,7 @@ import pytest
 pytestmark = pytest.mark.asyncio
 
 
-async def test_first_step_value_is_kept(store, other):
+async def test_first_value_stored_for_a_step_is_never_overwritten(store, other):
     assert await store.steps.put("a", "charge", '"5 €"', 60) == '"5 €"'
     assert await other.steps.put("a", "charge", "null", 60) == '"5 €"'
     assert await other.steps.get("a", "charge") == '"5 €"'

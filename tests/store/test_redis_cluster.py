@@ -40,7 +40,7 @@ async def test_cluster_key_names_match_old_scheduler(store: Store):
     assert others == {"fog:fence:rabbitmq:cluster:master"}
 
 
-async def test_member_with_heartbeat_from_its_own_script_is_kept(store: Store):
+async def test_member_that_writes_its_heartbeat_directly_to_redis_is_not_removed(store: Store):
     await store.transport._client.sadd("rabbitmq:cluster:members", ONE, TWO)
     await store.transport._client.set(f"rabbitmq:node:{ONE}:heartbeat", int(time.time()), ex=90)
     lease = await store.acquire(CLUSTER_MASTER, ONE, 90)
@@ -48,7 +48,7 @@ async def test_member_with_heartbeat_from_its_own_script_is_kept(store: Store):
 
 
 @pytest.mark.usefixtures("store")
-async def test_repeated_expire_members_removes_no_other_member(server: RedisServer):
+async def test_retrying_member_expiry_does_not_remove_live_members(server: RedisServer):
     async with far(server) as (store, proxy):
         for node in (ONE, TWO):
             await store.join(CLUSTER_MEMBERS, node)

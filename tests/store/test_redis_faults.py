@@ -167,7 +167,7 @@ async def test_cancelled_call_does_not_mix_up_replies(server: RedisServer):
 # -- lost replies, which redis-py retries
 
 
-async def test_repeated_calls_change_nothing(server: RedisServer):
+async def test_retrying_a_call_whose_reply_was_lost_has_no_further_effect(server: RedisServer):
     async with far(server) as (store, proxy), client(server.url) as other:
         mine = result()
 

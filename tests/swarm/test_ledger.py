@@ -91,7 +91,7 @@ def test_truncated_line_is_ignored(tmp_path: Path) -> None:
     assert read(tmp_path / "ledger") == [Entry("a-1", 1, "tasks.normal", 1.0, 2.0)]
 
 
-def test_silences_returns_longest_gap_between_confirms() -> None:
+def test_longest_gap_between_confirmations_is_measured_for_each_queue() -> None:
     entries = [entry(n, at) for n, at in enumerate((8.0, 10.1, 10.2, 14.7, 14.8, 19.9))]
     entries.append(entry(9, 10.0, "tasks.low_priority"))
     found = silences(entries, ["tasks.normal", "tasks.low_priority", "tasks.normal.heavy"], 10.0, 20.0)
@@ -100,7 +100,7 @@ def test_silences_returns_longest_gap_between_confirms() -> None:
     assert found["tasks.normal.heavy"] == pytest.approx(10.0)
 
 
-def test_quantile_returns_observed_value() -> None:
+def test_quantile_is_always_one_of_the_observed_values() -> None:
     assert quantile([3.0, 1.0, 2.0], 0.5) == 2.0
     assert quantile([1.0] * 99 + [9.0], 0.99) == 9.0
     assert quantile([], 0.99) == 0.0

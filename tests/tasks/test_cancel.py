@@ -75,7 +75,7 @@ class alone:  # noqa: N801
 
 
 @pytest.mark.parametrize(("kind", "note"), [(tasks.hold, ""), (tasks.block, THREAD)], ids=["loop", "thread"])
-async def test_cancel_stops_running_task_or_reports_running_thread(kind, note):
+async def test_cancel_stops_task_or_reports_that_its_thread_is_still_running(kind, note):
     async with listening() as system:
         handle = await system.submit(kind, "a")
         await system.recorder.wait_for(TaskStarted, task_id=handle.id)
@@ -131,7 +131,7 @@ async def test_cancelled_unnamed_task_has_readable_error():
             await system.submitter.handle("a-1").result(1)
 
 
-async def test_cancelling_replay_cancels_its_generation():
+async def test_cancelling_replayed_task_applies_to_its_new_generation():
     async with alone() as it:
         await it.record("failed")
         assert (await it.tracker.cancel("a-1", wait_s=0.01)).note == Mentions("failed")
@@ -164,7 +164,7 @@ async def test_second_replay_is_found_and_cancelled(kept):
         assert await it.store_client.cancelled() == {"a-1": 2}
 
 
-async def test_cancelling_finished_replay_keeps_its_result():
+async def test_cancelling_finished_replay_does_not_change_its_result():
     async with alone() as it:
         await it.replay()
         await it.record("succeeded", generation=1)
@@ -206,7 +206,7 @@ async def test_cancel_during_broker_outage_is_stored_and_raises():
         assert (await it.store_client.result("a-1")).state == "cancelled"
 
 
-async def test_cancel_without_store_or_broker_reports_no_effect():
+async def test_cancel_raises_when_both_store_and_broker_are_unavailable():
     async with alone() as it:
         await it.bus.close()
         it.store.unavailable = True
@@ -248,7 +248,7 @@ async def test_status_finds_task_in_run_queue():
         await settled(system)
 
 
-async def test_task_not_on_any_worker_is_queued_or_unknown():
+async def test_task_not_on_any_worker_is_reported_as_queued_or_unknown():
     async with alone() as it:
         assert await it.tracker.where("a-1", wait_s=0.01) == TaskStatus(task_id="a-1", state="queued or unknown")
 

@@ -72,7 +72,7 @@ def test_tasks_survive_thousands_of_random_crashes():
 
 
 @pytest.mark.skipif("FOGACTORS_TEST_SCHEDULE" not in os.environ, reason="no FOGACTORS_TEST_SCHEDULE to play again")
-def test_schedule_from_environment_is_replayed():
+def test_crash_schedule_can_be_replayed_from_environment_variable():
     schedule = Schedule.read(os.environ["FOGACTORS_TEST_SCHEDULE"])
     assert not (faults := Play(schedule).run()), explain(schedule, faults)
 
@@ -98,7 +98,7 @@ def test_schedule_is_reproducible():
 @pytest.mark.asyncio
 @pytest.mark.parametrize(("when", "redelivered"), [("before", 1), ("after", 0)])
 @pytest.mark.parametrize("number", [1, 2])
-async def test_kit_process_crashes_at_given_call_and_restarts(number, when, redelivered):
+async def test_simulated_process_crashes_at_given_call_and_restarts(number, when, redelivered):
     process = Mortal(crash_at(number, when, name="delivery.ack"), kill=lambda: system.kill("tier-executor-light"))
     options = {"wrap_bus": process.bus, "wrap_store": process.store, "roles": ("tier-executor",)}
     async with fog(registry=fog_tasks.registry, **options) as system:

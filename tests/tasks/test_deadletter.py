@@ -59,7 +59,7 @@ def test_exceeding_delivery_limit_is_reported_as_worker_lost():
     )
 
 
-def test_lost_task_attempts_include_deliveries():
+def test_attempt_count_of_lost_task_includes_deliveries_that_crashed():
     """Two attempts failed. The third crashed its worker once before the last republish, and at each later delivery."""
     body = encode(replace(TASK, attempt=3, crashes=1))
     # In `dlq`, the delivery count also increases with each reaper crash. Those deliveries are not task runs.
@@ -82,7 +82,7 @@ def test_redelivered_message_keeps_dead_letter_id(body, message_id):
     assert again.id != other.id
 
 
-def test_new_dead_letter_records_reader_as_worker():
+def test_new_dead_letter_names_the_process_that_read_it_as_worker():
     death = Death("tasks.normal", "delivery_limit")
     for body, kind in ((b"\xff", ""), (b"\xff", DEAD_LETTER_TYPE), (encode(TASK), "task")):
         assert from_delivery(delivery(body, type=kind, death=death), NOW, "node/dlq-reaper").worker == "node/dlq-reaper"

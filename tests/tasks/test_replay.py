@@ -59,7 +59,7 @@ def test_replay_preserves_fields_from_newer_version(codec):
     ("origin", "key"),
     [("tasks.normal.heavy", "normal.heavy"), ("tasks.low_priority", "low_priority")],
 )
-def test_replay_uses_queue_routing_key(origin, key):
+def test_replay_uses_routing_key_of_original_queue(origin, key):
     assert replay_of(letter(origin=origin)).key == key
 
 
@@ -70,7 +70,7 @@ def test_task_from_other_queue_is_replayed_through_delay_queue():
 
 
 @pytest.mark.parametrize("origin", ["work.research.tasks.high", "research.tasks"])
-def test_task_queue_replay_uses_dedicated_delay_queue(origin):
+def test_replay_to_task_queue_goes_through_its_own_delay_queue(origin):
     body = encode(msgspec.structs.replace(TASK, level=9))
     replay = replay_of(letter(body, origin=origin))
     assert (replay.exchange, replay.key, replay.is_task) == ("retry.1", f"due.{origin}", True)

@@ -96,7 +96,7 @@ async def test_direct_call_runs_every_step():
     assert charged == [7, 0] * 3
 
 
-async def test_steps_expire_with_result_only_after_success():
+async def test_stored_steps_expire_with_the_result_only_if_task_succeeds():
     async with shop.testing() as fog:
         handles = [await pay.submit(good_attempt) for good_attempt in (1, 2, 9)]
         for handle in handles:
@@ -146,7 +146,7 @@ async def test_store_outage_fails_attempt_before_step_runs():
     assert not charged
 
 
-async def test_thread_stores_step_after_time_limit():
+async def test_step_result_is_stored_even_if_thread_finishes_after_time_limit():
     service, go = Service("other"), threading.Event()
 
     @service.task(time_limit=0.5)

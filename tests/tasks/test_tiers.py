@@ -27,7 +27,7 @@ def test_task_that_fits_no_tier_is_rejected():
         TIERS.smallest_for(2, None)
 
 
-def test_task_without_requirements_uses_default_tier_share():
+def test_task_without_requirements_reserves_default_share_of_its_tier():
     assert TIERS.amount("light", None, None) == Amount(0.125, 128)
     assert TIERS.amount("heavy", None, 1024) == Amount(0.5, 1024)
 

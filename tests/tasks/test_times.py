@@ -50,7 +50,7 @@ def test_deadline_is_checked_only_against_store_clock():
     assert expired_outcome(late, NOW, UNKNOWN) is None
 
 
-def test_expired_task_reports_local_clock_skew():
+def test_error_for_expired_task_reports_local_clock_skew():
     clock = Clock()
     clock.measured(datetime.now(UTC).timestamp() - 3600, Clock.steady())
     text = expired_outcome(task(deadline=NOW - HOUR), NOW, clock).error.message

@@ -44,7 +44,7 @@ async def test_unknown_task_is_dead_lettered_after_one_hour():
         assert len(system.recorder.of(TaskUnknown)) == 1
 
 
-async def test_unknown_task_status_reports_redelivery():
+async def test_status_of_unknown_task_says_it_is_waiting_for_redelivery():
     async with fog(registry=Registry(), unknown_for_s=3600.0, skip_delays=False) as system:
         handle = await system.submitter.submit_raw("mistyped", ARGS)
         await eventually(lambda: system.ready("retry.1") == 1, "put aside")

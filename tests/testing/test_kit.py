@@ -175,7 +175,7 @@ async def test_unused_injected_failure_fails_test():
         await test()
 
 
-async def test_test_error_takes_precedence_over_unused_failures():
+async def test_error_in_test_body_takes_precedence_over_unused_injected_failures():
     async def test() -> None:
         async with fog() as system:
             system.fail_next(charge, ConnectionError("reset"))

@@ -157,7 +157,7 @@ def test_only_operators_and_admins_have_management_tags():
 
 
 @pytest.mark.parametrize("role", ACCESS_ROLES)
-def test_role_checks_only_accessible_resources(role):
+def test_role_checks_only_the_exchanges_and_queues_it_may_inspect(role):
     part = topology_for_roles(TOPOLOGY, (role,), TIERS, ("light",))
     may = permissions(user(role, tiers=("light",)), TIERS)
     assert {each.name for each in (*part.exchanges, *part.queues)} == {name for name in NAMES if may.may_inspect(name)}

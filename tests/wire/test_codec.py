@@ -94,7 +94,7 @@ def test_raw_fields_decode_to_json_for_every_wire_format():
     assert sent.args is args
 
 
-def test_raw_defaults_are_omitted_from_messagepack():
+def test_raw_fields_with_default_values_are_omitted_from_messagepack():
     body = encode(task(), MSGPACK)
     assert "args" not in msgspec.msgpack.decode(body)
     assert bytes(decode(body, TaskMessage, MSGPACK).args) == b"{}"

@@ -121,13 +121,13 @@ def test_event_queues_drop_their_oldest_messages():
     assert not any(each.name.startswith(events.prefix) for each in fog_topology().queues)
 
 
-def test_call_queues_expire_without_servers_and_reject_overflow():
+def test_call_queues_expire_without_servers_and_reject_messages_when_full():
     *_, requests = fog_topology().families
     policy = Policy(max_length=10_000, overflow="reject-publish", expires_ms=60_000)
     assert (requests.prefix, requests.policy) == ("rpc.", policy)
 
 
-def test_task_queue_families_reject_overflow_and_lose_nothing():
+def test_task_queue_policies_reject_messages_when_full_and_lose_none():
     _, queues, rooms, _ = fog_topology().families
     assert (queues.prefix, queues.policy) == ("work.", TASK_POLICY)
     assert rooms.prefix == "due.work."
@@ -187,7 +187,7 @@ def test_no_queue_bound_to_dlx_receives_stored_dead_letters():
         ("low", "heavy", "low_priority.heavy"),
     ],
 )
-def test_task_routing_keys_and_queue_names(priority, tier, key):
+def test_routing_key_and_queue_name_are_derived_from_priority_and_tier(priority, tier, key):
     assert task_key(priority, tier) == key
     assert task_queue(priority, tier) == f"tasks.{key}"
 

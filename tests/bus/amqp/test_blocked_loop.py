@@ -42,7 +42,7 @@ def run(request: pytest.FixtureRequest) -> Callable[[Coroutine[Any, Any, None]],
     return run
 
 
-def test_confirm_received_during_blocked_loop_prevents_timeout(run, rabbit: RabbitMQ, n: Names):
+def test_publish_does_not_time_out_if_confirm_arrives_while_loop_is_blocked(run, rabbit: RabbitMQ, n: Names):
     async def main() -> None:
         async with quiet():
             bus = AmqpBus(rabbit.amqp_url)
@@ -56,7 +56,7 @@ def test_confirm_received_during_blocked_loop_prevents_timeout(run, rabbit: Rabb
     run(main())
 
 
-def test_missing_confirm_times_out_after_blocked_loop(run, rabbit: RabbitMQ, n: Names):
+def test_unconfirmed_publish_still_times_out_after_loop_was_blocked(run, rabbit: RabbitMQ, n: Names):
     async def main() -> None:
         async with far(rabbit, n) as it:
             await send(it.bus, n, b"before")

@@ -133,7 +133,7 @@ async def test_full_queue_rejects_message_that_other_queues_accept():
 
 
 @pytest.mark.parametrize(("pattern", "key", "fits"), [("#.#", "", True), ("*", "", False), ("a.*", "a.", True)])
-def test_topic_patterns(pattern, key, fits):
+def test_topic_patterns_match_the_expected_routing_keys(pattern, key, fits):
     assert topic_matches(pattern, key) is fits
 
 

@@ -146,7 +146,7 @@ def test_slow_stream_reader_resumes_at_oldest_retained_message():
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("name", ["x", "q"])
-async def test_reject_fault_applies_given_number_of_times(name):
+async def test_injected_rejection_occurs_the_given_number_of_times(name):
     async with client(queue()) as (broker, bus):
         assert isinstance(broker.faults, Faults)
         broker.faults.reject(name, times=2)
@@ -160,7 +160,7 @@ async def test_reject_fault_applies_given_number_of_times(name):
 
 
 @pytest.mark.asyncio
-async def test_lost_confirm_raises_although_message_is_queued():
+async def test_lost_confirm_raises_even_if_message_is_queued():
     async with client(queue()) as (broker, bus):
         broker.faults.lose_confirms()
         with raises(BusUnavailable, sent=True):

@@ -175,7 +175,7 @@ async def test_message_expiration_is_not_skipped():
         assert bodies(inbox.deliveries) == [b"short-lived"]
 
 
-async def test_clock_moved_releases_due_delayed_messages():
+async def test_delayed_messages_are_released_when_clock_advances_to_due_time():
     clock = SkewedClock()
     async with MemoryBroker(clock=clock.monotonic).running() as broker:
         broker.declare(TOPOLOGY)
@@ -191,7 +191,7 @@ async def test_clock_moved_releases_due_delayed_messages():
         await eventually(lambda: broker.depths()["later"].ready == 1)
 
 
-async def test_broker_activity_sets_change_event():
+async def test_publishing_consuming_and_acking_each_signal_a_change():
     async with world() as it:
         inbox = Inbox()
 

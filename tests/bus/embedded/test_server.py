@@ -60,7 +60,7 @@ async def by_pika(port: int, work: Callable[[Any], Any], password: str = KEY) ->
         return await anyio.to_thread.run_sync(run)
 
 
-async def test_pika_publishes_and_gets_with_all_properties():
+async def test_pika_can_publish_and_fetch_message_with_all_properties():
     def work(channel: Any) -> Any:
         channel.queue_declare("jobs", durable=True)
         channel.confirm_delivery()
@@ -174,7 +174,7 @@ async def test_exclusive_consumer_blocks_other_consumers():
         await by_pika(port, work)
 
 
-async def test_transaction_publishes_and_settles_atomically():
+async def test_transaction_applies_publishes_and_acks_atomically():
     def work(channel: Any) -> None:
         channel.queue_declare("jobs")
         channel.basic_publish("", "jobs", b"old")
@@ -413,7 +413,7 @@ async def test_channel_can_be_closed_and_reopened_after_error(tmp_path):
         assert await by_pika(port, work) == "q"
 
 
-async def test_transactional_multi_ack_excludes_later_deliveries():
+async def test_acking_all_messages_in_transaction_excludes_later_deliveries():
     def work(channel: Any) -> bytes:
         channel.queue_declare("q", durable=True)
         for body in (b"one", b"two"):

@@ -126,7 +126,7 @@ async def test_indexing_resumes_at_index_position():
         assert list(await table(system)) == ["a-2"]
 
 
-async def test_indexer_skips_ahead_to_faster_indexer_position():
+async def test_indexer_skips_records_that_another_indexer_has_already_applied():
     async with reaper(timings=timings(index_poll_s=60)) as system:
         await park(system, letter("a-1"))
         await indexed(system, 0)

@@ -79,7 +79,7 @@ async def test_existing_result_is_kept():
         assert system.ready("results.failed") == 0
 
 
-async def test_dead_letter_from_executor_is_stored_without_result():
+async def test_dead_letter_from_an_executor_is_stored_without_recording_a_result():
     async with reaper_alone() as system:
         letter = DeadLetter(id="a-1", task_id="a-1", reason="failed", body=b"x", first=NOW, last=NOW)
         await publish_dead_letter(system.bus, DLX, letter, timeout=1)
@@ -448,7 +448,7 @@ async def test_result_rejected_by_store_and_broker_is_retried():
         assert (await system.submitter.handle("lost-1").outcome(5)).state == "failed"
 
 
-async def test_result_is_recorded_once_if_stream_rejects_dead_letter():
+async def test_result_is_queued_only_once_even_if_the_stream_rejects_the_dead_letter():
     async with reaper_alone(timings=fast(retry_s=0.01)) as system:
         system.store.unavailable = True
         system.broker.faults.reject("dlq.parked", 5)

@@ -123,7 +123,7 @@ async def test_first_report_includes_every_served_tier():
     assert queue_totals == {(tier, priority, 0) for tier in ("light", "medium") for priority in PRIORITIES}
 
 
-async def test_process_without_tasks_reports_redis_unavailable():
+async def test_process_that_runs_no_tasks_still_reports_a_redis_outage():
     heartbeat = HeartbeatConfig(interval_s=0.05, ttl_s=1.0)
     async with fog(("heartbeat", "dlq-reaper"), heartbeat=heartbeat) as system:
         system.store.unavailable = True

@@ -165,7 +165,7 @@ async def test_slow_first_boot_does_not_request_operator_action(tmp_path):
 
 
 @pytest.mark.system
-async def test_node_settles_only_after_peer_confirms_it(tmp_path):
+async def test_node_counts_as_a_member_only_after_a_peer_confirms_it(tmp_path):
     """Peers list a blank node with a known name as running, even if it is no longer a member."""
     async with stage(tmp_path, A, B) as here:
         here.data.mkdir(parents=True)
@@ -208,7 +208,7 @@ async def test_waiting_blank_node_announces_that_it_is_blank(tmp_path):
         assert await here.sentinel.store.holder(blank_lease(A)) == A
 
 
-async def test_sentinel_child_failures_never_escalate(tmp_path):
+async def test_failures_of_the_sentinels_children_never_escalate(tmp_path):
     settings = Settings(cluster=ClusterConfig(nodes=("a",), node="a", data_dir=str(tmp_path)))
     async with connect(settings, "roles") as clients:
         tree = node_sentinel.tree(role_context(clients))

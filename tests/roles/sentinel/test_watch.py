@@ -70,7 +70,7 @@ async def test_critical_queue_is_reported_after_initial_tool_failure(tmp_path):
         assert sum("check_if_node_is_quorum_critical" in call for call in here.calls) == 2
 
 
-async def test_unresponsive_broker_becomes_unsettled_but_keeps_running(tmp_path):
+async def test_unresponsive_broker_is_marked_not_ready_but_is_left_running(tmp_path):
     async with stage(
         tmp_path, A, watch_interval_s=0.1, timings=Timings(cluster_status_s=0.5, cluster_poll_s=0.1)
     ) as here:
@@ -89,7 +89,7 @@ async def test_unresponsive_broker_becomes_unsettled_but_keeps_running(tmp_path)
             assert here.sentinel.server.starts == 1
 
 
-async def test_unresponsive_peer_does_not_unsettle_local_node(tmp_path):
+async def test_local_node_stays_ready_when_a_peer_is_unresponsive(tmp_path):
     """A status call queries every running node, so one hung node blocks the call on all nodes."""
     async with stage(
         tmp_path, A, watch_interval_s=0.1, timings=Timings(cluster_status_s=0.5, cluster_poll_s=0.1)

@@ -113,7 +113,7 @@ async def test_saved_history_is_not_kept_in_memory(tmp_path):
         assert [chunk for _, chunk in (await store.history.read(0)).chunks] == [b"chunk"]
 
 
-async def test_keys_written_after_clock_step_survive_restart(tmp_path, monkeypatch):
+async def test_keys_written_after_the_clock_jumps_survive_a_restart(tmp_path, monkeypatch):
     async with opened(tmp_path) as (_, store):
         tomorrow = time.time() + 86_400
         monkeypatch.setattr(time, "time", lambda: tomorrow)

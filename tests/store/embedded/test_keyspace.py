@@ -83,7 +83,7 @@ async def test_every_method_raises_while_the_store_is_unavailable(keyspace, stor
     await call(store)
 
 
-async def test_listener_outlives_an_outage(keyspace, store):
+async def test_listener_receives_notifications_again_after_an_outage(keyspace, store):
     async with store.listen("c") as notices:
         keyspace.unavailable = True
         with pytest.raises(StoreUnavailable):

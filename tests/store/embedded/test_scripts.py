@@ -23,7 +23,7 @@ async def run(source: str):
     return await local_store(Keyspace()).transport.run("test", LuaScript(source), [], [])
 
 
-async def test_new_operation_needs_only_script_and_method(store):
+async def test_adding_an_operation_requires_only_a_script_and_a_method(store):
     push = LuaScript("""
         if redis.call('RPUSH', KEYS[1], ARGV[1]) > 2 then redis.call('LPOP', KEYS[1]) end
         return redis.call('LRANGE', KEYS[1], 0, -1)

@@ -112,7 +112,7 @@ async def test_submit_reuses_id_after_crash_before_publish():
         assert task.hops == 1  # The first submit may have published it, so the worker checks for a result.
 
 
-async def test_crash_before_confirm_may_run_twice_but_records_once():
+async def test_task_may_run_twice_but_is_recorded_once_after_crash_before_confirm():
     async with fog(timings=TIMINGS) as system:
         store = Hanging(local_store(system.store), "confirm")
         async with Submitter(system.bus, store, system.tiers) as dying:
@@ -165,7 +165,7 @@ async def test_key_is_confirmed_after_store_recovers():
         assert len(await shops.published()) == 1
 
 
-async def test_rejected_confirm_is_retried_until_permitted():
+async def test_key_confirmation_is_retried_until_store_accepts_it():
     async with Shops() as shops:
         refusing = []
 
@@ -184,7 +184,7 @@ async def test_rejected_confirm_is_retried_until_permitted():
         assert len(await shops.published()) == 1
 
 
-async def test_unconfirmed_key_reruns_task_after_result_expires():
+async def test_task_with_unconfirmed_key_runs_again_after_its_result_expires():
     """The next submit republishes the task, and the earlier attempts must not prevent it from running."""
     async with fog(timings=TIMINGS) as system:
         store = Hanging(local_store(system.store), "confirm")
@@ -223,7 +223,7 @@ async def test_rejected_task_is_published_with_same_id_on_resubmit():
         assert len(await shops.published()) == 1
 
 
-async def test_resubmitted_task_keeps_id_and_is_checked_for_result():
+async def test_resubmitted_task_has_same_id_and_is_marked_as_republished():
     async with Shops() as shops:
         shop = await shops.shop()
         shops.broker.faults.lose_confirms()

@@ -104,7 +104,7 @@ async def test_delayed_task_enters_longest_delay_queue_that_fits(delay, queue):
         assert it.broker.depths()[queue].ready == 1
 
 
-async def test_broker_enforces_deadline_without_store_clock():
+async def test_broker_enforces_deadline_when_store_clock_is_unknown():
     async with alone(lambda _: local_store(Keyspace(), Clock())) as it:
         await it.submitter.submit(tasks.note.options(deadline_s=0.05), "x")
         await it.submitter.submit(tasks.note.options(delay_s=30), "x")
@@ -239,7 +239,7 @@ async def test_task_defined_in_repl_is_rejected():
         await submitter.submit(greet)
 
 
-async def test_timeout_error_includes_task_duration_and_reason():
+async def test_timeout_error_includes_task_id_timeout_and_reason():
     async with alone() as it:
         handle = it.submitter.handle("a-1")
         with raises(ResultTimeout, "a-1", 0.05):

@@ -99,7 +99,7 @@ async def test_cancellation_is_announced_even_if_result_is_already_stored():
         assert await system.executor().ask(GetStatus(handle.id)) is None
 
 
-async def test_task_that_succeeds_before_cancellation_keeps_result():
+async def test_task_that_succeeds_before_cancellation_is_still_reported_as_successful():
     async with fog() as system:
         handle = await system.submit(tasks.note, "a")
         await handle.result(5)
@@ -108,7 +108,7 @@ async def test_task_that_succeeds_before_cancellation_keeps_result():
         assert (await handle.outcome(5)).state == "succeeded"
 
 
-async def test_redelivered_cancelled_task_stays_cancelled_without_command():
+async def test_redelivered_task_stays_cancelled_even_if_executor_missed_the_command():
     async with fog() as system:
         await cancel(system, "foreign-1")
         await publish(system, message(tasks.note, b'{"name": "a"}', hops=1))

@@ -12,7 +12,7 @@ from tests.tasks.harness import fog, message, nothing_in_hand, publish
 
 
 @pytest.mark.parametrize(("limit_s", "wait_s"), [(1740.0, 30.0), (10.0, 1760.0)])
-def test_longer_time_limit_shortens_run_queue_wait(limit_s, wait_s):
+def test_task_with_longer_time_limit_may_wait_less_in_run_queue(limit_s, wait_s):
     assert ExecutorConfig(node="n", tier="light").max_wait_s(limit_s) == wait_s
 
 

@@ -93,7 +93,7 @@ async def test_failure_caused_by_drain_does_not_count_as_attempt():
         assert not system.recorder.of(TaskFinished)
 
 
-async def test_task_is_requeued_during_result_lookup():
+async def test_drain_requeues_task_whose_result_lookup_hangs():
     async with fog(wrap_store=lambda store: Hanging(store, "result"), roles=("tier-executor",)) as system:
         system.broker.faults.redeliver("tasks.normal")
         await system.submit(tasks.note, "a")
@@ -103,7 +103,7 @@ async def test_task_is_requeued_during_result_lookup():
         assert len(await back_in_its_queue(system)) == 1
 
 
-async def test_drain_waits_for_tasks_being_settled():
+async def test_drain_waits_for_tasks_that_are_being_finalized():
     """Cancelling a task between publishing its retry and acknowledging it would requeue it, creating a duplicate."""
     async with fog(drain_s=0.05) as system:
         await system.submit(tasks.flaky, "a", 1)

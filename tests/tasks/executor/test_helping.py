@@ -196,7 +196,7 @@ async def test_own_tier_queues_use_prefetch_and_higher_consumer_priority(intake,
     assert bus.log[3:] == [("tasks.high_priority", 1, 0), ("tasks.normal", 1, 0), ("tasks.low_priority", 1, 0)]
 
 
-async def test_cancelled_consumer_closes_channel_after_last_delivery_settles(intake, bus, got):
+async def test_cancelled_consumer_closes_channel_once_no_deliveries_are_outstanding(intake, bus, got):
     await intake.open_helping()
     bus.deliver["tasks.normal"](None)
     bus.deliver["tasks.normal"](None)
@@ -234,7 +234,7 @@ async def test_consumer_cancelled_during_startup_stops_immediately(intake, bus, 
     assert bus.log[1:] == [("cancel", "tasks.high_priority.medium"), ("close", "tasks.high_priority.medium")]
 
 
-async def test_replaced_consumer_keeps_channel_open_for_unsettled_deliveries(intake, bus, got):
+async def test_channel_of_replaced_consumer_stays_open_while_deliveries_are_outstanding(intake, bus, got):
     await intake.open_helping()
     bus.deliver["tasks.normal"](None)
     [stalled] = got

@@ -110,7 +110,7 @@ async def test_waiting_tasks_do_not_block_other_tasks_or_keys():
 
 
 @pytest.mark.parametrize(("at_once", "interval_s", "run_s"), [(1, 0, 600), (3, 0, 1), (0, 0.1, 0), (0, 60, 0)])
-async def test_backlog_uses_long_delays_that_expire_in_time(at_once, interval_s, run_s):
+async def test_backlogged_tasks_use_long_delays_that_end_before_their_turn(at_once, interval_s, run_s):
     permit = Permit("", "", "", "", at_once, interval_s, 15.0)
     spare = [limiter.delay_for(permit, PermitWait(position, 0, 0, run_s, 0, 0)) for position in range(10_000)]
     assert all(each <= position * (interval_s or run_s / at_once) for position, each in enumerate(spare))
@@ -271,7 +271,7 @@ async def test_task_that_always_loses_permit_fails_permanently():
 
 
 @pytest.mark.parametrize("cause", ["time limit", "lost connection"])
-async def test_abandoned_thread_keeps_permit_until_it_exits(cause):
+async def test_abandoned_thread_holds_its_permit_until_it_exits(cause):
     shop, go, runs = Service("shop"), threading.Event(), []
 
     @shop.task(at_once=1)

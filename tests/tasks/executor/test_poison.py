@@ -66,7 +66,7 @@ async def test_task_is_isolated_after_repeated_connection_losses():
         assert await handle.result(5) == "a"
 
 
-async def test_connection_losses_during_store_outage_only_isolate_task():
+async def test_connection_losses_during_store_outage_isolate_task_without_failing_it():
     async with fog() as system:
         system.store.unavailable = True
         handle = await system.submit(tasks.hold, "a")

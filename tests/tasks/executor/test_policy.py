@@ -54,7 +54,7 @@ def test_own_tier_and_high_priority_tasks_start_first(waiting, first):
     assert starts(dict.fromkeys(waiting, SMALL), 1) == [first]
 
 
-def test_low_priority_gets_every_tenth_slot_under_high_load():
+def test_every_tenth_slot_goes_to_low_priority_under_high_load():
     assert starts({HIGH: SMALL, LOW: SMALL}, 30) == ([HIGH] * 9 + [LOW]) * 3
 
 
@@ -88,7 +88,7 @@ def test_own_tier_tasks_do_not_wait_for_other_tier_tasks():
     assert choose(SMALL, {LOW: SMALL, Source("light", "high"): ALL}, ORDER, turn, 10)[0] == LOW
 
 
-def test_own_tier_tasks_do_not_count_as_overtaking_other_tiers():
+def test_tasks_from_own_tier_do_not_count_as_overtaking_other_tiers():
     big, small = Source("light", "high"), Source("light", "low")
     turn = FairnessState()
     for _ in range(PASSES * 2):

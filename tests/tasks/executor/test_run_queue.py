@@ -100,7 +100,7 @@ def test_rounding_errors_do_not_change_capacity():
     assert queue.free == TIERS.get("heavy").size
 
 
-def test_no_spare_capacity_if_own_tier_task_waits_or_nothing_fits():
+def test_queue_has_no_capacity_while_task_waits_or_tier_is_full():
     queue = RunQueue(TIERS, "heavy", 10)
     assert queue.has_capacity
     queue.put(task(amount=TIERS.get("heavy").size))
@@ -168,7 +168,7 @@ def test_removed_task_does_not_block_memory_budget():
     assert light.start() is not None
 
 
-def test_low_priority_is_briefly_deferred_for_expected_delivery():
+def test_low_priority_task_waits_briefly_if_higher_priority_task_is_expected():
     high, normal, low = SOURCES[:3]
     queue, awaited = RunQueue(TIERS, "heavy", 3), {normal: 0.5}
     queue.expected_s = lambda source: awaited.get(source, 0.0)

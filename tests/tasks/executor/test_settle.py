@@ -83,7 +83,7 @@ async def test_hanging_store_delays_only_a_few_tasks():
             each.hangs = False
 
 
-async def test_result_stored_without_reply_is_not_treated_as_duplicate():
+async def test_result_is_not_treated_as_duplicate_if_store_replies_too_late():
     class Deaf:
         """A store that writes results but replies too late."""
 
@@ -105,7 +105,7 @@ async def test_result_stored_without_reply_is_not_treated_as_duplicate():
         assert not system.recorder.of(DuplicateResult)
 
 
-async def test_reads_do_not_delay_recovery_check():
+async def test_continuous_reads_do_not_delay_detection_of_store_recovery():
     store, told = local_store(memory := Keyspace()), []
     its = GuardedStore(
         store, worker="w", emit=told.append, now=lambda: datetime.now(UTC), result_ttl_s=60, timings=FAST

@@ -98,7 +98,7 @@ async def test_results_keep_member_order_across_pages():
         assert await states(handle) == ["succeeded"] * len(numbers)
 
 
-async def test_unit_test_passes_results_directly():
+async def test_unit_test_can_pass_results_directly_to_a_step():
     assert await paged_total(Results([1, 2])) == 3
 
 
@@ -289,7 +289,7 @@ async def test_step_with_unreadable_input_is_requeued():
         assert await handle.result(30) == 4
 
 
-async def test_paged_results_wait_for_store():
+async def test_reading_paged_results_waits_for_store_to_recover():
     async with shop.testing() as fog:
         handle = await gather([times.call(1)], into=paged_total.partial(gate="a")).submit()
         await reach("a")

@@ -106,7 +106,7 @@ async def test_process_retaining_too_much_memory_is_replaced() -> None:
         assert dead(used)
 
 
-async def test_import_memory_does_not_trigger_process_replacement(
+async def test_memory_used_by_imports_does_not_cause_process_to_be_replaced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise every task of a large module would need a new process."""
