@@ -68,7 +68,7 @@ async def read_installation(settings: Settings) -> Installation:
 
 
 def findings_of(setup: Installation) -> list[Problem]:
-    """Return all findings: current failures first, then problems with the settings."""
+    """Return all findings: current failures first, then configuration problems."""
     # Dead letters indicate an application failure rather than a problem with the installation.
     current = [problem for problem in problems_of(setup.snapshot) if problem.code != "dead_letters"]
     checks = (_check_redis, _check_version, _check_topology, _check_permissions, _check_container)

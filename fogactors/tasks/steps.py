@@ -89,7 +89,7 @@ async def _with_retry(name: str, wait_s: float, call: Callable[[], Awaitable[T]]
 
 
 class Step:
-    """One call of `Context.step`. See that method for the exceptions that can be raised.
+    """A single call to `Context.step`. See that method for the exceptions that can be raised.
 
     Args:
         task_id: The ID of the task. It is empty when the function is called directly, and then nothing is stored.

@@ -29,7 +29,7 @@ WINDOWS_S: Final = {"5m": 300, "15m": 900, "1h": 3600, "6h": 6 * 3600, "24h": 24
 STORE_S: Final = 1.0
 """The timeout in seconds for optional store queries. On timeout, the page is rendered without the store's data."""
 BODY_BYTES: Final = 65_536
-"""The maximum number of bytes of a dead letter to display. Longer arguments cannot be edited in the console."""
+"""The display limit for the body of a dead letter, in bytes. Larger arguments cannot be edited in the console."""
 
 
 def parsed(query: Query, kind: type[T]) -> T:

@@ -31,7 +31,7 @@ def test_row_shows_tier_capacity_and_usage(capsys):
     ]
 
 
-def test_untrusted_name_stays_in_one_cell(capsys):
+def test_untrusted_name_cannot_break_table_layout(capsys):
     """Markup, line breaks and terminal codes are printed literally. Piped output is not truncated or wrapped."""
     print_heartbeats([Heartbeat(node="[/red]\nforged\x1b[2J", role="r" * 200, at=NOW, clock_skew_s=60)], NOW)
     _, row, skew = capsys.readouterr().out.splitlines()

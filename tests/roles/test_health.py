@@ -84,7 +84,7 @@ async def test_program_is_ready_when_its_roles_are_connected():
     assert facts(health)["program"] == "stopping"
 
 
-async def test_rejected_login_is_reported_and_retried_slowly():
+async def test_rejected_login_is_reported_and_retried_with_long_backoff():
     settings, events = replace(Settings(), probe=ProbeSettings(port=1)), Events()
     recorder, health = EventRecorder(events), Health()
     async with Program.start(settings, ("dlq-reaper",), events=events, registry=Registry(), health=health) as program:
