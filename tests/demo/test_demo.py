@@ -165,7 +165,7 @@ def test_non_utf8_filename_fails_only_tasks_for_that_file(fogactors, folder):
 
 @pytest.mark.parametrize(
     ("path", "says"),
-    [("missing", "No such file"), ("file", "is not a directory"), ("empty", "regular file")],
+    [("missing", "No such file"), ("file", "is not a directory"), ("empty", "regular files")],
 )
 def test_invalid_path_is_rejected(fogactors, tmp_path, path, says):
     (tmp_path / "file").touch()
