@@ -146,7 +146,7 @@ async def test_call_survives_broken_connection(server: RedisServer):
 
 async def test_closed_port_is_reported_immediately():
     async with client("redis://127.0.0.1:1/0") as store:
-        said = await all_fail(store, StoreUnavailable, 1.0)
+        said = await all_fail(store, StoreUnavailable, BOUND_S)
     assert said["record"] == Mentions("ConnectionError")
 
 
@@ -263,7 +263,7 @@ async def test_clients_recover_after_a_killed_redis_restarts(server: RedisServer
         await anyio.sleep(1.1)  # Redis syncs the append-only file to disk once a second.
         async with store.listen("kill") as notices:
             await server.kill9()
-            await all_fail(store, StoreUnavailable, 1.0)
+            await all_fail(store, StoreUnavailable, BOUND_S)
             with anyio.fail_after(6), pytest.raises(StoreUnavailable):
                 await anext(notices)
         await server.restart()
@@ -276,7 +276,7 @@ async def test_clients_recover_after_a_killed_redis_restarts(server: RedisServer
 async def test_wrong_password_is_rejected_immediately(server: RedisServer):
     for login in (":wrong@", "nobody:wrong@", ""):
         async with client(f"redis://{login}127.0.0.1:{server.port}/0") as store:
-            await all_fail(store, StoreRejected, 1.0)
+            await all_fail(store, StoreRejected, BOUND_S)
 
 
 async def test_call_without_permission_is_rejected(server: RedisServer):
