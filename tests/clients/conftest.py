@@ -12,6 +12,7 @@ import pytest
 
 from fogactors.runtime.instance import Instance, running_instance
 from tests.cli.test_cli import start, wait_line
+from tests.services.server import free_ports
 from tests.support.cache import CONSTRAINTS, cached, environment
 
 HERE = Path(__file__).parent
@@ -52,11 +53,11 @@ def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("FOGACTORS_RUNTIME_DIR", str(folder))
         # The clients' own tests log in as guest. That is too short for `[up] password`, but `up` reuses its previous
-        # password if the instance file is private.
+        # password if the instance file is private and its previous port is free.
         path = folder / "data/up.json"
         path.parent.mkdir(mode=0o700)
         path.touch(mode=0o600)
-        path.write_bytes(msgspec.json.encode(Instance("amqp://guest:guest@127.0.0.1", 0)))
+        path.write_bytes(msgspec.json.encode(Instance(f"amqp://guest:guest@127.0.0.1:{free_ports()}", 0)))
         process = start("up", "--no-live", "--data", str(path.parent))
         try:
             wait_line(process, "up is up")
