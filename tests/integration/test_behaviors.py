@@ -193,7 +193,12 @@ async def test_kill_between_retry_and_ack_respects_attempt_limit(fog, tmp_path):
         spy = await bus.open_exclusive("", (("retry.1", ""),))
         await bus.consume(spy, lambda delivery: retries.append(decode(delivery.body, TaskMessage)), prefetch=1000)
         first = await fog.executor(services=through(fog.services, proxy.port))
-        await (await submitter.submit(tasks.nap, 0)).result(AGAIN_S)  # opens the executor's channels
+        # The executor opens its publishing channel on first use, which needs replies. A complete retry opens it.
+        (warm_up := tmp_path / "warm-up").mkdir()
+        (warm_up / "go").touch()
+        await (await submitter.submit(tasks.fail, warm_up, until=2)).result(AGAIN_S)
+        await eventually(lambda: bool(retries), "the retry of the warm-up task")
+        retries.clear()
         handle = await submitter.submit(tasks.fail, tmp_path)
         await eventually((tmp_path / "run 1").exists, "the first run")
         proxy.half_open()  # drops the publisher confirm for the retry
