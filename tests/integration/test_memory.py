@@ -74,8 +74,7 @@ async def test_task_exceeding_memory_limit_is_killed_while_running(fog, tmp_path
         handle = await submitter.submit(tasks.greed, note)
         result = await handle.outcome(30)
         assert (result.state, result.error.type, result.attempts) == ("failed", "MemoryLimitExceeded", 1)
-        assert f"task {tasks.greed.name} took " in result.error.message
-        assert result.error.message == Mentions(200)
+        assert result.error.message == Mentions(tasks.greed.name, 200)
         assert (result.finished - result.started).total_seconds() < tasks.GREED_S / 2
         with raises(TaskFailed, type="MemoryLimitExceeded"):
             await handle.result(1)

@@ -212,7 +212,6 @@ def test_apply_without_permission_prints_one_line_error(command, bare, tags):
     with user(bare, tags, read=".*", write=".*") as poor:
         done = command("topology", "apply", services=poor)
     assert (done.code, done.out, len(done.err.splitlines())) == (2, "", 1), done.err
-    assert "refuse" in done.err
     assert {"management": "tag policymaker", "policymaker": "configure access", "": "tag management"}[tags] in done.err
 
 

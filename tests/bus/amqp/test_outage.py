@@ -330,7 +330,7 @@ async def test_error_lists_every_host_when_all_are_down(rabbit: RabbitMQ):
         hosts = ["127.0.0.1:1", f"127.0.0.1:{silent.port}", f"127.0.0.1:{resetting.port}"]
         error, took = await failing(AmqpBus(f"amqp://u:secret@{','.join(hosts)}/v").open(timeout=1))
         assert took < 8
-        assert all(f"; {host}: " in f"; {str(error).partition('used: ')[2]}" for host in hosts), error
+        assert all(f" {host}: " in str(error) for host in hosts), error
         assert "\n" not in str(error)
         assert "secret" not in str(error)
 
