@@ -50,7 +50,7 @@ class Resource(Generic[T]):
         self.name = getattr(function, "__name__", repr(function))
         self._is_async = inspect.isasyncgenfunction(function)
         if not self._is_async and not inspect.isgeneratorfunction(function):
-            raise ConfigError(f"resource {self.name}: the function must yield the resource and then close it")
+            raise ConfigError(f"resource {self.name}: expected a generator that yields the resource and closes it")
         if read_signature(function).parameters:
             raise ConfigError(f"resource {self.name}: the function must take no arguments")
         self._function = function

@@ -73,7 +73,7 @@ def create_timing(cron: str, options: TimingOptions) -> Timing:
     elif not 1 <= every_s <= LONGEST_S or every_s % 1:
         raise ScheduleError(f"the interval must be 1 second to 1 year, in whole seconds, not {every_s:g} s")
     elif timing.tz != "UTC":
-        raise ScheduleError('intervals have no time zone; for a time of day, use a cron expression like "30 2 * * *"')
+        raise ScheduleError('an interval has no time zone; for a time of day, use a cron expression like "30 2 * * *"')
     return replace(timing, every_s=int(every_s))
 
 
