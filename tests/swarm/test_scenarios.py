@@ -57,7 +57,8 @@ def test_cold_start_completes_within_three_minutes(stack: Stack) -> None:
     must = {WHOLE: 180.0, ABOVE_BASE: 150.0}
     failover.record("cold start", SERVERS, SEED, 0, figures, versions=stack.versions, must=must)
     assert stack.problems() == []
-    assert len(stack.redis("smembers", "rabbitmq:cluster:members").split()) == 3
+    # A sentinel registers its broker shortly after the broker has joined the cluster.
+    wait_for("three members", lambda: len(stack.redis("smembers", "rabbitmq:cluster:members").split()) == 3, timeout=60)
     beats = {f"fog:beat:fog-node-{n}-1:tier-executor-{tier}" for n, tier in enumerate(("light", "medium", "heavy"), 1)}
     assert beats <= set(stack.redis("smembers", "fog:beats").split())
     assert failover.missed(figures, must) == {}
