@@ -269,7 +269,7 @@ class TaskDef(Generic[P, R]):
         self._contexts = tuple(function.pop_injected(Context))
         self._uses = function.pop_injected(Use)
         if self._uses and mode == "process":
-            raise function.definition_error("worker processes cannot use resources; open them in the function instead")
+            raise function.definition_error("a worker process cannot use resources; open them in the function instead")
         self._arguments = Arguments(function)
         self._result = Decoder(function, lambda: function.typed("the result", function.hint(function.returns)))
         # Like functools.update_wrapper, this lets help() and inspect.signature() describe the wrapped function.
