@@ -244,7 +244,7 @@ class ClusterBuilder(SentinelActor):
             # The node found no peer during boot and formed a separate cluster. Stop it before anything relies on it.
             await state.server.kill()
             state.data.clear_joining()
-            raise NotFormed(f"{state.node} could not find the cluster that it was joining; retrying")
+            raise NotFormed(f"{state.node} could not find the cluster to join; retrying")
         state.data.unmark("joining")
 
     async def _ask_peers(
