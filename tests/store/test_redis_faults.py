@@ -309,7 +309,7 @@ async def test_full_store_rejects_writes_and_serves_reads(server: RedisServer):
             await store.leave("g", "n1")
             await store.notify("c", "1")
             await store.release(lease)
-            assert await store.heartbeats() == []
+            assert await store.heartbeats() in ([], [BEAT])  # The heartbeat of an earlier test lives for a second.
         finally:
             await store.transport._client.config_set("maxmemory", "0")
         await all_work(store)
