@@ -175,7 +175,7 @@ def versions() -> dict[str, str]:
 
 def table(figures: dict[str, list[Figure]]) -> str:
     known = versions()
-    lines = ["| | results | tasks/s | lowest to highest | CPU us for a task |", "|---|---|---:|---:|---:|"]
+    lines = ["| | results | tasks/s | lowest to highest | CPU microseconds per task |", "|---|---|---:|---:|---:|"]
     for rival in RIVALS:
         if each := figures.get(rival.package):
             rates = sorted(figure.per_s for figure in each)

@@ -102,7 +102,7 @@ class LoopCall(Generic[T]):
         except TimeoutError:
             if self._started.cancel():
                 raise ConfigError(
-                    "the service runs in another event loop, which is blocked; move blocking code, such as a "
+                    "the service runs in another event loop, and that loop is blocked; move blocking code, such as a "
                     "synchronous test client, to a thread",
                     code="deadlock",
                 ) from None

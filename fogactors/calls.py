@@ -267,7 +267,7 @@ class Function:
         return typing.get_type_hints(holder, self._globals, include_extras=True)["it"]
 
     def typed(self, what: str, hint: Any) -> Any:
-        """Validate a type hint and return the type to decode values as.
+        """Validate a type hint and return the target type for decoding.
 
         Args:
             what: A description of the annotated value, for error messages.
@@ -288,7 +288,7 @@ class Function:
         return hint
 
     def data_decoder(self, envelope: type[Any], data_type: Any = None) -> Decoder:
-        """Return a decoder for the payload of the function's single `envelope` argument.
+        """Return a decoder for the data in the `Event` or `QueueTask` that the function receives.
 
         Args:
             envelope: `Event` or `QueueTask`.
@@ -302,7 +302,7 @@ class Function:
         try:
             inspect.Signature(list(self.parameters.values())).bind(None)
         except TypeError as error:
-            raise self.definition_error(f"it must take one argument of type {kind}: {error}") from error
+            raise self.definition_error(f"the function must take one argument of type {kind}: {error}") from error
 
         def data_type_of() -> Any:
             if data_type is not None:
@@ -352,12 +352,12 @@ class Decoder:
                 self._build()
             except NameError as error:
                 raise self._function.definition_error(
-                    f"its annotations refer to {error.name!r}, which is not defined in its module at runtime; "
+                    f"an annotation refers to {error.name!r}, which is not defined in the module at runtime; "
                     "import it outside of `if TYPE_CHECKING`"
                 ) from error
             except (AttributeError, SyntaxError, TypeError) as error:
                 raise self._function.definition_error(
-                    f"its annotations cannot be evaluated: {reason(error)}"
+                    f"the function's annotations cannot be evaluated: {reason(error)}"
                 ) from error
         return self._type
 
@@ -375,7 +375,7 @@ class Decoder:
         try:
             received = self.decode(raw)
         except Exception:  # A user's validator may raise any error.
-            return raw  # The reader will get the same error, but can still decode the value as another type.
+            return raw  # Decoding will fail for the reader too, but the reader can choose a different type.
         check_unchanged("result", value, received, self._type)
         return raw
 
@@ -573,8 +573,8 @@ def release_locals(error: BaseException) -> None:
         if isinstance(current, BaseExceptionGroup):
             pending += cast("BaseExceptionGroup[BaseException]", current).exceptions
         while trace is not None:
-            # Before Python 3.13, clearing a suspended frame closes its coroutine, which could be the connection reader
-            # that forwarded the exception. The garbage collector tracks only finished frames, so skip untracked ones.
+            # Only finished frames are cleared, and these are the frames that the garbage collector tracks. Before
+            # Python 3.13, clearing a suspended frame closes its coroutine, which could be a connection's read loop.
             if gc.is_tracked(trace.tb_frame):
                 with suppress(RuntimeError):
                     trace.tb_frame.clear()
@@ -602,7 +602,7 @@ def _traceback(error: BaseException) -> str | None:
 
         frames = _user_frames(error.__traceback__) or error.__traceback__
         return _escape_surrogates("".join(traceback.format_exception(type(error), error, frames))[-TRACEBACK_LIMIT:])
-    except BaseException:  # Out of memory, or a broken `__cause__`. Report the failure without a traceback.
+    except BaseException:  # Formatting can fail if memory is exhausted or `__cause__` is broken. Omit the traceback.
         return None
 
 
@@ -614,5 +614,8 @@ def _user_frames(frames: TracebackType | None) -> TracebackType | None:
 
 
 def _escape_surrogates(text: str) -> str:
-    """Escape lone surrogates so that the text can be encoded. They appear in file names that are not valid UTF-8."""
+    """Escape lone surrogates so that the text can be encoded.
+
+    Lone surrogates appear in file names that are not valid UTF-8.
+    """
     return text.encode("utf-8", "backslashreplace").decode()

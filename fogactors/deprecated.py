@@ -1,4 +1,4 @@
-"""Former names of the public API, which remain importable with a warning. See docs/upgrading.md."""
+"""Deprecated aliases for renamed parts of the public API. Importing one emits a warning. See docs/upgrading.md."""
 
 import sys
 import warnings

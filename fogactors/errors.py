@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 ErrorCode = Literal[
-    "deadlock",  # The call would block the event loop or handler that it is waiting for.
-    "dropped",  # A full mailbox discarded a message that it had accepted.
+    "deadlock",  # The call would wait for an event loop or handler that the call itself is blocking.
+    "dropped",  # A message was accepted, but was later discarded because the mailbox was full.
     "duplicate",  # The object is already registered, open or running.
     "expired",  # The dead letter is older than the stream's retention period.
     "in_use",  # The data directory is in use by another process.

@@ -47,7 +47,7 @@ CLOSE_S: Final = 10.0
 FREED_PAGES: Final = 200
 """The number of free pages to release to the file system in each vacuum step while the journal is idle."""
 READ_BYTES: Final = 4 * 1024 * 1024
-"""The size limit for a read request, in bytes. Reading stops once the messages reach this total size."""
+"""The maximum number of bytes to load per read request. The last message can push the total over this limit."""
 
 DEFAULT_PRIORITY: Final = 4
 """The priority used for messages that do not specify one."""
@@ -96,7 +96,7 @@ class SavedMessage:
 
 
 ReadCallback = Callable[[int, Sequence[SavedMessage]], None]
-"""A callback that receives the last ID that was looked up and the messages that were found."""
+"""The callback for a read request. It receives the last ID that was looked up and the messages that were found."""
 
 
 @dataclass(slots=True)
@@ -122,7 +122,9 @@ class _Read:
 
 
 class Journal:
-    """A process's on-disk journal. Call its methods from the event loop; they do not block unless noted.
+    """The on-disk journal of an embedded broker and store.
+
+    Call its methods from the event loop. Unless documented otherwise, they do not block.
 
     Attributes:
         needs_upgrade: Whether the store entries use the format of an earlier version.
@@ -255,12 +257,12 @@ class Journal:
         return self.last_error if waits.done() else await asyncio.shield(waits)
 
     def on_saved(self, callback: Any) -> None:
-        """Call `callback` after the attempt to commit the pending changes.
+        """Call `callback` once the pending changes have been committed or the commit has failed.
 
         The callback receives the error message, or an empty string on success.
         """
         waits = self._last if self._changes is None else self._changes.saved
-        if waits.done():  # The future may hold an error that has since been resolved.
+        if waits.done():  # Use the latest status, because the future's error may be out of date.
             self._loop.call_soon(callback, self.last_error)
         else:
             waits.add_done_callback(lambda future: callback(future.result()))
@@ -302,7 +304,7 @@ class Journal:
     def _work(self) -> None:
         """Run the writer thread's main loop, which handles write and read requests.
 
-        The loop exits once it has received `None` and all changes are committed.
+        The loop exits once it has received the `None` sentinel and all changes are committed.
         """
         changes: list[_Changes] = []
         reads: list[_Read] = []
@@ -340,7 +342,7 @@ class Journal:
 
         with suppress(sqlite3.Error):  # The disk may be full.
             before = free_pages()
-            while self._inbox.empty() and free_pages() > FREED_PAGES:  # New messages reuse the remaining pages.
+            while self._inbox.empty() and free_pages() > FREED_PAGES:  # Keep a few free pages for new messages.
                 # Use `executescript`, because `execute` frees only one page.
                 self._connection.executescript(f"PRAGMA incremental_vacuum({FREED_PAGES})")
             if free_pages() < before:

@@ -1,4 +1,4 @@
-"""A TCP listener that limits the number, input size and lifetime of unauthenticated connections.
+"""A TCP listener that limits how many connections may be unauthenticated, for how long, and how much they may send.
 
 A connection is *pending* until its client has logged in, and the number of pending connections is limited. If the
 listener rejected new connections at the limit, idle connections could lock everyone out. If it always evicted the
@@ -32,7 +32,7 @@ It is shorter than the normal grace period so that a connection flood clears qui
 """
 RETRY_S: Final = 0.01
 GRACE_WAITS: Final = 8
-"""The number of times the listener must sleep for `RETRY_S` after accepting a connection before it can evict it.
+"""The minimum number of `RETRY_S` intervals that the listener must wait before it evicts a new connection.
 
 Elapsed time alone is not a fair measure, because clients cannot log in while the event loop is blocked.
 """
@@ -40,7 +40,10 @@ ACCEPT_BATCH: Final = 16
 """The maximum number of connections to accept per event loop iteration."""
 
 ProtocolFactory = Callable[[Callable[[], None]], asyncio.Protocol]
-"""A factory for a connection's protocol. The protocol invokes the given callback once its client has logged in."""
+"""A factory that creates the protocol for a connection.
+
+The factory receives a callback, which the protocol must invoke once the client has logged in.
+"""
 Alternatives = Mapping[bytes, ProtocolFactory]
 """Factories for additional protocols on the same port, keyed by the first byte that the client sends."""
 
@@ -142,7 +145,10 @@ class Listener:
         handshake.add_done_callback(self._handshakes.discard)
 
     async def _enforce_limit(self) -> None:
-        """Wait for a free slot, or evict the oldest connection from the host with the most pending connections."""
+        """Wait until the number of pending connections is within the limit.
+
+        If necessary, this method evicts the oldest connection from the host that has the most pending connections.
+        """
         while len(self.pending) > self._limit:
             [(host, _)] = Counter(each.host for each in self.pending).most_common(1)
             oldest, now = next(each for each in self.pending if each.host == host), self.loop.time()
@@ -182,7 +188,7 @@ class _Connection(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
         else:
-            with suppress(OSError):  # The shutdown aborts the handshake, and the event loop then closes the socket.
+            with suppress(OSError):  # Shutting down the socket aborts the handshake. The event loop then closes it.
                 self._sock.shutdown(socket.SHUT_RDWR)
 
     def _release_slot(self) -> None:

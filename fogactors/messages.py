@@ -31,7 +31,7 @@ create a dead letter that is too large to publish.
 """
 
 DeadLetterId = Annotated[str, Meta(max_length=1300)]
-"""A dead letter's ID: the message ID, followed by the subscriber group's queue name if the message is an event."""
+"""The ID of a dead letter. This is the message ID, followed for events by the name of the consumer group's queue."""
 
 Count = Annotated[int, Meta(ge=0, le=2**53)]
 """A non-negative integer that a double can represent exactly.
@@ -40,13 +40,13 @@ Redis scripts and some programming languages store all numbers as doubles.
 """
 
 AttemptCount = Annotated[int, Meta(ge=0, le=1_000_000_000)]
-"""A number of attempts, publishes or replays. The limit ensures that sums of these values fit in a `Count`."""
+"""A count of attempts, publishes or replays. The upper limit ensures that the sum of several counts fits in `Count`."""
 
 Attempt = Annotated[int, Meta(ge=1, le=1_000_000_000)]
 """An attempt number, starting at 1."""
 
 Number = Annotated[float, Meta(ge=-1e12, le=1e12)]
-"""A finite number. NaN is excluded because it breaks comparisons and could otherwise arrive through MessagePack."""
+"""A finite number. The bounds exclude NaN, which MessagePack can encode and which would break comparisons."""
 
 Seconds = Annotated[float, Meta(ge=0, le=1e9)]
 """A duration in seconds, limited to about 31 years so that it can safely be added to a timestamp."""
@@ -80,8 +80,8 @@ def _schema(name: str) -> Any:
 if TYPE_CHECKING:
     MaybeRaw = Raw | None
 else:
-    # msgspec decodes only null into `Raw | None` (msgspec issue 659). Plain `Raw` still allows a default of None, and
-    # distinguishes an explicit null (a task that returned None) from a missing value.
+    # The runtime type is plain `Raw`, because msgspec can decode only null as `Raw | None` (msgspec issue 659). The
+    # default can still be None, so an explicit null (a task that returned None) differs from a missing value.
     MaybeRaw = Raw
 
 
@@ -201,7 +201,9 @@ class EventMessage(Struct, kw_only=True, omit_defaults=True):
 
 
 class DeadLetter(Struct, kw_only=True, omit_defaults=True):
-    """A permanently failed message and the reason for the failure. A task has one dead letter per generation.
+    """A record of a message that failed permanently, with the reason for the failure.
+
+    If a task is replayed and fails again, it gets a new dead letter with the next generation number.
 
     Attributes:
         body: The original message body (base64 in JSON), even if it cannot be decoded.
@@ -252,7 +254,7 @@ class DeadLetterUpdate(Struct, kw_only=True, omit_defaults=True):
 
 
 class Heartbeat(Struct, kw_only=True, omit_defaults=True):
-    """A periodic message that reports that a process is alive.
+    """A message that each process sends periodically to show that it is alive.
 
     Attributes:
         at: The current time, according to the store's clock.
@@ -292,7 +294,7 @@ ClusterCondition = Literal[
 
 
 class TierLoad(Struct, kw_only=True, omit_defaults=True):
-    """The current load of an executor. Cumulative counts are in `QueueTotals`."""
+    """The current load on an executor. See `QueueTotals` for cumulative counts."""
 
     tier: Text
     cpu: Number
@@ -397,7 +399,7 @@ Command = Literal["ping", "drain", "pause", "resume", "cancel", "where", "tree",
 
 
 class Control(Struct, kw_only=True, omit_defaults=True):
-    """A control command. It is addressed to all roles unless `node` or `role` restricts the recipients."""
+    """A control command. It is sent to all processes unless the `node` or `role` field restricts the recipients."""
 
     schema: str = _schema("control/1")
     id: Text
@@ -410,7 +412,7 @@ class Control(Struct, kw_only=True, omit_defaults=True):
 
 
 class ControlReply(Struct, kw_only=True, omit_defaults=True):
-    """A role's reply to a control command.
+    """A process's reply to a control command.
 
     Attributes:
         id: The ID of the command.
@@ -430,7 +432,9 @@ class ControlReply(Struct, kw_only=True, omit_defaults=True):
 
 
 class ClusterChange(Struct, kw_only=True, omit_defaults=True, frozen=True):
-    """A report that a cluster condition was raised (`on`) or cleared. Several sentinels may report the same change.
+    """A notification that a cluster problem, such as a node failure, has started or ended.
+
+    The `on` field is true if the problem has started. Several sentinels may report the same change.
 
     Attributes:
         node: The affected node.

@@ -20,7 +20,10 @@ class HeartbeatConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MetricsConfig:
-    """The `[metrics]` settings. Each process reports every `interval_s` seconds; 0 disables the reports."""
+    """The `[metrics]` settings.
+
+    Each process reports its metrics every `interval_s` seconds. Set `interval_s` to 0 to disable reporting.
+    """
 
     host: str = "127.0.0.1"
     port: Port = 0

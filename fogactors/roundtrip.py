@@ -65,7 +65,10 @@ def check_unchanged(name: str, sent: Any, received: Any, annotation: Any = None)
 
 
 def _is_identical(sent: Any, received: Any) -> bool:
-    """Quickly compare built-in values. A false result is inconclusive, so the caller must then run `_changes`."""
+    """Return whether two values of built-in types are identical.
+
+    This is a fast path. If it returns false, the values may still be equivalent, so the caller must run `_changes`.
+    """
     kind = _class_of(sent)
     if kind is not dict and kind is not list:
         return sent is received or (kind in _SCALARS and kind is type(received) and sent == received)
@@ -164,7 +167,7 @@ def _name(value: object) -> str:
 
 @lru_cache(maxsize=1024)
 def _field_names(kind: Any) -> tuple[str, ...] | None:
-    """Return the fields of a struct, dataclass, attrs class or pydantic model, and `None` for other classes."""
+    """Return the field names of a struct, dataclass, attrs class or pydantic model, or `None` for any other class."""
     if hasattr(kind, "__attrs_attrs__"):
         return tuple(field.name for field in kind.__attrs_attrs__)
     if hasattr(kind, "model_fields"):

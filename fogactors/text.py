@@ -1,4 +1,4 @@
-"""Escaping of untrusted text for terminals and logs.
+"""Functions that escape untrusted text before it is written to a terminal or log.
 
 Names, errors and values come from messages, heartbeats, headers and file names, which attackers may control. If printed
 unescaped, they could clear the terminal, set its title, reverse the text direction or forge a log line.

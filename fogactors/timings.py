@@ -6,7 +6,7 @@ from typing import Final
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Timings:
-    """Internal timeouts and intervals, in seconds. These are not settings: production always uses the defaults.
+    """Internal timeouts and intervals, in seconds. Only tests override them; they are not user-configurable.
 
     Components receive this object through their role context, executor configuration or session.
     """
@@ -25,7 +25,7 @@ class Timings:
     executor_tick_s: float = 1.0
     """Interval between an executor's periodic checks."""
     limit_poll_s: float = 2.0
-    """How often the first task in line for a limit polls the store, in case a wake-up notification was lost."""
+    """How often the first task that is waiting on a limit polls the store, in case a wake-up notification was lost."""
     step_wait_s: float = 60.0
     """How long `ctx.step` waits for the store to become available before the attempt fails."""
 
@@ -40,16 +40,16 @@ class Timings:
     """Interval between memory checks when a process is far below its limit."""
 
     flow_batch_s: float = 0.5
-    """How long flow steps are collected before a partial batch is submitted.
+    """The maximum time to spend collecting flow steps into a batch. After this time, an incomplete batch is submitted.
 
     Without this limit, a flow whose steps are generated slowly could be mistaken for an abandoned flow.
     """
     flow_abandoned_s: float = 300.0
     """How long to wait for the next batch of steps before a partially submitted flow is marked as failed."""
     flow_lease_s: float = 10.0
-    """Time after which unconfirmed flow steps are republished. Must be longer than the publish timeout."""
+    """How long to wait before republishing unconfirmed flow steps. This must be longer than the publish timeout."""
     flow_cache_s: float = 0.1
-    """How long an executor caches whether a flow has finished.
+    """How long an executor caches a flow's completion status.
 
     The status is cached because querying the store can take longer than running a short step.
     """
@@ -61,7 +61,7 @@ class Timings:
     index_poll_s: float = 2.0
     """How often the dead-letter indexer checks the stream position saved in the index."""
     index_verify_s: float = 5.0
-    """How long the indexer waits to receive the record at its saved stream position.
+    """How long the dead-letter indexer waits for the broker to deliver the record at the last saved stream position.
 
     If the record does not arrive in time, the indexer rewinds the dead-letter stream.
     """
@@ -71,12 +71,12 @@ class Timings:
     supervisor_timeout_s: float = 30.0
     """Timeout for a request to a session's supervisor, which may be busy reconnecting."""
     loop_call_s: float = 5.0
-    """How long a service's event loop may take to start a call from another thread."""
+    """How long a call from another thread waits for the service's event loop to start running it."""
     event_drain_s: float = 10.0
     """How long running event handlers may continue after their subscription stops."""
 
     login_timeout_s: float = 10.0
-    """How long a listener keeps an unauthenticated connection, including its TLS handshake."""
+    """How long a client has to complete the TLS handshake and log in before its connection is closed."""
     login_grace_s: float = 1.0
     """How long an unauthenticated connection is kept before it can be evicted to make room for a new one."""
 
@@ -87,7 +87,7 @@ class Timings:
     peer_poll_s: float = 5.0
     """Interval at which a node that has not joined the cluster queries its peers."""
     cluster_wait_s: float = 180.0
-    """How long a node with no data waits for the store, the master or its peers.
+    """How long a new cluster node, which has no data yet, waits for the store, the master node or its peers.
 
     When the timeout expires, the node logs what it was waiting for and retries.
     """

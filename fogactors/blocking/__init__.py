@@ -35,7 +35,7 @@ __all__ = [
     "correlated",
     "correlation_id",
     "run",
-    # For programs written for the older messaging library.
+    # The following names support programs written for the older messaging library.
     "MessageQueueClient",
     "Task",
     "TaskStatus",

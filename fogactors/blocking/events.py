@@ -35,7 +35,7 @@ T = TypeVar("T")
 
 
 class Properties(Protocol):
-    """The subset of `pika.BasicProperties` that `publish` reads. It supports programs that were written for pika."""
+    """The subset of `pika.BasicProperties` that `publish` reads, for compatibility with programs written for pika."""
 
     @property
     def delivery_mode(self) -> int | None: ...

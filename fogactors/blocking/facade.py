@@ -26,7 +26,7 @@ from fogactors.core.signals import stopped_by_signals
 from fogactors.errors import ActorError, BusUnavailable, ConfigError, FogError, leaves
 
 EXIT_S: Final = 20.0
-"""The timeout for disconnecting at program exit, including the 10-second grace period for running handlers."""
+"""The timeout, in seconds, for disconnecting at program exit. It includes 10 seconds for running handlers to finish."""
 LOOP_STOP_S: Final = 2.0
 POLL_S: Final = 1.0
 """How often a blocking call in a background thread checks whether the main thread has exited, in seconds."""
@@ -40,7 +40,7 @@ _within: contextvars.ContextVar[object] = contextvars.ContextVar("fogactors bloc
 
 
 def options_of(kind: type[T], given: T) -> dict[str, Any]:
-    """Return the fields that `given` inherits from the dataclass `kind`, as keyword arguments."""
+    """Return the values of the fields that the dataclass `kind` defines, read from `given`, as keyword arguments."""
     return {each.name: getattr(given, each.name) for each in fields(cast("Any", kind))}
 
 
@@ -52,7 +52,10 @@ def like(
 
 
 class _OpenContext(Generic[A]):
-    """An async context manager held open by a dedicated task, so that the same task enters and exits it."""
+    """A wrapper that keeps an async context manager open in a dedicated task.
+
+    This ensures that the context manager is entered and exited by the same task.
+    """
 
     def __init__(self, loop: LoopThread, opens: AbstractAsyncContextManager[A], owner: object) -> None:
         self.loop = loop
@@ -179,7 +182,7 @@ class Facade(Generic[A]):
             closed.result()
         except BusUnavailable:
             if held.loop.is_alive:
-                raise  # The error is ignored only if the thread has exited, since the connection is then closed.
+                raise  # Ignore the error only if the loop's thread has exited, which also closes the connection.
         finally:
             with self._lock:
                 if self._held is held:
@@ -211,7 +214,7 @@ class Facade(Generic[A]):
         Args:
             reason: The reason to include in the log message.
         """
-        self._stop_reason = reason  # Set the reason first, because `_serve` checks it after registering in `_waits`.
+        self._stop_reason = reason  # Set this first, because `_serve` reads it after adding a queue to `_waits`.
         waits = tuple(self._waits)
         for wait in waits:
             wait.put(reason)
@@ -219,7 +222,7 @@ class Facade(Generic[A]):
             self._stop_reason = None
 
     def _serve(self, method: str, start: Callable[[A], Awaitable[Any]], stop: Callable[[A], Awaitable[Any]]) -> None:
-        """Call `start`, block until a signal, `stop()` or a disconnect, then call `stop`.
+        """Call the `start` callback, block until a signal, stop request or disconnect, then call the `stop` callback.
 
         `method` is the name of the calling method, for error messages.
         """
@@ -242,7 +245,7 @@ class Facade(Generic[A]):
                     if held.error is None:
                         held.loop.call(stop, held.inner)
             except (FogError, RuntimeError):
-                if not self._was_disconnected(held):  # A concurrent disconnect is a normal way to stop.
+                if not self._was_disconnected(held):  # It is not an error if another thread called `disconnect()`.
                     raise
             finally:
                 self._waits.discard(wait)
@@ -265,7 +268,7 @@ class Facade(Generic[A]):
         return held
 
     def _was_disconnected(self, held: _OpenContext[A]) -> bool:
-        """Return whether another thread has disconnected `held`."""
+        """Return whether the connection `held` was closed by a `disconnect()` call in another thread."""
         return held.is_closing or self._held is not held
 
     def _not_connected(self) -> ConfigError:
@@ -326,7 +329,7 @@ They are kept alive so that their finalizers do not close the parent's sockets.
 
 
 def _at_exit() -> None:
-    """Disconnect all facades at program exit, so that running handlers can finish."""
+    """Disconnect all blocking clients at program exit, and give their running handlers time to finish."""
     deadline = time.monotonic() + EXIT_S
     loops: set[LoopThread] = set()
     closing: list[tuple[Facade[Any], LoopCall[None]]] = []

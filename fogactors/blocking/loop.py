@@ -1,4 +1,4 @@
-"""The background event loop that the blocking classes use. Each process has one, in a dedicated thread.
+"""The event loop that the blocking classes share. Each process runs one such loop in a background thread.
 
 The thread sends heartbeats and reconnects while the program's threads block. All objects share one loop, so that they
 use the same `memory://` broker. The first `connect()` starts the loop, which then runs until the process exits.
@@ -29,7 +29,10 @@ _log: Final = logging.getLogger("fogactors.blocking")
 
 
 class LoopThread:
-    """A thread that runs an event loop. `pid` records the owning process, because threads do not survive a fork."""
+    """A thread that runs an event loop.
+
+    The `pid` attribute identifies the process that started the thread, because threads do not survive a fork.
+    """
 
     def __init__(self) -> None:
         self.pid = os.getpid()
@@ -86,7 +89,7 @@ class LoopThread:
 
     def _cancel_calls(self) -> None:
         self._has_stopped = True
-        for future in tuple(self._waiting):  # Otherwise the callers would wait forever.
+        for future in tuple(self._waiting):  # Release the waiting callers, which would otherwise block forever.
             future.cancel()
 
     async def _main(self) -> None:

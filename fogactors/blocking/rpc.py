@@ -120,7 +120,7 @@ class RPCServer(ClientMixin[Session], RPCServerOptions):
         """
         if prefetch_count is not None and prefetch_count != self._server.concurrency:
             self._server = self._server.with_concurrency(prefetch_count)
-        server = copy(self._server)  # Copies share one thread limit, because handler threads may outlive a connection.
+        server = copy(self._server)  # All copies share one thread limit, since handlers may outlive a connection.
 
         async def start(session: Session) -> None:
             server.broker = session

@@ -1,4 +1,4 @@
-"""Broker administration on aio-pika: declare a topology, and forward messages from another broker.
+"""Broker administration using aio-pika: declaring a topology and forwarding messages from another broker.
 
 aio-pika is slow to import and workers do not need it, so import this module in the function that uses it.
 """
@@ -51,7 +51,7 @@ for _name in ("aiormq.connection", "aiormq.channel"):
 
 
 class BrokerAdmin:
-    """A connection for operator commands, to RabbitMQ or to `fogactors up`. It does not reconnect.
+    """An administrative connection to RabbitMQ or `fogactors up`. It does not reconnect if it is lost.
 
     Every method raises `BusUnavailable` if the connection is lost or the broker does not reply in time, and
     `AccessRefused` if the user lacks a permission.
@@ -204,7 +204,7 @@ def _outgoing(message: Message) -> aio_pika.Message:
         content_encoding=foreign.get("content_encoding"),
         app_id=foreign.get("app_id"),
     )
-    outgoing.priority = message.priority  # The constructor replaces None with 0, which is below the broker's default.
+    outgoing.priority = message.priority  # The constructor would replace None with 0, the lowest priority.
     return outgoing
 
 
@@ -236,7 +236,7 @@ def _operation(purpose: str, timeout: float) -> Generator[None]:
         raise CloseReason(text, _REPLY_CODES.get(text.partition(" ")[0], 0)).error(purpose) from error
     except (ValueError, TypeError) as error:
         raise Unroutable(f"{purpose}: cannot be encoded as AMQP: {error}") from error
-    except Exception as error:  # A lost connection raises many types, including a plain `Exception`.
+    except Exception as error:  # aio-pika may even raise a plain `Exception` when the connection is lost.
         raise CloseReason(describe(error)).error(purpose) from error
     finally:
         _in_operation.reset(token)

@@ -29,7 +29,7 @@ MAX_BODY = 1024 * 1024
 
 
 def fits_property(text: str) -> bool:
-    """Return whether a string fits in the 255 bytes that AMQP allows for a property, a routing key or a name."""
+    """Return whether a string is within AMQP's 255-byte limit for properties, routing keys and names."""
     return len(text) <= 63 or len(text.encode()) <= 255  # A character takes at most four bytes in UTF-8.
 
 
@@ -114,7 +114,11 @@ class Delivery(Protocol):
         ...
 
     async def ack(self) -> None:
-        """Acknowledge the message. If it is already settled or the channel is closed, only increment a counter."""
+        """Acknowledge the message.
+
+        If the message is already settled or the channel is closed, the call is counted in the bus statistics but has no
+        other effect.
+        """
         ...
 
     async def reject(self) -> None:
@@ -131,7 +135,10 @@ class Delivery(Protocol):
 
 DeliveryHandler = Callable[[Delivery], None]
 LostHandler = Callable[[str], None]
-"""Called once with the reason when a consumer is lost. It is not called after the client's own `cancel` or `close`."""
+"""A callback that receives the reason when a consumer stops unexpectedly.
+
+The callback runs at most once, and does not run if the client called `cancel` or `close`.
+"""
 
 
 class Consumer(Protocol):
@@ -184,7 +191,10 @@ class Bus(Protocol):
 
     @property
     def user(self) -> str:
-        """The login name. It must appear in the name of any queue the user creates; see `wire.access.control_queue`."""
+        """The user name for the broker login.
+
+        The name of any queue that the user creates must contain this user name; see `wire.access.control_queue`.
+        """
         ...
 
     @property
@@ -274,19 +284,30 @@ class Bus(Protocol):
         ...
 
     async def inspect(self, queue: str) -> QueueInfo:
-        """Return a queue's depth and consumer count, using a passive declare. Raises `QueueMissing`."""
+        """Return a queue's depth and consumer count, using a passive declare.
+
+        Raises `QueueMissing` if the queue does not exist.
+        """
         ...
 
     async def purge(self, queue: str) -> int:
-        """Delete a queue's ready messages and return how many were deleted. Raises `QueueMissing`."""
+        """Delete a queue's ready messages and return how many were deleted.
+
+        Raises `QueueMissing` if the queue does not exist.
+        """
         ...
 
     async def delete(self, queue: str) -> None:
-        """Delete a queue and its messages, if it exists, and notify its consumers. Raises `AccessRefused`."""
+        """Delete a queue and its messages, and notify its consumers. Do nothing if the queue does not exist.
+
+        Raises `AccessRefused` if the user is not allowed to delete the queue.
+        """
         ...
 
     async def declare(self, topology: Topology, *, policies_as_arguments: bool = False) -> None:
-        """Declare the missing parts of a topology, leaving existing parts unchanged. Raises `TopologyMismatch`.
+        """Declare the missing parts of a topology, leaving existing parts unchanged.
+
+        Raises `TopologyMismatch` if an existing exchange or queue conflicts with the topology.
 
         With `policies_as_arguments`, each queue's policy is sent as queue arguments. This works without the management
         API, but the limits cannot be changed later.

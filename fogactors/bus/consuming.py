@@ -68,7 +68,10 @@ class ConsumerActor(Actor[Any]):
         self.has_lost_consumer = False
 
     async def consume(self, queue: str, take: Callable[[Delivery], None], prefetch: int) -> None:
-        """Subscribe to a queue. `take` is called immediately for each delivery and may `put` it into the mailbox."""
+        """Subscribe to a queue.
+
+        The `take` callback runs as soon as a message is delivered. It can call `put` to add the message to the mailbox.
+        """
 
         def on_lost(reason: str) -> None:
             self.has_lost_consumer = True
@@ -78,13 +81,13 @@ class ConsumerActor(Actor[Any]):
 
     def put(self, message: object) -> None:
         """Put a message into the mailbox. If the actor is stopping, drop the message; the broker will redeliver it."""
-        with suppress(ActorError):  # Sending through a ref could reach the restarted actor instead of this one.
+        with suppress(ActorError):  # Avoid the actor ref, which could already point to a restarted instance.
             self.ctx.mailbox.put_nowait(message)
 
     async def handle(self, message: Any) -> None:
         if isinstance(message, ConsumerLost):
             if not self.bus.is_open:
-                return  # The connection is lost, so this actor is about to be restarted with its link.
+                return  # The connection is lost, so the supervisor is about to restart this actor anyway.
             text = f"lost the consumer of {message.queue}: {message.reason}"
             raise BusUnavailable(f"{self.ctx.path}: {text}")
         await self.on_message(message)

@@ -31,7 +31,7 @@ POLL_S: Final = 1.0
 
 
 class BusBlocked(Struct, frozen=True, kw_only=True):
-    """An event that reports that the broker is blocking publishers because of a memory or disk alarm."""
+    """The event emitted when the broker starts blocking publishers because of a memory or disk alarm."""
 
     at: datetime
     path: str
@@ -40,7 +40,7 @@ class BusBlocked(Struct, frozen=True, kw_only=True):
 
 
 class BusUnblocked(Struct, frozen=True, kw_only=True):
-    """An event that reports that the broker's alarm has cleared or that the blocked connection was closed."""
+    """The event emitted when the broker's alarm clears or the blocked connection closes."""
 
     at: datetime
     path: str
@@ -48,7 +48,7 @@ class BusUnblocked(Struct, frozen=True, kw_only=True):
 
 @dataclass(slots=True)
 class LinkState:
-    """The link state that is preserved across restarts.
+    """The connection state that `BusLink` preserves across restarts.
 
     Attributes:
         error: The reason why the link is disconnected, or an empty string while it is connected.
@@ -58,7 +58,7 @@ class LinkState:
 
 
 def link_spec(bus: Bus, reconnect: Backoff, state: LinkState | None = None) -> ChildSpec:
-    """Return the child specification for a link that reconnects with the given backoff.
+    """Return the child specification for a `BusLink` actor that reconnects with the given backoff.
 
     After a rejected login, the link uses its supervisor's slower backoff to avoid flooding the broker's log.
     """
@@ -73,7 +73,7 @@ def link_spec(bus: Bus, reconnect: Backoff, state: LinkState | None = None) -> C
 
 
 class BusLink(Actor[Any]):
-    """The owner of a broker connection, and the first child of a `rest_for_one` supervisor.
+    """An actor that owns a broker connection. The actor runs as the first child of a `rest_for_one` supervisor.
 
     A bus never reconnects automatically. The actors that use the bus must be restarted after a reconnection, and only
     the supervisor can restart them.

@@ -92,16 +92,16 @@ class Management:
         await self._call("GET", "/api/whoami")
 
     async def nodes(self) -> list[dict[str, Any]]:
-        """Return the cluster's nodes, including those that are down. Requires the `monitoring` tag."""
-        return await self._call("GET", "/api/nodes", needs="the tag monitoring")
+        """Return the cluster's nodes, including those that are down. The user must have the `monitoring` tag."""
+        return await self._call("GET", "/api/nodes", needs="the monitoring tag")
 
     async def permissions(self) -> list[dict[str, Any]]:
-        """Return each user's permissions in the virtual host. Requires the `administrator` tag.
+        """Return each user's permissions in the virtual host. The caller must have the `administrator` tag.
 
         Users without access to any virtual host are listed with empty permissions. Users of other virtual hosts are
         omitted.
         """
-        needs = "the tag administrator"
+        needs = "the administrator tag"
         rows = await self._call("GET", f"/api/vhosts/{self._vhost}/permissions", needs=needs)
         barred = await self._call("GET", "/api/users/without-permissions", needs=needs)
         return [*rows, *({"user": user["name"], "configure": "", "write": "", "read": ""} for user in barred)]
@@ -143,7 +143,7 @@ class Management:
         return await self._list("queues")
 
     async def samples(self, queue: str, age_s: int, every_s: int) -> dict[str, Any]:
-        """Return a queue's details with sampled statistics, newest first. The broker keeps samples for one hour."""
+        """Return a queue's details, including statistics samples (newest first). Samples are kept for one hour."""
         query = "&".join(f"{what}_age={age_s}&{what}_incr={every_s}" for what in ("lengths", "msg_rates"))
         return await self._call("GET", f"/api/queues/{self._vhost}/{quote(queue, safe='')}?{query}")
 
@@ -159,7 +159,7 @@ class Management:
 
     async def create_vhost(self) -> None:
         """Create the virtual host if it does not exist."""
-        await self._call("PUT", f"/api/vhosts/{self._vhost}", needs="the tag administrator")
+        await self._call("PUT", f"/api/vhosts/{self._vhost}", needs="the administrator tag")
 
     async def delete_queue(self, name: str) -> None:
         await self._call("DELETE", f"/api/queues/{self._vhost}/{quote(name, safe='')}")
@@ -175,12 +175,12 @@ class Management:
             reason = f"{type(error).__name__} {error}".strip()
             if "CERTIFICATE_VERIFY_FAILED" in reason:
                 raise AccessRefused(f"{where} presented an untrusted certificate: {reason}") from error
-            raise BusUnavailable(f"{where} cannot be reached: {reason}; is [bus] management_url right?") from error
+            raise BusUnavailable(f"{where} cannot be reached: {reason}; check [bus] management_url") from error
         text = response.text.strip()[:200]
         if response.status_code == 404 and method == "GET":
             raise AccessRefused(f"{where} has no virtual host {self._vhost_name!r}; create it, or correct [bus] url")
         if 400 <= response.status_code < 500:
-            needs = needs or ("a valid password and the tag management" if method == "GET" else "the tag policymaker")
+            needs = needs or ("a valid password and the management tag" if method == "GET" else "the policymaker tag")
             raise AccessRefused(f"{where} denied {method} {path} to user {self._user!r}; it requires {needs}: {text}")
         if response.status_code >= 500:
             raise BusUnavailable(f"{where} returned HTTP {response.status_code} for {method} {path}: {text}")
@@ -259,7 +259,10 @@ def _policy_differences(queue: Queue, policies: list[dict[str, Any]]) -> Iterato
 
 
 def _wanted(topology: Topology, name: str) -> Queue | None:
-    """Return the expected definition of a queue. A queue without a dedicated policy uses its family's policy."""
+    """Return the expected definition of a queue.
+
+    If the queue has no dedicated policy, the policy of the matching `QueueFamily` applies.
+    """
     own = next((queue for queue in topology.queues if queue.name == name), None)
     families = [family for family in topology.families if name.startswith(family.prefix)]
     if not families or (own is not None and own.policy != Policy()):

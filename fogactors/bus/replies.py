@@ -17,7 +17,7 @@ PREFETCH: Final = 1000
 
 
 class PendingRequest(Protocol):
-    """A request that awaits replies. `on_lost` is called when no more replies can arrive."""
+    """A request that is waiting for replies. `on_lost` is called when no more replies can arrive."""
 
     def on_reply(self, delivery: Delivery, /) -> None: ...
     def on_lost(self, reason: str, /) -> None: ...
@@ -56,7 +56,7 @@ class ReplyQueue(Generic[R]):
 
     @property
     def is_open(self) -> bool:
-        """Whether replies can arrive. After a lost connection, it is false until the next `open`."""
+        """Whether replies can arrive. After a connection loss, this is false until `open` is called again."""
         return self._bus.is_open and self._connection == self._bus.stats.connections
 
     def new_id(self) -> str:
@@ -64,7 +64,7 @@ class ReplyQueue(Generic[R]):
         return f"{self._id}-{next(self._numbers):x}"
 
     async def open(self) -> None:
-        """Declare the queue and start consuming, unless it is already open. Raises `BusError`."""
+        """Declare the queue and start consuming, unless it is already open. Raises `BusError` on failure."""
         async with self._lock:
             if self.is_open:
                 return

@@ -1,4 +1,7 @@
-"""`fogactors access`: print each user's broker and Redis permissions. It runs offline and never prints passwords."""
+"""The `fogactors access` command, which prints each user's broker and Redis permissions.
+
+The command does not connect to any server, and never prints passwords.
+"""
 
 from __future__ import annotations
 

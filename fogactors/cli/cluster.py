@@ -1,4 +1,7 @@
-"""`fogactors cluster`: broker cluster operations that need an operator's decision. Run it on a sentinel's host."""
+"""The `fogactors cluster` commands, for cluster operations that require an operator's decision.
+
+These commands must be run on the same host as a sentinel.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,7 @@ async def recover(
 ) -> int:
     """Rebuild the cluster from this node after a majority of the brokers have permanently lost their data.
 
-    Run this command on the node that still has its data. It does nothing if a majority could still recover."""
+    Run this command on the node that still has its data. It does nothing if a majority may still have data."""
     settings = load_settings()
     config = settings.cluster
     if config.node not in config.nodes:
@@ -89,7 +92,9 @@ async def _read_view(settings: Settings, config: ClusterConfig, data: DataDir, a
         async with connect(settings, "recover") as clients:
             store = await clients.open_store()
             blank = {peer.name for peer in peers if await store.holder(blank_lease(peer.name)) == peer.name}
-    except StoreError:  # Redis may also be down. The operator must then list the nodes without data in --lost.
+    except StoreError:
+        # Redis may also be down. In that case, the operator must use --lost to name the nodes that have lost their
+        # data.
         blank = set[str]()
     return View(
         node=config.node,

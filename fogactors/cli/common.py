@@ -1,4 +1,4 @@
-"""Helpers that all commands share: global options, settings, argument parsing, output and running coroutines."""
+"""Helpers that all commands use to handle global options, load settings, parse arguments and print output."""
 
 from __future__ import annotations
 
@@ -60,7 +60,8 @@ def load_settings(
     if not is_client:
         env.pop(URL_VARIABLE, None)
     settings = load(state.config, env, default_ok=True)
-    # Task modules may be in the current directory, which is on `sys.path` by default only with `python -m`.
+    # Task modules may be in the current directory. Python adds that directory to `sys.path` automatically for `python
+    # -m`, but not for an installed script.
     if "" not in sys.path:
         sys.path.insert(0, "")
     if imports:
@@ -103,7 +104,9 @@ def checked_settings(
 
 
 def with_discovered(settings: Settings, service: str = "") -> Settings:
-    """Return settings that use `fogactors up` if no broker is configured, waiting up to `[bus] boot_wait_s` for it.
+    """Return settings that point to `fogactors up` if no broker is configured.
+
+    This function waits up to `[bus] boot_wait_s` for that instance to start.
 
     Raises:
         BusUnavailable: The `fogactors up` instance for this project or `service` is not running.

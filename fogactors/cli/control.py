@@ -22,7 +22,7 @@ from fogactors.tasks.commands import COMMAND_WAIT_S, CommandClient
 EXIT_NO_PROCESSES: Final = 1
 EXIT_NOT_CANCELLED: Final = 1
 CONCURRENCY: Final = 100
-"""The number of tasks to cancel concurrently. Each cancellation may wait one second for the executor to reply."""
+"""The number of tasks to cancel concurrently. Each cancellation may wait up to one second for an executor's reply."""
 
 NodeOption = Annotated[str | None, typer.Option("--node", metavar="NODE", help="Select only the roles on this node.")]
 RoleOption = Annotated[
@@ -134,9 +134,9 @@ def print_replies(replies: list[ControlReply], *, json: bool) -> None:
 
 @asynccontextmanager
 async def _tracker() -> AsyncGenerator[Tracker]:
-    """Yield a tracker that connects to the broker only if a request cannot be answered from the store."""
+    """Yield a task tracker that connects to the broker only if the store alone cannot satisfy a request."""
     async with connect(remote_settings(), "command") as clients:
-        # All requests share one connection attempt, so an unreachable broker costs only one timeout.
+        # All requests share one connection attempt, so the command times out only once if the broker is unreachable.
         open_bus = cache(lambda: asyncio.create_task(clients.open_bus()))
         yield Tracker(clients.bus, clients.store, result_ttl_s=clients.settings.store.result_ttl_s, open_bus=open_bus)
 
@@ -157,7 +157,7 @@ async def cancel(
         async with limit:
             try:
                 found[id_] = await tracker.cancel(id_)
-            except (BusError, StoreError) as error:  # Continue to cancel the other tasks.
+            except (BusError, StoreError) as error:  # Continue with the remaining tasks.
                 errors.append(error)
 
     async with _tracker() as tracker, anyio.create_task_group() as tasks:

@@ -100,7 +100,7 @@ async def run_demo(
         Log().attach(events, exclude=(TaskDeadLettered,))  # The report lists failed tasks.
         async with (
             background(stopping.watch_signals),
-            _journal() if embedded and sys.platform != "win32" else nullcontext() as journal,  # It needs file locks.
+            _journal() if embedded and sys.platform != "win32" else nullcontext() as journal,  # Requires POSIX locks.
             Program.start(
                 settings,
                 WORK if embedded else (),
@@ -242,7 +242,7 @@ def _print_failures(console: Console, ledger: Ledger) -> None:
 
 
 def _short(path: str, width: int = 44) -> Text:
-    """Truncate a long path at the start, because the end is more informative."""
+    """Shorten a long path by removing its beginning, which is less informative than its end."""
     return Text(path if len(path) <= width else "..." + path[3 - width :])
 
 

@@ -52,7 +52,7 @@ LAG_S: Final = 3.0
 _UNITS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 Id = Annotated[str, typer.Argument(metavar="ID", help="The dead letter's ID. For a task, this is the task ID.")]
-Ids = Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="Dead letter IDs. Or use filters or --all.")]
+Ids = Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="The IDs of the dead letters to select.")]
 AllOption = Annotated[bool, typer.Option("--all", help="Select all dead letters in the parked state.")]
 ReasonFilter = Annotated[
     list[str] | None,
@@ -187,7 +187,8 @@ def edit(
         raise ConfigError("dlq edit: cannot open an editor without a terminal; use KEY=VALUE or --args")
     default_registry.import_modules(settings.tasks.modules)
     entry, dead_letter = run_loop(lambda: _read(settings, id))
-    # Open the editor outside the event loop. It would block the loop, and in a thread it would ignore Ctrl-C.
+    # Run the editor outside the event loop, which it would otherwise block. A thread is not suitable either, because
+    # waiting for the thread would ignore Ctrl-C.
     new = _changed(dead_letter, change)
     run_main(lambda: _store(settings, entry, new, replay, json))
 
@@ -385,7 +386,7 @@ def _progress(total: int) -> Generator[tuple[Callable[[str], None], Callable[[Ta
     if not sys.stderr.isatty():
         yield print_stderr, lambda tally: None
         return
-    from rich.progress import Progress  # The import takes a third of a second, so skip it when output is piped.
+    from rich.progress import Progress  # Import rich only on a terminal, because the import takes a third of a second.
 
     from fogactors.observe.terminal import create_console
 
@@ -456,7 +457,7 @@ def in_editor(task: TaskMessage) -> bytes:
         typer.Abort: The editor failed, or the user changed nothing.
     """
     before = bytes(task.args)
-    with suppress(msgspec.MsgspecError):  # The user may want to repair invalid JSON.
+    with suppress(msgspec.MsgspecError):  # Show invalid JSON unchanged, so that the user can repair it.
         before = msgspec.json.format(before)
     editor = shlex.split(os.environ.get("VISUAL") or os.environ.get("EDITOR") or "vi")
     with tempfile.TemporaryDirectory(prefix="fogactors-") as folder:

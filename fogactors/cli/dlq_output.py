@@ -58,7 +58,7 @@ def _line(row: tuple[str, ...], widths: list[int], columns: int) -> str:
 
 
 async def print_json_array(batches: AsyncIterable[list[DeadLetterEntry]]) -> int:
-    """Print entries as a JSON array, one per line, and return the number printed."""
+    """Print entries as a JSON array with one entry per line, and return the number of entries printed."""
     count = 0
     async for entries in batches:
         # Use `asdict` because the struct's own encoding omits fields with default values, such as the state.

@@ -16,7 +16,7 @@ EXIT_FOUND: Final = 1
 async def doctor(json: Json = False) -> int:
     """Check for broker, store and worker settings that could cause message loss or outages.
 
-    Exits 1 if something should be changed, and 0 otherwise."""
+    Exits 1 if any problems are found, and 0 otherwise."""
     setup = await read_installation(remote_settings())
     findings = findings_of(setup)
     if json:

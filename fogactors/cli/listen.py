@@ -71,7 +71,8 @@ async def listening(
         try:
             stack.enter_context(publishing(endpoint.path, instance))
         except (OSError, ConfigError) as error:
-            if read_instance(endpoint.path):  # A stale file would make clients assume that this instance is stopped.
+            # If the old file stayed in place, clients would read it and conclude that this instance is stopped.
+            if read_instance(endpoint.path):
                 raise ConfigError(f"cannot write {endpoint.path}: {error}") from error
             print_stderr(f"listening on {_netloc(host, port)}")
             print_stderr(
@@ -109,7 +110,8 @@ async def _bind(
         print_stderr(
             f"the previous port, {port}, is unavailable, so the URL has changed; restart running workers and clients"
         )
-        # Generate a new password. Clients may have sent the old one to the program that now uses the old port.
+        # Generate a new password, because clients may have sent the old password to whichever program now listens on
+        # the old port.
         password = endpoint.password or secrets.token_urlsafe(24)
         host, port = await stack.enter_async_context(serve(broker, keyspace, password=password))
     return host, port, password

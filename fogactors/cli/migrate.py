@@ -40,7 +40,7 @@ async def migrate(
     ] = None,
     data: Annotated[
         Path | None,
-        typer.Option("--data", metavar="DIR", help="Data directory of a stopped `up`; defaults to this project's."),
+        typer.Option("--data", metavar="DIR", help="The source directory. Defaults to the project's data."),
     ] = None,
     json: Json = False,
 ) -> int:

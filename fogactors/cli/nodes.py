@@ -1,4 +1,7 @@
-"""`fogactors nodes`: list the running processes from their heartbeats in Redis. Works without the broker."""
+"""The `fogactors nodes` command, which lists running processes.
+
+The command reads heartbeats from Redis, so it works even if the broker is unavailable.
+"""
 
 from __future__ import annotations
 

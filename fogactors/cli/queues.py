@@ -73,7 +73,10 @@ def queue_table(queues: Sequence[QueueState], delayed: int) -> PlainTable:
 
 
 def consumer_lines(queues: Sequence[QueueState]) -> list[str]:
-    """Return lines that list each consumer's queues. Consumer names are too long to fit in the queue table."""
+    """Return lines that list each consumer's queues.
+
+    Consumers are listed separately, because their names are too long to fit in the queue table.
+    """
     by_consumers: dict[tuple[str, ...], list[str]] = {}
     for each in queues:
         if each.consumed_by:
@@ -88,5 +91,6 @@ def _done_in(queue: QueueState) -> str:
     if not queue.ready or queue.is_feed or (seconds is None and queue.out_per_s is None):
         return ""
     if seconds is None:
-        return "?" if queue.consumers else "never"  # With long tasks, the rate can be zero for minutes.
+        # If tasks are slow, the measured rate can be zero for minutes even though the queue has consumers.
+        return "?" if queue.consumers else "never"
     return span(seconds)

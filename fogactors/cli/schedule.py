@@ -1,4 +1,4 @@
-"""`fogactors schedule`: list and control the schedules of all services. It needs only the store."""
+"""The `fogactors schedule` commands, which list and control schedules. They connect only to the store."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ async def resume(schedule_id: Id, json: Json = False) -> int:
 @schedule.command()
 @in_loop
 async def remove(schedule_id: Id, json: Json = False) -> int:
-    """Remove a schedule that was added at runtime or no longer has workers."""
+    """Remove a schedule that was added at runtime, or whose service no longer has workers."""
     async with _connected() as client:
         if not await client.remove(schedule_id):
             raise no_schedule(schedule_id)

@@ -68,7 +68,7 @@ def run(
     imports: Imports = None,
     parent: Annotated[int | None, typer.Option("--parent", hidden=True)] = None,
 ) -> None:
-    """Run one role until SIGTERM or SIGINT, then drain."""
+    """Run one role until SIGTERM or SIGINT, then shut down gracefully."""
     if parent is not None:
         stop_with(parent)
     if role not in ROLES:
@@ -110,7 +110,7 @@ def worker(
 ) -> None:
     """Start a worker for a service's tasks, events and calls.
 
-    Runs until SIGTERM or SIGINT, then drains."""
+    Runs until SIGTERM or SIGINT, then shuts down gracefully."""
     found = find_service(service)
     settings = checked_settings(urls={"bus": found.url, "store": found.store})
     settings = _with_slots(with_discovered(settings, found.name), concurrency)
@@ -130,7 +130,7 @@ def up(
     imports: Imports = None,
     data: Annotated[
         Path | None,
-        typer.Option("--data", metavar="DIR", help="The data directory; by default the one this project last used."),
+        typer.Option("--data", metavar="DIR", help="The data directory. Defaults to the project's previous one."),
     ] = None,
     memory: Annotated[bool, typer.Option("--memory", help="Keep all data in memory; it is lost on exit.")] = False,
     sync: Annotated[
@@ -138,7 +138,7 @@ def up(
     ] = "full",
     listen: Annotated[
         str | None,
-        typer.Option("--listen", metavar="HOST:PORT", help="The broker's address; by default a port on 127.0.0.1."),
+        typer.Option("--listen", metavar="HOST:PORT", help="The broker address. Defaults to a port on 127.0.0.1."),
     ] = None,
     no_live: Annotated[bool, typer.Option("--no-live", hidden=True)] = False,
     service_file: Annotated[
@@ -147,7 +147,7 @@ def up(
 ) -> None:
     """Start an embedded broker, store and workers.
 
-    Runs until SIGTERM or SIGINT, then drains."""
+    Runs until SIGTERM or SIGINT, then shuts down gracefully."""
     del no_live  # This option is ignored. It is accepted because existing unit files and scripts pass it.
     found = [find_service(each) for each in dict.fromkeys(services or ())]
     _check_services(found)
@@ -208,7 +208,7 @@ def _check_services(services: Sequence[Service]) -> None:
 
 def backup(
     data: Annotated[Path, typer.Argument(metavar="DIR", help="The data directory of `fogactors up`.")],
-    target: Annotated[Path, typer.Argument(metavar="TARGET", help="A new directory. Restore it with `up --data`.")],
+    target: Annotated[Path, typer.Argument(metavar="TARGET", help="A new directory, usable with `up --data`.")],
     json: Json = False,
 ) -> None:
     """Back up the data of `fogactors up`, even while it is running."""
@@ -224,7 +224,7 @@ def backup(
 
 @asynccontextmanager
 async def _without_data() -> AsyncGenerator[tuple[Path, None]]:
-    """Yield the directory for the instance file, and `None` because `--memory` mode has no journal."""
+    """Yield the directory for the instance file, and `None` in place of a journal, since `--memory` has no journal."""
     directory = memory_directory()
     if other := running_instance(directory / INSTANCE_FILE):
         raise ConfigError(
@@ -292,7 +292,8 @@ async def _serve(
     log_to_stderr(settings.log.level, settings.log.format, node=settings.node.name, role=name)
     Log().attach(events)
     broker = any(ROLES[role].runs_broker for role in roles)
-    # An unrecoverable actor failure stops the process. Broker processes are exempt: only an operator should stop them.
+    # An unrecoverable actor failure normally stops the process. A process that runs a broker is an exception, because
+    # only an operator should stop a broker.
     budget_s = settings.cluster.stop_budget_s if broker else _stop_budget_s(settings, [service, *others])
     stopping = Stopping(budget_s, None if broker else events)
     async with background(stopping.watch_signals):
@@ -335,7 +336,7 @@ def _stop_budget_s(settings: Settings, services: Sequence[Service | None]) -> fl
 
 
 def _needs(service: Service | None) -> tuple[str, ...]:
-    """Return the `[users]` roles for a service's worker. They determine which parts of the topology are required."""
+    """Return the `[users]` roles that a service's worker needs. These roles determine which queues must exist."""
     if service is None:
         return ()
     return ("heartbeat", "task-worker") if service.registry.names() else ("heartbeat",)
@@ -355,7 +356,8 @@ async def _work(program: Program, service: Service, stop: anyio.Event) -> None:
 @asynccontextmanager
 async def _share_servers(program: Program, endpoint: Endpoint, workers: Sequence[Service]) -> AsyncGenerator[Settings]:
     """Expose this process's broker and store to other processes, and yield the settings for connecting to them."""
-    from fogactors.ops.migrate import serving_migration  # Imported late because other commands do not need them.
+    # These modules are imported here, because other commands do not need them.
+    from fogactors.ops.migrate import serving_migration
     from fogactors.ops.queues import serving_queues
 
     broker, keyspace = embedded_broker(program.settings.bus.url), embedded_store(program.settings.store.url)

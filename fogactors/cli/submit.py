@@ -1,4 +1,7 @@
-"""`fogactors submit`: submit one task and print its result. On the embedded bus the command runs the task itself."""
+"""The `fogactors submit` command, which submits one task and prints its result.
+
+If the broker is embedded, the command also runs the task.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +62,7 @@ def submit(
         str | None, typer.Option(metavar="KEY", help="An idempotency key. Reusing it does not create a second task.")
     ] = None,
     timeout: Annotated[float, typer.Option(metavar="SECONDS", help="How long to wait for the result.")] = 60.0,
-    no_wait: Annotated[bool, typer.Option("--no-wait", help="Print the task ID and exit; see `where`.")] = False,
+    no_wait: Annotated[bool, typer.Option("--no-wait", help="Print the task ID without waiting.")] = False,
     json: Json = False,
 ) -> None:
     """Submit a task and print its result.
@@ -113,7 +116,7 @@ async def _submit(
     log_to_stderr("warning", settings.log.format, node=settings.node.name, role="submit")
     Log().attach(events)
     stopping = Stopping(settings.shutdown.timeout_s, events)
-    # On the embedded bus, no other process can run the task.
+    # With an embedded broker, this process must run the task, because no other process can receive it.
     roles = WORK if settings.bus.is_embedded else ()
     async with (
         background(stopping.watch_signals),
@@ -141,6 +144,7 @@ async def _report(handle: Handle[Any], wait_s: float | None, json: bool) -> int:
     else:
         error = f"{result.error.type}: {result.error.message}" if result.error else "no reason given"
         attempts = "1 attempt" if result.attempts == 1 else f"{result.attempts} attempts"
-        name = result.name or result.task_id  # The result of a task that was cancelled by ID has no name.
+        # If a task was cancelled by ID, its result does not include the task name.
+        name = result.name or result.task_id
         print_stderr(f"{name} {result.state} after {attempts}: {error}")
     return 0 if result.state == "succeeded" else EXIT_FAILED

@@ -55,7 +55,7 @@ def show(json: Json = False) -> None:
         )
         policies.setdefault(policy, []).append(queue.name)
     console.print(table, "")
-    # The names of a queue and its delay queue may not fit on one 80-column line.
+    # Allow wrapping, because the names of a queue and its delay queue may not fit on one 80-column line.
     table = PlainTable("policy", "applies to", wrapped=("policy", "applies to"))
     for policy, queues in policies.items():
         table.add_row(policy + "\n", "\n".join(queues) + "\n")

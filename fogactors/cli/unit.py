@@ -14,7 +14,7 @@ from fogactors.text import printable
 
 OPTION: Final = "--service-file"
 MARGIN_S: Final = 5
-"""Seconds that systemd waits in addition to the process's own shutdown timeout."""
+"""The extra time in seconds that systemd allows beyond the process's own shutdown timeout."""
 
 _PLAIN: Final = re.compile(r"[\w@%+=:,./-]+", re.ASCII)
 

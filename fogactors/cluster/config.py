@@ -18,7 +18,7 @@ PREFIX: Final = "rabbit"
 
 
 def host_name() -> str:
-    """Return the short host name. Dots are not allowed, because node names are used as routing key segments."""
+    """Return the host name without its domain. Node names are used in routing keys, so they cannot contain dots."""
     return socket.gethostname().partition(".")[0] or "localhost"
 
 

@@ -121,7 +121,9 @@ class Ctl:
             if not lacking:
                 return
             for name, kind in lacking.items():
-                if kind == "stream":  # `grow` skips streams, and a stream without replicas delays node shutdown.
+                # Add stream replicas explicitly, because the `grow` command skips streams. A stream without replicas
+                # delays node shutdown.
+                if kind == "stream":
                     await self.run("rabbitmq-streams", "-q", "add_replica", name, self._node, "--vhost", vhost)
         raise CtlFailed(f"{self._node} has no replica of {', '.join(sorted(lacking)[:NAMED])} yet", "failed")
 

@@ -23,7 +23,7 @@ from fogactors.errors import FogError
 Mark = Literal["joining", "growing", "recover"]
 
 ARCHIVE: Final = "fog-aside"
-"""The archive directory for unusable node data. Data is kept there for inspection until the next archive operation."""
+"""The directory to which unusable node data is moved. The data stays there until a later archive replaces it."""
 
 
 class DataError(FogError):
@@ -107,7 +107,7 @@ class DataDir:
 
     @_data_errors()
     def archive(self) -> None:
-        """Move the node's data to the archive, leaving the node blank. Call this only when the plan requires it.
+        """Move the node's data to the archive, leaving the node blank. Call this only for `WipeThenJoin`.
 
         The data is only renamed, which is fast. An operator can restore it until the next call overwrites the archive.
         """

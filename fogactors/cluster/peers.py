@@ -1,4 +1,4 @@
-"""Inspect the other nodes. A cheap check for a running Erlang VM comes first, followed by a cluster status query."""
+"""Inspect the other nodes by first checking that their Erlang VM is running, and then querying their cluster status."""
 
 from __future__ import annotations
 

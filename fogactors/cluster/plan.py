@@ -108,7 +108,7 @@ class View(Struct, frozen=True, kw_only=True):
 
 
 class Bootstrap(Struct, frozen=True):
-    """Start the blank node as a new cluster."""
+    """Form a new cluster by starting a node that has no data."""
 
     reason: str
 
@@ -120,21 +120,27 @@ class Start(Struct, frozen=True):
 
 
 class Join(Struct, frozen=True):
-    """Start the blank node and join it to the cluster that `peer` belongs to."""
+    """Start a node that has no data, and join it to the cluster that `peer` belongs to."""
 
     peer: str
     reason: str
 
 
 class ForgetThenJoin(Struct, frozen=True):
-    """Have `peer` remove the local node, which has lost its data, from the cluster. Then poll again and join."""
+    """Ask `peer` to remove the local node from the cluster, because the node has lost its data.
+
+    The node rejoins the cluster after the next poll.
+    """
 
     peer: str
     reason: str
 
 
 class WipeThenJoin(Struct, frozen=True):
-    """Archive the local data because the peer's cluster cannot use it. Then poll again and join that cluster."""
+    """Archive the local data, because the peer's cluster cannot use it.
+
+    The node joins that cluster after the next poll.
+    """
 
     peer: str
     reason: str
@@ -263,7 +269,7 @@ def _when_blank(view: View) -> Action:
 
 
 def _bootstrap_blocker(view: View) -> str | None:
-    """Require that all nodes are present and blank, so that none can have newer data.
+    """Check that all nodes are reachable and have no data, so that a new cluster cannot replace an existing one.
 
     Only the lease holder may bootstrap, which ensures that only one cluster is created.
     """
@@ -298,7 +304,7 @@ def _join_blocker(view: View) -> str | None:
 
 
 def _forget_blocker(view: View) -> str | None:
-    """Require that all other members are running and can reach each other.
+    """Check that all other members are running and can reach each other.
 
     The node will rejoin as a voter without any messages. Every message that it previously confirmed must therefore be
     available from a majority of the nodes without its help, even if one of the other two nodes is lagging.
@@ -363,7 +369,7 @@ def _wipe(view: View) -> WipeThenJoin:
 
 
 def _majority_lost(view: View, members: frozenset[str], survivor: str) -> str | None:
-    """Return an error if a majority of `members` have lost their data, because waiting cannot fix that."""
+    """Return an error message if a majority of `members` have lost their data. Only an operator can resolve this."""
     blank = {peer.name for peer in view.peers if peer.blank}
     if view.data == "blank":
         blank.add(view.node)
@@ -377,7 +383,7 @@ def _majority_lost(view: View, members: frozenset[str], survivor: str) -> str | 
 
 
 def _stale(view: View) -> str:
-    """Return the error message for stale data. Data becomes stale when the node later runs on another host.
+    """Return the error message for stale data. A volume is stale if the node has since run on another host.
 
     Stale data lacks the messages that the node confirmed on the other host. The record in the store is enough evidence
     to keep the node from starting, but not enough to archive its data.

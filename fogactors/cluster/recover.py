@@ -40,7 +40,8 @@ async def recover(ctl: Ctl, server: ServerProcess, *, khepri: bool) -> None:
         await server.start()
         await _until_done(ctl, "force_standalone_khepri_boot")
     else:
-        await server.stop(UP_S)  # Without a majority, the server has paused and would not load its data.
+        # A server without a majority pauses itself and does not load its data, so it must be restarted.
+        await server.stop(UP_S)
         await ctl.run("rabbitmqctl", "force_boot")
         await server.start()
     await _until_done(ctl, "await_startup")

@@ -39,7 +39,8 @@ def environment(config: ClusterConfig, inherited: Mapping[str, str]) -> dict[str
     ours = {
         "RABBITMQ_NODENAME": config.node,
         "RABBITMQ_MNESIA_BASE": config.data_dir,
-        # Otherwise the start script remains the parent of the Erlang VM, and our signals would go to the script.
+        # Without this variable, the start script stays running as the parent of the Erlang VM, and signals would reach
+        # the script instead of the server.
         "RABBITMQ_ALLOW_INPUT": "true",
         "ERL_EPMD_PORT": str(config.epmd_port),
     }
@@ -135,7 +136,7 @@ class ServerProcess:
             return
         arguments = "-noinput"
         if join is not None:
-            # Peer discovery joins the cluster before the client ports open. Give it only the chosen peer to contact.
+            # Use peer discovery, which joins the cluster before the client ports open. List only the chosen peer.
             arguments += f" -rabbit cluster_nodes {{['{join}','{self._config.node}'],disc}}"
         known = self._environment.get("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", "")
         self.started_at = time.monotonic()

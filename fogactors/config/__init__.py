@@ -1,1 +1,1 @@
-"""Settings: their definitions, loading and validation."""
+"""Define, load and validate settings."""

@@ -92,7 +92,7 @@ def unimportable(settings: Settings) -> Iterator[Finding]:
     for name in settings.tasks.modules:
         try:
             importlib.import_module(name)
-        except (Exception, SystemExit) as error:  # a module may call sys.exit
+        except (Exception, SystemExit) as error:  # A module may call `sys.exit` during import.
             lines = str(error).splitlines() or [""]
             yield Finding("error", "tasks.modules", f"cannot import {name}: {type(error).__name__}: {lines[0]}")
 

@@ -23,7 +23,8 @@ def task_memory_mb(asked_mb: int, limit_mb: int | None) -> int:
     """
     if limit_mb is None:
         return asked_mb
-    free_mb = limit_mb - min(OWN_MB, limit_mb // 4)  # Small containers run small tasks, so reserve less.
+    # Reserve less memory in a small container, since its tasks are small too.
+    free_mb = limit_mb - min(OWN_MB, limit_mb // 4)
     return min(asked_mb or free_mb, free_mb)
 
 
@@ -58,7 +59,7 @@ def _files(root: Path) -> list[Path]:
     """Return the paths of the memory limit files for this process's cgroup and its ancestors. Some may not exist."""
     try:
         lines = (root / "proc/self/cgroup").read_text().splitlines()
-    except OSError:  # not Linux
+    except OSError:  # Control groups exist only on Linux.
         return []
     files: list[Path] = []
     for line in lines:

@@ -115,26 +115,29 @@ def _parse(path: Path) -> dict[str, Any]:
         raise ConfigError(f"line {line}: not UTF-8", source=str(path)) from None
     try:
         return tomllib.loads(text)
-    except ValueError as error:  # `TOMLDecodeError`, or an integer that exceeds Python's digit limit.
+    except ValueError as error:  # This is either a `TOMLDecodeError` or an integer that exceeds Python's digit limit.
         what, line = str(error), text.count("\n") + 1
         if at := re.search(r" \(at (?:line (\d+), column \d+|end of document)\)$", what):
             what, line = what[: at.start()], int(at[1] or line)
         raise ConfigError(f"line {line}: malformed TOML: {what}", source=str(path)) from None
 
 
-@cache  # Python re-evaluates annotations on each call, and a file may have hundreds of queues.
+@cache  # The result is cached, because resolving type hints is slow and a file may define hundreds of queues.
 def _hints(kind: Any) -> dict[str, Any]:
     return get_type_hints(kind, include_extras=True)
 
 
 def _row_type(hint: Any) -> Any:
-    """Return the row type of a tuple of dataclasses, or `None` for any other type hint."""
+    """Return the item type if `hint` is a tuple of dataclasses, or `None` otherwise."""
     kind = get_args(hint)[0] if get_origin(hint) is tuple else None
     return kind if is_dataclass(kind) else None
 
 
 def _keys(kind: Any, table: str) -> Iterator[tuple[str, str]]:
-    """Yield every valid `(table, key)` pair, for use in spelling suggestions. Row names are omitted from the tables."""
+    """Yield every valid `(table, key)` pair, for use in spelling suggestions.
+
+    User-defined parts of table names, such as `light` in `tiers.light`, are omitted.
+    """
     for key, hint in _hints(kind).items():
         if is_dataclass(hint):
             yield from _keys(hint, dotted(table, key))
@@ -182,7 +185,7 @@ class _Reader:
             for row in default:
                 yield self._table(kind, dotted(name, row.name), row, {}, row.name)
             return
-        # Rows in the file replace the default rows, because merging the two would be surprising.
+        # Tables in the file replace the default tables entirely, because merging the two sets would be surprising.
         rows = self._content(name, content)
         if not rows and default:
             raise setting_error(
@@ -265,7 +268,8 @@ class _Reader:
             name = f"{table}.{key}" if table else key
             hint = _hint(f"[{name}]", dict.fromkeys(f"[{each}]" for each, _ in known))
             return ConfigError(f"[{_word(name)}]: unknown table{hint}", key=name, source=self.file)
-        # If several tables contain the key, the last one is suggested. Sort a renamed key's new table last.
+        # If several tables contain the key, `_hint` suggests the last one. If the key has moved to another table, sort
+        # that table last so that it is suggested.
         known.sort(key=lambda each: RENAMED.get(f"{table}.{each[1]}") == ".".join(each))
         hint = _hint(key, here, [f"[{table}] {key}" for table, key in known])
         if not table:
@@ -330,7 +334,7 @@ def _expected(info: inspect.Type, value: object, is_text: bool) -> str:
 
 
 def _expected_name(hint: Any, row: str) -> str:
-    """Describe a valid row name, or return an empty string if `row` is valid."""
+    """Describe the required format if `row` is not a valid name. Return an empty string if the name is valid."""
     info = inspect.type_info(hint)
     if not isinstance(info, inspect.Metadata):
         return "" if _ROW_NAME.fullmatch(row) else "lower-case letters, digits and single _"
@@ -382,7 +386,7 @@ def _hint(name: str, here: Iterable[str], elsewhere: Iterable[str] = ()) -> str:
     return f"; known: {', '.join(here)}" if here else ""
 
 
-# Match up to the last @, because a password may contain one. It is safer to hide too much than too little.
+# Match up to the last @, because the password itself may contain an @. It is safer to hide too much than too little.
 _PASSWORD = re.compile(r"((?:://|^)[^:@/\s]*:(?!//)).*(@)", re.DOTALL)
 _PARAMETER = re.compile(r"([?&](?:password|passwd|secret|token)=)[^&#\s]*", re.IGNORECASE)
 

@@ -1,4 +1,4 @@
-"""Settings from earlier versions that the loader still accepts, as `table.key`."""
+"""Obsolete settings that the loader still accepts. Each is identified by its dotted key, `table.key`."""
 
 from typing import Final
 

@@ -1,4 +1,4 @@
-"""The settings of a process, and `load`, which reads them from `actors.toml`, the environment and secret files.
+"""Load a process's settings from `actors.toml`, the environment and secret files.
 
 `load` rejects contradictory values. Checks that only warn, or need the task modules, are in `fogactors.config.check`.
 """
@@ -95,7 +95,7 @@ def load(path: Path | None, env: Mapping[str, str], *, default_ok: bool) -> Sett
         path = Path(DEFAULT_FILE)
     settings = _with_url(Settings(**load_tables(Settings, path, env)), env.get(URL_VARIABLE, ""))
     for keys, text in conflicts(settings):
-        # Report the source of a key that was set explicitly, in preference to a default.
+        # If any of the conflicting keys was set explicitly, report where that key was set.
         source = next((found for key in keys if (found := settings.source(key)) != "default"), str(path or "default"))
         raise setting_error(source, keys[0], text)
     return _with_complete_urls(settings)
@@ -177,7 +177,7 @@ def with_tls(url: str, tls: TlsSettings) -> str:
 
 
 def users_of(settings: Settings) -> tuple[User, ...]:
-    """Return all users and their permissions on application exchanges and queues. Include users with no password."""
+    """Return all users, even those without a password, and their permissions on application exchanges and queues."""
     return tuple(
         User(
             user.login_name,
@@ -297,7 +297,8 @@ def _tls_conflicts(tls: TlsSettings) -> Iterator[Conflict]:
         missing = "key_file" if tls.cert_file else "cert_file"
         yield (f"tls.{missing}",), "missing; cert_file and key_file must be set together"
     for key, name in (("ca_file", tls.ca_file), ("cert_file", tls.cert_file), ("key_file", tls.key_file)):
-        if name and not Path(name).is_file():  # Otherwise the user would see only a generic connection error.
+        # Report a missing file here, because it would otherwise cause only a generic connection error.
+        if name and not Path(name).is_file():
             yield (f"tls.{key}",), f"there is no file {name}"
 
 
@@ -311,7 +312,8 @@ def _user_conflicts(settings: Settings) -> Iterator[Conflict]:
         elif not user.roles:
             yield (f"users.{user.name}.roles",), f"expected at least one of {existing}"
         if not (user.password or user.password_sha256):
-            continue  # The user is not created. This includes default users for tiers that are not configured.
+            # Skip users that will not be created, such as the default users for tiers that are not configured.
+            continue
         tier = next((tier for tier in user.tiers if tier not in tiers), None)
         if tier is not None:
             yield (f"users.{user.name}.tiers",), f"there is no tier {tier!r}; [tiers] has {', '.join(tiers)}"

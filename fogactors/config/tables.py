@@ -73,7 +73,7 @@ class NodeSettings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BusSettings:
-    url: str = field(default=MEMORY, repr=False)  # It may contain a password.
+    url: str = field(default=MEMORY, repr=False)  # The URL may contain a password.
     management_url: str = field(default="", repr=False)
     boot_wait_s: Delay = CONNECT_TIMEOUT_S
     setup_wait_s: Delay = 0.0
@@ -94,7 +94,7 @@ class BusSettings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoreSettings:
-    url: str = field(default=MEMORY, repr=False)  # It may contain a password.
+    url: str = field(default=MEMORY, repr=False)  # The URL may contain a password.
     result_ttl_s: Seconds = _EXECUTOR.result_ttl_s
     result_inline_bytes: Count = _EXECUTOR.result_inline_bytes
     idempotency_ttl_s: Seconds = IDEMPOTENCY_TTL_S
@@ -162,7 +162,10 @@ class EventsSettings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExchangeSettings:
-    """An exchange. `publishers` may write to it, and `subscribers` may bind their own queues to it."""
+    """The settings for an exchange.
+
+    The users in `publishers` may publish to the exchange, and the users in `subscribers` may bind queues to it.
+    """
 
     name: Entity
     type: ExchangeType
@@ -187,7 +190,7 @@ class PolicySettings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QueueSettings(PolicySettings):
-    """A queue. Limits that it does not set come from the policy with the longest matching name prefix.
+    """The settings for a queue. Unset limits are inherited from the policy with the longest matching name prefix.
 
     Each entry in `bindings` is `<exchange> <key>` or the name of a fanout exchange.
 

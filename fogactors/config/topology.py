@@ -37,13 +37,16 @@ from fogactors.wire.topology import (
 from fogactors.wire.work import declared_work, work_queue
 
 Conflict = tuple[tuple[str, ...], str]
-"""A configuration conflict, as a tuple of the dotted keys involved and a description. The error names the first key."""
+"""A configuration conflict, as a tuple of the dotted keys involved and a description.
+
+The error message refers to the first of those keys.
+"""
 
 
 RESERVED_PREFIXES: Final = ("tasks.", WORK_PREFIX, "due.", EVENTS_PREFIX, LIVE_PREFIX, RPC_PREFIX, "ctl.", "amq.")
 """Name prefixes reserved for queues created by fogactors, its clients or the broker."""
 MAX_NESTED: Final = 3
-"""The maximum number of policies with nested prefixes. Each nesting level needs a separate policy priority."""
+"""The maximum nesting depth of policy prefixes. Each level requires a separate RabbitMQ policy priority."""
 
 
 _DEFAULTS: Final[dict[str, Any]] = {
@@ -227,7 +230,7 @@ def _policy_problems(row: PolicySettings, kinds: Mapping[str, str]) -> Iterator[
 def _queue_problems(
     queue: QueueSettings, effective: QueueSettings, queues: Sequence[QueueSettings]
 ) -> Iterator[tuple[str, str]]:
-    """Check a queue. `effective` is the same queue with its policy's limits applied."""
+    """Validate a queue's settings. `effective` contains the same settings with the policy's limits filled in."""
     if queue.type == "stream":
         for key in (*_DEFAULTS, "retry_to", "priority"):
             if getattr(queue, key) != _DEFAULTS.get(key, ""):

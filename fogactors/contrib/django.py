@@ -14,7 +14,7 @@ To run the tasks of `TASKS["default"]`, set `DJANGO_SETTINGS_MODULE` and run
 enqueued it.
 """
 # pyright: basic, reportMissingImports=false
-# Django 6 has no type annotations, and it requires a newer Python version than fogactors does.
+# Type checking is relaxed, because Django 6 has no type annotations and requires a newer Python than fogactors does.
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ from fogactors.store import Store
 from fogactors.tasks.task import TaskDef
 
 QUEUED_TTL_S: Final = 7 * 24 * 3600.0
-"""Seconds to keep the state of a queued task, counted from the time when the task is due to run."""
+"""The time in seconds to keep a queued task's state, measured from when the task is due to run."""
 
 _log: Final = logging.getLogger("fogactors.django")
 
@@ -132,7 +132,8 @@ class State(Struct, kw_only=True, omit_defaults=True):
             worker_ids=self.worker_ids,
         )
         if outcome is not None and outcome.value is not None:
-            object.__setattr__(result, "_return_value", from_json(outcome.value))  # Django's backends do the same.
+            # Django's built-in backends set the return value in the same way.
+            object.__setattr__(result, "_return_value", from_json(outcome.value))
         return result
 
 
@@ -164,7 +165,8 @@ class States:
             task_id=f"{id}.django",
             name=task.module_path,
             state="succeeded",
-            generation=2 * len(state.worker_ids) - (state.status == "RUNNING"),  # Stale writes are ignored.
+            # The store uses the generation to ignore stale writes.
+            generation=2 * len(state.worker_ids) - (state.status == "RUNNING"),
             value=Raw(to_json(state)),
             finished=self._store.clock.now(),
         )

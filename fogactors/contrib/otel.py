@@ -132,14 +132,16 @@ def _describe(
         "messaging.message.id": id_,
         "messaging.message.conversation_id": message.correlation_id or id_,
     }
-    # The semantic conventions name spans by destination, which is too coarse because many tasks share each queue.
+    # The semantic conventions name a span after its destination queue. That is not specific enough here, because many
+    # different tasks share each queue.
     if operation == "send":
         return f"send {name}", trace.SpanKind.PRODUCER, attributes
     return f"process {name}", trace.SpanKind.CONSUMER, {**attributes, "fogactors.attempt": message.attempt}
 
 
 def _record_error(span: trace.Span, error: ErrorInfo) -> None:
-    # `record_exception` needs an exception object, but an error from a child process arrives as data.
+    # `record_exception` cannot be used, because it needs an exception object and errors from child processes arrive in
+    # serialized form.
     stack = {"exception.stacktrace": error.traceback} if error.traceback else {}
     span.add_event("exception", {"exception.type": error.type, "exception.message": error.message, **stack})
     span.set_attribute("error.type", error.type)

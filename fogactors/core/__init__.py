@@ -1,4 +1,4 @@
-"""Actors, mailboxes and supervisors. Depends only on anyio and the standard library."""
+"""Actors, mailboxes and supervisors. This package depends only on anyio and the standard library."""
 
 from typing import TYPE_CHECKING
 

@@ -33,18 +33,18 @@ Each tick takes a few microseconds to process, so a much shorter period would st
 
 
 class Stop(Exception):
-    """An exception that `handle` raises to stop the actor normally. The exit kind is `returned`."""
+    """An exception that `handle` can raise to stop the actor normally. The actor's `Exit.kind` is then `returned`."""
 
 
 class StopRequested(Exception):
-    """An exception raised in an actor's `run` after a stop request.
+    """An exception that is raised in an actor's `run` method when the actor is asked to stop.
 
-    Do not catch it. The actor exits with the kind `stopped`.
+    Do not catch this exception. It makes the actor exit with `Exit.kind` set to `stopped`.
     """
 
 
 class ActorContext(Generic[M]):
-    """The context through which an actor accesses its own ref, its siblings, the clock, timers and events.
+    """An actor's interface to the actor system. It provides the actor's own ref, its siblings, timers and events.
 
     The context is available as `self.ctx`. A new context is created for each incarnation, that is, each time the actor
     starts or restarts.
@@ -187,7 +187,7 @@ class ActorContext(Generic[M]):
 
     def _put(self, message: M) -> None:
         if not self.mailbox.closed:
-            with suppress(MailboxFull):  # The mailbox has reported the overflow, and there is no caller to notify.
+            with suppress(MailboxFull):  # The mailbox already reported the overflow, and a timer has no caller.
                 self.mailbox.put_nowait(message)
 
 
@@ -259,7 +259,7 @@ class Actor(Generic[M]):
 
     async def _handle_ask(self, ask: Ask) -> None:
         if ask.abandoned:
-            return  # The caller is no longer waiting. Handling the message anyway would only add to any overload.
+            return  # The caller is no longer waiting, so skip the message to reduce the load on the actor.
         try:
             reply = await self.handle(ask.message)
         except Stop:

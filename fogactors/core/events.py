@@ -85,7 +85,7 @@ class RestartFailed(ActorEvent):
     Attributes:
         incarnation: The number of the incarnation that failed to start.
         error: The startup error.
-        pauses: The number of consecutive supervisor pauses after which the child failed again.
+        pauses: The number of consecutive times that the supervisor has paused before retrying this child.
     """
 
     incarnation: int
@@ -199,7 +199,7 @@ class Events:
 
     def __init__(self) -> None:
         self._subscribers: dict[Callable[[object], None], Callable[[type], bool]] = {}
-        # Cache subscribers by event type, because there are few types and every task emits events.
+        # Cache the subscribers for each event type. There are only a few types, and events are emitted frequently.
         self._of_type: dict[type, tuple[Callable[[object], None], ...]] = {}
 
     def subscribe(

@@ -50,7 +50,7 @@ class Incarnation:
         self.system = system
         self.scope = anyio.CancelScope()
         self.start_finished = anyio.Event()
-        """Set when the actor has started or has failed to start."""
+        """An event that is set once the actor has either started or failed to start."""
         self.done = anyio.Event()
         self.is_up = False
         self.exit: Exit | None = None
@@ -131,8 +131,8 @@ class Incarnation:
         # Close the mailbox first, so that callers with pending asks do not wait for a slow cleanup.
         self.context.close_mailbox("stopping")
         try:
-            # A killed actor's scope is already cancelled, so its cleanup needs a shield. Other cleanups are left
-            # unshielded so that a kill can interrupt them.
+            # If the actor was killed, its scope is already cancelled, so `on_stop` must be shielded in order to run.
+            # Otherwise, `on_stop` is not shielded, so that `kill` can interrupt it.
             killed = outcome.kind == "killed"
             with anyio.move_on_after(KILLED_CLEANUP_S if killed else self.spec.shutdown_s, shield=killed):
                 await self.actor.on_stop(outcome)

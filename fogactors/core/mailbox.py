@@ -19,11 +19,17 @@ from fogactors.core.timers import Waiter
 from fogactors.errors import ActorDead, MailboxFull
 
 Overflow = Literal["block", "reject", "drop_oldest"]
-"""The policy for a full mailbox. With `block`, `tell` waits and `tell_nowait` raises `MailboxFull`. With `reject`, both
-raise. With `drop_oldest`, the oldest message is dropped and counted."""
+"""The policy that determines what happens when a message is sent to a full mailbox.
+
+With `block`, `tell` waits for space and `tell_nowait` raises `MailboxFull`. With `reject`, both methods raise
+`MailboxFull`. With `drop_oldest`, the oldest message is dropped and counted.
+"""
 
 _MESSAGES_PER_TURN = 64
-"""The number of messages read before yielding to other tasks, so that a fast sender cannot block the event loop."""
+"""How many messages an actor reads before it yields to other tasks.
+
+This limit prevents a fast sender from monopolizing the event loop.
+"""
 
 
 class Mailbox:
@@ -63,7 +69,7 @@ class Mailbox:
         return len(self.items)
 
     def put_nowait(self, item: Any) -> None:
-        """Add a message, or handle the overflow.
+        """Add a message without waiting. If the mailbox is full, apply the overflow policy.
 
         Raises:
             MailboxFull: The mailbox is full and its policy is not `drop_oldest`.
@@ -92,7 +98,7 @@ class Mailbox:
             if (full or self.senders) and not self.closed:
                 await self._wait_for_space()
         elif full:
-            # Yield to the reader. Otherwise, a sender in a tight loop would starve it and all messages would be lost.
+            # Let the reader run. Otherwise, a sender in a tight loop would starve the reader and lose every message.
             await checkpoint()
         self.put_nowait(item)
         if self.senders:
@@ -104,7 +110,7 @@ class Mailbox:
         try:
             await waiter
             while len(self.items) >= self.capacity and not self.closed:
-                # `put_nowait` took the free slot. Stay at the head of the queue, since only the first sender is woken.
+                # A `put_nowait` call took the free slot. Stay first in line, because only the first sender is woken.
                 waiter = self.senders[0] = self._new_waiter()
                 await waiter
         except BaseException:

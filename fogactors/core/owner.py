@@ -103,7 +103,7 @@ class OwnedTaskGroup:
                     await anyio.sleep_forever()
                 finally:
                     self._cancel_opener()
-        except BaseException as error:  # Nothing awaits this task, so `__aexit__` raises the error.
+        except BaseException as error:  # This task is never awaited, so save the error for `__aexit__` to raise.
             self._failure = error
 
     def _cancel_opener(self) -> None:

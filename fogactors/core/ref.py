@@ -1,4 +1,4 @@
-"""Actor references. A ref identifies a path in the tree rather than an incarnation, so it survives restarts."""
+"""Actor references (refs). A ref identifies an actor by its path, so the ref stays valid when the actor restarts."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ class Ref(Generic[M]):
         mailbox = self._mailbox
         if mailbox is None:
             raise self._dead()
-        # Inline the common case of `Mailbox.put_nowait`. The method call would take about a quarter of the total time.
+        # The common case of `Mailbox.put_nowait` is inlined, because the call would take a quarter of the send time.
         items = mailbox.items
         if len(items) < mailbox.capacity:
             items.append(message)

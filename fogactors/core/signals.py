@@ -1,4 +1,4 @@
-"""Signal handling that stops blocking calls, such as `run()` or a wait in a thread, on SIGTERM or Ctrl-C.
+"""Signal handlers that stop long-running calls, such as `run()`, when the process receives SIGTERM or Ctrl-C.
 
 Python can install signal handlers only in the main thread, so these handlers are active only while a call is blocking
 in that thread. A signal stops all blocking calls in the process, including those in other threads.
@@ -20,7 +20,10 @@ from typing import Any, Final
 import anyio
 
 REPEAT_S: Final = 0.2
-"""Seconds during which a repeated signal is ignored, because the `timeout` command sends each signal twice."""
+"""The interval, in seconds, within which a repeated signal is ignored.
+
+This is needed because the `timeout` command sends each signal twice.
+"""
 SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
 Stop = Callable[[str], object]
@@ -128,7 +131,7 @@ def stop_signal() -> Generator[anyio.Event]:
 
 
 def ctrl_c_raises() -> bool:
-    """Return whether the first Ctrl-C raises `KeyboardInterrupt` in this thread. This is false under `asyncio.run`."""
+    """Return whether the first Ctrl-C raises `KeyboardInterrupt` in this thread. It does not under `asyncio.run`."""
     in_main = threading.current_thread() is threading.main_thread()
     return in_main and signal.getsignal(signal.SIGINT) is signal.default_int_handler
 

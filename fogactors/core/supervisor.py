@@ -153,7 +153,7 @@ class ChildInfo:
 class _Child:
     """A child's spec and current state.
 
-    `pauses` is the number of consecutive supervisor pauses after which the child failed again.
+    `pauses` is the number of consecutive times that the supervisor has paused before retrying this child.
 
     A `RemoveChild` request sets `is_removed`. When a removed child exits, its spec is deleted and each request in
     `removal_asks` receives a reply.
@@ -228,8 +228,8 @@ class Supervisor(Actor[Any]):
                 except Exception as error:
                     failure = error  # Raise it below, because the task group would wrap it in an ExceptionGroup.
                 finally:
-                    # The children are shielded, so they must be stopped explicitly, whether the loop exited because of
-                    # a stop request, a failure or a cancellation of the whole tree.
+                    # The children are shielded from cancellation, so they must be stopped explicitly. This applies
+                    # whether the supervisor was asked to stop, failed or was cancelled.
                     with anyio.CancelScope(shield=True):
                         self.ctx.close_mailbox("stopping")
                         for child in reversed(tuple(self.children)):  # Copy the list, since `_stop` may shorten it.
@@ -327,7 +327,7 @@ class Supervisor(Actor[Any]):
 
     async def _pause(self, child: _Child) -> None:
         """Stop the child and any affected siblings, and schedule their restart. Other children keep running."""
-        # If the child is itself a supervisor, its `backoff` setting applies to its children, so it is not used here.
+        # A child supervisor's `backoff` is ignored here, because that setting applies only to its own children.
         own = child.spec.backoff if isinstance(child.spec, ChildSpec) and not child.failed_slowly else None
         delay_s = (own or self.spec.backoff).delay(child.pauses, self.ctx.system.rng)
         child.pauses += 1
@@ -352,7 +352,7 @@ class Supervisor(Actor[Any]):
         )
 
     async def _start_in_background(self) -> None:
-        """Start the children after this supervisor has started, and retry any that fail."""
+        """Start the children once this supervisor is running, and retry any child that fails to start."""
         for child in tuple(self.children):
             if not await self._start_or_retry(child) and self.spec.strategy != "one_for_one":
                 return  # The retry also starts the remaining children.
@@ -513,7 +513,7 @@ class Supervisor(Actor[Any]):
         return child.ref
 
     async def _remove(self, ask: Ask, request: RemoveChild) -> None:
-        """Start removing a child. `_delete` replies to the ask once the child has exited."""
+        """Begin removing a child. Once the child has exited, `_delete` sends the reply to the request."""
         child = self._child(request.id)
         if request.spec is not None and child.spec is not request.spec:
             raise NoSuchChild(f"{child.ref.path} exists but has a different spec")

@@ -224,7 +224,7 @@ class ActorSystem:
         return ActorNode(info.id, path, info.kind, info.state, info.restarts, info.ref.queued, children)
 
     async def _run_timers(self) -> None:
-        with self._timers_scope:  # Shielded, because asks must still time out while a cancelled tree stops.
+        with self._timers_scope:  # The scope is shielded so that `ask` timeouts still fire during shutdown.
             await self.timers.run()
 
     async def _stop(self, root: Incarnation) -> None:

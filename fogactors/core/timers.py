@@ -1,4 +1,4 @@
-"""Timers, ask timeouts and one-shot waiters, all driven by a single heap of deadlines.
+"""Timers, `ask` timeouts and one-shot waiters. A single heap holds all of their deadlines.
 
 Creating a cancel scope for each ask would cost more than the ask itself. Timeouts are therefore grouped into 10 ms
 buckets with one heap entry each, so an ask only has to be added to a set and later removed. A timeout never fires
@@ -151,7 +151,7 @@ class Timers:
         return timer
 
     def reschedule(self, when: float, timer: Timer) -> None:
-        """Schedule a periodic timer's next call, unless it was cancelled."""
+        """Schedule the next call of a periodic timer, unless the timer has been cancelled."""
         if timer.rearm():
             self._push(when, timer)
 

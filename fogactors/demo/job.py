@@ -1,4 +1,4 @@
-"""Find the files, submit up to three tasks for each, and keep a ledger of the expected tasks and their results."""
+"""Scan a directory, submit up to three tasks for each file, and track the expected tasks and their results."""
 
 from __future__ import annotations
 
@@ -47,7 +47,10 @@ The value is high enough to build a backlog in which priorities take effect, but
 _RETRY_S: Final = 0.5
 """Seconds between attempts to submit a task while the broker is unavailable or a queue is full."""
 RESULT_TIMEOUT_S: Final = 3600.0
-"""Seconds to wait for a result before a task is considered lost. This exceeds the total time limit of all attempts."""
+"""The time in seconds to wait for a result before a task is considered lost.
+
+The value is longer than the combined time limits of all of the task's attempts.
+"""
 
 
 # -- Files
@@ -139,7 +142,7 @@ def _regular_size(path: str) -> int | None:
     try:
         status = os.lstat(path)
     except OSError:
-        return 0  # The file's tasks will report the error.
+        return 0  # Keep the file, so that the tasks that process it report the error.
     return status.st_size if stat.S_ISREG(status.st_mode) else None
 
 

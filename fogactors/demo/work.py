@@ -1,4 +1,4 @@
-"""The three tasks that the demo runs on files, from lightest to heaviest.
+"""The demo's three file-processing tasks, ordered from least to most resource-intensive.
 
 Worker processes import this module, so it has few imports. Files are read in chunks, so memory usage does not depend on
 file size.
@@ -42,7 +42,10 @@ class Digest(Struct, frozen=True):
 
 
 class Compression(Struct, frozen=True):
-    """A file's original and compressed sizes in bytes. Each ratio is original / compressed, or 1 for an empty file."""
+    """A file's original and compressed sizes in bytes.
+
+    Each ratio is the original size divided by the compressed size, or 1 for an empty file.
+    """
 
     size: int
     zlib: int
@@ -103,7 +106,7 @@ def tokens(path: Path) -> Tokens | Unparsable:
         return Unparsable(error.args[0].replace(f" for {str(path)!r}", ""))
     except (UnicodeError, LookupError) as error:  # The declared encoding is wrong, or is not a text encoding.
         return Unparsable(str(error))
-    except SystemError as error:  # Python 3.12 and 3.13 wrap the error for a null byte after an indented line.
+    except SystemError as error:  # Python 3.12 and 3.13 raise `SystemError` if a null byte follows an indented line.
         if not isinstance(error.__cause__, SyntaxError):
             raise
         return Unparsable(error.__cause__.msg)
@@ -120,7 +123,7 @@ def _count_tokens(path: Path) -> Tokens:
             if token.type not in LAYOUT:
                 code.add(last)
     return Tokens(
-        lines=last - 1,  # The end marker is on a separate line.
+        lines=last - 1,  # Do not count the extra line that holds the tokenizer's end marker.
         code_lines=len(code),
         comments=kinds[tokenize.COMMENT],
         names=kinds[tokenize.NAME],

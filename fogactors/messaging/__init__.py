@@ -1,4 +1,4 @@
-"""The event bus, task queues and remote calls. All of them use a `Session`."""
+"""The event bus, task queues and remote procedure calls (RPC). Each connects to the broker through a `Session`."""
 
 from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.messaging.event import Event

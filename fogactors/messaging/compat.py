@@ -11,7 +11,9 @@ from uuid import uuid4
 
 
 class TaskStatus(Enum):
-    """The status of a task. Handlers always see `PROCESSING`; use `Handle.status` to follow a submitted task.
+    """The status of a task in the legacy API.
+
+    Inside a handler, the status is always `PROCESSING`. To track a submitted task, use `Handle.status`.
 
     Attributes:
         PENDING: The task has not started.
@@ -30,7 +32,7 @@ class TaskStatus(Enum):
 
 @dataclass
 class CompatTask:
-    """A task as plain data. Handlers receive the subclass `QueueTask`.
+    """A plain data class that describes a task. Handlers receive an instance of its subclass, `QueueTask`.
 
     Attributes:
         task_type: The name under which the handler is registered.

@@ -52,7 +52,10 @@ class ConcurrentConsumer(ConsumerActor):
         self._jobs.start(job(*args), f"{self.ctx.path} job")
 
     async def call_handler(self, call: Callable[[], Any], slot: ThreadSlot | None, seconds: float) -> Any:
-        """Call a handler, and return its result or `TIMED_OUT`. If `slot` is given, the handler runs in its thread."""
+        """Call a handler, and return its result or `TIMED_OUT`.
+
+        If `slot` is given, the handler runs in that slot's thread.
+        """
         job = asyncio.current_task()
         try:
             with anyio.move_on_after(seconds) as scope:
@@ -66,7 +69,7 @@ class ConcurrentConsumer(ConsumerActor):
                     raise
                 finally:
                     self._working.discard(scope)
-                    if self._jobs.is_closed:  # The handler may have caught our cancellation and left work unfinished.
+                    if self._jobs.is_closed:  # Raise the cancellation again, in case the handler suppressed it.
                         raise asyncio.CancelledError
             return TIMED_OUT
         finally:
@@ -125,5 +128,5 @@ class ConcurrentConsumer(ConsumerActor):
                 for scope in self._waiting:
                     scope.cancel()
                 for unread in tuple(self.ctx.mailbox.items):
-                    await self.on_message(unread)  # Its job sees `is_stopping` and does not call the handler.
+                    await self.on_message(unread)  # The handler is not called, because `is_stopping` is set.
                 await self._jobs.wait_idle(self._drain_s)

@@ -18,7 +18,10 @@ _TYPE: Final = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")
 _PATTERN: Final = re.compile(r"([A-Za-z0-9_-]+|\*|#)(\.([A-Za-z0-9_-]+|\*|#))*")
 _GROUP: Final = re.compile(r"[A-Za-z0-9_-]+")
 NAME_LIMIT: Final = 200
-"""The maximum length of an event type or pattern, in bytes. It keeps queue names within AMQP's 255-byte limit."""
+"""The maximum length of an event type or pattern, in bytes.
+
+This limit ensures that queue names, which include the pattern, do not exceed the AMQP limit of 255 bytes.
+"""
 GROUP_LIMIT: Final = 50
 
 
@@ -101,5 +104,8 @@ def _fits(pattern: re.Pattern[str], text: object, limit: int) -> bool:
 
 
 def group_queue(group: str, pattern: str) -> str:
-    """Return a group's queue name, `events.<group>.<pattern>`. Queue names cannot contain `*`, so `+` replaces it."""
+    """Return the name of a consumer group's queue, in the form `events.<group>.<pattern>`.
+
+    Each `*` in the pattern is replaced with `+`, because queue names cannot contain `*`.
+    """
     return f"{EVENTS_PREFIX}{group}.{pattern.replace('*', '+')}"

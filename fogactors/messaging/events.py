@@ -50,14 +50,14 @@ EVENT_RETRY: Final = RetryPolicy(attempts=4, first_s=1.0, factor=4.0, max_s=65_5
 """The default retry policy: retry after 1, 4 and 16 seconds, then dead-letter the event."""
 HANDLER_S: Final = 60.0
 MAX_HOLD_S: Final = 1500.0
-"""The maximum number of seconds that a process may hold an unacknowledged event, including the wait for a slot.
+"""The maximum time, in seconds, that a process may hold an unacknowledged event, including time spent queued locally.
 
 This limit must be below the broker's consumer timeout of 1,800 seconds.
 """
 EXTRA_PREFETCH: Final = 9
 """The number of events to prefetch in addition to `concurrency`, so that handlers do not wait for the broker."""
 FORGET_S: Final = 20.0
-"""Seconds to wait for delayed retries to return to a group's queue before deleting the queue."""
+"""The maximum time, in seconds, to wait for pending retries before a consumer group's queue is deleted."""
 
 
 class SubscribeOptions(TypedDict, total=False):
@@ -156,7 +156,7 @@ class EventBus(Connected, EventBusOptions):
     async def _close(self) -> None:
         if isinstance(self.broker, Session) or self.session.bus.is_open:
             await self.unsubscribe_all()
-        # Otherwise the subscriptions stop with the session. They cannot drain without a connection.
+        # Handlers cannot drain without a connection, so in that case the subscriptions stop when the session closes.
 
     async def unsubscribe_all(self) -> None:
         """Stop all subscriptions concurrently.
@@ -165,7 +165,7 @@ class EventBus(Connected, EventBusOptions):
         """
 
         async def stop(id_: str) -> None:
-            with suppress(ActorError):  # The actor will stop with the session.
+            with suppress(ActorError):  # If this fails, the actor is stopped when the session closes.
                 await self.session.stop(id_)
 
         ending, self._subscriptions = self._subscriptions, {}
@@ -326,7 +326,7 @@ class EventBus(Connected, EventBusOptions):
             rest_s = subscription.stats.retries_until - anyio.current_time()
             if rest_s > 0:
                 await anyio.sleep(min(rest_s + 1.0, FORGET_S))
-            if self._has(subscription):  # Otherwise the group has subscribed again and needs the queue.
+            if self._has(subscription):  # Keep the queue if the group has subscribed again in the meantime.
                 await self.session.bus.delete(subscription.queue)
         if self._has(subscription):
             del self._subscriptions[subscription.id]

@@ -56,7 +56,10 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class Call:
-    """A call that is waiting for its reply. `check_at` is when to next check that a server is still running."""
+    """An RPC call that is waiting for its reply.
+
+    `check_at` is the time at which the client will next check that a server is still running.
+    """
 
     service: str
     waiter: Waiter
@@ -105,7 +108,7 @@ class RPCClient(Connected):
             await session.bus.wait_open()
         await session.require_exchanges(self.exchange, REPLIES)
         self._served: dict[str, str] = {}
-        """For each service, the reply key that was in use when a running server was last found.
+        """A mapping from each service to the reply routing key that was current when its server was last found running.
 
         The reply key changes on each reconnect, which causes the check to be repeated.
         """
@@ -236,7 +239,7 @@ class RPCClient(Connected):
         raise CallTimeout(f"call to {service}: timed out while checking for a server; the request was not sent")
 
     async def _watch_servers(self, session: Session) -> None:
-        """Periodically check overdue calls, and fail a call if no server is running for its service."""
+        """Periodically check the calls that are slow to get a reply, and fail those whose service is not running."""
         while True:
             await anyio.sleep(TICK_S)
             now = session.actors.clock()

@@ -59,11 +59,14 @@ It distinguishes these errors from a handler's own exception that is also named 
 BAD_REPLY: Final = "BadAnswer"
 """The `RemoteError` type used when the handler ran but its reply cannot be sent."""
 TICK_S: Final = 0.25
-"""The interval between event loop responsiveness checks."""
+"""The interval, in seconds, between checks that the event loop is responsive."""
 STALL_S: Final = 1.5 * TICK_S
-"""The event loop is considered stalled if this many seconds pass between two checks."""
+"""The stall threshold, in seconds. The event loop is considered stalled if two checks are this far apart."""
 UNREAD_S: Final = 1.0
-"""For this many seconds after a stall, incoming requests are assumed to have waited in the socket buffer."""
+"""The period, in seconds, after an event loop stall during which incoming requests are treated as delayed.
+
+These requests may have been waiting in the socket buffer during the stall.
+"""
 MIN_REPLY_S: Final = 1.0
 """The minimum timeout for publishing a reply."""
 
@@ -254,7 +257,7 @@ class RPCServer(Connected, RPCServerOptions):
 
 
 class RequestHandler:
-    """The handler of an RPC service, with the codecs for its requests and replies.
+    """A wrapper for an RPC handler function that decodes its requests and encodes its replies.
 
     A single parameter receives the whole request, decoded as its annotated type: `def area(shape: Rectangle) -> float`.
     Several parameters, or keyword-only parameters, receive the request's fields: `def add(a: int, b: int) -> int`.
@@ -274,7 +277,7 @@ class RequestHandler:
         if by_name or len(function.parameters) > 1 or (first and first.kind is first.KEYWORD_ONLY):
             self._takes = Arguments(function)
         elif first is None or first.kind in (first.VAR_POSITIONAL, first.VAR_KEYWORD):
-            raise function.definition_error("it must take one request parameter, or one parameter per field")
+            raise function.definition_error("the handler must take one request parameter, or one parameter per field")
         else:
             self._takes = Decoder(function, lambda: function.typed("request", function.hint(first.annotation)))
         with suppress(NameError):  # The server only encodes replies, so the return type may be undefined at run time.
@@ -344,7 +347,7 @@ class _ServerActor(ConcurrentConsumer):
         self.put(_Received(delivery, now, self._unread_s(now)))
 
     async def monitor(self) -> None:
-        """Detect stalls of the event loop or of the whole process."""
+        """Detect when the event loop is blocked or the whole process is suspended."""
         while True:
             self._last_tick = self.ctx.now()
             await anyio.sleep(TICK_S)
@@ -438,7 +441,7 @@ class _ServerActor(ConcurrentConsumer):
             if failure is None:
                 raise
             info = error_info(failure)
-            del failure  # It forms a reference cycle with this frame.
+            del failure  # Break the reference cycle between the exception and this frame.
             self._failed(request, brief(info), info.traceback)
             return info
         try:
@@ -481,14 +484,14 @@ class _ServerActor(ConcurrentConsumer):
         reply = RpcReply(
             id=request.id,
             value=None if is_error else outcome,
-            error=replace(outcome, traceback=None) if is_error else None,  # The caller may be untrusted.
+            error=replace(outcome, traceback=None) if is_error else None,  # Hide tracebacks from untrusted callers.
             server=self._session.name,
             correlation_id=request.correlation_id,
             traceparent=request.traceparent,
         )
         message = Message(encode(reply), type="rpc_reply", correlation_id=request.id, persistent=False)
         timeout = max(left, MIN_REPLY_S)
-        # The publish is not mandatory, because the caller may already have disconnected.
+        # Publish without the `mandatory` flag, because the caller may already have disconnected.
         await self._session.publish(REPLIES, request.reply_to, message, mandatory=False, timeout=timeout)
 
     def _failed(self, request: RpcRequest, error: str, traceback: str | None = None) -> None:

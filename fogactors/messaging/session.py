@@ -55,7 +55,10 @@ from fogactors.wire.topology import Exchange, Queue, Topology
 from fogactors.wire.url import MEMORY
 
 ATTEMPT_TIMEOUT_S: Final = 5.0
-"""The timeout for each connection attempt, so that a host that drops packets cannot use up the overall timeout."""
+"""The timeout for each connection attempt, in seconds.
+
+It prevents one unresponsive host from using up the overall connection timeout.
+"""
 
 
 @dataclass(eq=False, repr=False)
@@ -171,7 +174,9 @@ class Session:
             raise TopologyMismatch(f"{self.name}: {missing[0]}; run `fogactors topology apply`")
 
     async def ensure_queues(self, routes: TaskRoutes) -> None:
-        """Declare the queues of a service or task queue if possible, and otherwise check that they exist.
+        """Declare the broker queues for a service or task queue.
+
+        If this session cannot declare the queues, it checks that they already exist.
 
         Args:
             routes: The routes of the service or task queue.
@@ -182,7 +187,7 @@ class Session:
         """
         fix = "declare it in actors.toml and run `fogactors topology apply`"
         if (topology := routes.topology) is not None:
-            with suppress(AccessRefused):  # Submitters lack this permission, because it implies read access.
+            with suppress(AccessRefused):  # Submitters may not declare queues, since that would grant read access.
                 await self.bus.declare(topology)
                 return
             fix = f"user {self.bus.user} lacks permission to create it; start a worker first"
@@ -219,7 +224,9 @@ class Session:
         return self.ref(child.id)
 
     async def stop(self, id: str, *, drain_s: float = 0.0) -> None:  # noqa: A002
-        """Stop an actor within its `shutdown_s`, and remove it so that a reconnect does not restart it.
+        """Stop an actor and remove it from the session, so that it is not restarted after a reconnect.
+
+        The actor has `shutdown_s` seconds to exit.
 
         Args:
             id: The ID in the actor's `ChildSpec`.
@@ -235,7 +242,7 @@ class Session:
         supervisors = self.actors.supervisors
         root = supervisors.get(self._root.path)
         if root is None or all(each.spec is not spec for each in root.children):
-            return  # The supervisor rejected the request, or has not read it yet and will ignore it.
+            return  # The supervisor either rejected the start request or will skip it as abandoned.
         starting = supervisors.get(f"{self._root.path}/{spec.id}")
         if starting is not None:
             starting.cancel_start()
@@ -321,7 +328,7 @@ def _recovering(id: str, *children: ChildSpec) -> SupervisorSpec:  # noqa: A002
 
 
 def _first_cause(error: BaseException) -> BaseException:
-    """Return the error that made a child fail to start, by unwrapping its supervisors' `StartFailed` errors."""
+    """Unwrap nested `StartFailed` errors, and return the original error that prevented a child from starting."""
     while isinstance(error, StartFailed) and error.__cause__ is not None:
         error = error.__cause__
     return error

@@ -1,4 +1,6 @@
-"""The actor that consumes a subscription's queue, calls the handler and settles each event once.
+"""The actor that consumes a subscription's queue and calls the handler for each event.
+
+Each event is settled exactly once, as follows:
 
 - If the handler returns, the event is recorded as handled and acknowledged.
 - If the event was already handled, it is counted as a duplicate and acknowledged.
@@ -110,7 +112,7 @@ class Deduplicator:
         self._breaker = CircuitBreaker(STORE_TIMEOUT_S, DEFAULT_TIMINGS.retry_s)
 
     async def handled(self, event_id: str) -> bool:
-        """Return whether an event was already handled, either by this process or according to the store."""
+        """Return whether an event was already handled by this process or is recorded as handled in the store."""
         self._forget()
         if event_id in self._until:
             return True
@@ -123,7 +125,7 @@ class Deduplicator:
         if claim.confirmed:
             self._remember(event_id)
             return True
-        # The claim may belong to a crashed process. Save its owner so that `mark` can still confirm it.
+        # The claim may belong to a crashed process. Save the claim's owner, which `mark` needs to confirm the claim.
         self._holder[event_id] = claim.task_id
         return False
 
@@ -135,7 +137,7 @@ class Deduplicator:
             await self._breaker.try_call(lambda: store.confirm(self._key(event_id), holder, ttl_s=self._window_s))
 
     def leave(self, event_id: str) -> None:
-        """Forget the store claim for an event that was not handled. The store itself is not changed."""
+        """Discard the local record of the claim on an unhandled event. The claim remains in the store."""
         self._holder.pop(event_id, None)
 
     def _key(self, event_id: str) -> str:
@@ -322,7 +324,7 @@ class Subscriber(ConcurrentConsumer):
             pass  # The connection was lost, so the broker will redeliver the event.
 
     async def _handle(self, delivery: Delivery, start_by: float) -> None:
-        """Handle and settle an event. Raises `BusError` when it cannot be settled."""
+        """Handle an event and settle its delivery. Raises `BusError` if the delivery cannot be settled."""
         if self.is_stopping:
             return None
         if not self._spec.queue:
@@ -343,7 +345,7 @@ class Subscriber(ConcurrentConsumer):
     async def _handle_once(self, delivery: Delivery, wire: EventMessage, start_by: float) -> None:
         crashes = delivery.delivery_count or 0
         if crashes >= CRASH_LIMIT and not self._has_dead_lettered:
-            # Dead-letter only the first such event, because the others may not have caused the crashes.
+            # Dead-letter only the first event that reaches the limit. The others may not have caused the crashes.
             self._has_dead_lettered = True
             error = ErrorInfo(type="WorkerLost", message=f"the worker crashed or disconnected {crashes} times")
             return await self._fail_permanently(delivery, wire, "worker_lost", error)
@@ -372,7 +374,7 @@ class Subscriber(ConcurrentConsumer):
             return await self._republish_unknown(delivery, wire, str(error))
         slot: ThreadSlot | None = None
         if not spec.function.is_async:
-            # A timed-out thread may still hold the slot. The wait does not count toward this attempt's time limit.
+            # A handler that timed out may still occupy the thread. Waiting for it does not count toward the time limit.
             with self.waiting(start_by - anyio.current_time()) as waiting:
                 slot = await spec.threads.acquire(self.pool, wire.event_id)
             if waiting.cancelled_caught:
@@ -393,13 +395,13 @@ class Subscriber(ConcurrentConsumer):
                 try:
                     return await self._failed(delivery, wire, failure)
                 finally:
-                    del failure  # It forms a reference cycle with this frame.
+                    del failure  # Break the reference cycle between the exception and this frame.
         self._spec.stats.handled += 1
         await self._spec.seen.mark(wire.event_id)
         return await self._ack(delivery)
 
     async def _ack(self, delivery: Delivery) -> None:
-        if self._spec.queue:  # Otherwise the delivery was acknowledged on arrival.
+        if self._spec.queue:  # Deliveries from an exclusive queue were already acknowledged on arrival.
             await delivery.ack()
 
     async def _failed(self, delivery: Delivery, wire: EventMessage, error: BaseException) -> None:
@@ -417,7 +419,10 @@ class Subscriber(ConcurrentConsumer):
         return self._retried(wire, error, wait_s)
 
     async def _republish_unknown(self, delivery: Delivery, wire: EventMessage, mismatch: str) -> None:
-        """Delay an event so that a different handler version can accept it. This does not count as an attempt."""
+        """Requeue an event with a delay, so that a process with a compatible handler can receive it.
+
+        This does not count as an attempt.
+        """
         timeout_s = self._options.unknown_for_s or 0.0
         if not self._spec.queue or wire.unknown_s >= timeout_s or not is_json(wire.data):
             error = WireError(unmatched(mismatch, wire.unknown_s))

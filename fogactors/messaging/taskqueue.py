@@ -510,7 +510,7 @@ class TaskQueue(Connected, TaskQueueOptions):
         )
         self._is_running, self._drain_s = True, drain_s
         try:
-            for child in (control, executor):  # `control` starts first, so that every running task can be cancelled.
+            for child in (control, executor):  # Start `control` first, so that every running task can be cancelled.
                 await session.start(child, timeout=self.connect_timeout_s)
         except BaseException:
             with anyio.move_on_after(UNDO_S + drain_s, shield=True):
@@ -523,11 +523,11 @@ class TaskQueue(Connected, TaskQueueOptions):
         Running tasks have `drain_s` seconds to finish. The rest are requeued, which does not count as an attempt.
         """
         if self._is_running and self._session is not None:
-            try:  # `control` stops last, so that tasks can be inspected and cancelled while the worker drains.
+            try:  # Stop `control` last, so that tasks can be inspected and cancelled while the worker drains.
                 await self._remove(EXECUTOR)
             finally:
                 await self._remove(CONTROL)
-        self._is_running = False  # This is reset last, so that a cancelled `stop` can be called again.
+        self._is_running = False  # Reset the flag last, so that `stop` can be retried if it is cancelled.
 
     async def _remove(self, id_: str) -> None:
         if self._session is not None:

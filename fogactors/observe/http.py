@@ -31,7 +31,7 @@ class Handler(BaseHTTPRequestHandler):
         """Do nothing, so that `response` stays open for the server to read."""
 
     def log_message(self, format: str, *args: Any) -> None:  # noqa: A002
-        """Log nothing, because requests arrive every few seconds."""
+        """Suppress request logging, because probes and scrapes arrive every few seconds."""
 
 
 class HttpServer:

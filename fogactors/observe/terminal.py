@@ -17,7 +17,7 @@ UNLIMITED_WIDTH: Final = 1_000_000
 
 
 def create_console(*, stderr: bool = False) -> Console:
-    """Create the console for a command. Tables are truncated to the width of a terminal, but not when piped."""
+    """Create the console for a command. Tables are truncated to fit a terminal, but piped output is never truncated."""
     is_terminal = (sys.stderr if stderr else sys.stdout).isatty()
     width = None if is_terminal else UNLIMITED_WIDTH
     return Console(stderr=stderr, width=width, markup=False, emoji=False, highlight=False)

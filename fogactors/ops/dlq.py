@@ -137,9 +137,9 @@ def _missing_error(id_: str) -> str:
 # -- Reading the stream
 
 PREFETCH: Final = 32
-"""The number of dead letters to read ahead. Each may be a megabyte in size."""
+"""The number of dead letters to read ahead. The value is low because each dead letter can be a megabyte in size."""
 NEAR: Final = 256
-"""The maximum number of records to skip by reading them. The reader seeks past larger gaps.
+"""The largest gap, in records, that the reader skips by reading through it instead of seeking.
 
 Seeking is avoided for small gaps because it costs several round trips.
 """
@@ -160,7 +160,7 @@ class HistoryEntry:
 
 
 class _Id(msgspec.Struct):
-    """A stream record with only its ID field. Decoding only the ID is faster than decoding the whole record."""
+    """A partial stream record that contains only the ID, and is therefore faster to decode than a full record."""
 
     id: str = ""
 
@@ -176,7 +176,10 @@ class StreamReader:
         self._timeout = timeout
         self._consumer: Consumer | None = None
         self._incoming: asyncio.Queue[Delivery | str]
-        """Incoming deliveries, limited by the prefetch count. If the consumer is lost, the last item is the reason."""
+        """A buffer of incoming deliveries, whose size is limited by the prefetch count.
+
+        If the consumer is lost, a string that describes the reason is added as the last item.
+        """
         self._next = 0
         self._ahead: Delivery | None = None
         self._gone = range(0)
@@ -226,7 +229,7 @@ class StreamReader:
                 self._next = offset + 1
                 return delivery
             if at > offset:
-                # Keep the record, because it may be requested next. The offsets before it no longer exist.
+                # The stream has dropped the requested offset. Keep this later record, because it may be requested next.
                 self._ahead, self._next, self._gone = delivery, at, range(offset, at)
                 return None
 
@@ -320,7 +323,7 @@ FULL_WAIT_S: Final = 60.0
 After this timeout, the remaining replays to that queue fail. Replays to other queues continue.
 """
 PURGE_CONCURRENCY: Final = 50
-"""The number of dead letters to purge concurrently. Each purge mostly waits for a publisher confirm."""
+"""The number of dead letters to purge concurrently. A purge spends most of its time waiting for the broker."""
 
 
 @dataclass(slots=True)
@@ -410,7 +413,7 @@ class Operator:
             return await reader.history(entry, max(entry.offset, await self.store.dlq.position() or 0))
 
     async def lag(self) -> str | None:
-        """Return a warning that the index may be incomplete if no reaper is running, or `None` otherwise."""
+        """Return a warning if the index may be incomplete because no reaper is running. Otherwise, return `None`."""
         dlq = await self._bus.inspect(DLQ)
         if dlq.consumers:
             return None
@@ -450,7 +453,7 @@ class Operator:
         """
         for error in (await missing(self.store, selection)).values():
             self._report(error)
-            self.tally.skipped += 1  # An earlier, interrupted run may have purged it.
+            self.tally.skipped += 1  # An earlier, interrupted run may have purged this dead letter.
         async for batch in find(self.store, selection):
             for start in range(0, len(batch), PURGE_CONCURRENCY):
                 async with anyio.create_task_group() as tasks:
@@ -536,7 +539,8 @@ class Operator:
         self._on_progress(self.tally)
 
     async def _replay(self, reader: StreamReader, entry: DeadLetterEntry, *, again: bool) -> None:
-        # Reload the entry. The batch may be stale in a rate-limited replay, and the reaper also replays dead letters.
+        # Reload the entry, because it may have changed since the batch was fetched. A rate-limited replay can take a
+        # long time, and the reaper also replays dead letters.
         now = await self.store.dlq.get(entry.id)
         if now is None:
             raise _Skipped("has since been purged")
@@ -547,7 +551,7 @@ class Operator:
             raise _Skipped(f"was already replayed{when} by {now.by or 'an unknown user'}; use --again to replay it")
         dead_letter = await reader.read(now)
         if again and dead_letter.task_id is not None:
-            # Executors skip a task generation that already has a recorded result.
+            # Continue from the latest generation, because executors skip a generation that already has a result.
             record = await self.store.result(dead_letter.task_id)
             last = max(record.generation if record is not None else 0, now.latest_generation)
             dead_letter = replace(dead_letter, generation=max(last, dead_letter.generation))

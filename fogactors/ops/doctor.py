@@ -1,4 +1,4 @@
-"""Checks for settings that will eventually lose messages or stop workers.
+"""Detect settings that could eventually cause message loss or worker outages.
 
 Current failures are reported by `fogactors.ops.problems`. Both modules return `Problem` objects.
 """

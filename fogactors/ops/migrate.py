@@ -39,7 +39,7 @@ MIGRATION: Final = "fogactors.migrate"
 BATCH_SIZE: Final = 500
 """The maximum number of messages or store keys in flight."""
 CONSUMER_PRIORITY: Final = 100
-"""The priority of the migration's consumers. It is high so that they receive messages before the workers do."""
+"""The priority of the migration's consumers. A high priority lets them receive messages before the workers do."""
 READ_TIMEOUT_S: Final = 1.0
 
 T = TypeVar("T")
@@ -156,7 +156,7 @@ async def _prepare(target: BrokerAdmin, wanted: Topology, declared: Topology) ->
 
 
 def _is_moved(queue: str) -> bool:
-    """Return whether to migrate a queue. RPC and metrics queues are skipped, because they only serve the old broker."""
+    """Return whether to migrate a queue. RPC and metrics queues are skipped, because their messages are transient."""
     return not queue.startswith((RPC_PREFIX, "metrics."))
 
 
@@ -167,7 +167,8 @@ async def _move_queues(
     broker: MemoryBroker, source: MemoryBus, target: BrokerAdmin, deadline: float
 ) -> MigrationProgress:
     names = [each.name for each in broker.topology().queues if _is_moved(each.name) and each.name != DLQ_STREAM]
-    # Move delay queues first. Otherwise, expired messages could be routed to queues that were already moved.
+    # Move the delay queues first. Otherwise, a message whose delay expires could be routed to a queue that has already
+    # been moved.
     names.sort(key=lambda name: (not delayed_s(name), not is_delay_queue(name)))
     counts, full = dict[str, int](), tuple[str, ...]()
     for name in names:

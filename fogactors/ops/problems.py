@@ -1,4 +1,7 @@
-"""Detect the problems that `fogactors status` reports. Detection uses only a snapshot, so tests need no broker."""
+"""Detect the problems that `fogactors status` reports.
+
+The checks read only a status snapshot, so they can be tested without a broker.
+"""
 
 from __future__ import annotations
 
@@ -276,7 +279,7 @@ def _is_helped(queue: QueueState, snapshot: SystemStatus) -> bool:
     for beat in snapshot.processes or ():
         if beat.role == f"{WORKER}{service}" if service else beat.role.startswith("tier-executor"):
             served.update((beat.tier or "").split(","))
-    # If this tier has a running executor that is not consuming the queue, that executor is probably paused.
+    # If the tier's own executor is running but is not consuming the queue, that executor is probably paused.
     return tier not in served and not served.isdisjoint(larger)
 
 

@@ -93,12 +93,12 @@ class QueueState(Struct, frozen=True, kw_only=True):
 
     @property
     def is_feed(self) -> bool:
-        """Whether the queue is a feed, which buffers messages for optional readers and may have no consumer."""
+        """Whether this is a feed queue. A feed buffers messages for optional readers, so it needs no consumer."""
         return self.name == DLQ_STREAM or (self.name in _FEEDS and not self.consumers)
 
     @property
     def backlog_s(self) -> float | None:
-        """Seconds until the current backlog is processed, or `None` if the rate is zero or unknown."""
+        """The estimated time in seconds to process the backlog, or `None` if the rate is zero or unknown."""
         if not self.ready:
             return 0.0
         return self.ready / self.out_per_s if self.out_per_s else None
@@ -174,7 +174,7 @@ def merged(found: Iterable[QueueState], system: set[str]) -> tuple[tuple[QueueSt
 
 
 def unfolded(queues: Sequence[QueueState]) -> list[QueueState]:
-    """Return the queues that are worth displaying by default.
+    """Return the queues to display by default.
 
     Idle system queues are omitted, as are the idle priority and tier variants of application queues.
 
@@ -192,7 +192,8 @@ def unfolded(queues: Sequence[QueueState]) -> list[QueueState]:
 def _with_consumers(queues: Iterable[QueueState], consumers: Iterable[tuple[str, str]]) -> list[QueueState]:
     names: dict[str, set[str]] = {}
     for queue, name in consumers:
-        names.setdefault(queue, set()).add(name.removesuffix(" (consume)"))  # Our clients have two connections.
+        # Each fogactors client has a publishing and a consuming connection. List both under one name.
+        names.setdefault(queue, set()).add(name.removesuffix(" (consume)"))
     return [replace(it, consumed_by=tuple(sorted(names.get(it.name, ())))) if it.consumers else it for it in queues]
 
 

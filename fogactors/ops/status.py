@@ -27,7 +27,10 @@ from fogactors.store import Store
 from fogactors.store.dlq import DeadLetterEntry
 
 CONNECT_S: Final = 3.0
-"""The broker connection timeout. It is shorter than `[bus] boot_wait_s` because a user is waiting for the output."""
+"""The broker connection timeout in seconds.
+
+It is shorter than `[bus] boot_wait_s`, because a user is waiting for the output.
+"""
 LAST_ERRORS: Final = 3
 MIB: Final = 1 << 20
 UP: Final = "fogactors up"
@@ -167,7 +170,7 @@ async def _read_broker(clients: Clients, status: SystemStatus) -> None:
     if clients.settings.uses_up:
         status.broker.kind = UP
         return
-    with suppress(BusUnavailable, AccessRefused):  # `Queues.note` reports the cause.
+    with suppress(BusUnavailable, AccessRefused):  # Ignore the error here, because `Queues.note` already reports it.
         async with open_management(clients.settings) as management:
             rows = await management.nodes()
         version = next((row["rabbitmq_version"] for row in rows if "rabbitmq_version" in row), version)
@@ -226,7 +229,8 @@ def _mb(size: int | None) -> float | None:
 
 async def _read_dead_letters(store: Store, known: DeadLetterSummary | None) -> DeadLetterSummary:
     position = await store.dlq.position()
-    if known is not None and known.position == position:  # Scanning all dead letters is slow.
+    # Reuse the previous summary if the index is unchanged, because scanning all dead letters is slow.
+    if known is not None and known.position == position:
         return known
     count, newest = 0, dict[str | None, DeadLetterEntry]()
     async for letters in find(store, Selection()):

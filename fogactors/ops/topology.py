@@ -1,4 +1,7 @@
-"""Apply the configured topology to a broker. Used by `fogactors topology` and by programs that define queues."""
+"""Apply the configured topology to a broker.
+
+This module is used by the `fogactors topology` command and by programs that define their own queues.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +56,7 @@ def management_urls(settings: Settings) -> list[str]:
 
 @asynccontextmanager
 async def open_management(settings: Settings) -> AsyncGenerator[Management]:
-    """Connect to the management API of the first broker that responds, since some cluster nodes may be down.
+    """Connect to the management API, trying each broker host in turn until one responds.
 
     Raises:
         BusUnavailable: No broker responds.
@@ -69,7 +72,7 @@ async def open_management(settings: Settings) -> AsyncGenerator[Management]:
                 if url != urls[-1]:
                     continue
                 if isinstance(error, TimeoutError):
-                    text = f"{management} did not respond within {HOST_TIMEOUT_S:g} s; is [bus] management_url right?"
+                    text = f"{management} did not respond within {HOST_TIMEOUT_S:g} s; check [bus] management_url"
                     raise BusUnavailable(text) from None
                 raise
             yield management

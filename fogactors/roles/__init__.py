@@ -51,10 +51,10 @@ ROLES: dict[str, Role] = {
         Role("tier-executor", lambda context, tiers: tuple(tier_executor.tree(context, tier) for tier in tiers)),
     )
 }
-"""All roles in start order. Executors start last, so that they stop first."""
+"""All roles, in the order in which they start. Executors start last, so that they are the first to stop."""
 
 WORK: Final = ("heartbeat", "dlq-reaper", "tier-executor")
-"""The roles needed to run tasks. The `demo` and `submit` commands run them in process."""
+"""The roles needed to run tasks. The `demo` and `submit` commands run these roles in their own process."""
 UP: Final = ("heartbeat", "dlq-reaper", metrics_sink.NAME, "tier-executor")
 """The roles that `fogactors up` runs."""
 ROOT: Final = "fogactors"
@@ -64,7 +64,7 @@ ROOT: Final = "fogactors"
 def up_tree(
     context: RoleContext, names: tuple[str, ...], tiers: tuple[str, ...], added_later: tuple[str, ...] = ()
 ) -> SupervisorSpec:
-    """Return one tree for several roles. Each role pauses independently while the broker is unavailable.
+    """Combine several roles into one supervision tree. Each role pauses independently during a broker outage.
 
     The metrics reporter is the first child, so that it stops last and its final report is complete.
 

@@ -54,7 +54,7 @@ class Health:
     def __init__(self, *, dead_s: float = HeartbeatConfig().loop_dead_s) -> None:
         self.dead_s = dead_s
         self.program = "starting"
-        """The program's overall status, which becomes `ok` when startup is complete."""
+        """The program's overall status. It changes to `ok` when startup is complete."""
         self._checks: dict[str, Check] = {}
         self._results: dict[str, str] = {}
 
@@ -63,7 +63,7 @@ class Health:
         self._checks[name] = check
 
     def run_checks(self) -> None:
-        """Run all checks, on the event loop."""
+        """Run all checks. This method must be called on the event loop."""
         self._results = {name: _run_check(check) for name, check in self._checks.items()}
 
     def report(self, question: ProbeKind, silent_s: float) -> Report:
@@ -111,6 +111,6 @@ class StoreWatch(Actor[Any]):
 
 
 def store_watch(store: Store, health: Health, interval_s: float = 2.0) -> SupervisorSpec:
-    """Return a separate tree for the store check, so that its failure does not affect the roles."""
+    """Return a separate supervision tree for the store check, so that its failure cannot affect the roles."""
     child = ChildSpec(id="store", factory=lambda: StoreWatch(store, health, interval_s))
     return SupervisorSpec(id="probe", exceeded="pause", children=(child,))

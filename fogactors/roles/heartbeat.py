@@ -1,4 +1,4 @@
-"""`heartbeat` reports that this process is alive, and detects a blocked event loop.
+"""The `heartbeat` role reports that this process is alive, and detects a blocked event loop.
 
 Heartbeats are written from a separate thread, so that a handler that briefly blocks the event loop does not make a
 healthy node look dead. Each heartbeat includes the event loop lag. The thread stops writing heartbeats once the loop
@@ -34,7 +34,10 @@ from fogactors.tasks.executor.run_queue import Load
 TICK_S: Final = 0.2
 """The interval in seconds at which the event loop signals that it is responsive."""
 RETRY_S: Final = 1.0
-"""The retry delay in seconds after a failed write. It is short, so that live nodes reappear soon after an outage."""
+"""The delay in seconds before a failed heartbeat write is retried.
+
+The delay is short, so that running nodes are listed again soon after a store outage.
+"""
 
 
 class LoopBlocked(Struct, frozen=True, kw_only=True):
@@ -119,7 +122,7 @@ class _HeartbeatThread:
         try:
             self._run_until_stopped()
             if self.is_leaving and self._written is not None:
-                with suppress(StoreError):  # The heartbeat expires anyway.
+                with suppress(StoreError):  # If the heartbeat cannot be deleted, it expires on its own.
                     self._writer.withdraw(self._written)
         except Exception as error:  # Save the error, so that the actor can raise it when it next polls the thread.
             self.error = error
@@ -229,14 +232,16 @@ class HeartbeatActor(Actor[Any]):
     async def _ask_executors(self) -> None:
         while self._context.executors:
             self._heartbeat.loads = await loads_of(self.ctx.system, self._context.executors)
-            # Executors start after this actor. Poll frequently until they reply, because heartbeats need their load.
+            # Heartbeats include the executors' load, but executors start after this actor. Poll frequently until they
+            # reply.
             await anyio.sleep(self._context.heartbeat.interval_s / 2 if self._heartbeat.loads else TICK_S)
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
         # After a crash, leave the last heartbeat to expire, so that other processes can detect the crash.
         self._heartbeat.is_leaving = self.ctx.stop_requested
         self._heartbeat.stopped.set()
-        # The thread may be blocked writing to an unavailable store. It is a daemon, so it exits with the process.
+        # Do not wait long, because the thread may be blocked on an unavailable store. It is a daemon thread, so it does
+        # not prevent the process from exiting.
         with anyio.move_on_after(1.0, shield=True):
             await anyio.to_thread.run_sync(self._heartbeat.thread.join, 1.0, abandon_on_cancel=True)
 

@@ -1,4 +1,4 @@
-"""`tier-executor`: runs tasks inside one resource tier."""
+"""The `tier-executor` role, which runs the tasks in one resource tier."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from fogactors.tasks.worker import EXECUTOR, build_worker
 
 
 def name_of(tier: str, service: str = "") -> str:
-    """Return the name of an executor's tree: `tier-executor-light`, or `tier-executor-light-shop` for a service."""
+    """Return the name of an executor's supervision tree, such as `tier-executor-light`.
+
+    If a service is given, its name is appended, as in `tier-executor-light-shop`.
+    """
     return "-".join(filter(None, ("tier-executor", tier, service)))
 
 

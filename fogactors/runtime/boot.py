@@ -76,7 +76,7 @@ class Stopping:
             self.event.set()
 
     def _on_stuck(self, _: object) -> None:
-        # The only way to replace an actor that ignores cancellation is to restart the process.
+        # An actor that ignores cancellation can be replaced only by restarting the process.
         self.request(EXIT_STUCK)
 
     def _start_deadline(self) -> None:
@@ -100,7 +100,7 @@ def run(main: Callable[[], Awaitable[int]], *, debug: bool = False) -> int:
 
 
 def run_loop(main: Callable[[], Awaitable[T]]) -> T:
-    """Run `main`, on uvloop if it is installed, and return its result."""
+    """Run `main` and return its result. The event loop is uvloop if that package is installed."""
     _hide_memory()
     # Messages create many small, short-lived objects. At Python's default threshold of 700, garbage collection takes a
     # tenth of the run time. `tasks.garbage` limits the memory that reference cycles can hold between collections.
@@ -156,7 +156,7 @@ def report(error: BaseException, *, debug: bool) -> int:
     lines = [
         str(each) if isinstance(each, FogError) and str(each) else f"{type(each).__name__}: {each}" for each in causes
     ]
-    for line in dict.fromkeys(lines):  # Many tasks may fail for the same reason.
+    for line in dict.fromkeys(lines):  # Print each message only once, because many tasks may fail for the same reason.
         print(f"fogactors: {printable(line)}", file=sys.stderr)
     if not debug and any(not isinstance(cause, FogError) for cause in causes):
         print("fogactors: this is a bug; use --debug to show the traceback", file=sys.stderr)

@@ -74,7 +74,7 @@ class Clients:
 
     @property
     def bus(self) -> Bus:
-        """The broker client. It is not connected until `open_bus` or a supervised link opens it."""
+        """The broker client. It stays disconnected until `open_bus` is called or a supervised broker link opens it."""
         if self._bus is None:
             self._bus = self.create_bus(self._name)
             self._stack.push_async_callback(close_bus, self._bus)
@@ -174,7 +174,8 @@ async def embedded_servers(
     """Run an embedded broker and store for the configured `memory://` URLs. With a journal, their data persists."""
     topology = topology_of(settings, tasks_max_length=WORK_MAX_LENGTH if journal is None else WORK_MAX_ON_DISK)
     broker, keyspace = embedded_broker(settings.bus.url, topology), embedded_store(settings.store.url)
-    broker.declare(topology)  # The broker may already exist.
+    # Declare the topology explicitly, because the broker may have been created earlier without it.
+    broker.declare(topology)
     if journal is not None:
         keyspace.keep(journal)
         if journal.needs_upgrade:
@@ -232,8 +233,9 @@ async def _check_topology(bus: Bus, required: Topology) -> None:
         more = f" (and {len(missing) - 1} more; `fogactors topology diff` lists them)" if len(missing) > 1 else ""
         raise _TopologyIncomplete(f"{missing[0]}{more}; run `fogactors topology apply`")
     try:
-        # Everything already exists, so this call creates nothing. It verifies the types, unlike a passive declare.
-        with suppress(AccessRefused):  # Roles are not required to have permission to declare.
+        # Everything already exists, so this call creates nothing. It is needed because a passive declare does not
+        # verify queue and exchange types.
+        with suppress(AccessRefused):  # Skip the check if the user lacks permission to declare.
             await bus.declare(replace(required, bindings=()))
     except TopologyMismatch as error:
         text = f"the broker has a different topology: {error}; `fogactors topology diff` lists all differences"

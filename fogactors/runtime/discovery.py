@@ -1,4 +1,4 @@
-"""Discovery of `fogactors up` by programs and commands that have no broker configured.
+"""Locate the `fogactors up` instance for programs and commands that have no broker configured.
 
 A *link directory* contains symbolic links to instance files:
 
@@ -142,7 +142,8 @@ def data_directory(services: Sequence[str] = ()) -> Path:
     project, *user = _link_directories(Path.cwd())
     links = [*_service_links([project], *services), project / "durable"]
     for link in _service_links(user, *services):
-        # If the service's instance is stopped, it was an earlier release. If it is running, it is another project's.
+        # A stopped instance that ran this service is assumed to be an earlier release of this project. A running
+        # instance belongs to another project.
         if (last := read_instance(link)) and link.name in last.services and not _is_running(link):
             links.append(link)
     for link in filter(_is_own, links):
@@ -183,7 +184,8 @@ def register(path: Path, services: Sequence[str]) -> list[str]:
             links.append(directory / "durable")
         try:
             for link in links:
-                # A copy of a project must not keep its links to the original's instance.
+                # If the project directory was copied, replace the links that still point to the original project's
+                # instance.
                 is_copied = directory.name == PROJECT_LINKS and _project_of(link) != str(Path.cwd())
                 if is_copied or not _is_running(link):
                     _write_link(directory, link, path)

@@ -91,7 +91,8 @@ def running_instance(path: Path) -> Instance | None:
         ConfigError: The file cannot be read, or belongs to another user and therefore cannot be trusted.
     """
     try:
-        with os.fdopen(os.open(path, os.O_RDONLY | getattr(os, "O_NONBLOCK", 0)), "rb") as file:  # It could be a FIFO.
+        # Open the file without blocking, because it could be a FIFO.
+        with os.fdopen(os.open(path, os.O_RDONLY | getattr(os, "O_NONBLOCK", 0)), "rb") as file:
             if {path.lstat().st_uid, os.fstat(file.fileno()).st_uid} != {os.geteuid()}:
                 raise PermissionError
             return None if lock(file, shared=True) else msgspec.json.decode(file.read(), type=Instance)

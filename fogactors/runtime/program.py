@@ -106,7 +106,8 @@ class Program:
             StartFailed, RestartIntensityExceeded: The tree failed. Errors from `wait_for_servers` also propagate.
         """
         if settings.bus.is_embedded and not is_shared:
-            # Only this process uses the broker, so do not keep unknown tasks for other executors or record history.
+            # Only this process uses the broker, so no other executor could run an unknown task. Fail unknown tasks
+            # immediately, and disable the task history.
             tasks, history = replace(settings.tasks, unknown_for_s=0.0), replace(settings.history, retention_s=0.0)
             settings = replace(settings, tasks=tasks, history=history)
         registry.import_modules(() if service else settings.tasks.modules)
@@ -142,7 +143,8 @@ class Program:
         context, settings, root = self.context, self.settings, self.system.ref(ROOT)
         for finding in overlong(settings, registry):
             raise ConfigError(finding.text)
-        # Declare the queues now instead of waiting for the executors, because submitters may lack permission to do so.
+        # Declare the queues now instead of waiting for the executors, because submitters may lack permission to declare
+        # them.
         with suppress(BusError):
             async with connect(settings, "declare") as clients:
                 await (await clients.open_bus(1.0)).declare(routes_of(settings, service).topology or Topology())
@@ -176,7 +178,8 @@ class Program:
 
         async def stop(supervisor: Ref[Any], timeout: float) -> None:
             with suppress(ActorError):  # The executor or its supervisor is already down, so there is nothing to drain.
-                # Remove the child too, so that a link failure during any tier's drain does not restart it.
+                # Remove the executor from its supervisor, so that it is not restarted if the broker connection fails
+                # while other tiers are still draining.
                 await supervisor.ask(RemoveChild(EXECUTOR), timeout)
 
         self.context.health.program = "stopping"
@@ -196,7 +199,7 @@ class Program:
             async with create_submitter(self.settings, bus, self.clients.store) as submitter:
                 yield submitter
         finally:
-            with anyio.CancelScope(shield=True):  # The link's shutdown timeout limits this wait.
+            with anyio.CancelScope(shield=True):  # This wait is bounded by the broker link's shutdown timeout.
                 await self.system.stop(link)
 
 
@@ -211,13 +214,13 @@ def _required_topology(settings: Settings, roles: tuple[str, ...], tiers: tuple[
 
 
 def _check_budget(settings: Settings, served: tuple[str, ...] | None) -> None:
-    """Raise `ConfigError` if `[node] memory_mb` is less than the guaranteed task memory of any served tier."""
+    """Raise `ConfigError` if `[node] memory_mb` is too small for one of the tiers that this process serves."""
     budget_mb = settings.node.memory_mb
     for tier in settings.tiers:
         if 0 < budget_mb < tier.memory_mb and (served is None or tier.name in served):
             raise ConfigError(
                 f"[node] memory_mb = {budget_mb} is less than [tiers.{tier.name}] memory_mb = {tier.memory_mb}, and "
-                f"this process serves that tier; increase it, or select other tiers with --tier"
+                f"this process serves that tier; increase [node] memory_mb, or select other tiers with --tier"
             )
 
 

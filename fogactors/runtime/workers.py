@@ -66,7 +66,8 @@ def worker_tree(settings: Settings, modules: tuple[str, ...], config: str | None
         "bus.url": settings.bus.url,
         "store.url": settings.store.url,
         "log.level": settings.log.level,
-        "probe.port": "0",  # The processes cannot share a port, and are already supervised.
+        # Disable probes, because the subprocesses cannot share a port and this process already monitors them.
+        "probe.port": "0",
     }
     env = override(os.environ, overrides)
     options = ("--config", config) if config else ()

@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """A process in which services connect on first use. See `hosting`."""
+    """A worker process in which services connect automatically on first use. See `hosting`."""
 
     settings: Settings
     services: Sequence[object]
@@ -36,7 +36,7 @@ class Host:
 
 current_host: Final[RunVar[Host | None]] = RunVar("fogactors host of services", None)
 remote_hosts: Final[list[Host]] = []
-"""The hosts that use an external broker.
+"""The active `Host` objects that use an external broker rather than an in-memory one.
 
 Any event loop can connect to an external broker, including the background loop of the `blocking` API.
 """
@@ -81,7 +81,7 @@ class _LoopState:
 
 
 class ServiceConnection:
-    """A service's connection, which maintains one reference-counted `Link` per event loop.
+    """A service's connection to the broker. It maintains one reference-counted `Link` per event loop.
 
     An in-memory broker can be used from only one event loop. With such a broker, the connection is pinned to the
     broker's loop, and calls from other loops are forwarded to that loop.
@@ -114,7 +114,10 @@ class ServiceConnection:
             self._loop = previous
 
     async def acquire(self, link: AbstractAsyncContextManager[Link] | None = None) -> None:
-        """Increment the reference count. The first caller opens `link`, which defaults to the service's link."""
+        """Increment the connection's reference count, and open the connection if this is the first reference.
+
+        If `link` is given, it is opened instead of the service's default link.
+        """
         state = self._state
         if link is None and self.pinned_loop not in (None, asyncio.get_running_loop()):
             state.forwarded += 1
@@ -123,12 +126,13 @@ class ServiceConnection:
         else:
             async with state.lock:
                 if state.link is None:
-                    with traced(None):  # The link outlives the request that first uses it.
+                    # Do not inherit the current trace, because the connection outlives the request that opens it.
+                    with traced(None):
                         state.link = await state.stack.enter_async_context(link or self._open_link())
                 state.users += 1
 
     async def release(self) -> None:
-        """Decrement the reference count. The last caller drains the in-process workers and closes the link."""
+        """Decrement the reference count. When it reaches zero, drain the in-process workers and disconnect."""
         state = self._state
         if state.forwarded:
             state.forwarded -= 1
@@ -143,14 +147,14 @@ class ServiceConnection:
                 state.is_closing = True
                 try:
                     if state.link is not None and state.link.drain is not None:
-                        await state.link.drain()  # Running tasks still use the link.
+                        await state.link.drain()  # Drain before closing, because running tasks need the connection.
                     state.link = None
                     await state.stack.aclose()
                 finally:
                     state.is_closing = False
 
     async def run(self, function: Callable[[Link], Awaitable[T]], creates_work: bool = False) -> T:
-        """Call `function` with the link as its argument, in the event loop that owns the link.
+        """Call `function` with the service's `Link`, in the event loop that owns the connection.
 
         Raises:
             ConfigError: The service is not connected, its event loop is blocked, or `creates_work` is true and the

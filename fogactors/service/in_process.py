@@ -1,4 +1,4 @@
-"""Safeguards for a service that runs on an in-memory broker in the submitting process."""
+"""Safety checks for a service that uses an in-memory broker and runs its tasks in the submitting process."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ _log: Final = logging.getLogger("fogactors.service")
 
 
 class Fallback:
-    """A guard for a service that fell back to an in-memory broker because no other broker was configured or found."""
+    """A check that detects when a service running in memory should be using `fogactors up` instead.
+
+    It applies only if the service fell back to an in-memory broker because no other broker was configured or found.
+    """
 
     def __init__(self, service: str, origin: Path) -> None:
         self._service = service
@@ -37,7 +40,10 @@ class Fallback:
         self._next_check = 0.0
 
     def check(self) -> None:
-        """Raise `ConfigError` if the service has since switched to `fogactors up`. Running tasks are exempt."""
+        """Raise `ConfigError` if `fogactors up` has been started for the service since this process connected.
+
+        The check is skipped for calls that are made from a running task.
+        """
         if time.monotonic() < self._next_check or causation_id() is not None:
             return
         if find(self._service, self._origin):

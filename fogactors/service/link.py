@@ -1,4 +1,4 @@
-"""Select a service's broker and open its clients."""
+"""Choose the broker for a service, and open the clients that the service needs."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ async def settings_of(service: Service) -> Settings:
 
 
 async def discover(service: Service, settings: Settings) -> Settings:
-    """If no broker is configured, point `settings` at the service's `fogactors up` instance, if it has one.
+    """Return settings that point to the service's `fogactors up` instance, if it has one and no broker is configured.
 
     Raises:
         BusUnavailable: The instance did not start within `[bus] boot_wait_s`.

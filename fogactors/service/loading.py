@@ -64,7 +64,7 @@ def unrunnable(settings: Settings, tiers: Tiers, services: Iterable[Service] = (
 def _services_in(modules: Iterable[str]) -> Iterator[Service]:
     for module in filter(None, map(sys.modules.get, modules)):
         for value in list(vars(module).values()):
-            # `isinstance` would evaluate lazy proxies, such as Django's settings.
+            # Avoid `isinstance`, because it would evaluate lazy proxies such as Django's settings.
             owner: Any = value.service if TaskDef in type(value).__mro__ else value
             if Service in type(owner).__mro__:
                 yield owner

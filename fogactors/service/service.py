@@ -1,4 +1,4 @@
-"""`Service`, which defines an application's tasks, events and remote calls.
+"""The `Service` class, which defines an application's tasks, events and remote calls.
 
 Clients and workers import the same service object::
 
@@ -113,7 +113,7 @@ class _RpcDecorator(Protocol):
 
 
 class Service:
-    """An application's tasks, schedules, event handlers and remote functions.
+    """A collection of an application's tasks, schedules, event handlers and remote functions.
 
     Create one service at module level, and import it in both clients and workers::
 
@@ -443,7 +443,7 @@ class Service:
 
     @asynccontextmanager
     async def testing(self, **options: Any) -> AsyncGenerator[Fog]:
-        """Run the service's tasks, event handlers and remote functions on an in-memory broker, for a test.
+        """Run the service's tasks, event handlers and remote functions on an in-memory broker during a test.
 
         The service is connected to the test system for the duration of the block, regardless of its settings. By
         default, delays such as the wait before a retry are skipped::
@@ -527,7 +527,7 @@ class Service:
             submission = await self.submission(task, *args, **kwargs)
             await self.connection.run(lambda _: submission.run())
             return submission.handle(self)
-        definition = cast("TaskDef[..., R]", task)  # The submitter rejects anything else.
+        definition = cast("TaskDef[..., R]", task)  # The cast is safe, because the submitter rejects other types.
         self._check(definition)
         handle = await self._send(lambda link: link.submitter.submit(definition, *args, **kwargs))
         return handle.of(self)
@@ -554,10 +554,10 @@ class Service:
         return [handle.of(self) for handle in await self._send(lambda link: link.submitter.submit_many(checked))]
 
     def _check(self, task: TaskDef[..., Any]) -> bool:
-        """Raise an error if the task belongs to another service, whose workers would never receive it."""
+        """Raise an error if the task belongs to another service, because it would be sent to the wrong workers."""
         owner = getattr(task, "service", None)
         if isinstance(owner, Service) and owner is not self:
-            raise TaskDefinitionError(f"task {task.name} belongs to service {owner.name}; submit it there")
+            raise TaskDefinitionError(f"task {task.name} belongs to service {owner.name}; use that service instead")
         return True
 
     def handle(self, task_id: str) -> Handle[Any]:

@@ -1,4 +1,4 @@
-"""Run a service's tasks and handlers. Used by `fogactors worker`, `fogactors up` and in-process mode."""
+"""Run a service's tasks and handlers for `fogactors worker`, `fogactors up` and in-process mode."""
 
 from __future__ import annotations
 

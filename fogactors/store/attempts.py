@@ -15,7 +15,10 @@ from fogactors.store.results import attempt_key, result_key
 from fogactors.store.transport import LuaScript, Operations, ttl_ms
 
 UNCOUNTED: Final = -1
-"""The value that `start_attempt` returns when starts cannot be counted. In that case, the attempt is allowed to run."""
+"""The value that `start_attempt` returns if it cannot count how often an attempt has started.
+
+In that case, the attempt is allowed to run.
+"""
 
 
 @dataclass(slots=True, frozen=True)

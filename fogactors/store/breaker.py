@@ -22,7 +22,7 @@ async def within(timeout_s: float, call: Awaitable[T]) -> T:
 
 @dataclass(slots=True)
 class CircuitBreaker:
-    """A guard that keeps an unresponsive store from delaying every caller by a full timeout.
+    """A circuit breaker that fails fast while the store is unresponsive, so that callers do not wait for a timeout.
 
     A failure opens the breaker. Calls then fail immediately, except for one trial call after `retry_s`. The breaker
     closes when a call succeeds or raises an error that is not an instance of `opens_on`.

@@ -14,7 +14,10 @@ from functools import cache, partial
 from typing import Final
 
 SKEW_WARNING_S: Final = 5.0
-"""The clock skew in seconds at which a warning is shown. Skew is harmless, because deadlines use the store's clock."""
+"""The clock skew in seconds at which a warning is shown.
+
+Skew does not affect deadlines, because they use the store's clock.
+"""
 SLOW_REPLY_S: Final = 1.0
 """The round-trip time above which a clock measurement is considered unreliable, in seconds.
 
@@ -55,12 +58,15 @@ class Clock:
 
     @property
     def skew_s(self) -> float:
-        """Seconds by which this machine's clock is ahead of the store's. Negative if behind, and 0 if unknown."""
+        """The offset of this machine's clock from the store's clock, in seconds.
+
+        The value is positive if this machine is ahead, negative if it is behind, and 0 if the offset is unknown.
+        """
         return 0.0 if self._offset is None else time.time() - _steady() - self._offset
 
     @staticmethod
     def steady() -> float:
-        """Return the monotonic time in seconds, to pass to `measured`."""
+        """Return the monotonic time in seconds, for use as the `asked` argument of `measured`."""
         return _steady()
 
     def measured(self, store_s: float, asked: float) -> None:

@@ -37,7 +37,7 @@ The value is large enough to read 50,000 entries in a small number of requests, 
 the store for long.
 """
 LARGEST_PAGE: Final = 2000
-"""The upper limit on entries per reply, because Lua cannot return more than about 8,000 values."""
+"""The maximum number of entries per reply. The limit is needed because Lua can return only about 8,000 values."""
 SWEEP_BATCH: Final = 500
 
 _PREFIX: Final = transient("fog:dlq:")  # The index is rebuilt from the stream after a restart.
@@ -278,11 +278,11 @@ class DeadLetterIndex(Operations):
                 skip += len(ids)
 
     async def sweep(self, before: datetime) -> int:
-        """Delete old entries and purge markers, and return the number of entries deleted.
+        """Delete old entries and the markers left by purged entries. Return the number of entries deleted.
 
         An entry is old if its `last` time is earlier than `before`. The stream expires its own records independently.
         """
-        # Counting and deleting are separate requests, so that the count survives a lost reply.
+        # Counting and deleting are separate requests, so that the count stays correct if a deletion is retried.
         swept = 0
         while True:
             ids, entries = await self._run("sweep dead letters", _DUE, _us(before), SWEEP_BATCH)

@@ -48,7 +48,7 @@ from fogactors.wire.codec import decode, encode
 FLOW: Final = ".flow"
 """The suffix of a flow's ID. The ID of a step is `<flow id>.<number>`."""
 START: Final = 0
-"""The node that represents the flow itself. Steps that follow it are ready immediately."""
+"""The number of the node that represents the start of a flow. Steps that depend on this node are ready immediately."""
 END: Final = "0:0"
 
 PAGE: Final = 500
@@ -78,7 +78,7 @@ class FlowHead(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class FlowNode(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """A step or a gather.
+    """A node in a flow, which is either a step (one task) or a gather (a group of results to collect).
 
     Attributes:
         slot: The slot that the node fills when it succeeds, as `<gather>:<position>`. Empty if it fills no slot.

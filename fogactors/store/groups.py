@@ -7,7 +7,7 @@ from typing import Final
 from fogactors.store.leases import Lease, fence_key, lease_lost
 from fogactors.store.transport import LuaScript, Operations
 
-# The keys for the RabbitMQ cluster. Keys under `rabbitmq:` have the same names and types as in the shell-script
+# These keys coordinate the RabbitMQ cluster. Keys under `rabbitmq:` keep the names and types used by the shell-script
 # scheduler that fogactors replaces, so that existing scripts can still read them.
 CLUSTER_MASTER: Final = "rabbitmq:cluster:master"
 """The lease held by the node that bootstraps the cluster and removes dead members."""
@@ -47,7 +47,7 @@ return dead
 
 
 class GroupOperations(Operations):
-    """The `Store` methods for groups. Each group is stored under its name."""
+    """The `Store` methods for groups. A group is a set whose key is the group's name."""
 
     async def join(self, group: str, member: str) -> None:
         """Add a member to a group."""

@@ -38,7 +38,7 @@ class HeartbeatOperations(Operations):
             await command(operation, "SREM", _INDEX, *expired)
         found: list[Heartbeat] = []
         for body in filter(None, bodies):
-            with suppress(WireError):  # Another program wrote this key.
+            with suppress(WireError):  # Skip values that were written by another program.
                 found.append(decode(body, Heartbeat))
         return sorted(found, key=lambda heartbeat: (heartbeat.node, heartbeat.role))
 

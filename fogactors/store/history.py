@@ -25,7 +25,7 @@ MAX_MB: Final = 64
 CHUNK_BYTES: Final = 256 * 1024
 """The maximum size of a chunk in bytes. The same limit applies to pages, so that each page fits in one message."""
 OVERHEAD_BYTES: Final = 200
-"""The approximate size of a chunk's index entries in bytes. It is added to the size of each chunk."""
+"""The approximate index overhead per chunk, in bytes. The overhead counts toward the history's size limit."""
 
 
 class Page(Struct, frozen=True):

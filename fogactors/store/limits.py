@@ -31,9 +31,10 @@ The reservation is long enough for the task to be requeued and delivered again.
 """
 SKIP_NEXT_S: Final = 0.2
 HURRY_S: Final = 15.0
-"""How long the shorter `SKIP_NEXT_S` timeout replaces `SKIP_AFTER_S` after a ticket is skipped, in seconds.
+"""How long permit reservations stay shortened after a waiting task misses its turn, in seconds.
 
-The shorter timeout prevents a series of stale tickets from stalling the waiting list.
+During this period, a free permit is reserved for `SKIP_NEXT_S` instead of `SKIP_AFTER_S`. This prevents a series of
+stale tickets from stalling the waiting list.
 """
 STAGGER_S: Final = 0.1
 """The factor that staggers the retries of waiting tasks, in seconds.
@@ -42,7 +43,7 @@ It is multiplied by the logarithm of a ticket's position in the waiting list and
 earlier tickets are served first.
 """
 CATCH_UP_S: Final = 0.25
-"""How late a task may start without delaying the next start, in seconds.
+"""How late a rate-limited task may start without delaying the next task, in seconds.
 
 Without this tolerance, latency would push the actual rate below the configured rate.
 """
@@ -52,7 +53,7 @@ KEEP_S: Final = 120.0
 The limit's lease duration and its interval between starts are added to this time.
 """
 LAG_S: Final = 0.05
-"""The upper bound on each sample in the average `PermitWait.lag_s`, in seconds.
+"""The maximum value of a single sample in the moving average `PermitWait.lag_s`, in seconds.
 
 Longer samples are capped at this value, because they are caused by a missing task rather than by latency.
 """
@@ -61,7 +62,7 @@ SMOOTHING: Final = 0.1
 
 
 class Permit(Struct, frozen=True):
-    """Permission for one delivery to run under a limit, or a request for that permission.
+    """A requested or granted permit to run one task under a concurrency or rate limit.
 
     Attributes:
         key: The name of the limit. It must not contain line breaks.
@@ -136,7 +137,7 @@ if redis.call('ZREMRANGEBYSCORE', permits, '-inf', now) > 0 and was_full then mo
 local is_held = redis.call('ZSCORE', permits, holder)
 """
 
-# The `#!lua` line makes Redis reject this script when it is out of memory. The renew and release scripts can still run,
+# The `#!lua` line makes Redis reject this script when memory is full. The renew and release scripts can still run,
 # because their first write is a deletion.
 ACQUIRE: Final = LuaScript(f"""#!lua{_LOAD}
 -- Returns nil, or the fields of `PermitWait`; times as text, because Redis would truncate numbers to integers.
@@ -204,7 +205,7 @@ class LimitStore(Operations):
         return None if reply is None else PermitWait(reply[0], *map(float, reply[1:]))
 
     async def renew(self, permit: Permit) -> bool:
-        """Extend a permit, or reacquire an expired one if a permit is free. Return whether the holder has a permit."""
+        """Extend a permit, and return whether it is still held. An expired permit is reacquired if the limit allows."""
         return bool(await self._run("renew a permit", _RENEW, permit, durable=False))
 
     async def release(self, permit: Permit, run_s: float) -> None:

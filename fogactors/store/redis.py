@@ -49,7 +49,7 @@ error that redis-py raises when its pool reaches 100 connections.
 """
 
 POLL_S: Final = 1.0
-"""How often a waiting subscriber checks whether it has been closed, in seconds."""
+"""How often an idle subscriber checks whether its subscription has been closed, in seconds."""
 SILENCE_S: Final = 3.0
 """The subscription timeout in seconds.
 
@@ -124,7 +124,7 @@ class RedisTransport(Transport):
             async with self._request("describe Redis"):
                 found |= await self._client.info()
         with suppress(StoreRejected):
-            async with self._request("read the settings of Redis"):
+            async with self._request("read the Redis settings"):
                 found |= await self._client.config_get("appendfsync")
         return found
 
@@ -153,7 +153,7 @@ class _Notifications:
         return self
 
     async def __anext__(self) -> str:
-        self._received_at = anyio.current_time()  # Time between calls does not count toward the timeout.
+        self._received_at = anyio.current_time()  # Only time spent waiting here counts toward the timeout.
         while not self.closed:
             with _request_timeout("listen"), _translated("listen"):
                 message = await _next(self._pubsub)
@@ -204,7 +204,7 @@ def _translated(operation: str) -> Generator[None]:
     except (RedisError, OSError) as error:
         if "CERTIFICATE_VERIFY_FAILED" in str(error):
             raise StoreRejected(f"{operation}: the Redis server's certificate is not trusted: {error}") from error
-        if "NOPERM" in str(error) or "ACL failure" in str(error):  # Scripts report these as a plain ResponseError.
+        if "NOPERM" in str(error) or "ACL failure" in str(error):  # In scripts, ACL errors are a plain ResponseError.
             raise StoreRejected(f"{operation}: Redis refused access: {error}") from error
         raise StoreUnavailable(f"{operation}: {type(error).__name__}: {error}") from error
     except RuntimeError as error:

@@ -20,7 +20,10 @@ from fogactors.wire.codec import decode, encode
 RESULT_TTL_S: Final = 900.0
 """The default result TTL in seconds. Duplicate results for a task are ignored during this time."""
 CANCEL_KEEP_S: Final = 7 * 24 * 3600.0
-"""The default lifetime of a cancellation in seconds. It is long because a task can be delayed for days."""
+"""The default lifetime of a cancellation in seconds.
+
+The lifetime is long because a task can be delayed for days.
+"""
 CANCELLED: Final = "fog:cancelled"
 CANCELLED_BATCH: Final = 2000
 """The number of cancellations to read per request, so that no request blocks the store for long."""
@@ -113,7 +116,9 @@ class ResultOperations(Operations):
     """The `Store` methods for results and cancellations. Recording the result of a flow step also advances its flow."""
 
     async def record(self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S) -> Recorded:
-        """Store a result and notify the task's `done_channel`, unless the same or a newer generation has a result.
+        """Store a result and publish a notification on the task's `done_channel`.
+
+        Nothing is stored if a result already exists for the same generation of the task or a newer one.
 
         Returns:
             `duplicate` if a different result was kept, otherwise `recorded`. Storing an identical result also returns
@@ -151,7 +156,7 @@ class ResultOperations(Operations):
     async def cancel(
         self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S, keep_s: float = CANCEL_KEEP_S
     ) -> TaskResult:
-        """Record a result with the state `cancelled`, and keep the cancellation for `keep_s` seconds.
+        """Record a result with the state `cancelled`, and remember the cancellation for `keep_s` seconds.
 
         Returns:
             The stored result. If the task had already finished, this is its earlier result, and no cancellation is

@@ -25,7 +25,7 @@ Overlap = Literal["skip", "queue", "allow", "replace"]
 
 
 class Timing(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The due times and policies of a schedule.
+    """The settings that determine when a schedule runs.
 
     Exactly one of `cron` and `every_s` is set. See `Service.every` for the other fields.
     """

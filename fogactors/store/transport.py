@@ -24,7 +24,9 @@ _transient_prefixes: Final[list[bytes]] = []
 
 
 class LuaScript:
-    """An atomic store operation. Define scripts at module level so that they are registered with the embedded store.
+    """A Lua script that runs atomically in the store.
+
+    Define scripts at module level, so that they are registered with the embedded store.
 
     A script must be safe to run twice, because redis-py repeats a command whose reply was lost.
 
@@ -73,10 +75,13 @@ class BlockingTransport:
 
 
 class Transport(ABC):
-    """A connection to a store. Requests raise `StoreUnavailable`, or `StoreRejected` if a retry cannot succeed."""
+    """A connection to a store.
+
+    A failed request raises `StoreRejected` if the error is permanent, and `StoreUnavailable` otherwise.
+    """
 
     is_local: ClassVar[bool] = False
-    """Whether the store is in this process, and therefore shares its clock."""
+    """Whether the store runs in this process and therefore uses the same clock."""
 
     def __init__(self, clock: Clock) -> None:
         self.clock = clock

@@ -69,7 +69,10 @@ class _PendingCommand:
 
 
 async def broadcast_cancel(bus: Bus, task_id: str) -> None:
-    """Notify the executors that a task is cancelled, without requesting replies. Raises `BusError`."""
+    """Notify the executors that a task has been cancelled, without waiting for replies.
+
+    Raises `BusError` if the notification cannot be published.
+    """
     control = Control(id=secrets.token_hex(8), command="cancel", at=datetime.now(UTC), task_id=task_id)
     message = Message(encode(control), type="control", persistent=False)
     await bus.publish(command_exchange("cancel"), "", message, mandatory=False, timeout=BUS_TIMEOUT_S)
@@ -147,7 +150,7 @@ _COMMON: Final[dict[Command, CommandHandler]] = {"ping": _ping, "tree": _tree}
 
 
 class ControlActor(ConsumerActor):
-    """The actor that receives commands, as the last child of a role's supervision tree.
+    """An actor that receives and executes control commands. It is the last child in a role's supervision tree.
 
     Args:
         bus: The broker connection.
@@ -181,13 +184,15 @@ class ControlActor(ConsumerActor):
         name = control_queue(self.bus.user, self._node, self._role, secrets.token_hex(4))
         exchanges = dict.fromkeys(command_exchange(command) for command in self._handlers)
         queue = await self.bus.open_exclusive(name, tuple((exchange, "") for exchange in exchanges))
-        await self.consume(queue, self.put, COMMAND_PREFETCH)  # A command that overflows the mailbox gets no reply.
+        # If the mailbox is full, the command is dropped without a reply.
+        await self.consume(queue, self.put, COMMAND_PREFETCH)
 
     async def run(self) -> None:
         if not self.consumers:
             await self._subscribe()
         if self._on_listening is not None:
-            with suppress(ActorError):  # The target actor is down, and will reload its state when it restarts.
+            # If the actor that the callback notifies is down, it will reload its state when it restarts.
+            with suppress(ActorError):
                 await self._on_listening(self)
         await super().run()
 
@@ -199,7 +204,7 @@ class ControlActor(ConsumerActor):
         try:
             control = decode(delivery.body, Control, delivery.content_type)
         except WireError:
-            return  # Drop the command. Otherwise, every role would create a dead letter for it.
+            return  # Drop the malformed command. Rejecting it would create one dead letter for every role.
         handler = self._handlers.get(control.command)
         if handler is None or delivery.exchange != command_exchange(control.command) or not self._is_addressed(control):
             return

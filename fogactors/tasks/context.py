@@ -28,7 +28,7 @@ NOTE_LIMIT: Final = 500
 
 
 def step_decoder(decode: Callable[[Any, bytes, partial[Any]], Any]) -> Callable[[F], F]:
-    """Register a custom decoder for a method whose step result cannot be decoded from its return annotation alone.
+    """Register a custom step result decoder for a method whose return annotation is not enough to decode the result.
 
     For example, a handle is stored as an ID, so it must be reattached to its service when it is decoded.
 
@@ -45,7 +45,7 @@ def step_decoder(decode: Callable[[Any, bytes, partial[Any]], Any]) -> Callable[
 
 
 class ProgressReporter:
-    """The most recent progress that a running task or handler has reported."""
+    """An object that records the latest progress reported by a running task or handler."""
 
     __slots__ = ("__weakref__", "note", "progress_value")
 
@@ -199,7 +199,7 @@ class Context(ProgressReporter):
         from fogactors.tasks.steps import Step  # Imported lazily so that worker processes start without anyio.
 
         if not callable(fn):
-            raise TaskDefinitionError(f"step {name!r}: pass the function and its arguments: ctx.step(name, fn, a, b)")
+            raise TaskDefinitionError(f"step {name!r}: expected a function, as in ctx.step(name, fn, a, b)")
         return Step(self.id, self._steps, name, partial(fn, *args, **kwargs))
 
     @classmethod
@@ -219,7 +219,10 @@ class Context(ProgressReporter):
 
 
 _running: Final[WeakValueDictionary[str, ProgressReporter]] = WeakValueDictionary()
-"""The running tasks, by ID. An entry is removed when the task function drops its last reference to the context."""
+"""The progress reporters of running tasks, keyed by task ID.
+
+An entry is removed when the task function drops its last reference to its context.
+"""
 
 
 def keep(task_id: str, reporting: ProgressReporter) -> None:

@@ -248,7 +248,10 @@ _KEEP: Final = DlqPolicy()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DlqConfig:
-    """The `[dlq]` settings: the stream's retention period in whole seconds, and a policy for each failure reason."""
+    """The settings in the `[dlq]` section.
+
+    They specify how long dead letters are retained, in whole seconds, and the policy for each failure reason.
+    """
 
     retention_s: Annotated[int, Meta(ge=1, le=int(YEAR_S))] = DLQ_RETENTION_S
     failed: DlqPolicy = _KEEP
@@ -280,7 +283,7 @@ class Replay:
 
     @property
     def is_task(self) -> bool:
-        """Whether the message is a task. Only tasks have a generation number, which identifies a replayed message."""
+        """Whether the message is a task. Unlike other messages, tasks have a generation number that counts replays."""
         return self.message.type == _TASK
 
 
@@ -314,7 +317,7 @@ def replay_of(dead_letter: DeadLetter, *, not_before: datetime | None = None, no
             "attempt": 1,
             "crashes": 0,
             "unknown_s": 0,
-            "hops": task.hops + 1,  # This makes the executor check for an existing result.
+            "hops": task.hops + 1,  # A nonzero hop count makes the executor check for an existing result.
             "deadline": None,
             "not_before": not_before,
             "wait_s": rest_s or None,

@@ -30,7 +30,7 @@ REPEAT_S: Final = 60.0
 """The minimum number of seconds between warnings about the same actor failure."""
 
 _LINKS: Final = "*/link"
-"""The key used to track a broker outage. All connections use the same key."""
+"""The key under which broker outages are tracked. All connections share this key, so an outage is logged only once."""
 _ACTORS: Final = "fogactors.actors"
 _LEVELS: Final = {name.lower(): number for name, number in logging.getLevelNamesMapping().items()}
 _FIELD_NAMES: Final = {"worker": "actor", "task_id": "message_id", "event_id": "message_id", "request_id": "message_id"}
@@ -48,7 +48,7 @@ def log_event(event: object) -> None:
 
 @dataclasses.dataclass(slots=True)
 class _Outage:
-    """The recent failures of an actor."""
+    """A record of an actor's recent failures, used to suppress repeated warnings."""
 
     since: float | None = None
     warned_at: float = -math.inf

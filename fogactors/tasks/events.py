@@ -24,7 +24,10 @@ class WorkerEvent(Struct, frozen=True, kw_only=True):
 
 
 class TaskEvent(WorkerEvent, frozen=True, kw_only=True):
-    """An event about one task. `queue_tier` is the tier of the task's queue, and may be smaller than the executor's."""
+    """The base class for events about a single task.
+
+    `queue_tier` is the tier of the queue that the task came from. It may be a smaller tier than the executor's.
+    """
 
     task_id: str
     name: str
@@ -35,7 +38,10 @@ class TaskEvent(WorkerEvent, frozen=True, kw_only=True):
 
 
 class TaskStarted(TaskEvent, frozen=True, kw_only=True):
-    """An attempt has started, `wait_s` seconds after the task was created or became eligible to start."""
+    """An attempt to run a task has started.
+
+    `wait_s` is the number of seconds since the task was created or became eligible to start.
+    """
 
     wait_s: float
 
@@ -95,7 +101,7 @@ class WorkerCrashed(TaskEvent, frozen=True, kw_only=True):
 
 
 class TaskIsolated(TaskEvent, frozen=True, kw_only=True):
-    """The task is running in isolation, because it may have crashed previous workers.
+    """The task is running in isolation, because it is suspected of crashing other workers.
 
     The executor requeues all waiting tasks and accepts no new ones until this task finishes. `crashes` is the number
     of workers that crashed while holding the task.
@@ -107,7 +113,7 @@ class TaskIsolated(TaskEvent, frozen=True, kw_only=True):
 
 
 class TaskUnknown(TaskEvent, frozen=True, kw_only=True):
-    """The executor does not recognize the task's name or signature, and leaves the task for other executors.
+    """The executor does not recognize the task's name or signature, so it leaves the task for another executor.
 
     The task waits up to `timeout_s` seconds for a matching executor. This event is emitted once per task name.
     `mismatch` describes the arguments that do not match, and is empty if the name is unknown.
@@ -138,7 +144,10 @@ class PermitLost(TaskEvent, frozen=True, kw_only=True):
 
 
 class LimitsUnavailable(WorkerEvent, frozen=True, kw_only=True):
-    """The store cannot issue permits, so tasks with a concurrency or rate limit must wait. Emitted once per outage."""
+    """The store cannot issue permits, so tasks with a concurrency or rate limit must wait.
+
+    This event is emitted once per outage.
+    """
 
     error: str
 
@@ -159,7 +168,7 @@ class ConsumerStalled(WorkerEvent, frozen=True, kw_only=True):
 
 
 class QueueUnavailable(WorkerEvent, frozen=True, kw_only=True):
-    """An executor cannot subscribe to one of its queues and will keep retrying. Emitted once."""
+    """An executor cannot subscribe to one of its queues and will keep retrying. This event is emitted only once."""
 
     queue_tier: str
     priority: Priority
@@ -219,7 +228,10 @@ class DeadLetterStored(WorkerEvent, frozen=True, kw_only=True):
 
 
 class DeadLetterReplayed(WorkerEvent, frozen=True, kw_only=True):
-    """A dead-lettered task was replayed automatically. The new `generation` will start in `delay_s` seconds."""
+    """A dead-lettered task was replayed automatically, and will start in `delay_s` seconds.
+
+    `generation` is the task's new generation number, which increases with each replay.
+    """
 
     task_id: str
     name: str

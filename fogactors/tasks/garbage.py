@@ -18,9 +18,9 @@ CHECK_INTERVAL_S: Final = 0.05
 MIN_GROWTH_BYTES: Final = 32 << 20
 GROWTH_RATIO: Final = 0.25
 BACKOFF_FACTOR: Final = 50
-"""The backoff factor that applies when a garbage collection frees little memory.
+"""The factor by which memory checks are slowed down after a garbage collection that frees little memory.
 
-The collection's CPU time is multiplied by this factor and added to the delay before the next check.
+The next check is postponed by the collection's CPU time multiplied by this factor.
 """
 
 
@@ -29,7 +29,7 @@ class Collector:
 
     def __init__(self) -> None:
         self._baseline = math.inf
-        """The smallest resident size since the last collection, in bytes."""
+        """The lowest resident set size (RSS) observed since the last collection, in bytes."""
         self._next_check = -math.inf
 
     def check(self) -> None:
@@ -37,7 +37,8 @@ class Collector:
         now = time.monotonic()
         if now >= self._next_check and gc.isenabled():
             self._next_check = now + CHECK_INTERVAL_S
-            with suppress(psutil.Error, OSError):  # For example, the process has run out of file descriptors.
+            # Reading the memory usage can fail, for example if the process has run out of file descriptors.
+            with suppress(psutil.Error, OSError):
                 self._collect_if_grown()
 
     def _collect_if_grown(self) -> None:
@@ -55,7 +56,7 @@ class Collector:
 
 
 def _trim_heap() -> None:
-    """Release free heap memory to the OS. Otherwise, glibc may retain it and the baseline would keep rising."""
+    """Release free heap memory to the OS, because glibc may otherwise retain it and inflate the measured usage."""
     if psutil.LINUX:
         import ctypes
 

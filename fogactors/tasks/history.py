@@ -1,4 +1,4 @@
-"""Task history: one record per state change, written to the store in chunks.
+"""The task history, which records every change in a task's state. Records are written to the store in chunks.
 
 Tasks never wait for their records to be written. Records are flushed twice a second, so the most recent records are
 lost if a process is killed. Results and dead letters do not depend on the history.
@@ -38,7 +38,10 @@ State = Literal["queued", "running", "retrying", "crashed", "handed_back", TaskS
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HistoryConfig:
-    """The `[history]` settings: the retention in seconds (0 disables the history) and the size limit in MiB."""
+    """The settings in the `[history]` section.
+
+    They specify the retention period in seconds and the size limit in MiB. A period of 0 disables the history.
+    """
 
     retention_s: Delay = KEEP_S
     max_mb: Positive = MAX_MB
@@ -108,7 +111,7 @@ class HistoryWriter:
         error: ErrorInfo | None = None,
     ) -> None:
         """Record that a task has entered a state. See `Record` for the meaning of the arguments."""
-        # This is twice as fast as `bytes(...)[:JSON_BYTES]`.
+        # Concatenating with `b""` is twice as fast as `bytes(...)[:JSON_BYTES]`.
         args, result = b"" + task.args, b"" if value is None else b"" + value
         self._records.append(
             Record(

@@ -47,7 +47,7 @@ def add_ids(record: logging.LogRecord) -> bool:
         Always `True`, so that no record is filtered out.
     """
     current = {"message_id": causation_id(), "correlation_id": correlation_id()}
-    # Applications may set `trace_id` too.
+    # Keep a `trace_id` that the application set on the record if there is no current trace.
     current["trace_id"] = trace_id(traceparent()) or getattr(record, "trace_id", "")
     fields = _event_fields(record) or {}
     for name, value in current.items():
@@ -92,7 +92,7 @@ class _FieldFormatter(logging.Formatter):
         self._common = common or {}
 
     def _parts(self, record: logging.LogRecord) -> tuple[str, dict[str, Any]]:
-        """Return the event name of a record and its fields, including `extra` values and the traceback."""
+        """Return a log record's event name and fields. The fields include `extra` values and the traceback."""
         if (fields := _event_fields(record)) is not None:
             event, fields = vars(record)["event"], dict(fields)
         else:

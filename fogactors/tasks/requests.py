@@ -12,7 +12,7 @@ from fogactors.tasks.task import Mode
 
 
 class HeldTaskStatus(Struct, kw_only=True, frozen=True):
-    """The state of a task that an executor holds.
+    """The status of a task that is running on an executor or waiting there to start.
 
     Attributes:
         since: When this attempt started, or when the task was delivered if it is still waiting.
@@ -53,7 +53,7 @@ class Resume(Struct, frozen=True):
 
 
 class Refresh(Struct, frozen=True):
-    """A request to reload the cancelled tasks and paused queues from the store."""
+    """A request to reload the lists of cancelled tasks and paused queues from the store."""
 
 
 class GetStatus(Struct, frozen=True):

@@ -33,7 +33,9 @@ _log: Final = logging.getLogger("fogactors.resources")
 
 
 class Resource(Generic[T]):
-    """A resource shared by a service's tasks. `@service.resource` creates it from a generator that yields one value.
+    """A resource that is shared by a service's tasks.
+
+    The `@service.resource` decorator creates a resource from a generator function that yields one value.
 
     Attributes:
         name: The name of the generator function.
@@ -82,7 +84,7 @@ class Resource(Generic[T]):
             del self._values[loop]
             try:
                 await held.__aexit__(None, None, None)
-            except Exception:  # The work has already finished, and the remaining resources must still be closed.
+            except Exception:  # Only log the error, so that the remaining resources are still closed.
                 _log.exception("cannot close resource %s", self.name)
 
         stack.push_async_callback(close)
@@ -97,7 +99,7 @@ class Use:
         self.resource = resource
 
     def __getattr__(self, name: str) -> Any:
-        raise AttributeError(f"{self!r} has no {name!r}; outside a worker, pass this argument explicitly")
+        raise AttributeError(f"{self!r} has no attribute {name!r}; outside a worker, pass this argument explicitly")
 
     def __repr__(self) -> str:
         return f"use({self.resource.name})"
@@ -129,7 +131,7 @@ def use(resource: Resource[T]) -> T:
 
 
 def with_resources(uses: Mapping[str, Use]) -> dict[str, Any]:
-    """Return the open resources by parameter name. Raises `ConfigError` if one is not open."""
+    """Return the open resources, keyed by parameter name. Raises `ConfigError` if any of them is not open."""
     return {name: each.resource.value for name, each in uses.items()}
 
 
@@ -153,8 +155,8 @@ async def opened(
     close, closed = anyio.Event(), anyio.Event()
 
     async def hold(*, task_status: TaskStatus[None]) -> None:
-        # This runs in a dedicated asyncio task, because a resource may hold a cancel scope, which must be entered and
-        # exited by the same task.
+        # This function runs in a dedicated asyncio task. A resource may hold a cancel scope, and a cancel scope must
+        # be entered and exited by the same task.
         try:
             async with AsyncExitStack() as stack:
                 for resource in resources:

@@ -1,4 +1,4 @@
-"""An immutable retry policy, modeled on procrastinate's, and pure functions that compute retry delays.
+"""Retry policies and functions that compute retry delays. The policy class is modeled on Procrastinate's.
 
 Retries and delayed tasks wait in the delay queues `retry.<seconds>`. Each queue has a fixed TTL, because in a shared
 queue a message with a long delay would block those with shorter ones. `step_for` and `close_enough` split a long delay
@@ -185,7 +185,7 @@ def delay(policy: RetryPolicy, attempt: int, rng: Random) -> float:
     This is the "full jitter" algorithm from Marc Brooker's "Exponential Backoff And Jitter" (AWS, 2015). Of the
     variants in that article, it causes the least load when many tasks fail together, as in a database outage.
     """
-    # Cap the exponent as well, because raising a float to a large power can overflow.
+    # Cap the exponent, because raising a float to a large power can overflow.
     maximum = math.log(policy.max_s / policy.first_s) / math.log(policy.factor) if policy.factor > 1 else 0.0
     bound = min(policy.max_s, policy.first_s * policy.factor ** min(attempt - 1, maximum))
     return max(MIN_DELAY_S, rng.uniform(0.0, bound) if policy.jitter else bound)

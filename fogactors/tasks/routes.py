@@ -1,4 +1,4 @@
-"""The exchanges, routing keys and queues of tasks."""
+"""The exchanges, routing keys and queues that are used to deliver tasks."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Route(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TaskRoutes:
-    """The queues that an executor shares with its submitters, one for each tier and priority.
+    """The set of queues that carry tasks from submitters to executors, with one queue for each tier and priority.
 
     Attributes:
         tiers: The tier names, lightest first.
@@ -39,7 +39,7 @@ class TaskRoutes:
 
     @property
     def priorities(self) -> tuple[Priority, ...]:
-        """The priorities that have a separate queue, from highest to lowest."""
+        """The priorities for which separate queues exist, from highest to lowest."""
         return ("normal",) if self.levels else PRIORITIES
 
     @property

@@ -1,4 +1,4 @@
-"""A task's slot in its executor, which the task releases while it waits for another task's result.
+"""Executor slots. A running task occupies one slot, and releases it while waiting for another task's result.
 
 If waiting tasks kept their slots, they could occupy every slot in a tier. The tasks they are waiting for could then
 never start, causing a deadlock. The slot is kept in a context variable, so threads and asyncio tasks inherit it.
@@ -63,7 +63,8 @@ class TaskSlot:
         If `wait` raises an error, such as a timeout, the error propagates before the slot is reacquired, because the
         awaited task may still be using the slot. The current task reacquires a slot as soon as one is free.
         """
-        is_here = asyncio.get_running_loop() is self._loop  # This is false in a thread that uses the blocking API.
+        # The event loops differ if the caller is a thread that uses the blocking API.
+        is_here = asyncio.get_running_loop() is self._loop
         call: Callable[[Callable[[], object]], object] = _call if is_here else self._loop.call_soon_threadsafe
         call(self._enter_wait)
         try:

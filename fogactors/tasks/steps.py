@@ -33,7 +33,10 @@ NAME_LIMIT: Final = 200
 RETRY_S: Final = 0.5
 
 current_store: Final[ContextVar[StepClient | None]] = ContextVar("fogactors steps", default=None)
-"""The executor's step client. It is set once per executor, so tasks without steps incur no overhead."""
+"""The current executor's `StepClient`.
+
+The variable is set once per executor rather than once per task, so tasks that have no steps incur no overhead.
+"""
 
 
 class StepClient:
@@ -151,7 +154,7 @@ class Step:
 
     @contextmanager
     def _named(self) -> Generator[None]:
-        """Reserve the step's name for this attempt. A failed step releases the name so that the task can retry it."""
+        """Reserve the step's name for this attempt. If the step fails, release the name so the step can be retried."""
         if self._name in self._taken:
             raise self._function.definition_error(
                 "this task already has a step with that name; in a loop, include the item in the name"

@@ -70,11 +70,15 @@ Mode = Literal["async", "thread", "process"]
 """Where a task runs: in the event loop, in a thread or in a worker process."""
 
 _NAME: Final = re.compile(r"\S+")
+# The maximum length of a task name, in bytes. The name is part of the routing key `results.failed.<task>`, and AMQP
+# limits routing keys to 255 bytes.
 _NAME_LIMIT: Final = 200
-# The limit is in bytes. The name is part of the routing key `results.failed.<task>`, which AMQP limits to 255 bytes.
 
 LEASE_S: Final = 15.0
-"""The default duration of a permit's lease, in seconds. If a worker crashes, its permits expire after this time."""
+"""The default lease duration for a concurrency permit, in seconds.
+
+If a worker crashes, its permits expire after this time.
+"""
 
 _UNITS_S: Final = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
 _RATE: Final = re.compile(rf"(\d{{1,9}}(?:\.\d{{1,3}})?)/([1-9]\d{{0,3}})?({'|'.join(_UNITS_S)})")
@@ -99,7 +103,7 @@ class Limit(Struct, frozen=True):
         at_once, rate, per = options.get("at_once"), options.get("rate"), options.get("per")
         if at_once is None and rate is None:
             if per is not None:
-                raise ValueError("per requires a limit; add at_once=1 or rate='10/s'")
+                raise ValueError("the per option requires a limit; add at_once=1 or rate='10/s'")
             return None
         if at_once is not None and (type(at_once) is not int or at_once < 1):
             raise ValueError(f"at_once must be a whole number of at least 1, not {at_once!r}")
@@ -110,7 +114,7 @@ class Limit(Struct, frozen=True):
         return cls(at_once or 0, 0.0 if rate is None else _interval_s(rate), path)
 
     def key(self, arguments: Mapping[str, Any]) -> str:
-        """Return a hash of the value that `per` selects. Raises `ValueError` if the selected field is missing.
+        """Return a hash of the argument named by the `per` option. Raises `ValueError` if the named field is missing.
 
         The value is hashed so that task arguments are not exposed in the store.
         """
@@ -191,7 +195,7 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
                 raise TaskDefinitionError(f"{field} must be a positive number, not {amount!r}")
         if (
             self.deadline_s is not None and not 0 < self.deadline_s <= MAX_DELAY_S
-        ):  # The value is added to a datetime, which could overflow.
+        ):  # The upper bound prevents an overflow when the value is added to a datetime.
             raise TaskDefinitionError(
                 f"deadline_s must be above 0 and at most {MAX_DELAY_S:.0f} seconds, not {self.deadline_s!r}"
             )
@@ -221,7 +225,7 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
 
 
 class SubmitsTasks(Protocol):
-    """The service interface that tasks and flows use to submit themselves."""
+    """The interface that a service must provide so that tasks and flows can be submitted to it."""
 
     @overload
     async def submit(self, task: Flow[R], /) -> FlowHandle[R]: ...
@@ -285,7 +289,11 @@ class TaskDef(Generic[P, R]):
         return f"<task {self.name} ({self.mode})>"
 
     def key_for(self, raw: Raw) -> str | None:
-        """Return a call's idempotency key, either explicit or derived from `unique`. Raises `TaskArgumentError`."""
+        """Return the idempotency key for a call, or `None` if the call has no key.
+
+        The key is either set explicitly or derived from the arguments. Raises `TaskArgumentError` if it cannot be
+        derived.
+        """
         if self.settings.unique is None or self.settings.idempotency_key is not None:
             return self.settings.idempotency_key
         try:
@@ -417,7 +425,7 @@ class TaskDef(Generic[P, R]):
         return derived
 
     def ready(self) -> None:
-        """Resolve the function's annotations. Raises `TaskDefinitionError`.
+        """Resolve the function's type annotations. Raises `TaskDefinitionError` if they are invalid.
 
         Resolution is deferred until the module has been imported or the task is first used, because an annotation may
         refer to a type that is defined later in the module.
@@ -437,14 +445,20 @@ class TaskDef(Generic[P, R]):
         return self._result.ready()
 
     def encode_args(self, *args: P.args, **kwargs: P.kwargs) -> Raw:
-        """Encode a call's arguments as a JSON object keyed by parameter name. Raises `TaskArgumentError`."""
+        """Encode a call's arguments as a JSON object keyed by parameter name.
+
+        Raises `TaskArgumentError` if the arguments are invalid.
+        """
         try:
             return self._arguments.encode(args, kwargs)
         except ValueError as error:
             raise TaskArgumentError(f"task {self.name}: {error}") from error
 
     def decode_args(self, raw: Raw | bytes) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Decode `(args, kwargs)` for `fn` according to its annotations. Raises `TaskArgumentError`."""
+        """Decode JSON arguments into `(args, kwargs)`, using the task function's type annotations.
+
+        Raises `TaskArgumentError` if the arguments do not match the annotations.
+        """
         try:
             return self._arguments.decode(raw)
         except ValueError as error:
@@ -465,7 +479,10 @@ class TaskDef(Generic[P, R]):
         return None
 
     def limit_key(self, raw: Raw) -> str:
-        """Return the key that groups calls for a `per` limit, or `""` if there is none. Raises `TaskArgumentError`."""
+        """Return the key under which a call counts toward a `per` limit, or `""` if the task has no such limit.
+
+        Raises `TaskArgumentError` if the key cannot be read from the arguments.
+        """
         if self.limit is None or not self.limit.per:
             return ""
         try:
@@ -474,7 +491,10 @@ class TaskDef(Generic[P, R]):
             raise TaskArgumentError(f"task {self.name}: per={'.'.join(self.limit.per)!r}: {reason(error)}") from error
 
     def bind(self, task: TaskMessage) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Return `(args, kwargs)` for one attempt, with its context and resources. Raises `TaskArgumentError`."""
+        """Return the `(args, kwargs)` for one attempt, including the injected context and resources.
+
+        Raises `TaskArgumentError` if the arguments cannot be decoded.
+        """
         if not self._contexts and not self._uses:
             return self.decode_args(task.args)
         args, kwargs = self.fill(task.args, AttemptInfo.of(task))
@@ -496,7 +516,7 @@ class TaskDef(Generic[P, R]):
             raise TaskResultError(reason(error)) from error
 
     def decode_result(self, raw: Raw | bytes) -> R:
-        """Decode a result according to the return annotation. Raises `WireError`."""
+        """Decode a result according to the return annotation. Raises `WireError` if the result does not match it."""
         try:
             return cast("R", self._result.decode(raw))
         except MsgspecError as error:
@@ -562,7 +582,7 @@ class Registry:
         self._tasks[definition.name] = definition
 
     def get(self, name: str) -> TaskDef[..., Any]:
-        """Return the task with this name. Raises `UnknownTask`, whose message suggests similar names."""
+        """Return the task with the given name. If there is none, raise `UnknownTask` and suggest similar names."""
         try:
             return self._tasks[name]
         except KeyError:
@@ -595,8 +615,8 @@ class Registry:
     def _unknown(self, name: str) -> UnknownTask:
         from difflib import get_close_matches  # Imported lazily so that worker processes start faster.
 
-        # Compare the function names first. Omitting the module is the most likely mistake, and the full names of
-        # tasks in the same module all look similar.
+        # Compare names without their module prefix first. Omitting the module is the most likely mistake, and the
+        # full names of tasks in the same module all look similar.
         short = {known: known.rpartition(".")[2] for known in self.names()}
         alike = get_close_matches(name.rpartition(".")[2], short.values(), n=3)
         near = [known for word in alike for known in short if short[known] == word] or get_close_matches(name, short)
@@ -608,7 +628,8 @@ default_registry = Registry()
 """The registry that `@task` uses."""
 
 
-# The overloads overlap because a coroutine is also a return value. Type checkers use the first one that matches.
+# The overloads overlap because an async function also matches the synchronous signature. Type checkers use the first
+# overload that matches.
 class _Decorator(Protocol):
     @overload
     def __call__(  # pyright: ignore[reportOverlappingOverload]

@@ -18,7 +18,10 @@ from fogactors.messages import ErrorInfo, EventMessage, RpcRequest, TaskMessage
 
 Traceable = TaskMessage | EventMessage | RpcRequest
 Span = AbstractContextManager[Callable[[ErrorInfo], None]]
-"""A context manager for one operation on a message. It yields a function for recording an error without raising it."""
+"""A context manager that traces one operation on a message.
+
+It yields a function that records an error on the span without raising an exception.
+"""
 
 NO_SPAN: Final[Span] = nullcontext(lambda _: None)
 
@@ -98,7 +101,7 @@ def traced(parent: str | None) -> AbstractContextManager[None]:
 
 
 def sending(message: Traceable, destination: str) -> Span:
-    """Return the span in which to encode and publish a message. The span sets the message's `traceparent`.
+    """Return a tracing span for encoding and publishing a message. The span sets the message's `traceparent`.
 
     A message that already has a `traceparent` stays in that trace. `destination` is the queue name for a task, the
     exchange name for an event, or the function name for a remote call.
@@ -107,7 +110,7 @@ def sending(message: Traceable, destination: str) -> Span:
 
 
 def handling(message: Traceable, destination: str) -> Span:
-    """Return the span for one attempt to handle a message from `destination`, within the message's trace."""
+    """Return a tracing span for one attempt to handle a message. The span continues the message's trace."""
     return _tracer.handling(message, destination)
 
 

@@ -1,4 +1,4 @@
-"""Delays for tasks and events that this worker does not recognize.
+"""Compute how long to delay a task or event that this worker does not recognize.
 
 Another worker may be able to handle such a message, for example during a rolling deploy.
 """
@@ -15,7 +15,7 @@ def next_delay_s(waited_s: float) -> int:
 
 
 def unmatched(mismatch: str, waited_s: float) -> str:
-    """Return the dead-letter error text for a message whose arguments did not match the signature on any worker."""
+    """Return the error text for a message that is dead-lettered because no worker accepted its arguments."""
     return f"no worker accepted it for {duration(waited_s)}; {mismatch}" if waited_s else mismatch
 
 

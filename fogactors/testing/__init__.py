@@ -22,12 +22,12 @@ from fogactors.testing.scripted import (
 )
 
 __all__ = [
-    # a whole system
+    # The in-memory system
     "DeadLetters",
     "Fog",
     "eventually",
     "fog",
-    # children that fail on command
+    # Actors that fail on command
     "Crash",
     "Hang",
     "IgnoreStop",
@@ -38,11 +38,11 @@ __all__ = [
     "ScriptedChild",
     "ScriptedError",
     "Shield",
-    # events
+    # Event recording
     "EventRecorder",
-    # the embedded broker
+    # Fault injection for the embedded broker
     "Faults",
-    # time
+    # Controllable clocks
     "FakeClock",
     "SkewedClock",
     "run_virtual",

@@ -1,4 +1,4 @@
-"""Failure injection for tasks, using a registry and a process pool that check for a pending failure first."""
+"""Inject task failures through a registry and a process pool that raise a pending error instead of running the task."""
 
 from __future__ import annotations
 

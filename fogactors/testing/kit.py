@@ -204,7 +204,8 @@ class Fog:
                 return results
 
     async def _wait_for_run(self, task_id: str, timeout: float) -> TaskResult:
-        # The submitter is notified only about task IDs that it generated. It would poll other IDs only once a second.
+        # Poll the store directly. The submitter is notified only about tasks that it submitted, and would check other
+        # tasks only once a second.
         await eventually(lambda: self.store.result(task_id) is not None, f"the result of {task_id}", timeout)
         return await self.submitter.wait(task_id, timeout)
 
@@ -401,7 +402,8 @@ async def fog(
         broker.declare(fog_topology(tuple(tier.name for tier in tiers)))
 
         def skip_for_rate(seconds: float) -> bool:
-            # Skip short waits here. The executor keeps the task while it waits, so the broker would never become idle.
+            # Short rate limit waits must be skipped here. The executor holds the task during such a wait, so the broker
+            # never becomes idle and the clock does not advance automatically.
             if not skip_delays or seconds > 2 * AHEAD_S:
                 return False
             clock.advance(seconds)

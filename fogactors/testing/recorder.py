@@ -113,5 +113,5 @@ class EventRecorder:
 
 
 def _matches(event: object, fields: dict[str, Any]) -> bool:
-    # An unknown field is a mistake in the test, so the AttributeError is not caught.
+    # An unknown field name is a mistake in the test, so let the AttributeError propagate.
     return all(getattr(event, name) == value for name, value in fields.items())

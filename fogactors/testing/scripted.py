@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from fogactors.core import Actor, ChildSpec, Exit, Stop, StopRequested
 
-# -- commands for a ScriptedChild, such as `await ref.tell(Crash())`. The child echoes any other message.
+# -- Commands for a ScriptedChild, as in `await ref.tell(Crash())`. The child echoes any other message.
 
 
 class Crash(Struct, frozen=True):
@@ -165,7 +165,7 @@ class Script:
     def __iter__(self) -> Iterator[LifecycleEntry]:
         return iter(self.journal)
 
-    # -- for ScriptedChild
+    # -- Methods that ScriptedChild calls
 
     def _release_event(self) -> anyio.Event:
         if self._released is None:

@@ -45,7 +45,7 @@ class KitKeyspace(Keyspace):
 
     @property
     def away(self) -> bool:
-        """The former name of `unavailable`."""
+        """An alias for `unavailable`, kept for backward compatibility."""
         return self.unavailable
 
     @away.setter

@@ -1,1 +1,1 @@
-"""The web console, which requires the `[web]` extra. Start reading at `server.py`."""
+"""The web console, which requires the `[web]` extra. Its entry point is `server.py`."""

@@ -29,7 +29,7 @@ MAX_SESSIONS: Final = 1000
 MAX_FAILURES_PER_MINUTE: Final = 10
 """The number of failed logins per minute after which an address is rate limited."""
 UNGUESSABLE_LENGTH: Final = 24
-"""The length at which a password or token is considered impossible to guess.
+"""The minimum length at which a password or token is considered impossible to guess.
 
 A correct password or token of at least this length is accepted even while the client's address is rate limited. This
 prevents other clients at the same address from locking a user out.
@@ -145,9 +145,10 @@ class Access:
         The response is always a redirect, which removes the token from the address bar even if the token is invalid.
         """
         response = RedirectResponse(f"{self.prefix}/", 303)
-        # Images or scripts on another site must not use up the operator's login attempts.
+        # Accept only top-level navigation, so that images or scripts on another site cannot use up the operator's login
+        # attempts.
         if request.headers.get("sec-fetch-dest", "document") == "document":
-            with suppress(HTTPException):  # The redirect then leads to the login page.
+            with suppress(HTTPException):  # If the token is invalid, the redirect leads to the login page.
                 self.sign_in(request, response, "", request.query_params["token"])
         return response
 

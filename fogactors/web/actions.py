@@ -105,7 +105,8 @@ async def _cancel(monitor: Monitor, job: BulkJob, ids: Sequence[str]) -> None:
     for id_ in ids:
         row, dead_letter = await monitor.index.task(id_), await monitor.store.dlq.get(id_)
         generation = dead_letter.latest_generation if dead_letter else 0
-        # Check the history first. After a finished task's result expires, the store would accept a cancellation.
+        # Check the history first, because the store would accept a cancellation for a finished task whose result has
+        # expired.
         if row is not None and row["state"] in FINAL_STATES and row["generation"] >= generation:
             job.note(f"{id_} has already finished: {row['state']}")
             continue
@@ -271,7 +272,8 @@ async def edit(monitor: Monitor, user: str, form: Query) -> str:
     except BAD_VALUE as error:
         raise ConfigError(f"invalid arguments: {reason(error)}") from None
     known = [each for each in signatures.values() if each.name == task.name]
-    if len(known) == 1:  # Otherwise, no worker is running or two services use this name.
+    # The signature is unknown if no worker is running, and ambiguous if two services use the same task name.
+    if len(known) == 1:
         _check(known[0].parameters, by_name)
     await operator.save(entry, new, replay=bool(form.get("replay")))
     return new.id

@@ -44,7 +44,7 @@ async def charts_of(monitor: Monitor, window_s: int) -> list[Chart]:
         return [it or (0 if time >= known_since else it) for time, it in zip(times, values(column, rows), strict=True)]
 
     def rates(column: str, rows: Iterable[Row] = totals) -> list[float | None]:
-        # Omit the last interval, which is incomplete and would look like a drop.
+        # Omit the last interval, because it is incomplete and would look like a drop in the rate.
         return [*(count and count / step_s for count in counts(column, rows)[:-1]), None]
 
     lengths = {int(at) // step_s * step_s: queues for at, queues in monitor.lengths if at >= times[0]}

@@ -38,7 +38,7 @@ TOTALS_S: Final = 24 * 3600
 """The longest period that the charts cover, in seconds."""
 FINE_S: Final = 4000
 COARSE_S: Final = 240
-"""The bucket size in seconds for totals that are older than `FINE_S`. It matches the six-hour chart's resolution."""
+"""The bucket size in seconds for totals older than `FINE_S`. It matches the resolution of the six-hour chart."""
 SETTLE_S: Final = 30.0
 """Seconds to allow for a state change to appear in the history and in the broker's statistics."""
 
@@ -99,7 +99,8 @@ total(count) FILTER (WHERE state IN ('retrying', 'crashed')) AS retried, total(r
 sum(wait_s) / sum(runs) AS wait_s, max(max_wait_s) AS max_wait_s,
 sum(run_s) / sum(runs) AS run_s, max(max_run_s) AS max_run_s
 """
-# Executors do not report running flows. A flow counts as running if one of its steps is unfinished or just finished.
+# Executors do not report running flows. A flow counts as running if one of its steps is unfinished or has finished
+# recently.
 _RUNNING_FLOWS: Final = f"""
 SELECT id FROM tasks AS flow WHERE rank < 2 AND state IN ('running', 'unknown') AND id GLOB '*{FLOW}'
     AND EXISTS (SELECT 1 FROM tasks WHERE parent = flow.id AND state != 'unknown' AND (rank < 2 OR at >= ?))
@@ -166,7 +167,8 @@ def _condition(word: str) -> tuple[str, list[str]]:
 def _open_database() -> sqlite3.Connection:
     """Open a temporary database. It is stored in a file if SQLite can write one, and in memory otherwise."""
     try:
-        # Test writing now, because SQLite creates the file only when its cache overflows, which could take days.
+        # Check now that the file is writable. SQLite creates the file only when its cache overflows, so an error could
+        # otherwise go unnoticed for days.
         with closing(sqlite3.connect("")) as trial:
             trial.executescript("PRAGMA cache_size = 1; CREATE TABLE trial AS SELECT zeroblob(200000)")
     except sqlite3.OperationalError:
@@ -241,7 +243,10 @@ class Index:
         )
 
     async def mark_cancelled(self, generations: Mapping[str, int]) -> None:
-        """Mark queued tasks as cancelled. The history records a cancellation only when the task reaches an executor."""
+        """Mark queued tasks as cancelled in the index.
+
+        This is necessary because the history does not record a cancellation until the task reaches an executor.
+        """
         query = "UPDATE tasks SET state = 'cancelled', rank = 2 WHERE id = ? AND generation <= ? AND rank < 2"
         await self._run(lambda: self._db.executemany(query, generations.items()))
 
@@ -305,7 +310,7 @@ class Index:
 
 def _attempt_row(position: int, it: Record) -> tuple[Any, ...]:
     started = it.started and it.started.timestamp()
-    # A replay keeps the original submission time, so its wait time is unknown.
+    # A replayed task keeps its original submission time, which therefore cannot be used to compute the wait time.
     ready = it.due or (it.started if it.generation else None) or it.created
     wait_s = started and max(0.0, started - ready.timestamp())
     return (

@@ -162,7 +162,8 @@ class Monitor:
                 await self._wake.wait()
 
     async def _read_status(self) -> None:
-        bus = self.bus if self.bus.is_open else None  # With `None`, the status call reconnects and reports any error.
+        # If the connection is closed, pass `None` so that `read_status` opens a new one and reports any error.
+        bus = self.bus if self.bus.is_open else None
         snapshot = self.snapshot = await read_status(self.settings, self.snapshot, bus, self.store)
         now = self.now()
         if snapshot.queues:
@@ -170,7 +171,7 @@ class Monitor:
             if self.lengths and self.lengths[-1][0] // BUCKET_S == now // BUCKET_S:
                 self.lengths.pop()
             self.lengths.append((now, dict(waiting.most_common(CHARTED))))
-        with suppress(StoreError):  # The snapshot reports store errors.
+        with suppress(StoreError):  # Store errors are already reported in the status snapshot.
             self.leader = None if snapshot.store.error else await self.store.holder(CLUSTER_MASTER)
         states = {
             "the broker": "unavailable" if snapshot.broker.error else "available",
@@ -187,7 +188,7 @@ class Monitor:
 
     async def _follow_cluster(self) -> None:
         while True:
-            with suppress(StoreError):  # The snapshot reports store errors.
+            with suppress(StoreError):  # Store errors are already reported in the status snapshot.
                 async with self.store.listen(EVENTS_CHANNEL) as notifications:
                     async for notification in notifications:
                         with suppress(WireError):
@@ -228,14 +229,14 @@ class Monitor:
             self.now(),
             running=[id_ for each in executors for id_ in each.running],
             crowded=[each.worker for each in executors if each.load.running > len(each.running)],
-            # A delayed task may belong to any queue.
+            # While any task is delayed, no queue counts as empty, because the task could belong to any of them.
             empty=[] if self.snapshot.queues.delayed else [each.name for each in self.queues if each.is_idle],
         )
 
     # -- Queries for individual pages
 
     async def dead_letters(self, wanted: DeadLetterFilter) -> DeadLetterPage:
-        """Return a page of dead letters. Raises `StoreError`, `ConfigError`."""
+        """Return a page of dead letters. Raises `StoreError` or `ConfigError`."""
         selection = wanted.selection(self.now())
         # A query scans the whole index, so its result is cached until the index changes.
         key = (wanted, await self.store.dlq.position(), self.now() // UNWATCHED_S)

@@ -1,4 +1,4 @@
-"""The read-only pages. Each function returns the values for the template with the same name."""
+"""The console's read-only pages. Each function returns the values for the template with the same name."""
 
 from __future__ import annotations
 
@@ -68,7 +68,8 @@ async def task(monitor: Monitor, query: Query) -> Values:
     letter = result = None
     with anyio.move_on_after(STORE_S), suppress(StoreError, WireError):
         letter = await monitor.store.dlq.get(id_)
-        if row is None or row["state"] not in FINAL_STATES:  # The task's final history record may be late or lost.
+        # Also check the store, because the task's final history record may be delayed or lost.
+        if row is None or row["state"] not in FINAL_STATES:
             result = await monitor.store.result(id_)
     return {
         "id": id_,
@@ -113,7 +114,7 @@ async def letter(monitor: Monitor, query: Query) -> Values:
         shown = monitor.redactor.shown(its.name, bytes(its.args)[:BODY_BYTES])
         values["args" if len(its.args) <= BODY_BYTES else "body"] = shown
     except WireError:
-        if found.content_type.startswith("application/json"):  # Other formats cannot be redacted.
+        if found.content_type.startswith("application/json"):  # Only JSON can be redacted.
             values["body"] = monitor.redactor.shown(found.name or "", found.body[:BODY_BYTES])
     return values
 

@@ -37,15 +37,17 @@ class Redactor:
 
     def shown(self, task: str, raw: bytes) -> str:
         """Return the arguments or the result of a task as compact JSON, without the hidden values."""
-        if raw and self.hides(task, "") and not raw.startswith(b"{"):  # All values of this task are hidden.
+        if raw and self.hides(task, "") and not raw.startswith(b"{"):  # A pattern hides every value for this task.
             return HIDDEN.decode()
-        if b"\\" in raw:  # Other clients may write `\u00fc`, which a search for `ü` must find.
+        # Other clients may write escapes such as `\u00fc`. Normalize them so that a search for `ü` matches.
+        if b"\\" in raw:
             raw = _STRING.sub(_respelled, raw)
         keys = (found for found in _STRING.finditer(raw) if found[2])
         if first := next((key for key in keys if self.hides(task, key[1][1:-1].decode(errors="replace"))), None):
             try:
                 raw = self._masked(task, raw)
-            except BAD_VALUE:  # The JSON is truncated or invalid, so the end of the value is unknown.
+            except BAD_VALUE:
+                # The JSON is truncated or invalid, so it is impossible to tell where the hidden value ends.
                 raw = raw[: first.end()] + HIDDEN
         with suppress(*BAD_VALUE):
             raw = msgspec.json.format(raw, indent=-1)

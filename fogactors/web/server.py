@@ -46,7 +46,7 @@ The limit is large enough for the largest headers and the login form.
 class _Server(uvicorn.Server):
     @contextmanager
     def capture_signals(self) -> Generator[None]:
-        yield  # The program handles signals itself.
+        yield  # Install no signal handlers, because the main program handles signals.
 
     def create_protocol(self, on_login: Callable[[], None]) -> asyncio.Protocol:
         """Return the protocol for one connection. `on_login` is exposed to each request as `request.state.on_login`."""
@@ -66,7 +66,7 @@ class LinkStarter(Actor[Any]):
 
     async def run(self) -> None:
         while not self.ctx.stop_requested:
-            with suppress(BusError):  # The pages report broker errors.
+            with suppress(BusError):  # Broker errors are already shown on the console's pages.
                 await self._bus.open(timeout=CONNECT_S)
                 await self.ctx.system.ref(TREE).ask(StartChild(self._link), timeout=self._link.start_s)
                 return
@@ -101,7 +101,7 @@ class WebConsole(Actor[Any]):
             ws="none",
             log_config=None,
             log_level="error",
-            access_log=False,  # Search URLs can contain task arguments.
+            access_log=False,  # Disable the access log, because search URLs can contain task arguments.
             server_header=False,
             proxy_headers=False,
             timeout_graceful_shutdown=CLOSE_S,
@@ -112,7 +112,7 @@ class WebConsole(Actor[Any]):
         server = _Server(config)
 
         async def serve() -> None:
-            # Cancelling uvicorn would leave its connections open. It exits within `CLOSE_S`.
+            # Let uvicorn exit by itself, which takes at most `CLOSE_S`. Cancelling it would leave its connections open.
             with anyio.CancelScope(shield=True):
                 await server.serve(sockets=[])
 
@@ -156,13 +156,14 @@ async def serving_console(program: Program, settings: Settings, *, is_guest: boo
         tree = await program.system.start(
             SupervisorSpec(id=TREE, exceeded="pause", backoff=context.backoff, children=(web,))
         )
-        # The starter calls the supervisor immediately, so add it only after the supervisor is running.
+        # `LinkStarter` calls the supervisor immediately, so add it only after the supervisor is running.
         await tree.ask(StartChild(starter))
-        host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(config.host, config.host)  # noqa: S104 - browsers block these
+        host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(config.host, config.host)  # noqa: S104 - Browsers block 0.0.0.0.
         host = f"[{host}]" if ":" in host else host
         url = config.url or f"{'https' if config.cert_file else 'http'}://{host}:{listener.getsockname()[1]}"
         yield f"{url.rstrip('/')}/?token={token}" if token else url
-        await program.system.stop(tree)  # Stop before `fogactors up` closes the port that the console polls.
+        # Stop the console first, because it polls a port that `fogactors up` is about to close.
+        await program.system.stop(tree)
 
 
 def _check(settings: Settings) -> None:

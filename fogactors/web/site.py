@@ -122,7 +122,8 @@ class ConsoleApp:
         ]
         handlers = dict.fromkeys((HTTPException, FogError), self._show_error)
         app = Starlette(routes=routes, exception_handlers=handlers, max_body_size=FORM_BYTES)
-        app.router.redirect_slashes = False  # These redirects would drop the prefix.
+        # Disable trailing-slash redirects, because they would drop the proxy prefix.
+        app.router.redirect_slashes = False
         return self._access.guard(app)
 
     # -- Pages
@@ -160,7 +161,7 @@ class ConsoleApp:
             if "live" not in template.blocks:
                 raise HTTPException(406, "this page does not support live updates")
             if self._streams >= MAX_STREAMS:
-                raise HTTPException(429, "too many pages are open; close some")
+                raise HTTPException(429, "too many pages are open; close some console tabs")
             updates = self._updates(view, template, request)
             return StreamingResponse(updates, media_type="text/event-stream", headers={"x-accel-buffering": "no"})
         if self._access.user(request):
@@ -178,7 +179,7 @@ class ConsoleApp:
                 except (FogError, HTTPException):
                     return  # The browser marks the page as out of date and reconnects.
                 yield b"data: %b\n\n" % msgspec.json.encode(template.render(values, is_live=True))
-                # Scale the delay so that an expensive search runs at most 20% of the time.
+                # Scale the delay so that the console spends at most 20% of its time on an expensive search.
                 with anyio.move_on_after(max(UPDATE_S, 4 * (anyio.current_time() - started_at))):
                     await self.closing.wait()
         finally:
@@ -245,7 +246,7 @@ class ConsoleApp:
         job: actions.BulkJob = (await self.job(self._monitor, form))["job"]
         if form.get("stop"):
             job.state = "stopped" if job.state == "running" else job.state
-        elif job.state == "preview":  # A second click has no effect.
+        elif job.state == "preview":  # Start the job only once, even if the user clicks twice.
             job.user, job.state = self._name(request), "running"
             self._log(job.user, f"{job.action.verb.lower()} {job.action.subject.noun}", job.ids)
             self._background.start_soon(job.run, self._monitor)

@@ -57,9 +57,12 @@ AccessRole = Literal[
     "admin",
     "redis-admin",
 ]
-"""The roles that a user can have. The first four belong to `fogactors run`. The roles from `submitter` to `rpc-server`
-are for applications, and `operator` is for people who monitor and control the system. `admin` administers both the
-broker and Redis, and `redis-admin` administers only Redis."""
+"""The roles that a user can have.
+
+The first four roles are used by `fogactors run`. The roles from `submitter` to `rpc-server` are for applications, and
+`operator` is for people who monitor and control the system. `admin` administers both the broker and Redis, and
+`redis-admin` administers only Redis.
+"""
 ACCESS_ROLES: Final[tuple[AccessRole, ...]] = get_args(AccessRole)
 
 TAG: Final = "fogactors"
@@ -117,7 +120,7 @@ _RECORD: Final = (
     "&fog:done:* +publish",
     "~fog:attempt:* +pexpire",
     "~fog:flow:* +exists +hexists +hget +hmget +zscore +hdel +hincrby +hset +hsetnx +pexpire +zadd +zrem",
-    # This excludes `fog:flow:due`, which would reveal the IDs of all flows.
+    # This pattern excludes `fog:flow:due`, because that key would reveal the IDs of all flows.
     "~fog:flow:*:* +zcard +zcount +zrange +unlink +zpopmin +zremrangebyscore",
     "%W~fog:history:log +xadd +xtrim",
     "~fog:history:index:* +hget +lindex +hdel +hincrby +hset +lpop +rpush",
@@ -143,7 +146,8 @@ _GET_DEAD_LETTER: Final = "~fog:dlq:* +hget +type +zscore"
 _MANAGE_DEAD_LETTERS: Final = (_GET_DEAD_LETTER, "~fog:dlq:* +get +hmget +zrange +del +hdel +hset +zadd +zrem")
 _SCHEDULES: Final = "~fog:schedule:* +hget +zrange +del +hset +zadd +zrem"
 _ADMINISTER: Final = (
-    # This covers every other role's commands, plus inspection and backups. No role may run FLUSHALL, CONFIG or ACL.
+    # These selectors allow every command that the other roles use, plus inspection and backup commands. No role may
+    # run FLUSHALL, CONFIG or ACL.
     "~* +del +exists +keys +memory|usage +pexpire +pttl +scan +ttl +type +unlink +get +incr +mget +set",
     "~* +hdel +hexists +hget +hgetall +hincrby +hlen +hmget +hset +hsetnx +lindex +llen +lpop +lrange +rpush",
     "~* +sadd +scard +sismember +smembers +srem +xadd +xlen +xrange +xtrim",
@@ -278,7 +282,10 @@ class User:
 
     @property
     def sha256(self) -> str:
-        """The hexadecimal SHA-256 hash of the password, as Redis stores it. It is empty if there is no password."""
+        """The hexadecimal SHA-256 hash of the password, as Redis stores it.
+
+        If the user has no password, this is an empty string.
+        """
         # Redis uses no salt and one round, so an attacker with the hash can try billions of passwords per second. That
         # is acceptable only for the random 192-bit passwords that `make secrets` creates.
         return hashlib.sha256(self.password.encode()).hexdigest() if self.password else self.password_sha256
@@ -298,7 +305,7 @@ class Permissions:
     binds: Mapping[str, str] = field(default_factory=dict[str, str])
 
     def may_inspect(self, name: str) -> bool:
-        """Return whether a passive declare is allowed. RabbitMQ 4.3 requires read or write permission for it."""
+        """Return whether the user may run a passive declare, which needs read or write permission in RabbitMQ 4.3."""
         return any(re.search(pattern, name) is not None for pattern in (self.write, self.read))
 
 
@@ -370,7 +377,10 @@ def _family(prefix: str, services: tuple[str, ...] = ()) -> str:
 
 
 def _named(services: tuple[str, ...]) -> str:
-    """Return a pattern that matches these names and their dotted descendants, or any name if `services` is empty."""
+    """Return a pattern that matches the given services and any names nested under them, such as `shop.orders`.
+
+    If `services` is empty, the pattern matches any name.
+    """
     return f"({'|'.join(map(_quoted, services))})(\\..+)?" if services else ".+"
 
 

@@ -52,7 +52,7 @@ class _Plan:
         self.name = self.schema.partition("/")[0]
 
     def check_schema(self, found: str) -> None:
-        """Raise `WireError` unless the schema string `found` names this message type with a version of 1 or more."""
+        """Check a schema string. Raises `WireError` if it names a different message type or has no valid version."""
         name, _, version = found.partition("/")
         if name != self.name:
             raise WireError(
@@ -63,7 +63,10 @@ class _Plan:
 
 
 def _mentions(annotation: Any, wanted: type) -> bool:
-    """Return whether a field's type is `wanted`, alone or inside a union or `Annotated`. Sequences do not match."""
+    """Return whether a field's type is `wanted`, alone or inside a union or `Annotated`.
+
+    A sequence of `wanted` items does not count as a match.
+    """
     if annotation is wanted:
         return True
     return get_origin(annotation) not in (list, tuple) and any(_mentions(each, wanted) for each in get_args(annotation))
@@ -116,7 +119,8 @@ def decode(body: bytes | bytearray | memoryview, type: type[M], content_type: st
     for name in plan.times:
         at: datetime | None = getattr(message, name)
         if at is not None and at.tzinfo is not UTC:
-            # Convert to UTC now, because a time in year 1 with an offset can be decoded but not encoded or compared.
+            # Convert to UTC now to detect out-of-range times. For example, a time in year 1 with a UTC offset decodes
+            # successfully, but cannot be encoded or compared later.
             msgspec.structs.force_setattr(message, name, _utc(at, plan, name))
     return message
 
@@ -157,7 +161,7 @@ def _raws_to_msgpack(message: M, plan: _Plan) -> M:
     changed: dict[str, Raw] = {}
     for name, default in plan.raws:
         raw: Raw | None = getattr(message, name)
-        if raw is None or raw is default:  # msgspec omits a default only if it is the same object
+        if raw is None or raw is default:  # Keep the default object itself, so that msgspec omits the field.
             continue
         changed[name] = Raw(msgspec.msgpack.encode(msgspec.json.decode(raw)))
     return msgspec.structs.replace(message, **changed) if changed else message
@@ -192,7 +196,7 @@ def _explain(body: bytes | bytearray | memoryview, plan: _Plan, content_type: st
 
 
 def _one_line(error: BaseException) -> str:
-    """Return the error message as a single line. It is truncated, because msgspec quotes unknown values in full."""
+    """Return the error message as a single line. Long messages are truncated, because msgspec quotes values in full."""
     text = " ".join(str(error)[:_QUOTED].split())
     return text if len(text) < _QUOTED else f"{text} ..."
 

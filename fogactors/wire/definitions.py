@@ -26,7 +26,7 @@ _KEYS: Final = (
     ("delivery_limit", "delivery-limit"),
 )
 
-# Queue arguments that select a storage implementation, which a `Policy` does not describe.
+# These queue arguments are ignored. They configure the queue's storage and have no equivalent in `Policy`.
 _IGNORED: Final = {
     "x-queue-type",
     "x-queue-mode",
@@ -37,7 +37,7 @@ _IGNORED: Final = {
     "x-stream-max-segment-size-bytes",
     "x-max-priority",
 }
-# The embedded broker has no consumer timeout.
+# `x-consumer-timeout` is excluded, because the embedded broker does not implement consumer timeouts.
 _ARGUMENTS: Final = {f"x-{theirs}": ours for ours, theirs in _KEYS if theirs != "consumer-timeout"}
 
 
@@ -71,7 +71,7 @@ def policy_from_arguments(arguments: Mapping[str, Any]) -> Policy:
             continue
         if name not in _ARGUMENTS:
             raise NotImplementedError(f"queue argument {name}")
-        limits[_ARGUMENTS[name]] = msgspec.UNSET if value is None else value  # AMQP's void is invalid, too.
+        limits[_ARGUMENTS[name]] = msgspec.UNSET if value is None else value  # Make null values fail validation.
         try:
             msgspec.convert(limits, Policy)
         except msgspec.ValidationError:

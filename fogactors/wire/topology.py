@@ -29,11 +29,14 @@ TASKS: Final = "tasks.direct"
 RESULTS: Final = "results.topic"
 METRICS: Final = "metrics.topic"
 CONTROL: Final = "system.fanout"
-"""The exchange for operator commands to roles: `pause`, `resume`, `drain`, `tree`, `refresh`, `inspect`, `describe`."""
+"""The exchange that broadcasts operator commands to the running processes.
+
+The commands are `pause`, `resume`, `drain`, `tree`, `refresh`, `inspect` and `describe`.
+"""
 TASK_CONTROL: Final = "tasks.fanout"
 """The exchange for the commands that submitters send about a single task: `cancel` and `where`."""
 CLUSTER: Final = "cluster.fanout"
-"""The exchange on which sentinels announce changes to the RabbitMQ cluster."""
+"""The exchange on which sentinel processes announce changes to the RabbitMQ cluster."""
 REPLIES: Final = "replies.topic"
 """The exchange for results and replies that are addressed to a single client.
 
@@ -54,10 +57,13 @@ DLQ_STREAM: Final = "dlq.parked"
 """The name of the stream that stores dead letters. The stream's fanout exchange has the same name."""
 DLQ: Final = "dlq"
 RESULTS_PENDING: Final = "results.pending"
-"""The name of the queue for results that are waiting to be stored. It is also the routing key on `results.topic`."""
+"""The name of the queue for results that are waiting to be stored.
+
+The name is also the queue's routing key on `results.topic`.
+"""
 
 RETRY_STEPS_S: Final = (1, 4, 16, 64, 256, 1024, 4096, 16384, 65536)
-"""Seconds that a message waits in each `retry.<step>`. Longer delays combine several steps."""
+"""The delay of each `retry.<step>` queue, in seconds. For longer delays, a message passes through several queues."""
 
 TASK_DELIVERY_LIMIT: Final = 20
 """The number of redeliveries after which the broker dead-letters a task.
@@ -67,8 +73,11 @@ This limit is only a fallback, because executors keep an exact count of crashes.
 """
 
 CONSUMER_TIMEOUT_S: Final = 1800.0
-"""Seconds that an executor may hold a task before the broker redelivers it. This is RabbitMQ's default, but it is also
-set in the task queues' policies, so that the broker and the executors agree."""
+"""How long an executor may hold a task before the broker redelivers it, in seconds.
+
+The value equals RabbitMQ's default. It is also set explicitly in the task queue policies, so that the broker and the
+executors always use the same timeout.
+"""
 
 EVENTS_PREFIX: Final = "events."
 """The prefix of event queues: `events.<group>.<pattern>`."""
@@ -85,7 +94,7 @@ RPC_PREFIX: Final = "rpc."
 WORK_PREFIX: Final = "work."
 """The name prefix for the broker queues that back a task queue: `work.<name>`. See `fogactors.wire.work`."""
 WORK_MAX_LENGTH: Final = 10_000
-"""The default length limit of a task queue. Additional tasks are rejected."""
+"""The default length limit of a task queue. A full queue rejects new tasks."""
 WORK_MAX_ON_DISK: Final = 1_000_000
 """The default length limit of a task queue when the embedded broker has a journal."""
 
@@ -108,7 +117,7 @@ class Exchange:
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """The limits of a queue, applied as one policy `fog.<queue>`.
+    """The limits of a queue. They are applied as a single RabbitMQ policy named `fog.<queue>`.
 
     `None` leaves a setting at RabbitMQ's default. The exception is `delivery_limit`, which defaults to -1 (no limit).
     With RabbitMQ's default of 20, a queue without a dead-letter exchange would silently discard messages.
@@ -150,7 +159,7 @@ class Queue:
 
 @dataclass(frozen=True, slots=True)
 class QueueFamily:
-    """A shared policy for the queues that applications create at run time and whose names start with `prefix`.
+    """A group of queues that share a name prefix and a policy. Applications create these queues at run time.
 
     Per-queue policies and families with a longer prefix take precedence.
     """
@@ -340,7 +349,10 @@ def _retry_part() -> Topology:
 
 
 def work_policy(max_length: int | None = WORK_MAX_LENGTH, consumer_timeout_s: float = CONSUMER_TIMEOUT_S) -> Policy:
-    """Return the policy of a task queue, which rejects tasks when full and dead-letters tasks that crash workers."""
+    """Return the policy for a task queue.
+
+    With this policy, a full queue rejects new tasks, and tasks that repeatedly crash workers are dead-lettered.
+    """
     return Policy(
         max_length=max_length,
         overflow="reject-publish",

@@ -10,7 +10,7 @@ MEMORY: Final = "memory://"
 
 
 def with_quoted_login(url: str) -> str:
-    """Percent-encode the user and password of a URL, so that every parser finds the host.
+    """Percent-encode the user and password of a URL, so that URL parsers identify the host correctly.
 
     The login ends at the last `@` in the URL, so a password may contain any character. Characters that are already
     encoded are left unchanged. Users must escape only two things: a literal `%` before two hex digits as `%25`, and an

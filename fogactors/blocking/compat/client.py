@@ -35,7 +35,7 @@ from fogactors.wire.work import priority_of, work_delay_queue, work_queue, work_
 T = TypeVar("T")
 
 _BY_QUEUE_NAME: Final = Exchange("queues.direct", "direct")
-"""The exchange that routes messages by queue name.
+"""The exchange that routes each message to the queue named by its routing key.
 
 It replaces the AMQP default exchange. Access to the default exchange is denied because it would allow publishing to
 every queue.
@@ -186,7 +186,9 @@ class MessageQueueClient:
         return not self._call(lambda session: session.bus.check(Topology(queues=(Queue(queue),))))
 
     def _task_queues(self, name: str) -> dict[messages.Priority, str]:
-        """Return the broker queue names of a `TaskQueue` by priority, or an empty dict if there is no such `TaskQueue`.
+        """Return a mapping from each priority to the broker queue that a `TaskQueue` uses for that priority.
+
+        The mapping is empty if no `TaskQueue` has this name.
 
         A `TaskQueue` is detected by checking whether its delay queue exists.
         """
@@ -417,7 +419,7 @@ class PikaChannel:
 
 
 class ClientMixin(Facade[T]):
-    """A facade that provides a `client` attribute, for compatibility with the older messaging library."""
+    """A base class that adds the `client` attribute, for compatibility with the older messaging library."""
 
     url: str | None
 

@@ -66,7 +66,7 @@ The timeout is long enough for a queue to elect a leader.
 
 
 class AmqpBus:
-    """A `fogactors.bus.base.Bus` for a RabbitMQ cluster. `url` may list several hosts. It requires asyncio."""
+    """An asyncio implementation of `fogactors.bus.base.Bus` for RabbitMQ. `url` may list several cluster hosts."""
 
     def __init__(self, url: str, *, name: str = "", max_body: int = MAX_BODY, heartbeat_s: int = HEARTBEAT_S) -> None:
         self.name = name or f"fogactors-{secrets.token_hex(4)}"
@@ -172,7 +172,7 @@ class AmqpBus:
         return self._reason
 
     async def close(self) -> None:
-        """Disconnect. A pending `publish` or `open` raises `BusUnavailable`."""
+        """Disconnect from the broker. Pending calls to `publish` or `open` raise `BusUnavailable`."""
         for scope in self._opening:
             scope.cancel()
         async with self._open_lock:
@@ -270,7 +270,7 @@ class AmqpBus:
                 return publisher
 
     def _require_first_confirm(self) -> None:
-        """Abort a replacement connection if the broker does not confirm any message on it in time.
+        """Abort a newly reopened connection unless the broker confirms a message within `FIRST_CONFIRM_S` seconds.
 
         While queues are electing new leaders after a node failure, a broker may accept a connection but not read from
         it. The stall lasts until the broker marks the failed node as down, which takes up to 14 s. Reconnecting avoids
@@ -339,7 +339,7 @@ class AmqpBus:
             await channel.call(commands.Queue.Delete(queue=queue))
 
     async def declare(self, topology: Topology, *, policies_as_arguments: bool = False) -> None:
-        """Declare exchanges, queues and bindings. Set their policies first, with `Management.apply_policies`."""
+        """Declare exchanges, queues and bindings. Call `Management.apply_policies` first to set the queue policies."""
         async with self._channel("declare the topology") as channel:
             for exchange in topology.exchanges:
                 declare = commands.Exchange.Declare(exchange=exchange.name, exchange_type=exchange.type, durable=True)

@@ -36,21 +36,24 @@ from fogactors.errors import AccessRefused, BusError, BusUnavailable, QueueMissi
 REPLY_TIMEOUT_S: Final = 10.0
 """The timeout for the broker's reply to a method."""
 BLOCKED_S: Final = 1.0
-"""If a timer fires this many seconds late, the event loop is assumed to have been blocked."""
+"""The threshold for detecting a blocked event loop. A timer that fires this many seconds late indicates blocking."""
 BACKLOG_BYTES: Final = 256 * 1024
 """The size limit of the write buffer.
 
 Publishers wait while the buffer exceeds this limit. This keeps memory use bounded if the broker stops reading.
 """
 SILENT_TICKS: Final = 5
-"""The number of ticks without data from the broker after which the connection is aborted.
+"""The number of consecutive ticks that the broker may stay silent before the connection is aborted.
 
 A tick is half a heartbeat interval. Counting ticks instead of elapsed time prevents a healthy connection from being
 dropped just because the event loop was blocked.
 """
 TCP_USER_TIMEOUT_MS: Final = 4000
-"""How long the kernel waits for a TCP acknowledgment before it reports an error. This is short enough for publishers to
-fail over within 5 s, and long enough to survive a brief outage of a radio link."""
+"""How long the kernel waits for a TCP acknowledgment before it reports an error.
+
+The timeout is short enough for publishers to fail over within 5 s, and long enough to survive a brief outage of a
+radio link.
+"""
 KEEPALIVE_IDLE_S: Final = 2
 KEEPALIVE_INTERVAL_S: Final = 1
 """The interval between TCP keepalive probes, in seconds.
@@ -108,7 +111,7 @@ class AmqpChannel:
         """Completes when the broker confirms that the channel is closed."""
         self.number = connection.add(self)
         self._replies: deque[asyncio.Future[Frame | CloseReason | None]] = deque()
-        # The incoming message.
+        # These fields hold the message that is currently being received.
         self._method = b""
         self._header = b""
         self._missing = 0
@@ -121,7 +124,7 @@ class AmqpChannel:
         self.connection.write(frame.marshal(method, self.number))
 
     async def call(self, method: Frame, timeout: float = REPLY_TIMEOUT_S) -> Any:
-        """Send a method and return the broker's reply. Raises `BusError`."""
+        """Send a method and return the broker's reply. Raises `BusError` if the call fails."""
         if self.close_reason is not None:
             raise self.close_reason.error(self.purpose)
         self.send(method)
@@ -167,7 +170,7 @@ class AmqpChannel:
         match read_method(payload):
             case commands.Channel.Close() as close:
                 self.send(commands.Channel.CloseOk())
-                if self.close_reason is None:  # Otherwise we also sent a close and must still wait for its reply.
+                if self.close_reason is None:  # If both sides sent a close, keep waiting for the broker's reply.
                     self.connection.remove(self)
                     self.mark_closed(CloseReason(close.reply_text, close.reply_code or 0))
             case commands.Channel.CloseOk():
@@ -386,7 +389,7 @@ class AmqpConnection(asyncio.Protocol):
             self._heartbeat.cancel()
         for channel in list(self._channels.values()):
             channel.mark_closed(reason)
-            if channel is not self.control:  # The control channel must still receive the reply to our close.
+            if channel is not self.control:  # The control channel is still needed to receive `connection.close-ok`.
                 self.remove(channel)
         self.on_closed(reason.text)
 

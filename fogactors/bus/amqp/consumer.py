@@ -19,14 +19,14 @@ from fogactors.wire.topology import is_delay_queue
 CLOSE_S: Final = 3.0
 """The timeout for the broker to confirm that a consumer is cancelled or closed."""
 CONSUMER_TAG: Final = "fogactors"
-"""The consumer tag that all consumers use. It need not be unique, because each channel has only one consumer."""
+"""The tag shared by all consumers. The tag does not have to be unique, because each channel has only one consumer."""
 
 _DELIVER: Final = commands.Basic.Deliver.index.to_bytes(4)
 _CANCEL: Final = commands.Basic.Cancel.index.to_bytes(4)
 
 
 class AmqpConsumer(AmqpChannel):
-    """A `fogactors.bus.base.Consumer`: a subscription and its channel.
+    """A subscription on a dedicated AMQP channel. Implements `fogactors.bus.base.Consumer`.
 
     When the broker cancels the consumer, this class also closes the channel. If the channel stayed open, a late ack
     would fail to settle its message on RabbitMQ 4.3 and would also reactivate the consumer. The broker would then send
@@ -57,7 +57,7 @@ class AmqpConsumer(AmqpChannel):
         await self.call(commands.Basic.Qos(prefetch_count=prefetch))
         await self.call(commands.Basic.Consume(queue=self.queue, consumer_tag=CONSUMER_TAG, arguments=arguments))
         if self.close_reason is not None:  # The channel closed right after the reply, so `on_lost` was not called.
-            raise BusUnavailable(f"{self.purpose}: the consumer was lost immediately: {self.close_reason.text}")
+            raise BusUnavailable(f"{self.purpose}: the channel closed just after opening: {self.close_reason.text}")
         self._is_subscribed = True
 
     async def cancel(self) -> None:
@@ -133,7 +133,7 @@ class AmqpDelivery:
         self._consumer = consumer
         self._method = method
         self._header = header
-        self._tag, redelivered = TAG_AND_FLAG.unpack_from(method, 5 + method[4])  # after the consumer tag
+        self._tag, redelivered = TAG_AND_FLAG.unpack_from(method, 5 + method[4])  # Skip the consumer tag.
         self._is_settled = False
         self.redelivered = redelivered == 1
         self.body = body
@@ -188,7 +188,8 @@ class AmqpDelivery:
         count = self._headers.get("x-delivery-count") if has_headers(self._header) else None
         if isinstance(count, int) and count >= 0:
             return count
-        # The header is missing on a first delivery. RabbitMQ 4.3 also omits it after an uncounted requeue.
+        # The header is missing on a first delivery. RabbitMQ 4.3 also omits the header after a requeue that does not
+        # count toward the delivery limit.
         return None if self.redelivered else 0
 
     @property
@@ -225,7 +226,7 @@ class AmqpDelivery:
             self._consumer.reject(self._tag, requeue=True)
 
     def _mark_settled(self) -> bool:
-        """Mark the delivery as settled. Return true if it was unsettled and the channel is still open."""
+        """Mark the delivery as settled. Return false if it was already settled or the channel is closed."""
         consumer = self._consumer
         if self._is_settled or consumer.close_reason is not None:
             consumer.stats.stale_settles += 1
@@ -246,7 +247,7 @@ class Acks:
         self._lowest = 1
         """The lowest unsettled tag."""
         self._above: set[int] = set()
-        """Settled tags above the lowest unsettled one."""
+        """The settled delivery tags that are higher than the lowest unsettled tag."""
         self._acked: list[int] = []
 
     def __bool__(self) -> bool:

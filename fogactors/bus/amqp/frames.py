@@ -48,7 +48,7 @@ class FrameReader:
         self._rest = b""
 
     def feed(self, data: bytes) -> Iterator[tuple[int, int, bytes]]:
-        """Yield `(type, channel, payload)` for each complete frame. Raises `FrameError`."""
+        """Yield `(type, channel, payload)` for each complete frame. Raises `FrameError` if the data is invalid."""
         buffer = self._rest + data if self._rest else data
         at, size, unpack = 0, len(buffer), _HEAD.unpack_from
         while size - at >= 7:  # The buffer holds the next frame's type, channel and size.
@@ -56,7 +56,7 @@ class FrameReader:
             start = at + 7
             end = start + length
             if end >= size:
-                if length > self.frame_max:  # This is not a frame size. The peer probably sent HTTP or a TLS alert.
+                if length > self.frame_max:  # The size is implausible, so the peer probably sent HTTP or a TLS alert.
                     raise FrameError(f"received an invalid frame header {buffer[at : at + 8]!r}")
                 break
             if buffer[end] != _END[0]:

@@ -27,7 +27,7 @@ CAPABILITIES: Final[FieldTable] = {
 }
 """The RabbitMQ protocol extensions that this client supports. The broker enables only those that a client lists."""
 HOST_TIMEOUT_S: Final = 2.0
-"""The connection timeout for each host except the last one tried, in seconds."""
+"""The per-host connection timeout in seconds. This limit does not apply to the last host that is tried."""
 
 T = TypeVar("T")
 
@@ -120,7 +120,7 @@ def tls_context(hosts: Hosts, address: str) -> ssl.SSLContext | None:
         context = ssl.create_default_context(cafile=options.get("cafile"), capath=options.get("capath"))
         if certificate := options.get("certfile"):
             context.load_cert_chain(certificate, options.get("keyfile"))
-    except OSError as error:  # includes ssl.SSLError
+    except OSError as error:  # This also catches `ssl.SSLError`.
         raise AccessRefused(f"{address}: cannot load the TLS files specified in the broker URL: {error}") from error
     if options.get("no_verify_ssl", "0") != "0":
         context.check_hostname = False

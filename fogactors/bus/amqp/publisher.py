@@ -16,7 +16,7 @@ from fogactors.bus.base import Message
 from fogactors.errors import AccessRefused, BusError, BusUnavailable, MessageTooLarge, QueueFull, Unroutable
 
 UNCONFIRMED_MAX: Final = 5000
-"""The maximum number of unconfirmed messages. Additional publishes wait.
+"""The maximum number of unconfirmed messages. When the limit is reached, further publishes wait.
 
 The limit bounds the number of duplicates that a channel error can cause. It also bounds how far a queue can exceed its
 length limit.
@@ -63,7 +63,7 @@ class Publisher(AmqpChannel):
         self._last_tag = 0
         self._unconfirmed: dict[int, Publish] = {}
         self._waiting: dict[Publish, None] = {}
-        """The unsent publishes, in order. A dict allows fast removal when a deadline passes."""
+        """The unsent publishes, in order. A dict is used so that timed-out publishes can be removed quickly."""
         self._timeouts = Timeouts()
         connection.on_writable = self._send_waiting
 
@@ -134,7 +134,7 @@ class Publisher(AmqpChannel):
             super().on_method(payload)
 
     def _take_confirmed(self, payload: bytes) -> list[Publish]:
-        """Remove and return the publishes that an ack or nack covers."""
+        """Remove and return the pending publishes that the broker has just acked or nacked."""
         self.connection.has_confirmed = True
         tag, multiple = TAG_AND_FLAG.unpack_from(payload, 4)
         tags = list(takewhile(tag.__ge__, self._unconfirmed)) if multiple else (tag,)
@@ -192,7 +192,7 @@ class Sender(AmqpChannel):
 
 
 def _closure_error(it: Publish, reason: CloseReason) -> BusError | bool:
-    """Return the error for a publish whose channel was closed, or false if another publish was the cause.
+    """Return the error for a publish whose channel was closed, or false if a different publish caused the closure.
 
     Only the broker's reply text indicates which publish caused the channel to close. If the text does not identify a
     specific publish, every publish that was already sent fails. Retrying them instead would repeat the faulty publish

@@ -85,7 +85,10 @@ class MemoryBroker:
 
     @asynccontextmanager
     async def running(self) -> AsyncGenerator[Self]:
-        """Run the broker inside an `async with` block. Blocks may overlap; the last to exit closes all connections."""
+        """Run the broker inside an `async with` block.
+
+        Several such blocks may be active at once. All connections are closed when the last block exits.
+        """
         async with OwnedTaskGroup("embedded broker") as tasks:
             tasks.start_soon(self._run_loops)
             self._users += 1
@@ -97,14 +100,14 @@ class MemoryBroker:
                     self._drop_all("the broker has stopped")
 
     async def _run_loops(self) -> None:
-        async with self._loop_lock, anyio.create_task_group() as tasks:  # Overlapping `running` blocks wait here.
+        async with self._loop_lock, anyio.create_task_group() as tasks:  # Only one `running` block runs these tasks.
             tasks.start_soon(self._timers.run, name="timers of the embedded broker")
             tasks.start_soon(self._idle.run, name="delays of the embedded broker")
 
     # -- called by the owner of the broker
 
     def keep(self, journal: Journal) -> None:
-        """Restore the state saved in a journal, and save all further changes to it.
+        """Restore the broker's state from a journal, and write all further changes to that journal.
 
         Declare the application's queues first, so that their current policies take precedence over the saved ones.
         """
@@ -182,7 +185,7 @@ class MemoryBroker:
                 self._exchanges[exchange.name] = Router(exchange, auto_delete=auto_delete)
                 save(exchange)
             elif existing.type != exchange.type:
-                raise TopologyMismatch(f"exchange {exchange.name!r} is {existing.type}, not {exchange.type}")
+                raise TopologyMismatch(f"exchange {exchange.name!r} has type {existing.type}, not {exchange.type}")
         for family in topology.families:
             if family not in self._families:
                 self._families.append(family)
@@ -198,10 +201,10 @@ class MemoryBroker:
                 found.used()
         for binding in topology.bindings:
             if not self._has_target(binding):
-                raise TopologyMismatch(f"there is no queue {binding.queue!r} to bind to {binding.exchange!r}")
+                raise TopologyMismatch(f"cannot bind to {binding.exchange!r}: there is no queue {binding.queue!r}")
             routes = self._exchanges.get(binding.exchange)
             if routes is None:
-                raise TopologyMismatch(f"there is no exchange {binding.exchange!r} to bind to")
+                raise TopologyMismatch(f"cannot create a binding: there is no exchange {binding.exchange!r}")
             if binding not in routes.bindings and self._is_durable(binding):
                 save(binding)
             routes.bind(binding)
@@ -306,7 +309,7 @@ class MemoryBroker:
         return found.messages()
 
     def delete_queue(self, name: str) -> None:
-        """Delete a queue and its messages, and notify its consumers. Raises `QueueMissing`."""
+        """Delete a queue and its messages, and notify its consumers. Raises `QueueMissing` if it does not exist."""
         queue = self.queue(name)
         del self._queues[name]
         self._unbind_all(name, to_exchange=False)
@@ -419,7 +422,12 @@ class MemoryBroker:
         return name
 
     def queue(self, name: str, connection: MemoryConnection | None = None) -> MemoryQueue | MemoryStream:
-        """Return a queue. Raises `QueueMissing`, or `AccessRefused` if it is exclusive to another connection."""
+        """Return a queue.
+
+        Raises:
+            QueueMissing: The queue does not exist.
+            AccessRefused: The queue is exclusive to another connection.
+        """
         queue = self._queues.get(name)
         if queue is None:
             raise QueueMissing(f"there is no queue {name!r}")
@@ -483,7 +491,11 @@ class MemoryBroker:
         return tuple(found)
 
     def _dead_letter(self, dead_letter: PendingDeadLetter) -> bool:
-        """Route a dead letter. Return true if it has at least one target and all targets accept it, as in RabbitMQ."""
+        """Route a dead letter.
+
+        As in RabbitMQ, routing succeeds only if there is at least one target queue and every target accepts the
+        message. Return whether routing succeeded.
+        """
         old = dead_letter.stored
         names = self._route(dead_letter.exchange, dead_letter.key, old.message) or ()
         for name in names:

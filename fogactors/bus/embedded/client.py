@@ -26,7 +26,10 @@ from fogactors.errors import BusError, BusUnavailable, QueueMissing
 from fogactors.wire.topology import Binding, Policy, Topology
 
 _YIELD_EVERY: Final = 16
-"""The number of publishes between yields to the event loop. Yielding every time would cost more than publishing."""
+"""The number of messages to publish before yielding to the event loop.
+
+Yielding after every message would take longer than the publishing itself.
+"""
 
 _names = count(1)
 
@@ -76,7 +79,7 @@ class MemoryBus:
             await self._opened.wait()
 
     async def wait_lost(self) -> str:
-        """Wait until the connection closes, and return the reason. Return immediately if it was never open."""
+        """Wait until the connection closes, and return the reason. If the bus never connected, return immediately."""
         connection = self._connection
         if connection is None:
             return "never connected"

@@ -22,7 +22,7 @@ from collections.abc import Callable
 
 
 class Faults:
-    """Controls that make publishes, confirms, acks and connections fail in the embedded broker.
+    """Test controls for simulating publish, confirm, ack and connection failures in the embedded broker.
 
     Faults with a `times` argument stop after that many occurrences. The others last until you reset them.
 

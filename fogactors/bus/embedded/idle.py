@@ -1,4 +1,4 @@
-"""Detect when the broker is only waiting for a delay, so that a test clock can skip ahead.
+"""Detect when the broker has no work except delayed messages, so that a test clock can skip ahead.
 
 The idea comes from trio's `MockClock(autojump_threshold)`, which asks the scheduler whether all tasks are waiting. An
 asyncio event loop does not expose that information, so this module checks the broker instead. The broker sees all
@@ -56,7 +56,7 @@ class IdleSkipper:
         self._pump.changed()
 
     async def run(self) -> None:
-        """Skip delays until cancelled."""
+        """Advance the clock whenever the broker is idle. Run until cancelled."""
         if self._skip is None:
             return
         while True:
@@ -64,7 +64,7 @@ class IdleSkipper:
             if self._delay_s() > 0 and await _stays_idle(change) and (delay_s := self._delay_s()) > 0:
                 self._skip(delay_s)
                 self._timers.wake()
-            await change.wait()  # This is safe after a skip, because releasing the delayed message counts as a change.
+            await change.wait()  # After a skip, releasing the delayed message sets this event.
 
     def _delay_s(self) -> float:
         """Return the number of seconds to skip, or 0 if the broker is busy or no message is delayed."""

@@ -20,7 +20,7 @@ T = TypeVar("T")
 Part = Exchange | Queue | Binding | QueueFamily
 
 _KINDS: Final[dict[type, str]] = {Exchange: "exchange", Queue: "queue", Binding: "binding", QueueFamily: "family"}
-"""The journal entry kind for each topology class. These names are part of the file format."""
+"""Maps each topology class to the name of its journal entry type. These names are part of the file format."""
 
 
 class _Record(Struct, frozen=True, array_like=True):

@@ -31,9 +31,12 @@ IN_MEMORY_BYTES = 8 * 1024 * 1024
 The queue also keeps at most `IN_MEMORY` messages per priority. The remaining messages are stored only on disk.
 """
 _LOW_WATER = 0.8
-"""A full queue accepts publishes again when it shrinks to this fraction of its limit (`LOW_LIMIT` in rabbit_fifo)."""
+"""The fraction of its length limit to which a full queue must shrink before it accepts messages again.
+
+This corresponds to `LOW_LIMIT` in RabbitMQ's `rabbit_fifo` module.
+"""
 _IN_FLIGHT = 1_000
-"""The maximum number of in-flight dead letters per queue. Additional dead letters wait.
+"""The maximum number of in-flight dead letters per queue. Any others wait until earlier ones are accepted.
 
 fogactors configures the same limit in RabbitMQ with `dead_letter_worker_consumer_prefetch`, which defaults to 32.
 """
@@ -47,7 +50,7 @@ class QueueDepth(QueueInfo):
 
     Attributes:
         unsettled: The number of messages that are delivered but not yet settled.
-        stalled: The number of dead letters that their target has not accepted yet.
+        stalled: The number of dead letters that are still waiting to be accepted by the target queue.
         taken: The total number of messages that the queue has received.
         max_length: The queue's length limit, or `None` if it has no limit.
         drops_oldest: Whether the queue drops its oldest message when it is full, instead of rejecting new ones.
@@ -178,7 +181,7 @@ class ReadyList:
         return is_next and len(self._priorities[priority]) < IN_MEMORY and self._bytes < IN_MEMORY_BYTES
 
     def push_ids(self, ids: Iterable[int], priority: int) -> None:
-        """Append messages that are only on disk."""
+        """Append the IDs of messages that are stored on disk and not loaded into memory."""
         on_disk = self._on_disk.setdefault(priority, deque())
         before = len(on_disk)
         on_disk.extend(ids)
@@ -198,7 +201,7 @@ class ReadyList:
                 yield priority, list(islice(ids, IN_MEMORY // 2))
 
     def push_read(self, priority: int, last: int, found: dict[int, StoredMessage]) -> None:
-        """Append messages that were read from disk. `last` is the last ID that the read covered."""
+        """Append messages that were read from disk. `last` is the last ID that was looked up in the journal."""
         self._reading.discard(priority)
         ids = self._on_disk[priority]
         while ids and ids[0] <= last:
@@ -484,7 +487,7 @@ class MemoryQueue(MessageSource):
                 self._unused(self)
 
     def used(self) -> None:
-        """Reset the expiry timer, which deletes the queue after a period without consumers."""
+        """Restart the timer that deletes the queue once it has had no consumers for too long."""
         if self._policy.expires_ms is not None:
             self._unused_at = self._timers.clock() + self._policy.expires_ms / 1000
             self._timers.call_at(self._unused_at, self._check_unused)
@@ -522,7 +525,7 @@ class MemoryQueue(MessageSource):
     # -- the pump
 
     def serve(self) -> None:
-        """Remove expired messages, deliver to consumers, then check the length.
+        """Remove expired messages, deliver the others to consumers, and then enforce the length limit.
 
         This order ensures that a message that is delivered immediately never counts toward the length limit.
         """
@@ -538,7 +541,7 @@ class MemoryQueue(MessageSource):
             subscription = ring.take()
             if subscription is None:
                 break
-            if not subscription.has_capacity:  # Its connection is paused. `resumed` will add it to the ring again.
+            if not subscription.has_capacity:  # The consumer is paused. It rejoins the ring when it is resumed.
                 continue
             ready.pop()
             self.unsettled += 1
@@ -550,7 +553,7 @@ class MemoryQueue(MessageSource):
             subscription.deliver(delivery)
         self._read_next()
         self._check_length()
-        if self._expiring and len(self._waiting) < IN_MEMORY:  # Otherwise `_retry` wakes the queue.
+        if self._expiring and len(self._waiting) < IN_MEMORY:  # During a dead-letter backlog, `_retry` does this.
             self._set_expiry_timer()
 
     def _read_next(self) -> None:
@@ -596,7 +599,7 @@ class MemoryQueue(MessageSource):
     # -- dead letters
 
     def _discard(self, stored: StoredMessage, reason: Reason) -> None:
-        """Dead-letter a message. Without a dead-letter exchange it is silently lost, as in RabbitMQ."""
+        """Dead-letter a message. As in RabbitMQ, the message is dropped if there is no dead-letter exchange."""
         policy = self._policy
         if policy.dead_letter_exchange is None:
             return self._log_removal(stored)
@@ -634,12 +637,12 @@ class MemoryQueue(MessageSource):
 
     @property
     def stalled(self) -> int:
-        """The number of dead letters that their target has not accepted yet."""
+        """The number of dead letters that are still waiting to be accepted by the target queue."""
         return len(self._rejected) + len(self._waiting)
 
     @property
     def has_work(self) -> bool:
-        """Whether a consumer has an unsettled message, or will receive a message once it has capacity or reconnects."""
+        """Whether any message is unsettled, or is waiting for a consumer that is busy or expected to reconnect."""
         return self.unsettled > 0 or (len(self._ready) > 0 and (self._orphaned or bool(self._consumers)))
 
     @property

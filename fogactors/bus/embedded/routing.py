@@ -76,7 +76,7 @@ Targets = tuple[list[str], list[str]]
 
 
 class Router:
-    """An exchange and its bindings. With `auto_delete`, the exchange is deleted when its last binding is removed."""
+    """An exchange and its bindings. If `auto_delete` is true, removing the last binding deletes the exchange."""
 
     def __init__(self, exchange: Exchange, *, auto_delete: bool = False) -> None:
         self.type: Final = exchange.type

@@ -1,4 +1,4 @@
-"""The part of `dlq-reaper` that advances flows stalled by a crash, an outage or a full queue."""
+"""The part of the `dlq-reaper` role that resumes flows that were stalled by a crash, an outage or a full queue."""
 
 from __future__ import annotations
 
@@ -15,11 +15,14 @@ from fogactors.tasks.flows.advance import Advancer
 from fogactors.tasks.history import HistoryWriter
 
 CONCURRENCY: Final = 8
-"""The maximum number of flows to advance concurrently. This keeps some store connections free for dead letters."""
+"""The maximum number of flows to advance concurrently.
+
+The limit keeps some store connections free for processing dead letters.
+"""
 
 
 class FlowRepairer(Actor[None]):
-    """The actor that advances all due flows. Several instances can safely run at the same time."""
+    """The actor that periodically resumes stalled flows. Several instances can safely run at the same time."""
 
     def __init__(self, context: RoleContext, bus: Bus, history: HistoryWriter | None) -> None:
         self._store = context.store

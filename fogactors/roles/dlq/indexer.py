@@ -103,11 +103,14 @@ class DLQIndexer(Actor[Step]):
         self._consumer: Consumer | None = None
         self._waiting: deque[Delivery] = deque()
         self._position: int | None = None
-        """The last known position of the index."""
+        """The stream offset that the index had reached when it was last checked."""
         self._unverified_since: float | None = None
-        """The time at which the consumer started at `_position`. It is `None` once the first record has arrived."""
+        """The time at which the consumer started reading from `_position`, or `None` once a record has arrived."""
         self._rewound = False
-        """Whether a recreated stream is being read from the start. If so, offsets may be lower than `_position`."""
+        """Whether the stream was recreated and is being reread from the start.
+
+        In that case, incoming offsets may be lower than `_position`.
+        """
         self._unavailable = False
         self._skipped = 0
 
@@ -122,7 +125,8 @@ class DLQIndexer(Actor[Step]):
             await self._close()
 
     async def handle(self, message: Step) -> None:
-        if self._bus.is_open:  # Otherwise the link is about to restart this actor.
+        # If the connection is closed, skip the step, because the supervisor is about to restart this actor.
+        if self._bus.is_open:
             try:
                 await message()
             except StoreError as error:
@@ -131,7 +135,8 @@ class DLQIndexer(Actor[Step]):
                     self.ctx.emit(DeadLetterIndexUnavailable(at=self._now(), worker=self._worker, error=str(error)))
 
     def _post(self, step: Step) -> None:
-        with suppress(ActorError):  # Use the mailbox directly, because a ref could reach a restarted actor.
+        # Write to the mailbox directly, because an actor ref could deliver the step to a restarted instance.
+        with suppress(ActorError):
             self.ctx.mailbox.put_nowait(step)
 
     # -- reading

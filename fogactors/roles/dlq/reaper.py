@@ -76,10 +76,10 @@ LIMIT_EVERY_S: Final = 60.0
 Each pass expires old records and restores any limits that are missing from the store.
 """
 UNANNOUNCED: Final = "result.untold"
-"""The message type for a result in `results.pending` that has not been announced yet.
+"""The message type for a result in `results.pending` whose submitter has not been notified yet.
 
-The message includes the task's `reply_to` address. Executors never use this type, because they announce a result before
-they publish it to `results.pending`.
+The message includes the task's `reply_to` address. Executors never use this type, because they notify the submitter
+before they publish a result to `results.pending`.
 """
 
 Step = Callable[[], Awaitable[None]]
@@ -88,7 +88,10 @@ Step = Callable[[], Awaitable[None]]
 
 @dataclass(slots=True, eq=False)
 class _Held:
-    """A `dlq` message and its processing state. After a failed publish, processing resumes at the failed step."""
+    """A message from the `dlq` queue, and the processing steps that have been completed for it.
+
+    If a publish fails, processing later resumes at the step that failed.
+    """
 
     delivery: Delivery
     dead_letter: DeadLetter | None = None
@@ -110,7 +113,8 @@ class DLQReaper(ConsumerActor):
         self._publish_s, self._result_ttl_s = config.publish_timeout_s, config.result_ttl_s
         self._dlq = context.dlq
         self._now = context.now
-        # Only outages open the breaker. A rejected index call must not prevent results from being recorded.
+        # Only an outage opens the circuit breaker. If the store merely rejects an index request, results must still be
+        # recorded.
         self._breaker = CircuitBreaker(self._timings.store_timeout_s, self._timings.retry_s, opens_on=StoreUnavailable)
         self._results: list[Delivery] = []
 
@@ -121,11 +125,12 @@ class DLQReaper(ConsumerActor):
 
     async def on_message(self, message: Step) -> None:
         if not self.bus.is_open:
-            return  # The link is about to restart this actor, and a blocked publish would delay the restart.
+            return  # This actor is about to be restarted, and a blocked publish would delay the restart.
         try:
             await message()
         except BusError:
-            # A requeued message would return immediately, and `retry_publish` would block the other steps.
+            # Retry the step later. If the message were requeued, the broker would redeliver it immediately, and waiting
+            # in `retry_publish` would block the other steps.
             self.ctx.send_after(self._timings.retry_s, message)
 
     # -- dead letters
@@ -153,7 +158,8 @@ class DLQReaper(ConsumerActor):
         if not held.stored:
             await self._store_dead_letter(dead_letter)
             held.stored = True
-            if dead_lettered_by_broker:  # Otherwise the executor has already emitted this event.
+            # If an executor dead-lettered the task, that executor has already emitted the event.
+            if dead_lettered_by_broker:
                 self.ctx.emit(dead_lettered(dead_letter, self._worker))
         if self._dlq.policy(dead_letter.reason).replays(dead_letter):
             await self._replay(held, dead_letter)
@@ -162,7 +168,8 @@ class DLQReaper(ConsumerActor):
     def _read(self, delivery: Delivery) -> DeadLetter:
         now = self._now()
         dead_letter = from_delivery(delivery, now, self._worker)
-        # If the sender's clock were off by years, the dead letter would expire immediately or never.
+        # Replace an implausible timestamp. If the sender's clock were off by years, the dead letter would either expire
+        # immediately or never expire.
         keep_s = self._dlq.policy(dead_letter.reason).retention_s or self._dlq.retention_s
         if not 0 <= (now - dead_letter.last).total_seconds() < keep_s:
             dead_letter.last = now
@@ -200,7 +207,10 @@ class DLQReaper(ConsumerActor):
     # -- replay by policy
 
     async def _replay(self, held: _Held, dead_letter: DeadLetter) -> None:
-        """Republish the task. If that is not possible, leave its dead letter in the stream. Raises `BusError`."""
+        """Republish a dead-lettered task, or leave the dead letter unchanged if the task cannot be replayed.
+
+        Raises `BusError` if a publish fails.
+        """
         if held.update is None:
             replay = self._replay_of(dead_letter)
             if replay is None:
@@ -214,10 +224,10 @@ class DLQReaper(ConsumerActor):
                 await self._breaker.try_call(self._store.result, dead_letter.task_id) if dead_letter.task_id else None
             )
             if known is not None and known.generation == dead_letter.generation and known.state == "replayed":
-                # A reaper may have marked it as replayed and then crashed before publishing the update.
+                # A reaper may have marked the dead letter as replayed and then crashed before publishing the update.
                 at, by = known.since or at, known.by
             elif record is not None and record.generation > dead_letter.generation:
-                pass  # The replay has already finished, but a reaper crashed before marking it as replayed.
+                pass  # The replay has finished, but a reaper crashed before it could mark the dead letter.
             elif record is not None and record.generation == dead_letter.generation and record.state == "succeeded":
                 return  # The executor crashed before recording the failure, and another executor ran the task.
             else:
@@ -237,7 +247,7 @@ class DLQReaper(ConsumerActor):
             replay = replay_of(dead_letter, not_before=due, now=now)
         except FogError:  # The body is no longer available.
             return None
-        # Only tasks have a replay counter, so a policy would replay any other message forever.
+        # Replay only tasks. Other messages have no replay counter, so they would be replayed forever.
         return replay if replay.is_task else None
 
     def _emit_replayed(self, dead_letter: DeadLetter, at: datetime) -> None:
@@ -257,7 +267,8 @@ class DLQReaper(ConsumerActor):
 
     def _take_result(self, delivery: Delivery) -> None:
         self._results.append(delivery)
-        if len(self._results) == 1:  # If other results were already buffered, the step is already scheduled.
+        # Schedule the step only for the first buffered result, because one step records all of them.
+        if len(self._results) == 1:
             self.put(self._record_results)
 
     async def _record_results(self) -> None:
@@ -276,7 +287,8 @@ class DLQReaper(ConsumerActor):
         self._results[: len(batch)] = remaining
         if len(remaining) == len(batch):
             self.ctx.send_after(self._timings.retry_s, self._record_results)
-        elif self._results:  # Some results are new, or were rejected while the circuit breaker was half-open.
+        elif self._results:
+            # The remaining results have just arrived, or were rejected while the circuit breaker was half-open.
             self.put(self._record_results)
 
     async def _record_pending(self, delivery: Delivery) -> bool:
@@ -319,7 +331,8 @@ class DLQReaper(ConsumerActor):
         await publish_dead_letter(self._open_bus(), exchange, dead_letter, timeout=self._publish_s)
 
     def _open_bus(self) -> Bus:
-        if not self.bus.is_open:  # Publishing would deadlock, because the link is waiting for this actor to stop.
+        # Publishing would deadlock, because the broker link cannot reconnect until this actor has stopped.
+        if not self.bus.is_open:
             raise BusUnavailable("the broker connection was lost")
         return self.bus
 

@@ -1,4 +1,4 @@
-"""Publish a process's metrics to `metrics.topic`: the node's load, the tasks in each tier, and the running totals.
+"""Publish a process's metrics to `metrics.topic`: the node's load, task counts per tier, and cumulative counters.
 
 The reporter can start without a broker connection. A report that cannot be sent is dropped, because the next report
 supersedes it. While the broker is unavailable, the reporter makes one connection attempt per report.
@@ -29,7 +29,7 @@ from fogactors.wire.codec import encode
 from fogactors.wire.topology import DLQ, METRICS, RESULTS_PENDING
 
 FIRST_S: Final = 1.0
-"""The maximum delay in seconds before the first report. It is just long enough to measure the load."""
+"""The maximum delay in seconds before the first report. The delay allows time to measure the CPU load."""
 OPEN_S: Final = 3.0
 SEND_S: Final = 3.0
 LAST_S: Final = 1.0
@@ -135,7 +135,8 @@ class Reporter(Actor[Any]):
                 await self._bus.open(timeout=OPEN_S)
             if report.process is not None:
                 report.process.queues = await self._depths()
-            # Reports expire. Otherwise, after a long outage, the sink would read old ones and list dead processes.
+            # Set an expiration time. Otherwise, after a long outage, the sink would read old reports and list processes
+            # that have already exited.
             message = Message(encode(report), type="node_metrics", persistent=False, expiration=self._config.silent_s)
             key = f"metrics.node.{self._node}.{self._role}"
             await self._bus.publish(METRICS, key, message, mandatory=False, timeout=SEND_S)
@@ -155,7 +156,7 @@ class Reporter(Actor[Any]):
             try:
                 depths[queue] = (await self._bus.inspect(queue)).ready
             except QueueMissing:
-                continue  # Still report the other queues.
+                continue  # Skip the missing queue and report the others.
         return depths
 
 
@@ -184,7 +185,7 @@ def trees(context: RoleContext, roles: Iterable[str], tiers: tuple[str, ...]) ->
     totals = Totals(dict.fromkeys((*tiers, *helped)))
     bus, clock = context.create_bus("metrics"), context.store.clock
     role = names[0] if len(names) == 1 else ALL_ROLES
-    # The reaper's broker user may inspect these queues, but an executor's may not.
+    # Only the reaper reports these queues, because executors lack permission to inspect them.
     queues = (DLQ, RESULTS_PENDING) if "dlq-reaper" in names else ()
     reporter = ChildSpec(
         id="reporter",

@@ -26,7 +26,7 @@ The limit is needed because any client can send reports, and each process adds a
 MAX_BUCKETS: Final = 50
 """The maximum number of histogram buckets in a report. Each bucket adds a time series."""
 REPLACED: Final = 8
-"""The number of previous runs (incarnations) to remember for each process. Late reports from these runs are ignored."""
+"""The number of previous incarnations to remember for each process, so that their late reports can be ignored."""
 
 _NODE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
 _ROLES: Final = frozenset((*REPORTING, ALL_ROLES))
@@ -43,7 +43,7 @@ class MetricsServer(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class ReceivedReport:
-    """A received report, with its process totals and its arrival time in seconds (measured by the sink)."""
+    """A report, together with the sender's counters and the time in seconds at which the sink received it."""
 
     report: NodeMetrics
     process: ProcessTotals
@@ -51,7 +51,7 @@ class ReceivedReport:
 
     @property
     def labels(self) -> tuple[str, str, str]:
-        """The labels `node`, `role` and `process`."""
+        """The values of the `node`, `role` and `process` labels."""
         return self.report.node, self.report.role, str(self.process.id)
 
 

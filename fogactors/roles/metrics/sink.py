@@ -1,7 +1,7 @@
-"""`metrics-sink` collects the reports of all processes and serves them to Prometheus.
+"""The `metrics-sink` role collects reports from all processes and serves them to Prometheus.
 
-It persists nothing. Each process keeps its own totals, so a restarted sink is up to date within one reporting interval.
-Run only one sink: two would share the queue, and each would receive half of the reports.
+The sink stores nothing on disk. Each process keeps its own totals, so a restarted sink is up to date within one
+reporting interval. Run only one sink. Two sinks would share the queue, and each would receive half of the reports.
 """
 
 from __future__ import annotations
@@ -44,7 +44,10 @@ class ReportRejected(Struct, frozen=True, kw_only=True):
 
 
 class MetricsEndpoint(Actor[Any]):
-    """The actor that owns the metrics server. It needs no broker, so `/metrics` stays available during an outage."""
+    """The actor that owns the metrics server.
+
+    It does not depend on the broker, so `/metrics` stays available during a broker outage.
+    """
 
     def __init__(self, reports: Reports, serve: Callable[[Reports], MetricsServer]) -> None:
         self._reports = reports

@@ -1,4 +1,4 @@
-"""This process's counters since startup, and a few gauges for its current state.
+"""Cumulative counters and gauges that describe this process.
 
 All values are derived from events. Durations use histograms with fixed bounds, because quantiles cannot be aggregated
 across processes.
@@ -113,7 +113,8 @@ class Totals:
                 self._totals_for(event).requeued += 1
             case WorkerCrashed():
                 self._totals_for(event).crashed += 1
-            case DeadLetterStored():  # Count at the reaper, because subscribers and task queues send no reports.
+            case DeadLetterStored():
+                # Dead letters are counted by the reaper, because event subscribers and task queues do not send reports.
                 self.dead_letters[event.reason] += 1
             case DuplicateResult():
                 self.duplicates += 1
@@ -143,7 +144,8 @@ class Totals:
                 tier = path.removesuffix(_EXECUTOR).rpartition("tier-executor-")[2]
                 self.store_unavailable = {each for each in self.store_unavailable if each.rpartition("/")[2] != tier}
             case ActorExited(path=path) if path.endswith(_HEARTBEAT):
-                self.store_unavailable.discard(_HEARTBEAT)  # The same applies to the heartbeat actor.
+                # A restarted heartbeat actor would never report the recovery either.
+                self.store_unavailable.discard(_HEARTBEAT)
             case ActorExited(path=path) if path.endswith(_WATCHER):
                 self._cluster.clear()  # The restarted watcher reports the active conditions again.
             case _:

@@ -31,7 +31,7 @@ from fogactors.store import CLUSTER_MASTER, CLUSTER_RECOVERING, Lease
 
 STORE_S: Final = 5.0
 POLL_S: Final = 1.0
-"""The polling interval in seconds when a poll only needs to query the Erlang port mappers and Redis."""
+"""The polling interval in seconds for inexpensive polls, which query only the Erlang port mappers and Redis."""
 BOOT_POLL_S: Final = 2.0
 """The interval in seconds between status calls during boot. Each call competes with the broker for CPU time."""
 PAUSE_FACTOR: Final = 2.0
@@ -43,27 +43,27 @@ MAX_PAUSE_S: Final = 10.0
 MAX_DISAGREEMENTS: Final = 3
 """The maximum number of consecutive polls in which a peer's member list may differ from this node's."""
 MAX_UNRESPONSIVE: Final = 3
-"""The number of consecutive status timeouts after which the builder checks whether a settled node is responsive.
+"""The number of consecutive status timeouts that triggers a responsiveness check on a running cluster member.
 
 Unlike a status call, this check does not involve the node's peers.
 """
 ANNOUNCEMENT_TTL_S: Final = 60.0
-"""The time to live, in seconds, of an announcement that a node is blank or joining.
+"""The time to live, in seconds, of the announcement that a node has no data or is joining a cluster.
 
 The node renews the announcement each time it polls its peers. On a busy machine, one poll can take almost a minute.
 """
 RECOVER_S: Final = 600.0
 """The duration of the recovery lease in seconds. If the recovering sentinel crashes, other nodes wait this long."""
 RETRY_S: Final = 5.0
-"""The delay in seconds before restarting a crashed server, so that a persistent fault does not keep a core busy."""
+"""The delay in seconds before a crashed server is restarted. It prevents a crash loop from saturating a CPU core."""
 
 
 class NotFormed(FogError):
-    """A step failed or a wait timed out. The supervisor restarts the builder."""
+    """Raised when a cluster formation step fails or times out. The supervisor then restarts `ClusterBuilder`."""
 
 
 def blank_lease(node: str) -> str:
-    """Return the key of the lease that marks a node as blank.
+    """Return the key of the lease that marks a node as blank (having no data).
 
     The lease holder is set to the node's own name, or to the name of the peer that the node is joining.
     """
@@ -71,7 +71,10 @@ def blank_lease(node: str) -> str:
 
 
 class ClusterBuilder(SentinelActor):
-    """The actor that executes the plan. It can crash safely, because durable state is kept on disk or in RabbitMQ."""
+    """The actor that carries out the actions chosen by `fogactors.cluster.plan`.
+
+    It can safely crash at any point, because all durable state is kept on disk or in RabbitMQ.
+    """
 
     def __init__(self, state: SentinelState) -> None:
         super().__init__(state)
@@ -98,7 +101,8 @@ class ClusterBuilder(SentinelActor):
         """Poll once and execute the planned action. Return the number of seconds until the next poll."""
         action = plan.plan(await self._view(fresh=False))
         if isinstance(action, plan.Bootstrap | plan.ForgetThenJoin | plan.WipeThenJoin | plan.Join | plan.Recover):
-            # These actions are irreversible and the view may be outdated, so recheck them against a fresh view.
+            # These actions are irreversible, and the cached cluster state may be outdated. Fetch the current state and
+            # plan again before acting.
             action = plan.plan(await self._view(fresh=True))
         self._emit_action(action)
         return await self._execute(action)
@@ -109,8 +113,8 @@ class ClusterBuilder(SentinelActor):
             case plan.Bootstrap():
                 state.fresh = True
                 number = self._incarnations.next(self._latest)
-                # Remove the files and the marker of an interrupted join. Otherwise the new cluster would be mistaken
-                # for a join that failed to find its cluster, and would be killed on every start.
+                # Remove the files and the marker left by an interrupted join. Otherwise the new cluster would look like
+                # a failed join, and the server would be killed on every start.
                 data.clear_joining()
                 data.unmark("growing")
                 data.unmark("joining")  # Do this last, because `clear_joining` does nothing without the marker.
@@ -123,7 +127,8 @@ class ClusterBuilder(SentinelActor):
                 if state.server.starts and not state.has_started and waited_s < RETRY_S:
                     return RETRY_S - waited_s
                 await self._announce(None)
-                # After an interrupted join, the node may not be a member yet. In that case it joins the same peer.
+                # After an interrupted join, the node may not be a member yet. If it is not, it retries the join with
+                # the same peer.
                 await self._start(join=next(iter(data.named("joining")), None))
                 return POLL_S
             case plan.Join(peer):
@@ -132,7 +137,8 @@ class ClusterBuilder(SentinelActor):
                 number = self._incarnations.next(self._latest)
                 data.clear_joining()
                 data.set_incarnation(number)
-                await self._announce(peer)  # Other blank nodes can then join without waiting for this one.
+                # Announce the join, so that other nodes without data can join without waiting for this one.
+                await self._announce(peer)
                 await self._start(join=peer)
                 return POLL_S
             case plan.Recover():
@@ -170,18 +176,23 @@ class ClusterBuilder(SentinelActor):
         server, poll_requested = self._state.server, self._state.poll_requested
         if server.running:
             await first_of(self.ctx.wait_stop, poll_requested.wait, server.wait, timeout_s=seconds)
-        elif not self._state.settled:  # Otherwise the server exited during this tick, so poll again immediately.
+        elif not self._state.settled:
+            # If the node was settled, the server has just exited, so skip the wait and poll again immediately.
             await first_of(self.ctx.wait_stop, poll_requested.wait, timeout_s=seconds)
 
     # -- polling
 
     async def _view(self, *, fresh: bool) -> plan.View:
-        """Collect the inputs of the plan. If `fresh` is true, query the peers instead of using cached results."""
+        """Collect the cluster state needed to choose the next action.
+
+        If `fresh` is true, query the peers instead of using cached results.
+        """
         state = self._state
         data = state.data.state()
         server, own, failed = await self._own()
         self._own_status = own
-        # Announce only while the server is stopped, because a running node may complete its join at any moment.
+        # Announce that the node has no data only while the server is stopped, because a running node may finish joining
+        # at any moment.
         if server == "stopped" and (data == "blank" or (data == "joining" and failed)):
             await self._announce(state.node)
         peers = await self._ask_peers(server, data, own, failed=failed, fresh=fresh)
@@ -218,7 +229,8 @@ class ClusterBuilder(SentinelActor):
         except CtlFailed as error:
             self._silent = self._silent + 1 if error.kind == "timeout" else 0
             if state.settled and self._silent and (self._silent < MAX_UNRESPONSIVE or await state.ctl.is_responsive()):
-                return "up", state.status, False  # The node is slow or waiting for an unresponsive peer, but not down.
+                # The node is still up. It is either slow or waiting for an unresponsive peer.
+                return "up", state.status, False
             state.unsettle(f"the server's status check failed: {error}")
             if state.has_started:
                 return "starting", None, False  # Never kill a server that booted successfully, even if it hangs.
@@ -257,14 +269,14 @@ class ClusterBuilder(SentinelActor):
         boots = server == "starting" and (data != "kept" or booting_s < timings.slow_boot_s)
         starts = server == "stopped" and data == "kept" and not failed
         if is_complete or ((boots or starts) and not self._state.data.marked("recover")):
-            self._peers = ()  # The plan does not need the peers in this state.
+            self._peers = ()  # In this state, the next action does not depend on the peers.
         elif fresh or time.monotonic() - self._peers_asked_at >= timings.peer_poll_s or not self._is_poll_expensive():
             self._peers = await inspect_peers(self._state.ctl, config.peers, config.epmd_port)
             self._peers_asked_at = time.monotonic()
         return self._peers
 
     def _is_poll_expensive(self) -> bool:
-        """Return whether the last poll ran a RabbitMQ CLI tool. This is the case if any peer's Erlang VM is running."""
+        """Return whether the last poll ran a RabbitMQ CLI tool, which happens if any peer's Erlang VM is running."""
         return any(peer.reachability in ("up", "refused") for peer in self._peers)
 
     async def _store(self, peers: tuple[plan.Peer, ...], data: str, server: str) -> plan.StoreView | None:
@@ -274,14 +286,15 @@ class ClusterBuilder(SentinelActor):
         """
         state, config, store = self._state, self._state.config, self._state.store
         if server != "stopped":
-            return plan.StoreView()  # The plan does not need the store in this state.
+            return plan.StoreView()  # The store is needed only while the server is stopped.
         if data == "kept":
             return plan.StoreView(incarnation=await self._incarnations.latest(config.peers, config.epmd_port))
         try:
             with anyio.fail_after(STORE_S):
                 if not any(peer.reachability == "up" for peer in peers):
                     state.master = await store.acquire(CLUSTER_MASTER, state.node, config.lease_s)
-                elif state.master is not None:  # A cluster already exists, so leave the lease to its members.
+                elif state.master is not None:
+                    # A cluster already exists, so release the lease for one of its members to acquire.
                     await store.release(state.master)
                     state.master = None
                 self._latest = await self._incarnations.in_redis()
@@ -312,7 +325,7 @@ class ClusterBuilder(SentinelActor):
                 await store.acquire(key, node, ANNOUNCEMENT_TTL_S)
 
     async def _with_announcement(self, peer: plan.Peer) -> plan.Peer:
-        """Return `peer` with the state that its sentinel has announced in the store."""
+        """Return `peer`, updated with the state that the peer's sentinel has published in the store."""
         if peer.reachability != "up":
             with suppress(StoreError, TimeoutError), anyio.fail_after(STORE_S):
                 announced = await self._state.store.holder(blank_lease(peer.name))

@@ -25,7 +25,7 @@ from fogactors.errors import StoreError, StoreRejected
 from fogactors.roles.sentinel.state import SentinelState
 
 QUERY_TIMEOUT_S: Final = 2.0
-"""The timeout in seconds for Redis queries, so that Redis cannot stall a cluster poll or a node's startup."""
+"""The timeout in seconds for Redis queries. It keeps a slow Redis from stalling a cluster poll or a node's startup."""
 
 
 def incarnation_key(node: str) -> str:
@@ -49,7 +49,7 @@ class Incarnations:
         """Return the latest number in Redis, or 0 if there is none. Raises `StoreUnavailable`."""
         try:
             return max(await self._known(), default=0)
-        except StoreRejected:  # The ACL from an earlier version denies this key, so no number can have been stored.
+        except StoreRejected:  # ACL files from earlier versions deny access to this key, so no number has been stored.
             return 0
 
     async def latest(self, peers: Iterable[str], port: int) -> int:
@@ -60,7 +60,7 @@ class Incarnations:
         in_cluster = in_redis = 0
         reached = await probe_peers(peers, port)
         for peer in (name for name, how in reached.items() if how == "up"):
-            with suppress(CtlFailed):  # This peer is still booting too.
+            with suppress(CtlFailed):  # The peer may still be booting.
                 number = (await self._state.ctl.parameters(peer)).get(self._parameter, "")
                 in_cluster = int(number) if number.isdecimal() else 0
                 break
@@ -72,7 +72,7 @@ class Incarnations:
         return max(in_cluster, in_redis)
 
     def next(self, latest: int) -> int:
-        """Return a number larger than all earlier ones, even if the clock was set back."""
+        """Return a new incarnation number that is larger than all earlier ones, even if the clock was set back."""
         return max(round(self._state.now().timestamp() * 1000), latest + 1, self._state.data.incarnation() + 1)
 
     async def save_to_cluster(self) -> None:
@@ -83,7 +83,7 @@ class Incarnations:
             self._in_cluster = own
 
     async def save_to_redis(self) -> int:
-        """Save the local incarnation number in Redis as the latest one. Call this after the node has settled.
+        """Save the local incarnation number in Redis. Call this once the node is a confirmed cluster member.
 
         If Redis is unavailable, nothing is saved, and the next poll tries again. Raises `DataError`.
 

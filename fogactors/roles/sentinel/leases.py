@@ -17,7 +17,10 @@ from fogactors.store import CLUSTER_MASTER, CLUSTER_MEMBERS
 
 STORE_S: Final = 5.0
 RETRY_S: Final = 1.0
-"""The retry interval in seconds while Redis is unavailable. It is short, so that a new master is elected quickly."""
+"""The retry interval in seconds while Redis is unavailable.
+
+The interval is short, so that a new master is elected soon after Redis recovers.
+"""
 
 
 class LeaseKeeper(SentinelActor):
@@ -81,7 +84,8 @@ class LeaseKeeper(SentinelActor):
         if state.master is None or not state.server.running:
             return
         if not state.has_started:
-            await state.store.renew(state.master)  # Keep the lease while bootstrapping, to exclude other nodes.
+            # Renew the lease while bootstrapping, so that no other node forms a second cluster.
+            await state.store.renew(state.master)
         # The node is partitioned or its broker is paused. Let the lease expire, so that a node in the majority can take
         # over. Do not release the lease immediately, because this state also occurs briefly while a member is joining.
         elif await state.store.holder(CLUSTER_MASTER) != state.node:

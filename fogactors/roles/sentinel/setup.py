@@ -19,11 +19,14 @@ DEFAULT_USER: Final = "guest"
 """RabbitMQ's default user, whose password is public."""
 DEFINITIONS: Final = ".fog-definitions.json"
 LATE_S: Final = 60.0
-"""The maximum time in seconds to wait for missing nodes. After that, queues are declared without them."""
+"""The maximum time in seconds to wait for missing nodes before declaring queues on the remaining nodes."""
 
 
 class ClusterSetup(SentinelActor):
-    """The actor that configures the cluster while this node holds the master lease. A restart repeats every step."""
+    """The actor that configures the cluster while this node holds the master lease.
+
+    If the actor restarts, it repeats every configuration step.
+    """
 
     def __init__(self, state: SentinelState) -> None:
         super().__init__(state)

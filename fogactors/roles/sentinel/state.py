@@ -31,7 +31,7 @@ class _NodeEvent(Struct, frozen=True, kw_only=True):
 
 
 class ClusterPlanned(_NodeEvent, frozen=True, kw_only=True):
-    """The next action and its reason. `action` is the name of a class in `fogactors.cluster.plan`."""
+    """The sentinel has chosen its next action. `action` is the name of a class in `fogactors.cluster.plan`."""
 
     action: str
     reason: str
@@ -119,7 +119,7 @@ class StoreRecovered(_NodeEvent, frozen=True, kw_only=True):
 
 @dataclass(slots=True)
 class SentinelState:
-    """The state of one node's sentinel. It is created once per process and outlives every actor.
+    """The state shared by a sentinel's actors. It is created once per process and survives actor restarts.
 
     Attributes:
         definitions: Returns the RabbitMQ definitions to import. Its argument specifies whether to include queues.

@@ -1,4 +1,4 @@
-"""Graceful shutdown of a node: `Stopper` prepares the server first, and `ServerKeeper` stops it last."""
+"""Shut down a node gracefully. `Stopper` prepares the server for shutdown, and `ServerKeeper` then stops it."""
 
 from __future__ import annotations
 
@@ -65,7 +65,9 @@ class Stopper(SentinelActor):
             return
         deadline = anyio.current_time() + config.stop_wait_s
         self._emit("turn", await self._acquire_stop_lease(deadline))
-        if not state.has_started:  # A server that has been up may host queues, regardless of its current status.
+        # Skip the remaining steps only if the server never came up. Otherwise it may host queues, regardless of its
+        # current status.
+        if not state.has_started:
             return
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._renew)

@@ -1,4 +1,4 @@
-"""`node-sentinel` runs and monitors one RabbitMQ node, and forms, joins or repairs its cluster.
+"""The `node-sentinel` role runs and monitors one RabbitMQ node, and forms, joins or repairs its cluster.
 
 Every branch pauses after repeated failures instead of escalating, because an error here must not stop a healthy broker.
 The server is not an actor. It runs until it exits by itself or is stopped in the last step of a graceful shutdown.
@@ -32,7 +32,7 @@ ROLE: Final = "node-sentinel"
 
 
 class BusBranchStarter(SentinelActor):
-    """The actor that starts the broker-dependent subtree once the broker accepts logins."""
+    """The actor that waits for the broker to accept logins, and then starts the actors that need a connection."""
 
     def __init__(self, state: SentinelState, branch: SupervisorSpec) -> None:
         super().__init__(state)
@@ -42,7 +42,7 @@ class BusBranchStarter(SentinelActor):
         if not self._state.settled or self._state.fresh:
             return float("inf")
         parent = self.ctx.system.ref(self.ctx.path.rpartition("/")[0])
-        with suppress(SpecError):  # The branch already exists if this actor crashed after adding it.
+        with suppress(SpecError):  # The subtree already exists if this actor crashed after adding it.
             await parent.ask(StartChild(self.branch), self.branch.start_s)
         raise Stop
 

@@ -82,9 +82,10 @@ class Watcher(SentinelActor):
     async def _compare(self, status: Status) -> None:
         critical = await self._critical(status)
         conditions = conditions_of(status, self._state.config.nodes, critical or "", self._state.node)
-        if critical is None:  # The tool failed, so keep the previous result.
+        if critical is None:  # The quorum check failed, so keep the previous result.
             conditions |= {condition for condition in self._conditions if condition.what == "quorum_critical"}
-        # Announce cleared conditions first. If a condition's detail has changed, its last message must say "active".
+        # Announce cleared conditions first. If only a condition's detail has changed, it is announced as cleared and
+        # then as active, and subscribers must receive the two messages in that order.
         for condition in sorted(self._conditions - conditions):
             await self._announce(condition, on=False)
         for condition in sorted(conditions - self._conditions):
@@ -122,7 +123,8 @@ class Watcher(SentinelActor):
         self.ctx.emit(
             ClusterChanged(at=change.at, broker=state.node, condition=what, active=on, member=node, detail=detail)
         )
-        # A lost notification does no harm: the change is published on the bus as well, and subscribers can ask again.
+        # It is safe to lose this notification, because the change is also published through the broker and subscribers
+        # can query the current state.
         with suppress(StoreError, TimeoutError), anyio.fail_after(NOTIFY_S):
             await state.store.notify(EVENTS_CHANNEL, msgspec.json.encode(change).decode())
 
@@ -142,9 +144,9 @@ class Announcer(SentinelActor):
             try:
                 await self._bus.publish(CLUSTER, "", message, mandatory=False, timeout=NOTIFY_S)
             except QueueFull:
-                pass  # One subscriber's queue went down with its node, but all the others received the message.
+                pass  # One subscriber's queue is on a node that is down. All other subscribers received the message.
             except BusError:
-                break  # Retry on the next tick. The link reports a lost connection.
+                break  # Retry on the next tick. The broker link reports the lost connection, so it is not logged here.
             if unsent and unsent[0] is change:  # The oldest change may have been dropped during the publish.
                 unsent.popleft()
         return PROBE_INTERVAL_S

@@ -19,7 +19,7 @@ from msgspec import msgpack
 from fogactors.store.embedded.data import Collection, Database, ReplyError
 
 Effect = Literal["reads", "writes", "allocates"]
-"""How a command affects the data. A full store rejects only the commands that allocate memory."""
+"""How a command affects the data. When the store is full, it rejects only the commands that allocate memory."""
 F = TypeVar("F", bound=Callable[..., Any])
 
 COMMANDS: Final[dict[bytes, tuple[Callable[..., Any], Effect]]] = {}

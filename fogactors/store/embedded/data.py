@@ -73,7 +73,7 @@ class Collection:
 
 
 class Database:
-    """The keys and their values. All changes go through these methods, which write them to the journal.
+    """An in-memory database of keys and values. Its methods record every change in the journal.
 
     Attributes:
         now: The Unix time of the current request. It does not advance while a script runs.
@@ -173,7 +173,7 @@ class Database:
                 journal.put_chunk(value, None)
 
     def _journal_for(self, key: bytes) -> Journal | None:
-        """Count a write and return the journal, or return `None` if changes to this key are not persisted."""
+        """Return the journal and increment the write counter, or return `None` if this key is not persisted."""
         if self.journal is None or is_transient(key):
             return None
         self.writes += 1
@@ -201,7 +201,8 @@ class Database:
     def _schedule(self, key: bytes, at: float) -> None:
         self.expiries[key] = at
         heapq.heappush(self._expiry_heap, (at, key))
-        # Renewing or deleting a key leaves a stale heap entry. An occasional rebuild is cheaper than removing each one.
+        # Renewing or deleting a key leaves a stale heap entry. Rebuilding the heap occasionally is cheaper than
+        # removing the stale entries one by one.
         if len(self._expiry_heap) > 2 * len(self.expiries) + 1000:
             self._expiry_heap = sorted((due, each) for each, due in self.expiries.items())
 

@@ -9,7 +9,7 @@ import anyio
 from anyio.lowlevel import checkpoint
 
 MAX_UNREAD: Final = 10_000
-"""The maximum number of unread notifications. Later ones are dropped."""
+"""The maximum number of unread notifications. Further notifications are dropped while the buffer is full."""
 
 
 class Inbox:
@@ -27,7 +27,7 @@ class Inbox:
             self._changed.set()
 
     def close(self, error: Exception | None = None) -> None:
-        """Stop the iteration, or make it raise an error. Only the first call has an effect."""
+        """Close the iterator. If `error` is given, the iterator raises it. Only the first call has an effect."""
         self._end = self._end or error or StopAsyncIteration()
         self._changed.set()
 

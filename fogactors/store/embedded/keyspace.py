@@ -52,13 +52,13 @@ class Keyspace:
         self._lua: LuaSandbox | None = None
         self._subscribers: dict[str, list[Subscriber]] = {}
         self._unsaved = 0  # The number of requests whose writes the journal has not saved yet.
-        # The state of the current request.
+        # The following attributes describe the request that is currently running.
         self._outbox: list[tuple[str, str]] = []
         self._has_written = False
         self._wall_clock = True
 
     def keep(self, journal: Journal) -> None:
-        """Load previously saved data from a journal, and save all further changes to it."""
+        """Load previously saved data from a journal, and write all further changes to that journal."""
         self.database.keep(journal)
 
     def update_time(self) -> None:
@@ -104,7 +104,7 @@ class Keyspace:
             finish("")
 
     def transact(self, commands: Sequence[Sequence[Argument]]) -> list[Any]:
-        """Run a client's commands atomically, without waiting for the journal. Raises `StoreError`."""
+        """Run a client's commands atomically, without waiting for the journal. Raises `StoreError` on failure."""
         if self.unavailable:
             raise StoreUnavailable("the store cannot be reached")
         with self._lock:
@@ -150,7 +150,7 @@ class Keyspace:
         name = name.upper()
         if found := COMMANDS.get(name):
             function, effect = found
-            if effect == "allocates" and not self._has_written:  # Redis lets a script finish once it has written.
+            if effect == "allocates" and not self._has_written:  # As in Redis, only check before the first write.
                 self._check_memory()
             self._has_written |= effect != "reads"
             return function(self.database, *args)

@@ -1,4 +1,4 @@
-"""A sandbox that runs scripts as Redis does: in Lua 5.1, with the same conversions of arguments and replies.
+"""A Redis-compatible script sandbox. It uses Lua 5.1 and converts arguments and replies the same way as Redis.
 
 Scripts can use `redis.call`, `redis.pcall`, `cjson.decode` and the pure parts of the standard library. They cannot
 reach Python or the operating system, load code, or create global variables.
@@ -38,7 +38,7 @@ class LuaSandbox:
 
     def __init__(self, dispatch: Callable[[bytes, Sequence[bytes]], Any]) -> None:
         self._dispatch = dispatch
-        self._lupa: Any = import_module("lupa.lua51")  # Processes that run no scripts do not load the library.
+        self._lupa: Any = import_module("lupa.lua51")  # Import lazily, because some processes never run scripts.
         runtime = self._lupa.LuaRuntime(
             encoding=None, register_eval=False, register_builtins=False, attribute_filter=_deny_attribute
         )
@@ -92,7 +92,7 @@ class LuaSandbox:
             raise ReplyError(f"ERR cannot decode JSON: {error}") from error
 
     def _from_json(self, document: Any) -> Any:
-        """Convert a JSON document to Lua values. This avoids recursion, because the document may be deeply nested."""
+        """Convert a JSON document to Lua values. Recursion is avoided, because documents may be deeply nested."""
         root = self._table()
         pending: list[tuple[Any, bytes | int, Any]] = [(root, 1, document)]
         while pending:

@@ -34,7 +34,7 @@ class StoreRequest(Struct, array_like=True):
 
 
 class StoreReply(Struct, array_like=True, tag=0):
-    """The replies to a request's commands, or an error. `is_rejected` means that a retry cannot succeed."""
+    """The replies to a request's commands, or an error. `is_rejected` is true if the error is permanent."""
 
     id: int
     values: list[Any] = []

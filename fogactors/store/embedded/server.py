@@ -27,7 +27,7 @@ from fogactors.store.embedded.protocol import (
 )
 
 MAX_UNREAD_BYTES: Final = 4 * 1024 * 1024
-"""The limit on a client's unread output, in bytes.
+"""The size limit of a client's send buffer, in bytes.
 
 While a client is at this limit, the server defers its requests and drops its notifications.
 """
@@ -53,7 +53,10 @@ async def serve(
 
 
 class _StoreServerProtocol(asyncio.Protocol):
-    """A client connection. Until the client logs in, `fogactors.listener` limits its input size and lifetime."""
+    """The server side of a store connection.
+
+    Until the client logs in, `fogactors.listener` limits how much data it may send and how long it may stay connected.
+    """
 
     def __init__(
         self, keyspace: Keyspace, password: str, transports: set[asyncio.Transport], on_login: Callable[[], None]

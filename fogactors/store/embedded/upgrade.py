@@ -29,11 +29,14 @@ from fogactors.store.schedules import Schedule
 from fogactors.wire.codec import decode
 
 _KINDS: Final = ("flow", "result", "cancelled", "claim", "attempt", "steps", "limit", "group", "schedule")
-"""The entry kinds in conversion order. Flows come first, because replaying a flow overwrites its step results."""
+"""The kinds of journal entries, in the order they are converted.
+
+Flows come first, because replaying a flow overwrites its step results.
+"""
 _FLOW_WINDOW: Final = 2000
-"""The maximum number of steps that a flow had in flight in version 2."""
+"""The limit on in-flight steps per flow that applied in journal format version 2."""
 _RPC_QUEUE: Final = "rpc.fogactors.store"
-"""The name of the queue on which version 2 received store requests."""
+"""The name of the queue that carried store requests in releases that used journal format version 2."""
 
 
 class _FlowChange(Struct):
@@ -70,7 +73,8 @@ async def upgrade(journal: Journal, keyspace: Keyspace) -> None:
     for flow_id in converted.execute("ZRANGE", "fog:flow:due", 0, -1):
         if converted.execute("HEXISTS", b"fog:flow:%b" % flow_id, END):
             continue
-        # Ready steps may have been published already. An expired lease makes workers check them for duplicates.
+        # Ready steps may have been published already. Give them an expired lease, so that workers check for duplicates
+        # before publishing them again.
         for number in converted.execute("ZPOPMIN", b"fog:flow:%b:ready" % flow_id, _FLOW_WINDOW)[::2]:
             converted.execute("ZADD", b"fog:flow:%b:taken" % flow_id, 0, number)
 
@@ -129,7 +133,7 @@ async def _replay(keyspace: Keyspace, store: Store, flow_id: str, change: _FlowC
         case "ended":
             result = decode(bytes(change.result), TaskResult)
             await store.record(result)
-            keyspace.execute("DEL", result_key(result.task_id))  # An unexpired result has its own journal entry.
+            keyspace.execute("DEL", result_key(result.task_id))  # Unexpired results are restored separately.
             keyspace.execute("ZREM", f"{flow}:ready", result.task_id.rpartition(".")[2])
         case "confirmed":
             for number in change.numbers:

@@ -77,7 +77,7 @@ class IdempotencyKeys:
             if task.correlation_id == task.id:
                 task.correlation_id = claim.task_id
             task.id = claim.task_id
-            task.hops += 1  # This makes the executor check for an existing result before it runs the task.
+            task.hops += 1  # A nonzero hop count makes the executor check for an existing result first.
             await self._publish(task)
         await self._confirm(scoped, claim.task_id, ttl_s)
         return claim.task_id
@@ -93,14 +93,14 @@ class IdempotencyKeys:
             self._has_unconfirmed.set()
 
     async def _is_finished(self, task_id: str) -> bool:
-        """Return whether a task has a result. A result proves that the task was published before a submitter crash."""
+        """Return whether a task has a result, which proves that it was published even if its submitter crashed."""
         try:
             return await self._store.result(task_id) is not None
-        except WireError:  # A result exists, but a newer version wrote it.
+        except WireError:  # The result exists, but was written by a newer version and cannot be decoded.
             return True
 
     async def retry_confirms(self) -> None:
-        """Keep retrying the claim confirmations that failed. This method runs until it is cancelled."""
+        """Retry failed confirmations of idempotency keys in a loop, until this method is cancelled."""
         while True:
             await self._has_unconfirmed.wait()
             for scoped, (task_id, ttl_s) in list(self._unconfirmed.items()):

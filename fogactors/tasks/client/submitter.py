@@ -55,13 +55,13 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 MAX_IN_FLIGHT: Final = 200
-"""The maximum number of messages that `submit_many` allows to await broker confirmation at one time."""
+"""The maximum number of unconfirmed messages that `submit_many` can have in flight at one time."""
 CLOSE_S: Final = 3.0
 """The timeout in seconds for closing the reply queue."""
 CLOCK_S: Final = 30.0
 """How often to read the store's clock, in seconds."""
 CLOCK_WAIT_S: Final = 1.0
-"""The timeout in seconds for the first clock reading, which happens before anything is submitted."""
+"""The timeout in seconds for the initial read of the store's clock, which happens before any task is submitted."""
 
 
 class Submitter:
@@ -124,7 +124,7 @@ class Submitter:
         self._advancer = Advancer(bus, store, self._now, result_ttl_s, "submitter", log_event, self._history, timings)
         self._ids = (f"{self.id}-{number:x}" for number in itertools.count(1))
         self._waiting: dict[str, dict[asyncio.Event, anyio.CancelScope]] = {}
-        """The active waits for results, by task ID. Each wait has a wakeup event and a cancel scope."""
+        """The callers that are waiting for results, keyed by task ID. Each has a wakeup event and a cancel scope."""
         self._is_closed = False
 
     async def __aenter__(self) -> Submitter:
@@ -360,7 +360,7 @@ class Submitter:
         task = decode(unsent.body, TaskMessage, unsent.content_type)
         if task.not_before is not None:
             task.wait_s = _until(task.not_before, self._now())
-        task.hops += 1  # This makes the executor check for an existing result before it runs the task.
+        task.hops += 1  # A nonzero hop count makes the executor check for an existing result first.
         return Handle(await self._send(task), None, self, name=task.name)
 
     def handle(self, task_id: str) -> Handle[Any]:
@@ -466,7 +466,7 @@ class Submitter:
         return times
 
     async def _send(self, task: TaskMessage, deadline_s: float | None = None) -> str:
-        """Publish a task and return its ID, or the ID of the existing task that has the same idempotency key."""
+        """Publish a task and return its ID. If another task has the same idempotency key, return that task's ID."""
         self._prepare(task)
         if task.idempotency_key is not None:
             return await self._keys.publish(task, task.idempotency_key)

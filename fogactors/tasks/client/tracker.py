@@ -73,7 +73,7 @@ class TaskStatus(Struct, kw_only=True, frozen=True, omit_defaults=True):
         """Whether the task has reached a final state."""
         return self.state in get_args(TaskState)
 
-    has_ended = is_finished  # An alias for backward compatibility.
+    has_ended = is_finished  # This alias is kept for backward compatibility.
 
 
 class Tracker:
@@ -143,7 +143,7 @@ class Tracker:
         except BusError as error:
             raise type(error)(
                 f"{task_id} is recorded as cancelled, but the executors could not be notified: {error}; "
-                "an executor that is running it will continue until it reconnects, so cancel it again",
+                "the task may keep running until its executor reconnects, so cancel it again",
                 unsent=error.unsent,
             ) from error
         if is_flow:

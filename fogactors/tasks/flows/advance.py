@@ -42,7 +42,7 @@ The remaining steps wait in the store. This keeps a large flow from filling its 
 PUBLISH_S: Final = 5.0
 
 GATHERED: Final = "the results of a gather are kept with its flow; read them with service.flow(id).result()"
-"""The note that is stored instead of a result when a flow ends with a gather.
+"""The note that is stored in place of a flow's result when the flow's last step is a `gather`.
 
 The list of results is not stored as one value, because it could exceed the size limit.
 """
@@ -150,7 +150,8 @@ class Advancer:
         is_new = await self.store.record(result, ttl_s=self.result_ttl_s) == "recorded"
         if self.history is not None and (is_new or state.end == START):
             flow = as_task(state.head)
-            # The console redacts values by task name, so record the value only for the last step, not for the flow.
+            # Record the value only under the last step. The console redacts values by task name, so a copy recorded
+            # under the flow would not be redacted.
             self.history.add(flow, None, result.state, result.finished, flow.created, error=result.error)
         await flows.close(flow_id, self.result_ttl_s)
 
@@ -175,16 +176,20 @@ def failure_of(head: FlowHead, error: ErrorInfo, now: datetime) -> TaskResult:
 
 
 def _task_of(step: ReadyStep, now: datetime) -> TaskMessage:
-    """Return a step's message, with its delay and deadline measured from `now`. The executor enforces the delay."""
+    """Return the task message for a step, with its delay and deadline measured from `now`.
+
+    The message is published immediately, and the executor enforces the delay.
+    """
     task = decode(bytes(step.task), TaskMessage)
     if task.deadline is not None:
         task.deadline += now - task.created
     if task.wait_s:
         task.not_before = now + timedelta(seconds=task.wait_s)
     elif task.after is not None and task.after < START:
-        # Give each duplicate a different start time, so that only one of them can start (see `AttemptStart`). This
-        # prevents the step after a gather from running twice.
+        # Give each duplicate message a different start time, so that only one of them can start (see `AttemptStart`).
+        # This prevents the step that follows a `gather` from running twice.
         task.not_before = task.not_before + timedelta(microseconds=now.microsecond) if task.not_before else now
     task.created = now
-    task.hops = int(step.is_repeat)  # This makes the executor check for an existing result before running a duplicate.
+    # A nonzero hop count makes the executor check for an existing result before it runs a duplicate.
+    task.hops = int(step.is_repeat)
     return task

@@ -22,7 +22,7 @@ from fogactors.tasks.task import PartialCall, TaskCall, TaskDef
 R = TypeVar("R")
 
 MAX_DEPTH: Final = 100
-"""The maximum nesting depth of gathers. A limit is needed because the plan and the store traverse them recursively."""
+"""The maximum nesting depth of `gather` calls. The depth is limited because nested flows are traversed recursively."""
 
 
 class Flow(Generic[R]):
@@ -86,7 +86,7 @@ class Flow(Generic[R]):
             A handle that decodes the result according to this flow's result type.
         """
         plan = Plan(self, is_trial=True)
-        for _ in plan:  # Iterating determines the result type.
+        for _ in plan:  # The plan determines the result type as a side effect of iteration.
             pass
         return FlowHandle(flow_id, service, name=self.name, returns=plan.returns)
 
@@ -104,7 +104,10 @@ class _Chain(Flow[R]):
 
 
 class _Gather(Flow[R]):
-    """A gather without its `into` step. `known` holds the members that can be read without consuming a generator."""
+    """The parallel part of a `gather` flow, excluding its `into` step.
+
+    `known` holds the members that can be read without consuming a generator.
+    """
 
     def __init__(self, members: Iterable[object], returns_errors: bool) -> None:
         rest = iter(members)
@@ -212,7 +215,10 @@ class Planned(NamedTuple):
 
 
 class _Output(NamedTuple):
-    """The final node of a subflow. `types` maps each possible result type to a step that returns that type."""
+    """The final node of a subflow.
+
+    `types` maps each possible result type to the name of a step that returns that type.
+    """
 
     node: int
     types: dict[Any, str]
@@ -257,10 +263,10 @@ class Plan:
             return (yield from self._part(step.steps[-1], before, slot, error_slot))
         task, first = step.task, self._flow.first
         if task.service is not first.service:
-            raise FlowDefinitionError(f"{first.name} and {task.name} belong to different services; use one per flow")
+            raise FlowDefinitionError(f"a flow cannot mix tasks from different services: {first.name}, {task.name}")
         if task.settings.unique or task.settings.idempotency_key is not None:
             raise FlowDefinitionError(
-                f"step {task.name} cannot have an idempotency key or be unique; clear the option with .options()"
+                f"step {task.name} cannot use an idempotency key or the unique option; clear it with .options()"
             )
         node = FlowNode(number=next(self._steps), slot=slot, error_slot=error_slot, after=before.node, name=task.name)
         yield Planned(node, step, _parameter(step, before) if isinstance(step, PartialCall) else None)
@@ -289,7 +295,10 @@ class Plan:
 
 
 def _parameter(step: PartialCall[Any], before: _Output) -> str | None:
-    """Return the parameter that receives the previous step's result, if any. Raises `FlowDefinitionError`."""
+    """Return the name of the parameter that receives the previous step's result, or `None` if there is none.
+
+    Raises `FlowDefinitionError` if a required argument is missing or the types are incompatible.
+    """
     task = step.task
     receiver = step.open[0] if step.open and before.node != START else None
     for name in step.open:
@@ -301,12 +310,12 @@ def _parameter(step: PartialCall[Any], before: _Output) -> str | None:
     declared = wanted = task.parameters[receiver].type
     if (item := paged_type(declared)) is not None:
         if before.node > START or task.mode != "async":
-            raise FlowDefinitionError(f"step {task.name}: Results needs an async task after a gather; use a list")
+            raise FlowDefinitionError(f"step {task.name}: only async tasks after a gather can take Results; use a list")
         wanted = list[item]
     for given, source in before.types.items():
         if not fits(given, wanted):
             raise FlowDefinitionError(
                 f"{source} returns {type_name(given)}, but the next step {task.name} takes "
-                f"{receiver}: {type_name(declared)}; change one of them"
+                f"{receiver}: {type_name(declared)}; change one of the annotations"
             )
     return receiver

@@ -26,7 +26,7 @@ The function is passed in a context variable, because task arguments must be JSO
 
 
 class Outcome(Struct, Generic[T], frozen=True):
-    """The outcome of one member of a `gather(..., errors="return")`.
+    """The outcome of one task in a `gather` flow that uses `errors="return"`.
 
     Check `error` to find out whether the member failed, because a successful member may also return `None`.
 
@@ -40,7 +40,7 @@ class Outcome(Struct, Generic[T], frozen=True):
 
 
 class Results(Struct, Generic[T], frozen=True):
-    """An asynchronous iterable over the results of a gather, which loads them one page at a time.
+    """An asynchronous iterable that loads the results of a `gather` one page at a time.
 
     Annotate a parameter of an `async` task with `Results` instead of `list` to avoid loading all results into memory::
 
@@ -73,7 +73,10 @@ def paged_type(kind: Any) -> Any:
 
 
 async def read_value(read: ReadPage, node: int) -> bytes:
-    """Return a node's result as JSON, which is an array for a gather. Raises the same errors as `read_items`."""
+    """Return a flow node's result as JSON. The result of a `gather` node is an array.
+
+    Raises the same errors as `read_items`.
+    """
     items = bytearray()
     async for item in read_items(read, node):
         items += b"," + item if items else item

@@ -30,7 +30,9 @@ MAX_STEP_BYTES: Final = 512 * 1024
 
 
 class Submission(Generic[R]):
-    """The submission of one flow. Call `add` for each batch from `batches`, and call `abort` if an error occurs.
+    """A flow submission that is in progress.
+
+    Call `add` for each batch that `batches` yields, and call `abort` if an error occurs.
 
     `batches` does not need an event loop, so a blocking caller can consume the flow's generators in its own thread.
 
@@ -92,7 +94,7 @@ class Submission(Generic[R]):
             yield batch
 
     async def add(self, batch: list[FlowNode]) -> None:
-        """Store a batch, and publish the steps that are ready. Raises `StoreError`."""
+        """Store a batch of nodes, and publish the steps that are ready. Raises `StoreError` if the store fails."""
         advancer, head = self._advancer, self._head
         is_first, self._has_started = not self._has_started, True
         self._is_finished = not await advancer.store.flows.add(head, batch, advancer.timings.flow_abandoned_s)
@@ -101,7 +103,10 @@ class Submission(Generic[R]):
         await advancer.advance(head.id)
 
     async def abort(self, error: BaseException) -> None:
-        """Mark the flow as failed. If the store is unavailable, the flow is later detected as abandoned and fails."""
+        """Mark the flow as failed.
+
+        If the store is unavailable, the flow fails later, when it is detected as abandoned.
+        """
         advancer = self._advancer
         if self._has_started:
             with anyio.move_on_after(ABORT_S, shield=True), suppress(StoreError):

@@ -125,10 +125,12 @@ class ScheduleClient:
             ScheduleError: The schedule does not exist.
         """
         due = await self.now()
-        due = due.replace(microsecond=due.microsecond or 1)  # Microseconds distinguish this ID from regular run IDs.
+        # A nonzero microsecond value distinguishes the ID of a manual run from the IDs of scheduled runs.
+        due = due.replace(microsecond=due.microsecond or 1)
 
         def request(schedule: Schedule, now: datetime) -> None:
-            if schedule.last is None or schedule.last.due != due:  # Otherwise, this is a retry after a lost reply.
+            # If the last run has this due time, the request already succeeded and only the store's reply was lost.
+            if schedule.last is None or schedule.last.due != due:
                 schedule.requested = schedule.requested or due
 
         return run_id(schedule_id, (await self._edit(schedule_id, request)).requested or due)

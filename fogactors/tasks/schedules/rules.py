@@ -23,13 +23,13 @@ from fogactors.store.schedules import Definition, Schedule, ScheduleRun
 from fogactors.tasks.schedules.timing import describe, due_since, next_due
 
 ON_TIME_S: Final = 60
-"""How many seconds late a run can be before it counts as missed. This allows enough time for a worker to restart."""
+"""The number of seconds after its due time at which a run counts as missed. A worker can restart within this time."""
 PUBLISH: Final = timedelta(seconds=5)
 """How long a worker has to publish the runs in the outbox. After this time, any worker may republish them."""
 CHECK_RESULT: Final = timedelta(seconds=10)
 """How often to poll for the result of an unfinished run, so that the result is read before it expires."""
 DECLARATION: Final = timedelta(seconds=60)
-"""How long a definition from code or settings remains in effect after a worker last confirmed it."""
+"""How long a schedule defined in code or settings stays in effect after a worker last reported using it."""
 QUEUED_S: Final = 3600
 """How long a run may spend in queues before it is presumed lost, in seconds."""
 
@@ -64,7 +64,7 @@ class RunSubmitted(ScheduleEvent, frozen=True, kw_only=True):
 
 
 class RunsMissed(ScheduleEvent, frozen=True, kw_only=True):
-    """Runs were not submitted on time, starting with the one due at `since`.
+    """One or more scheduled runs were not submitted on time. The earliest of them was due at `since`.
 
     `dropped` is the number of runs that were discarded, and `kept` is the number that will be submitted late.
     """
@@ -75,7 +75,7 @@ class RunsMissed(ScheduleEvent, frozen=True, kw_only=True):
 
 
 class RunsSkipped(ScheduleEvent, frozen=True, kw_only=True):
-    """Runs were skipped because the earlier run `task_id` had not finished."""
+    """Scheduled runs were skipped because an earlier run, identified by `task_id`, had not finished."""
 
     dropped: int
     task_id: str
@@ -103,7 +103,10 @@ class ScheduleFailed(ScheduleEvent, frozen=True, kw_only=True):
 
 
 def run_id(schedule_id: str, due: datetime) -> str:
-    """Return a run's task ID, such as `shop/report/20270328T010000Z`. Only extra runs have fractional seconds."""
+    """Return the task ID for a scheduled run, such as `shop/report/20270328T010000Z`.
+
+    The timestamp includes fractional seconds only if the run was requested manually.
+    """
     return f"{schedule_id}/{due:%Y%m%dT%H%M%S.%f}".removesuffix(".000000") + "Z"
 
 
@@ -143,7 +146,7 @@ def longest_run_s(definition: Definition, time_limit_s: float) -> float:
 
 
 def advance(schedule: Schedule, now: datetime, events: list[ScheduleEvent]) -> bool:
-    """Claim all runs that are due and fill the outbox. Return whether the caller must publish the outbox.
+    """Claim all runs that are due and add them to the outbox. Return `True` if the caller must publish them.
 
     Args:
         schedule: The schedule to change.
@@ -176,7 +179,7 @@ def _is_missed(due: datetime, now: datetime) -> bool:
 
 
 def _claim(schedule: Schedule, now: datetime, events: list[ScheduleEvent]) -> list[datetime]:
-    """Advance `next_due` past `now`, and return the due times that should run according to the `missed` policy."""
+    """Advance `next_due` past `now`, and return the due times of the runs that the `missed` policy keeps."""
     timing, first = schedule.definition.timing, schedule.next_due
     schedule.next_due = next_due(timing, now)
     if not _is_missed(first, now):
@@ -194,7 +197,7 @@ def _claim(schedule: Schedule, now: datetime, events: list[ScheduleEvent]) -> li
 
 
 def _enqueue(schedule: Schedule, claimed: list[datetime], now: datetime, events: list[ScheduleEvent]) -> int:
-    """Add due times to `waiting` as the `overlap` policy allows, and return the number that were skipped."""
+    """Queue the claimed runs according to the `overlap` policy, and return the number of runs that were skipped."""
     timing, running = schedule.definition.timing, unfinished(schedule)
     offered = (*schedule.waiting, *claimed)
     if timing.overlap == "allow" or not claimed:

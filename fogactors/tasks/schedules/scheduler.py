@@ -44,7 +44,7 @@ from fogactors.tasks.schedules.rules import (
 from fogactors.tasks.schedules.timing import describe
 
 POLL_S: Final = 1.0
-"""How often to poll the store for schedules that other clients have changed."""
+"""How often to poll the store for schedules that other clients have changed, in seconds."""
 CONFIRM: Final = DECLARATION / 4
 """How often a worker confirms in the store that its schedule definitions are still in use."""
 CONCURRENCY: Final = 8
@@ -93,13 +93,18 @@ class Scheduler:
         self._watching_since = None
 
     async def declare(self) -> None:
-        """Store this worker's definitions without submitting runs. On failure, `tick` retries and logs the error."""
+        """Store this worker's schedule definitions without submitting any runs.
+
+        If the store request fails, `tick` retries it later and logs any error.
+        """
         with suppress(FogError):
             for schedule_id in sorted(self._unstored):
                 await self._advance(schedule_id, await self.client.now(), may_claim=False)
 
     async def tick(self, finished: Collection[str] = ()) -> float:
-        """Advance the schedules that are due, and return the seconds until the next tick. Errors are only logged.
+        """Process the schedules that are due, and return the number of seconds until the next tick.
+
+        Errors are logged rather than raised.
 
         Args:
             finished: The IDs of additional schedules to process because one of their runs has finished.
@@ -218,18 +223,19 @@ class Scheduler:
     async def _is_queue_paused(self, task: Template) -> bool:
         try:
             queue = self.submitter.queue_for(task.priority, task.tier, task.cpu, task.memory_mb)
-        except NoTierFits:  # The next publish reports this error.
+        except NoTierFits:  # This error is reported when the next run is published.
             return False
         return queue in await self.store.members(PAUSED_QUEUES)
 
     async def _publish(self, claimed: Schedule) -> Schedule | None:
-        """Publish the outbox, record which runs were published, and return the updated schedule."""
+        """Publish the runs in the outbox, record which ones were published, and return the updated schedule."""
         task, published, failure = claimed.definition.task, set[datetime](), ""
         try:
             if claimed.replaced:
                 await self._cancel(claimed.replaced, task.name)
             for due in claimed.outbox:
-                # Executors use `not_before` to distinguish duplicate publishes, and start only one. See `AttemptStart`.
+                # If a run is published twice, executors tell the copies apart by `not_before` and start only one of
+                # them. See `AttemptStart`.
                 task_id, now = rules.run_id(claimed.id, due), await self.client.now()
                 await self.submitter.submit_raw(**asdict(task), task_id=task_id, due=due, not_before=now)
                 published.add(due)

@@ -32,7 +32,7 @@ LONGEST_S: Final = 366 * 86_400
 MISSED_LIMIT: Final = 1000
 """The maximum value of `missed_max`. A limit is needed because every waiting run is stored in the schedule's record."""
 COUNT_LIMIT: Final = 20_000
-"""The maximum number of due times to count for a cron expression. Counting more would stall the event loop."""
+"""The maximum number of missed runs to count for a cron schedule. Counting more would block the event loop too long."""
 SEARCH_YEARS: Final = 50
 
 
@@ -71,7 +71,7 @@ def create_timing(cron: str, options: TimingOptions) -> Timing:
     if cron:
         _check_cron(timing)
     elif not 1 <= every_s <= LONGEST_S or every_s % 1:
-        raise ScheduleError(f"the interval must be 1 second to 1 year, in whole seconds, not {every_s:g} s")
+        raise ScheduleError(f"the interval must be between 1 second and 1 year, in whole seconds, not {every_s:g} s")
     elif timing.tz != "UTC":
         raise ScheduleError('an interval has no time zone; for a time of day, use a cron expression like "30 2 * * *"')
     return replace(timing, every_s=int(every_s))
@@ -98,7 +98,7 @@ def _check_cron(timing: Timing) -> None:
 
 
 def describe(timing: Timing) -> str:
-    """Describe a timing for display, such as `30 2 * * * Europe/Berlin` or `every 5 minutes`."""
+    """Return a human-readable description of a `Timing`, such as `30 2 * * * Europe/Berlin` or `every 5 minutes`."""
     if timing.cron:
         return f"{timing.cron} {timing.tz}"
     unit = next(unit for unit, unit_s in UNITS_S.items() if timing.every_s % unit_s == 0)
@@ -118,7 +118,7 @@ def next_due(timing: Timing, after: datetime) -> datetime:
 
 
 def due_since(timing: Timing, first: datetime, now: datetime, max_count: int) -> tuple[list[datetime], int]:
-    """Return the latest `max_count` due times from `first` to `now`, and the total number in that range."""
+    """Return the last `max_count` due times between `first` and `now`, and the total number of due times in between."""
 
     def up_to_now(after: datetime) -> Iterator[datetime]:
         return takewhile(lambda due: due <= now, due_times(timing, after))
@@ -148,17 +148,18 @@ def _cron_times(cron: str, zone: tzinfo, after: datetime) -> Iterator[datetime]:
     is_fixed = not any(field.startswith("*") for field in cron.split()[:2])
     start = after.astimezone(zone).replace(tzinfo=None)
     instants = _instants(start, zone)
-    start -= instants[-1] - instants[0]  # In a repeated hour, earlier wall-clock times may still be in the future.
+    # When the clocks go back, an earlier wall-clock time can still be in the future, so start the search earlier.
+    start -= instants[-1] - instants[0]
     found: list[datetime] = []
     for wall in CronSim(cron, start):
-        if wall.year > after.year + SEARCH_YEARS:  # Every match falls in a skipped hour.
+        if wall.year > after.year + SEARCH_YEARS:  # The expression only matches times that daylight saving skips.
             return
         while not (instants := _instants(wall, zone)) and is_fixed:
             wall += timedelta(minutes=1)
         for instant in instants[:1] if is_fixed else instants:
             heapq.heappush(found, instant)
-        # A time in the second occurrence of a repeated hour must stay in the heap until all times in the first
-        # occurrence have been yielded.
+        # When the clocks go back, the same hour occurs twice. Keep times from its second occurrence in the heap until
+        # all times from its first occurrence have been yielded.
         while instants and found and found[0] <= instants[0]:
             if (due := heapq.heappop(found)) > after:
                 after = due
@@ -166,7 +167,10 @@ def _cron_times(cron: str, zone: tzinfo, after: datetime) -> Iterator[datetime]:
 
 
 def _instants(wall: datetime, zone: tzinfo) -> list[datetime]:
-    """Return the zero, one or two UTC times that correspond to the local time `wall` in a zone (see PEP 495)."""
+    """Return the UTC times that correspond to the local time `wall` in the given time zone.
+
+    There are none if a clock change skips the local time, and two if a clock change repeats it. See PEP 495.
+    """
     first, second = (wall.replace(tzinfo=zone, fold=fold).astimezone(UTC) for fold in (0, 1))
     return sorted({first, second}) if first <= second else []
 

@@ -1,4 +1,4 @@
-"""The server side of an AMQP channel, on which a client declares, publishes, consumes and settles."""
+"""The server side of an AMQP channel, which handles declarations, publishing, consuming and acknowledgments."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ _DeclareOk: Final = _unchecked(commands.Queue.DeclareOk)
 
 
 class ProtocolError(Exception):
-    """An invalid client request. It closes the channel or, for some reply codes, the whole connection."""
+    """An error caused by an invalid client request. The reply code determines if the channel or connection closes."""
 
     def __init__(self, code: int, text: str) -> None:
         super().__init__(text)
@@ -99,7 +99,7 @@ class ServerChannel:
         self._taken = 0
         """The sequence number of the last published message that was accepted."""
         self._confirmed = 0
-        # The incoming message.
+        # These fields hold the message that is currently being received.
         self._publishing: tuple[str, str, bool] | None = None
         self._header = b""
         self._missing = 0
@@ -130,13 +130,13 @@ class ServerChannel:
         self._when_saved(terminate)
 
     def _close_by_client(self) -> None:
-        """Confirm the client's close request, then stop sending, because the channel number may be reused."""
+        """Confirm the client's close request. No further frames are sent, because the channel number may be reused."""
         self._is_closed = True
         self.send(commands.Channel.CloseOk())
         self._connection.remove(self._number)
 
     def _when_saved(self, callback: Callable[[str], None]) -> None:
-        """Call `callback` once all earlier publishes are saved. If saving failed, pass it the error message."""
+        """Call `callback` once all earlier publishes are saved. If saving fails, it receives the error message."""
         if (journal := self._broker.journal) is None:
             callback("")
         else:
@@ -158,7 +158,7 @@ class ServerChannel:
         if not self._is_closing:
             if self._publishing is not None:
                 raise ProtocolError(505, "UNEXPECTED_FRAME - received a method before the message content was complete")
-            # Publishes and acks take a fast path, because they occur for every message.
+            # Publishes and acks take a fast path, because they are by far the most frequent methods.
             if payload.startswith(_PUBLISH):
                 self._publishing = read_publish(payload)
                 return None
@@ -394,7 +394,7 @@ class ServerChannel:
             case commands.Basic.Get():
                 self._get(method)
             case commands.Basic.Qos():
-                # The `global` flag is ignored, because RabbitMQ 4.3 does not support a limit shared by consumers.
+                # The `global` flag is ignored, because RabbitMQ 4.3 does not support a channel-wide prefetch limit.
                 self._prefetch = method.prefetch_count or UNLIMITED
                 self.send(commands.Basic.QosOk())
             case commands.Basic.Recover() | commands.Basic.RecoverAsync():

@@ -33,7 +33,7 @@ from fogactors.wire.topology import Exchange, Topology
 
 FRAME_MAX: Final = 131_072
 FRAME_MIN: Final = 4096
-"""The smallest frame size limit that AMQP allows a client to request. This is also the limit before login."""
+"""The lowest maximum frame size that an AMQP client may negotiate. This size also limits frames before login."""
 CHANNEL_MAX: Final = 2047
 HEARTBEAT_S: Final = 60
 OPEN_S: Final = 10.0
@@ -41,12 +41,12 @@ OPEN_S: Final = 10.0
 CLOSE_S: Final = 3.0
 """The timeout for a client to confirm that the connection is closed."""
 SILENT_TICKS: Final = 4
-"""The number of ticks without data from the client after which the connection is closed.
+"""The number of consecutive ticks that a client may stay silent before its connection is closed.
 
 A tick is half a heartbeat interval.
 """
 UNREAD_BYTES: Final = 1024 * 1024
-"""The limit on a client's unread output, in bytes. Deliveries to the client pause while the limit is exceeded."""
+"""The size limit of a client's send buffer, in bytes. Deliveries to the client pause while the limit is exceeded."""
 
 CAPABILITIES: Final[dict[str, Any]] = {
     "publisher_confirms": True,
@@ -226,7 +226,7 @@ class ServerConnection(asyncio.Protocol):
                 self._close()
             case commands.Connection.CloseOk():
                 self._close()
-            case commands.Connection.UpdateSecret():  # This renews expiring tokens. Passwords need no action.
+            case commands.Connection.UpdateSecret():  # This method only matters for tokens, which can expire.
                 self.send(0, commands.Connection.UpdateSecretOk())
             case _:
                 raise ProtocolError(503, f"COMMAND_INVALID - a client cannot send {method.name}")
@@ -247,7 +247,7 @@ class ServerConnection(asyncio.Protocol):
         start.unmarshal(payload[4:])
         client = start.client_properties or {}
         if client.get("product") == CLIENT["product"] and client.get("up_protocol") != CLIENT["up_protocol"]:
-            # A worker that cannot use the store would keep consuming tasks and fail them.
+            # Reject incompatible workers. They cannot use the store, so every task that they consume would fail.
             raise ProtocolError(540, "NOT_IMPLEMENTED - this client needs the same fogactors version as `fogactors up`")
         self._name = str(client.get("connection_name") or "client")
         self._is_logged_in = True
