@@ -212,7 +212,7 @@ CONSUMER = """
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_signal_finishes_handler_and_leaves_remaining_events_queued(
+def test_signal_lets_handler_finish_and_leaves_remaining_events_queued(
     services: Services, programs: Programs, number: signal.Signals
 ):
     s = word()

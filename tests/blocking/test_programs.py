@@ -200,7 +200,7 @@ def test_forked_process_uses_separate_connection(programs: Programs):
     assert started.lines == ["child", "parent"]
 
 
-def test_signals_stop_process_forked_by_handler(programs: Programs):
+def test_process_forked_by_handler_can_be_stopped_by_signals(programs: Programs):
     started = programs.start(
         """
         import os, signal, time

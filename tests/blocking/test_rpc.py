@@ -87,7 +87,7 @@ def test_call_propagates_types_errors_and_correlation_id(backend: BlockingBacken
             assert client.call(other.service, None) == "request-7"
 
 
-def test_hundred_threads_call_concurrently(backend: BlockingBackend):
+def test_one_hundred_threads_can_make_calls_concurrently(backend: BlockingBackend):
     together = threading.Barrier(100)
 
     def answer(request: int) -> int:
@@ -126,7 +126,7 @@ def test_call_times_out_without_reply(backend: BlockingBackend):
         go.set()
 
 
-def test_server_concurrency_limits_threads(backend: BlockingBackend):
+def test_server_concurrency_setting_limits_number_of_threads(backend: BlockingBackend):
     running, most, lock = 0, 0, threading.Lock()
 
     def count(request: Any) -> None:

@@ -186,7 +186,9 @@ def test_event_is_not_retried_while_first_attempt_is_running(backend: BlockingBa
         assert blocks.entered.wait(3) == ["slow", 1, "slow"]
 
 
-def test_event_goes_to_another_process_if_no_thread_is_free(backend: BlockingBackend, monkeypatch: pytest.MonkeyPatch):
+def test_event_is_delivered_to_another_process_if_no_thread_is_free(
+    backend: BlockingBackend, monkeypatch: pytest.MonkeyPatch
+):
     """The event must be released before the broker's consumer timeout expires."""
     monkeypatch.setattr(subscriber, "longest_s", lambda: 1.0)
     s, blocks, heard = word(), Blocks(), Heard()

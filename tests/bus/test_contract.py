@@ -162,7 +162,7 @@ async def test_oversized_body_is_rejected_before_sending(open_world: OpenWorld, 
         assert (await bus.inspect(n("q"))).ready == 1
 
 
-async def test_family_policy_applies_regardless_of_who_declares_queue(open_world: OpenWorld, n: Names):
+async def test_prefix_policy_applies_regardless_of_who_declares_the_queue(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus = await world.client()
         names = (n("f.durable"), n("other"))
@@ -276,7 +276,7 @@ async def test_requeued_message_is_delivered_next_and_marked_redelivered(open_wo
         assert (again.body, again.redelivered, again.delivery_count) == (b"1", True, 1)
 
 
-async def test_acking_or_requeuing_after_ack_is_counted_but_has_no_effect(open_world: OpenWorld, n: Names):
+async def test_second_ack_or_requeue_is_ignored_and_counted_as_stale(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, inbox = await world.client(), Inbox()
         await bus.declare(work(n))
@@ -291,7 +291,7 @@ async def test_acking_or_requeuing_after_ack_is_counted_but_has_no_effect(open_w
         assert (await inbox.one()).body == b"2"
 
 
-async def test_settling_on_a_closed_channel_is_counted(open_world: OpenWorld, n: Names):
+async def test_ack_on_closed_channel_is_counted_as_stale(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, inbox = await world.client(), Inbox()
         await bus.declare(work(n))

@@ -134,7 +134,7 @@ async def test_rejected_message_is_dead_lettered(open_world: OpenWorld, n: Names
         assert (letter.death, letter.routing_key) == (Death(n("q"), "rejected"), "dead")
 
 
-async def test_delivery_limit_counts_requeues(open_world: OpenWorld, n: Names):
+async def test_requeues_count_toward_the_delivery_limit(open_world: OpenWorld, n: Names):
     """With a limit of 3, a message is delivered four times and then dead-lettered."""
     async with open_world() as world:
         bus, inbox, dead = await world.client(), Inbox(), Inbox()
@@ -156,7 +156,7 @@ async def test_delivery_limit_counts_requeues(open_world: OpenWorld, n: Names):
         assert not inbox.deliveries
 
 
-async def test_repeated_consumer_crashes_dead_letter_message(open_world: OpenWorld, n: Names):
+async def test_message_is_dead_lettered_after_repeated_consumer_crashes(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, dead = await world.client(), Inbox()
         await bus.declare(work(n, limited(n, delivery_limit=0), dead=Policy()))

@@ -60,7 +60,7 @@ async def opened(asked: Settings, up: anyio.Event, stop: anyio.Event | None = No
     up.set()
 
 
-async def test_sentinel_starts_broker_reports_rejection_and_retries(tmp_path: Path):
+async def test_sentinel_starts_broker_and_retries_when_store_rejects_login(tmp_path: Path):
     (tmp_path / "data" / NODE).mkdir(parents=True)
     (tmp_path / "data" / NODE / "kept").touch()
     tool = tmp_path / "tool"

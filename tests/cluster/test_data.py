@@ -90,7 +90,7 @@ def test_unreadable_incarnation_defaults_to_zero(tmp_path, text):
     assert data.incarnation() == 0
 
 
-def test_clear_joining_removes_data_only_if_marked(tmp_path):
+def test_data_is_removed_only_if_marked_as_interrupted_join(tmp_path):
     filled(tmp_path, NODE, "rabbit@ab")
     data = DataDir(tmp_path, NODE)
 

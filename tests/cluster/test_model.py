@@ -40,7 +40,7 @@ def test_messages_confirmed_during_formation_survive_one_crash(pauses):
 
 
 @PAUSES
-def test_volume_loss_during_formation_recovers_or_alerts_operator(pauses):
+def test_cluster_recovers_or_alerts_operator_if_volume_is_lost_during_formation(pauses):
     found = explore(State(declared=True), ("wipe", "move"), 1, pauses=pauses)
 
     assert (found.violations, found.stuck) == ({}, [])

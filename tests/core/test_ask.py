@@ -169,7 +169,7 @@ async def test_sending_to_stopped_actor_raises(tree, script):
             ref.tell_nowait("hello")
 
 
-async def test_hundred_asks_time_out_together(tree, script):
+async def test_one_hundred_concurrent_asks_all_time_out(tree, script):
     async with tree:
         await tree.grow(script.child("a", shutdown_s=0))
         took = []

@@ -81,7 +81,7 @@ async def test_failing_subscriber_does_not_affect_tree(tree, script):
 # -- EventRecorder
 
 
-async def test_wait_for_sees_earlier_and_later_events():
+async def test_recorder_wait_matches_both_past_and_future_events():
     events = Events()
     with EventRecorder(events) as recorder:
         for number in range(3):

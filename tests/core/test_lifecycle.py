@@ -244,7 +244,7 @@ async def test_root_cannot_be_started_twice_concurrently(tree, script):
 @pytest.mark.parametrize(
     ("command", "takes_s"), [(None, 0), (Hang(), 2), (IgnoreStop(), 2)], ids=["obeys", "hangs", "ignores"]
 )
-async def test_stop_waits_for_shutdown_s_then_cancels(tree, script, command, takes_s):
+async def test_stop_cancels_actor_after_shutdown_timeout(tree, script, command, takes_s):
     async with tree:
         await tree.grow(script.child("a", shutdown_s=2))
         if command:
@@ -264,7 +264,7 @@ async def test_slow_cleanup_is_cancelled(tree, script):
         assert anyio.current_time() - began == pytest.approx(2, abs=0.01)
 
 
-async def test_zero_shutdown_s_cancels_immediately(tree, script):
+async def test_zero_shutdown_timeout_cancels_actor_immediately(tree, script):
     async with tree:
         await tree.grow(script.child("a", shutdown_s=0))
     assert tree.recorder.of(ActorExited, "root/a")[0].exit.kind == "killed"
@@ -339,7 +339,7 @@ async def test_duplicate_child_ids_are_rejected(tree, script):
             await tree.grow(script.child("a"), script.child("a"))
 
 
-async def test_root_actors_are_siblings(script):
+async def test_root_actors_can_address_each_other_as_siblings(script):
     class Asking(Actor):
         async def handle(self, message):
             return await self.ctx.sibling("a").ask(message)

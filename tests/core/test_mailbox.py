@@ -95,7 +95,7 @@ async def test_reject_policy_rejects_and_counts_overflowing_messages(tree, gate)
 
 
 @pytest.mark.every_loop
-async def test_drop_oldest_drops_oldest_message_and_fails_dropped_ask(tree, gate):
+async def test_drop_oldest_policy_evicts_oldest_message_and_fails_its_ask(tree, gate):
     async with tree, anyio.create_task_group() as group:
         ref = await gate.grow(tree, mailbox=2, overflow="drop_oldest")
         dropped = []

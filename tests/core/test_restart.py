@@ -93,7 +93,7 @@ async def test_strategy_determines_which_children_restart_and_their_order(tree, 
 
 
 @pytest.mark.parametrize("strategy", ["one_for_one", "rest_for_one", "one_for_all"])
-async def test_exceeding_intensity_stops_children_and_fails_supervisor(tree, script, strategy):
+async def test_exceeding_restart_intensity_stops_children_and_fails_supervisor(tree, script, strategy):
     with raises(RestartIntensityExceeded, "root", "b", 2, 5):
         async with tree:
             limit = Intensity(max_restarts=2, period_s=5)
@@ -225,7 +225,7 @@ class TestPause:
             assert delays["a"][:4] == [0.1, 0.2, 0.2, 0.2]
             assert delays["b"][:3] == [1, 2, 4]
 
-    async def test_errors_listed_in_slow_after_use_the_supervisors_backoff(self, tree, script):
+    async def test_selected_errors_use_supervisor_backoff_instead_of_child_backoff(self, tree, script):
         async with tree:
             own = replace(script.child("a"), backoff=Backoff(first_s=0.1, max_s=0.1, jitter=0), slow_after=(Refusal,))
             await self.grow(tree, own)

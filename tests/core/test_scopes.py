@@ -25,7 +25,7 @@ async def test_background_failure_cancels_the_block():
             await anyio.sleep_forever()
 
 
-async def test_block_is_cancelled_when_the_wait_returns():
+async def test_move_on_when_cancels_block_once_awaited_event_occurs():
     stop = anyio.Event()
     with anyio.fail_after(5):
         async with move_on_when(stop.wait):

@@ -96,7 +96,7 @@ async def test_send_every_rejects_nonpositive_period(tree, period_s):
 
 
 @pytest.mark.every_loop
-async def test_timers_stop_when_incarnation_exits(tree):
+async def test_timers_stop_when_actor_instance_exits(tree):
     async with tree:
         ref, notes = await grow(tree)
         await ref.ask(lambda ctx: ctx.send_after(0.05, "after") and None)
@@ -145,7 +145,7 @@ async def test_reply_removes_ask_timeout():
     assert not waiter.done()
 
 
-async def test_dead_timers_are_removed_before_they_are_due():
+async def test_cancelled_timers_are_removed_before_they_are_due():
     timers, fired = Timers(anyio.current_time), []
     far = anyio.current_time() + 3600
     for number in range(200):

@@ -196,7 +196,7 @@ def test_full_disk_is_reported(fogactors, folder):
     assert stderr == Mentions("--out", "/dev/full", "No space left on device")
 
 
-def test_output_file_is_not_scanned_and_survives_invalid_path(fogactors, folder):
+def test_output_file_is_excluded_from_scan_and_preserved_if_input_path_is_invalid(fogactors, folder):
     out = folder / "out.jsonl"
     for _ in range(2):
         code, stdout, _ = fogactors("demo", folder, "--out", out)

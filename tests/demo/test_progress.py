@@ -48,5 +48,5 @@ def test_terminal_shows_a_bar_for_each_used_tier():
 
 
 @pytest.mark.parametrize(("file", "plain"), [(io.StringIO, False), (Terminal, True)])
-def test_pipe_or_no_live_prints_plain_lines(file, plain):
+def test_progress_uses_plain_lines_when_piped_or_live_display_is_disabled(file, plain):
     assert run_virtual(output, file(), plain) == "5 of 20 done, 1 failed, 2 retried, 1 tasks/s, ETA 0:00:15\n"

@@ -165,7 +165,7 @@ def test_redis_restore_requires_confirmation(fog, inside, copy):
     assert not inside.words()
 
 
-def test_broker_only_restore_needs_no_confirmation(fog, inside, copy):
+def test_restoring_only_the_broker_needs_no_confirmation(fog, inside, copy):
     code, out, _ = fog("restore", "copy", "--only", "rabbitmq", *STACK)
     assert code == 0
     assert out.startswith("restored rabbitmq from the backup of")

@@ -134,7 +134,7 @@ def test_high_tcp_retries_on_several_hosts_produce_one_warning():
     assert "net.ipv4.tcp_retries2=5" in found.text
 
 
-def test_ports_of_running_stack_are_not_conflicts():
+def test_ports_used_by_running_stack_are_not_reported_as_conflicts():
     hosts = HEALTHY | {"m1": HostInfo(50_000, (15672,))}
     assert examine(FIVE, NEEDS, hosts, running=["rabbitmq1"]) == []
 

@@ -60,7 +60,7 @@ def test_missing_file_is_empty_and_unreadable_file_raises(tmp_path):
         read_env(tmp_path)
 
 
-def test_shell_script_scheduler_env_file_is_accepted(tmp_path):
+def test_env_file_from_old_scheduler_is_accepted(tmp_path):
     (tmp_path / ".env").write_text(REFERENCE)
     values = values_of(read_env(tmp_path / ".env"), {})
     assert values["MQ_ADMIN_USER"] == "root"
@@ -112,7 +112,7 @@ def test_short_password_triggers_warning():
     assert warnings({"REDIS_PASS": "kX9-w2"}) == [Mentions("REDIS_PASS", 12, "make secrets ARGS='--renew REDIS_PASS'")]
 
 
-def test_add_values_preserves_other_lines_and_creates_backup(tmp_path):
+def test_adding_values_preserves_other_lines_and_creates_backup(tmp_path):
     path = tmp_path / ".env"
     old = b"# m\xfcde\r\nA=1\r\nexport B='2\r\n3' # old\r\nB\r\nC='x y'"
     path.write_bytes(old)
@@ -130,7 +130,7 @@ def test_add_values_preserves_other_lines_and_creates_backup(tmp_path):
     }
 
 
-def test_add_values_follows_symlink_and_backs_up_target(tmp_path):
+def test_adding_values_follows_symlink_and_backs_up_target(tmp_path):
     (tmp_path / "safe").mkdir()
     (tmp_path / "safe" / "env").write_text("A=1\n")
     (tmp_path / ".env").symlink_to(tmp_path / "safe" / "env")

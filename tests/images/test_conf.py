@@ -19,7 +19,7 @@ async def fill(client) -> None:
         await client.set(f"fill-{n}", "x" * 100_000)
 
 
-def test_unsafe_reference_settings_are_not_used():
+def test_unsafe_settings_from_old_scheduler_are_not_used():
     broker, store = rabbitmq_conf(), redis_conf()
     assert broker["cluster_partition_handling"] != "autoheal"
     assert "load_definitions" not in broker

@@ -182,7 +182,7 @@ async def resubmitted(submitter: Submitter, unsent: Message) -> None:
 
 @pytest.mark.also_up
 @pytest.mark.versions
-async def test_kill_between_retry_and_ack_respects_attempt_limit(fog, tmp_path):
+async def test_attempt_limit_holds_if_worker_is_killed_between_retry_and_ack(fog, tmp_path):
     cap, at = tasks.fail.settings.retry.attempts, urlsplit(fog.services.amqp_url)
     retries: list[TaskMessage] = []
     async with (

@@ -250,7 +250,7 @@ async def test_recover_command_rebuilds_the_cluster_from_the_last_node_with_data
 
 
 @pytest.mark.slow
-async def test_majority_loss_is_reported_and_destroys_no_data(brokers):
+async def test_loss_of_majority_is_reported_and_no_data_is_deleted(brokers):
     sent = await brokers.publish(50, "minority")
     alone, *others = brokers.nodes
     marks = brokers.marks()

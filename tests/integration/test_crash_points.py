@@ -49,7 +49,7 @@ async def test_crashes_never_lose_tasks_or_record_them_twice(services, tmp_path,
 
 
 @pytest.mark.asyncio
-async def test_crash_before_ack_respects_attempt_limit(services, tmp_path):
+async def test_attempt_limit_holds_if_worker_crashes_before_ack(services, tmp_path):
     """The first ack of each process follows the publish of a retry."""
     deaths = [{"name": "delivery.ack", "number": 1, "when": "before"}] * (CAP - 1)
     schedule = Schedule(0, ("gives_up",), {"tier-executor": deaths})

@@ -270,7 +270,7 @@ async def test_inspection_does_not_consume_messages_or_change_delivery_counts(fo
 
 
 @pytest.mark.asyncio
-async def test_purge_export_and_raw_commands(fog, tmp_path):
+async def test_purge_export_and_raw_output_work_from_command_line(fog, tmp_path):
     await fog.role("dlq-reaper")
     body = bytes(range(256))
     letters = (letter_of("a-1"), letter_of("a-2", reason="expired"), letter_of("b-1", body=body, task_id=None))

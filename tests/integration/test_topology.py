@@ -212,7 +212,7 @@ def test_apply_without_permission_prints_one_line_error(command, bare, tags):
     with user(bare, tags, read=".*", write=".*") as poor:
         done = command("topology", "apply", services=poor)
     assert (done.code, done.out, len(done.err.splitlines())) == (2, "", 1), done.err
-    assert {"management": "tag policymaker", "policymaker": "configure access", "": "tag management"}[tags] in done.err
+    assert {"management": "policymaker tag", "policymaker": "configure access", "": "management tag"}[tags] in done.err
 
 
 @pytest.mark.asyncio
@@ -230,8 +230,8 @@ async def test_executor_needs_no_configure_permission(fog):
     [
         ("http://{login}wrong@{place}", 2, "fogadmin"),
         ("http://{login}@127.0.0.1:1", 3, ("127.0.0.1:1", "[bus] management_url")),
-        ("http://{login}@{broker}", 3, "is [bus] management_url right?"),
-        ("https://{login}@{place}", 3, "is [bus] management_url right?"),
+        ("http://{login}@{broker}", 3, "check [bus] management_url"),
+        ("https://{login}@{place}", 3, "check [bus] management_url"),
         ("{place}", 2, ("[bus] management_url", "http://user:password@host")),
         ("", 3, (15672, "[bus] management_url")),
     ],

@@ -12,7 +12,7 @@ async def printed_nodes(fog) -> list[str]:
     return [line for line in done.out.splitlines() if line.startswith("edge")]
 
 
-async def test_identical_processes_are_each_printed(fog):
+async def test_tree_lists_identical_processes_separately(fog):
     for node in ("edge1", "edge2", "edge2"):
         await fog.executor(NODE__NAME=node)
     assert await printed_nodes(fog) == ["edge1", "edge2", "edge2"]

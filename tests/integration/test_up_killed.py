@@ -83,7 +83,7 @@ def quiet(monkeypatch):
 
 
 @pytest.mark.parametrize("kills", [5, pytest.param(100, marks=pytest.mark.slow)])
-async def test_kills_never_lose_or_duplicate_confirmed_tasks(tmp_path, kills):
+async def test_killing_up_never_loses_or_duplicates_confirmed_tasks(tmp_path, kills):
     await play(tmp_path, "normal", kills, kill)
 
 

@@ -220,7 +220,7 @@ async def test_any_callable_can_handle_events():
         assert set(got.all) == {"partial", "lambda", 7}
 
 
-async def test_events_are_handled_in_order_or_concurrently(open_backend: OpenBackend):
+async def test_concurrency_option_selects_ordered_or_concurrent_event_handling(open_backend: OpenBackend):
     async with open_backend() as backend, bus_at(backend) as bus:
         s, got = word(), Got()
         running, most = {"one": 0, "many": 0}, {"one": 0, "many": 0}

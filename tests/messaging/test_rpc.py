@@ -210,7 +210,7 @@ async def test_server_concurrency_limits_running_requests(open_backend: OpenBack
         await eventually(lambda: sorted(gate.asked) == list(range(6)), "all have had their turn")
 
 
-async def test_correlation_id_flows_through_calls(open_backend: OpenBackend):
+async def test_correlation_id_is_propagated_through_calls(open_backend: OpenBackend):
     async with open_backend() as backend, RPCClient(backend.url) as client:
 
         def inner(request: Any) -> str | None:
@@ -321,7 +321,7 @@ async def test_invalid_request_is_rejected_without_running(open_backend: OpenBac
         assert caught.value.type == "BadRequest"
 
 
-async def test_unsendable_requests_and_replies_raise(open_backend: OpenBackend):
+async def test_unsendable_request_or_reply_raises_error(open_backend: OpenBackend):
     async def give(what: str) -> Any:
         return {"object": object(), "much": "x" * 2000}[what]
 
@@ -374,7 +374,7 @@ async def test_unknown_service_fails_immediately(open_backend: OpenBackend):
         assert time.monotonic() - began < 10  # The timeout is 30 s.
 
 
-async def test_queue_without_consumer_raises_no_such_service(open_backend: OpenBackend):
+async def test_call_to_queue_without_consumer_raises_no_such_service_error(open_backend: OpenBackend):
     async with open_backend() as backend, RPCClient(backend.url) as client, serving(backend, Gate()) as server:
         await server.stop()
         with raises(NoSuchService, code="no_consumer"):
@@ -403,7 +403,7 @@ async def test_caller_detects_lost_server_within_one_second(open_backend: OpenBa
         assert 0.9 < time.monotonic() - began < 10  # The timeout is 30 s.
 
 
-async def test_stopping_server_replies_to_running_calls(open_backend: OpenBackend):
+async def test_server_finishes_running_calls_while_it_stops(open_backend: OpenBackend):
     gate, looked = Gate(), 2.0  # In seconds. The client checks for a server after one second.
     async with (
         open_backend() as backend,

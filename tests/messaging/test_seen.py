@@ -24,7 +24,7 @@ def seen(
     return Deduplicator("event a", window_s, store, clock=clock or FakeClock(), max_ids=max_ids)
 
 
-async def test_event_is_forgotten_after_window():
+async def test_seen_event_is_forgotten_after_deduplication_window():
     clock = FakeClock()
     memory = seen(clock=clock)
     assert not await memory.handled("e")
@@ -35,14 +35,14 @@ async def test_event_is_forgotten_after_window():
     assert not await memory.handled("e")
 
 
-async def test_oldest_events_are_forgotten_beyond_limit():
+async def test_oldest_seen_events_are_evicted_when_cache_is_full():
     memory = seen(max_ids=3)
     for number in range(4):
         await memory.mark(str(number))
     assert [await memory.handled(str(number)) for number in range(4)] == [False, True, True, True]
 
 
-async def test_without_a_window_nothing_is_remembered():
+async def test_no_events_are_remembered_without_a_deduplication_window():
     memory = seen(Keyspace(), window_s=0)
     await memory.mark("e")
     assert not await memory.handled("e")

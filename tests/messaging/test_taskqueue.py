@@ -229,7 +229,7 @@ async def test_tasks_run_by_priority_then_in_submission_order(open_backend: Open
         assert rest == expected
 
 
-async def test_high_priority_waits_only_for_running_tasks(open_backend: OpenBackend):
+async def test_high_priority_task_overtakes_queued_low_priority_tasks(open_backend: OpenBackend):
     async with open_backend() as backend, queue_at(backend, word()) as queue:
         order = Got()
 
@@ -252,7 +252,7 @@ async def test_high_priority_waits_only_for_running_tasks(open_backend: OpenBack
         assert started < 60
 
 
-async def test_every_tenth_slot_goes_to_low_priority_under_load(open_backend: OpenBackend):
+async def test_low_priority_tasks_are_not_starved_by_high_priority_backlog(open_backend: OpenBackend):
     async with open_backend() as backend, queue_at(backend, word()) as queue:
         order = Got()
 

@@ -282,7 +282,7 @@ async def test_malformed_task_is_dead_lettered_immediately(open_backend: OpenBac
 
 
 @pytest.mark.asyncio
-async def test_close_finishes_running_tasks_and_requeues_others_without_penalty(open_backend: OpenBackend):
+async def test_close_finishes_running_tasks_and_requeues_others_without_counting_attempts(open_backend: OpenBackend):
     async with open_backend() as backend:
         name, got, began, go = word(), Got(), anyio.Event(), anyio.Event()
         recorders = list[EventRecorder]()

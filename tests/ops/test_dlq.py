@@ -89,7 +89,7 @@ async def test_inspecting_unknown_id_raises_error():
 # -- replay
 
 
-async def test_replay_needs_no_target_and_marks_letters_as_replayed():
+async def test_replay_uses_original_queues_and_marks_dead_letters_as_replayed():
     async with desk() as here:
         await here.park(letter_of("a"), letter_of("b", origin="tasks.high_priority.medium"))
         tally = await here.operator().replay(EVERYTHING)
@@ -103,7 +103,7 @@ async def test_replay_needs_no_target_and_marks_letters_as_replayed():
         assert (entry.by, entry.since) == ("fogactors dlq", NOW)
 
 
-async def test_replayed_letter_is_skipped_unless_forced():
+async def test_already_replayed_dead_letter_is_skipped_unless_forced():
     async with desk() as here:
         await here.park(letter_of("a"))
         for _ in range(2):
@@ -125,7 +125,7 @@ async def test_replayed_letter_is_skipped_unless_forced():
         assert [each.generation for each in await here.tasks()] == [3]
 
 
-async def test_replay_all_skips_letter_that_fails_again_during_replay(monkeypatch):
+async def test_replay_all_does_not_repeat_task_that_fails_again(monkeypatch):
     async with desk() as here:
         await here.park(*map(letter_of, ids(3)))
 
@@ -212,7 +212,7 @@ async def test_replay_waits_for_full_queue():
         assert here.told == [Mentions("normal", 60)]
 
 
-async def test_persistently_full_queue_fails_only_its_own_replays():
+async def test_full_queue_does_not_prevent_replays_to_other_queues():
     async with desk() as here:
         await here.park(*map(letter_of, ids(3)), letter_of("b", origin="tasks.low_priority"))
         here.broker.faults.reject("tasks.normal", 1_000)
@@ -232,7 +232,7 @@ async def test_persistently_full_queue_fails_only_its_own_replays():
         ({"body": b""}, "body"),
     ],
 )
-async def test_unreplayable_letter_is_reported_and_others_are_replayed(fields, text):
+async def test_unreplayable_dead_letter_is_reported_and_others_are_replayed(fields, text):
     async with desk() as here:
         await here.park(letter_of("bad", **fields), letter_of("good"))
         tally = await here.operator().replay(EVERYTHING)
@@ -241,7 +241,7 @@ async def test_unreplayable_letter_is_reported_and_others_are_replayed(fields, t
         assert await here.states() == {"bad": "parked", "good": "replayed"}
 
 
-async def test_replay_stops_when_stream_rejects_marker():
+async def test_replay_stops_if_dead_letter_cannot_be_marked_as_replayed():
     async with desk() as here:
         await here.park(*map(letter_of, ids(3)))
         here.broker.faults.reject("dlq.parked", 1)
@@ -284,7 +284,7 @@ async def test_invalid_edit_reports_wrong_argument(arguments, text):
     assert str(refused.value) == Mentions(text)
 
 
-async def test_non_task_cannot_be_edited():
+async def test_dead_letter_that_is_not_a_task_cannot_be_edited():
     with raises(WireError, "'a'"):
         task_of(letter_of("a", body=b"\xff"))
 
@@ -315,7 +315,7 @@ async def test_edit_raises_error_if_no_reaper_indexes_it():
 # -- purge, export, inspect
 
 
-async def test_purge_removes_letters_permanently():
+async def test_purge_removes_dead_letters_permanently():
     async with desk() as here:
         await here.park(*map(letter_of, ids(120)), letter_of("b", reason="expired"))
         tally = await here.operator().purge(Selection(reasons=frozenset({"failed"})))
@@ -324,7 +324,7 @@ async def test_purge_removes_letters_permanently():
         assert sorted(here.fates()) == sorted((each, "purged") for each in ids(120))
 
 
-async def test_export_returns_complete_letters_in_stream_order():
+async def test_export_returns_complete_dead_letters_in_stream_order():
     async with desk() as here:
         letters = [letter_of(each, worker="edge1/light") for each in ids(3)]
         await here.park(*letters)

@@ -42,7 +42,7 @@ HOST, PORT = "FOGACTORS_PROBE__HOST", "FOGACTORS_PROBE__PORT"
         ("[probe]\nport = 9101\n", {f"{HOST}_FILE": "host"}, False),
     ],
 )
-def test_fast_path_matches_settings_loader_or_defers_to_it(file, env, plain, tmp_path, monkeypatch):
+def test_fast_address_lookup_agrees_with_settings_loader_or_falls_back(file, env, plain, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     if file is not None:
         Path("actors.toml").write_text(file)

@@ -59,7 +59,7 @@ def test_alarm_report_includes_node_and_troubleshooting_hint():
     ]
 
 
-def test_up_write_failure_is_reported():
+def test_unwritable_journal_is_reported():
     [line] = told(queues=Queues(queues=(REAPED,), journal_error="the disk is full"))
     assert line == Mentions("journal_unwritable", "the disk is full", "df -h")
 
@@ -120,7 +120,7 @@ def test_tasks_without_a_matching_worker_are_reported():
     assert line == Mentions("no_matching_worker", "shop.mail")
 
 
-def test_feeds_without_consumer_are_not_reported():
+def test_result_feed_without_consumer_is_not_reported_as_a_problem():
     assert with_queue("results.success", 50_000, max_length=50_000, drops_oldest=True) == []
 
 

@@ -45,7 +45,7 @@ async def test_readiness_check_fails_while_the_store_is_unavailable_or_full():
         await eventually(lambda: facts(health)["redis"] != "ok", "it answers, and is full")
 
 
-async def test_unchecked_store_is_not_ready():
+async def test_store_is_not_reported_as_ready_before_its_first_check():
     class Silent:
         async def open(self, timeout):
             await checked.wait()

@@ -188,7 +188,7 @@ async def test_node_without_broker_writes_no_broker_heartbeat():
         assert system.store.keys("rabbitmq:node:*") == []
 
 
-async def test_briefly_blocked_loop_keeps_heartbeats_and_connections_alive():
+async def test_heartbeats_and_connections_survive_briefly_blocked_event_loop():
     async with fog() as (system, watched):
         await (await system.submit(freeze, 1.0)).result(5)
         assert len(during(watched.beats)) >= 3

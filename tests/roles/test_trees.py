@@ -84,7 +84,7 @@ async def test_unknown_tier_is_rejected(context):
 
 
 @pytest.mark.asyncio
-async def test_link_fails_with_reason_on_connection_loss():
+async def test_broker_link_fails_with_a_reason_when_connection_is_lost():
     async with MemoryBroker().running() as broker, ActorSystem() as system:
         recorder = EventRecorder(system)
         bus = MemoryBus(broker, name="a")
@@ -98,7 +98,7 @@ async def test_link_fails_with_reason_on_connection_loss():
 
 
 @pytest.mark.asyncio
-async def test_link_that_cannot_connect_does_not_start():
+async def test_broker_link_does_not_start_if_it_cannot_connect():
     async with MemoryBroker().running() as broker, ActorSystem() as system:
         broker.faults.down("closed on Sundays")
         with pytest.raises(StartFailed, match="closed on Sundays"):

@@ -104,7 +104,7 @@ def test_client_installed_elsewhere_finds_instance_by_name(home: Path, caplog: p
     assert caplog.text == Mentions(home / "shop")
 
 
-def test_client_run_by_another_user_raises(home: Path, monkeypatch: pytest.MonkeyPatch):
+def test_client_raises_error_if_instance_belongs_to_another_user(home: Path, monkeypatch: pytest.MonkeyPatch):
     with instance(home / "shop", "shop"):
         monkeypatch.setattr(os, "geteuid", lambda: 54321)
         with raises(ConfigError, "FOGACTORS_URL"):
@@ -197,7 +197,7 @@ def test_moved_project_keeps_its_data(home: Path):
     assert stopped_instance((home / "blog").rename(home / "moved")) == url
 
 
-def test_new_release_directory_keeps_the_services_data(home: Path):
+def test_service_keeps_its_data_when_deployed_to_a_new_directory(home: Path):
     assert stopped_instance(home / "shop", "shop") == stopped_instance(home / "blog", "shop")
 
 

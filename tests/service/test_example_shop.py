@@ -40,7 +40,7 @@ def run_shop() -> list[str]:
     return done.stdout.splitlines()
 
 
-def test_example_needs_at_most_12_fogactors_lines():
+def test_example_uses_at_most_12_lines_of_fogactors_code():
     """Count imports, the service, decorators, and every line that submits, calls, publishes or waits."""
     lines = (FOLDER / "shop.py").read_text().splitlines()
     assert len([line for line in lines if OURS.search(line)]) <= 12

@@ -243,7 +243,7 @@ async def test_base_exception_in_handler_is_reported_as_failure(run, place, kind
         assert kind.__name__ in failure.traceback
 
 
-async def test_every_wait_raises_after_thread_is_cancelled(run):
+async def test_unshielded_waits_in_cancelled_thread_raise_cancelled_error(run):
     resume, outcomes = threading.Event(), []
 
     async def clean_up():

@@ -56,7 +56,7 @@ async def deploy_when_delayed(system, shop, version, **options):
     [(original, added, (1, "de")), (original, removed, ()), (original, retyped, ("ann",)), (removed, original, (1,))],
     ids=["added", "removed", "retyped", "rollback"],
 )
-async def test_waiting_does_not_consume_attempt_or_permit(worker, sender, args, options):
+async def test_waiting_for_compatible_worker_uses_no_attempt_or_permit(worker, sender, args, options):
     shop = Service("shop")
     mail = deploy(shop, sender, **options)
     deploy(shop, worker, **options)
@@ -240,7 +240,7 @@ async def test_incompatible_call_raises_mismatch_error():
             await shop.rpc(greet).options(timeout=3).call(1, "de")
 
 
-async def test_call_that_raises_bad_request_runs_once():
+async def test_call_is_not_resent_if_its_handler_raises_bad_request():
     shop, runs = Service("shop"), []
 
     @shop.rpc

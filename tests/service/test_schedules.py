@@ -138,7 +138,7 @@ async def test_policy_for_missed_runs_applies_after_a_week_without_workers(optio
         assert event.dropped == (await shop.status()).missed == totals(fog).runs_missed == 168 - len(hours)
 
 
-async def test_restart_across_due_time_does_not_miss_run():
+async def test_run_due_during_a_restart_is_not_missed():
     shop = Shop(missed="skip")
     async with shop.testing() as fog:
         fog.advance(1800 + 30)
@@ -221,7 +221,7 @@ async def test_draining_worker_records_last_run_but_starts_no_new_runs():
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
-async def test_crash_at_any_call_neither_loses_nor_repeats_run(when):
+async def test_crash_at_any_point_neither_loses_nor_repeats_scheduled_run(when):
     for number in count(1):
         shop, process = Shop(holds=True), Mortal(crash_at(number, when), lambda: None)
         async with shop.testing() as fog:
@@ -239,7 +239,7 @@ async def test_crash_at_any_call_neither_loses_nor_repeats_run(when):
     assert number > 5
 
 
-async def test_duplicate_of_limited_run_does_not_wait_for_permit():
+async def test_duplicate_scheduled_run_is_dropped_without_waiting_for_rate_limit():
     # The duplicate would get its permit after the result has expired, and would therefore run again.
     service = Service("shop")
 
@@ -342,7 +342,7 @@ async def test_changed_schedule_takes_effect_while_old_workers_run():
         assert submitted(fog) == ["01:15"]
 
 
-async def test_deploy_preserves_pause():
+async def test_paused_schedule_stays_paused_after_deploy():
     shop = Shop()
     async with shop.testing() as fog:
         await shop.schedules.pause("report")
@@ -350,7 +350,7 @@ async def test_deploy_preserves_pause():
         assert ((await shop.status()).when, submitted(fog)) == ("15 * * * * UTC", [])
 
 
-async def test_deploy_across_due_time_does_not_miss_run():
+async def test_run_due_during_a_deploy_is_not_missed():
     async with Shop().testing() as fog:
         fog.advance(1800 + 120)
         await live(fog, 10, worker(fog, Shop("15 * * * *")))

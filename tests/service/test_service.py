@@ -160,7 +160,7 @@ async def test_running_task_can_use_connection_until_it_finishes():
     assert seen[-1] == "published"
 
 
-async def test_other_threads_share_running_system():
+async def test_other_threads_can_use_the_open_service():
     async with shop:
         handle = await shout.submit("here")
         assert await anyio.to_thread.run_sync(lambda: shop.blocking.handle(handle).result(timeout=10)) == "HERE"
@@ -238,6 +238,6 @@ async def test_in_memory_service_logs_one_durability_warning(caplog: pytest.LogC
     assert caplog.messages == [Mentions("shop", "fogactors up")]
 
 
-async def test_copying_handle_returns_its_id():
+async def test_copying_or_pickling_a_handle_produces_its_task_id():
     handle = shop.handle("a-1")
     assert copy.deepcopy([handle]) == pickle.loads(pickle.dumps([handle])) == ["a-1"]  # noqa: S301

@@ -109,7 +109,7 @@ async def test_invalid_call_arguments_are_rejected_before_sending():
             await estimate.call("many")  # pyright: ignore[reportArgumentType]
 
 
-async def test_unserved_call_raises_no_such_service():
+async def test_call_without_a_worker_raises_no_such_service_error():
     async with Service("elsewhere") as other:
         missing = other.rpc(get_version.fn)  # defined after the workers have started
         with raises(NoSuchService, "elsewhere.get_version"):

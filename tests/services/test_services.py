@@ -170,7 +170,7 @@ def test_run_propagates_the_exit_code_and_reuses_existing_services() -> None:
         assert not is_open(urlsplit(done.stdout.strip()).port or 1)
 
 
-def test_lacking_docker_and_root_access_skips_locally_but_fails_in_ci(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_docker_and_root_access_causes_skip_locally_and_failure_in_ci(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     monkeypatch.setenv("PATH", "/nonexistent")
     with pytest.raises(ServiceUnavailable, match="needs root") as caught:
@@ -184,7 +184,7 @@ def test_lacking_docker_and_root_access_skips_locally_but_fails_in_ci(monkeypatc
         skip_or_fail(caught.value)
 
 
-def test_incomplete_root_is_not_reused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incomplete_cached_root_filesystem_is_not_reused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     suite = replace(FORKY, programs=("one", "two"))
     monkeypatch.setattr("tests.services.roots._location", lambda _: tmp_path)

@@ -19,7 +19,7 @@ async def fail(error: Exception) -> None:
     raise error
 
 
-async def test_timeout_makes_later_calls_fail():
+async def test_timeout_opens_the_circuit_breaker():
     breaker = CircuitBreaker(timeout_s=0, retry_s=60)
     for function in (anyio.sleep_forever, reply):
         with pytest.raises(StoreUnavailable):

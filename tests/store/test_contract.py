@@ -141,7 +141,7 @@ async def test_mutating_a_result_does_not_change_the_stored_copy(store):
 # -- notifications
 
 
-async def test_record_notifies_its_submitter_once(store, other):
+async def test_recording_a_result_notifies_its_submitter_once(store, other):
     async with other.listen(done_channel("me-1")) as notices:
         await store.record(result("me-1"))
         await store.record(result("me-1"))  # A duplicate sends no notification.
@@ -150,7 +150,7 @@ async def test_record_notifies_its_submitter_once(store, other):
         assert await take(notices, 2) == ["me-1", "me-2"]
 
 
-async def test_record_new_writes_batch_and_reports_existing_results(store, other):
+async def test_batch_record_stores_new_results_and_reports_existing_ones(store, other):
     await store.record(result("me-2", worker="first"))
     async with other.listen(done_channel("me-1")) as notices:
         assert await store.record_new([result(f"me-{n}") for n in range(1, 4)]) == [1]
@@ -158,7 +158,7 @@ async def test_record_new_writes_batch_and_reports_existing_results(store, other
     assert [(await other.result(f"me-{n}")).worker for n in range(1, 4)] == ["w1", "first", "w1"]
 
 
-async def test_subscription_is_active_on_entry_and_replays_nothing(store, other):
+async def test_listener_receives_only_notifications_sent_after_it_subscribes(store, other):
     await store.notify("c", "before")
     async with other.listen("c") as notices:
         await store.notify("c", "after")

@@ -14,18 +14,18 @@ pytestmark = pytest.mark.asyncio
 COPY = AttemptStart("me-1", generation=0, attempt=2, mark="12:00:01", hops=1)
 
 
-async def test_only_first_copy_of_attempt_can_start(store, other):
+async def test_only_first_copy_of_a_task_message_can_start_an_attempt(store, other):
     assert await store.start_attempt(COPY, ttl_s=60)
     assert not await other.start_attempt(replace(COPY, mark="12:00:02"), ttl_s=60)
     assert not await other.start_attempt(replace(COPY, mark=""), ttl_s=60)
 
 
-async def test_redelivered_copy_can_start_again(store, other):
+async def test_redelivered_task_message_can_start_its_attempt_again(store, other):
     assert await store.start_attempt(COPY, ttl_s=60)
     assert await other.start_attempt(COPY, ttl_s=60)
 
 
-async def test_republished_copy_replaces_original(store, other):
+async def test_republished_task_message_supersedes_the_original(store, other):
     assert await store.start_attempt(COPY, ttl_s=60)
     assert await other.start_attempt(replace(COPY, hops=2), ttl_s=60)
     assert not await store.start_attempt(COPY, ttl_s=60)
@@ -47,7 +47,7 @@ async def test_attempts_of_other_tasks_and_generations_are_independent(store):
     assert await store.start_attempt(replace(COPY, task_id="me-2", attempt=1, mark=""), ttl_s=60)
 
 
-async def test_attempt_expires(store, harness):
+async def test_attempt_record_expires_after_its_ttl(store, harness):
     assert await store.start_attempt(COPY, ttl_s=1)
     await harness.advance(1.1)
     assert await store.start_attempt(replace(COPY, mark="12:00:02"), ttl_s=60)
@@ -121,7 +121,7 @@ def start(name, copy=COPY):
     return replace(copy, start=name)
 
 
-async def test_each_start_is_counted_until_released(store, other):
+async def test_attempt_counter_includes_each_start_until_it_is_released(store, other):
     assert [await store.start_attempt(start(name), ttl_s=60) for name in ("n1:a", "n2:b", "n3:c")] == [1, 2, 3]
     await other.release_start(start("n2:b"))
     assert await other.start_attempt(start("n4:d"), ttl_s=60) == 3
@@ -139,7 +139,7 @@ async def test_releasing_an_unknown_start_does_nothing(store):
     assert await store.start_attempt(start("n2:b"), ttl_s=60) == 1
 
 
-async def test_releasing_start_from_earlier_publish_does_nothing(store, other):
+async def test_releasing_a_start_from_before_a_republish_has_no_effect(store, other):
     assert await store.start_attempt(start("n1:a"), ttl_s=60) == 1
     assert await other.start_attempt(start("n2:b", replace(COPY, hops=2)), ttl_s=60) == 1
     await store.release_start(start("n1:a"))
@@ -150,14 +150,14 @@ async def test_releasing_start_from_earlier_publish_does_nothing(store, other):
 @pytest.mark.parametrize(
     "later", [replace(COPY, hops=2), replace(COPY, attempt=3, mark="12:00:09"), replace(COPY, generation=1)]
 )
-async def test_starts_from_earlier_publish_do_not_carry_over(store, later):
+async def test_start_count_resets_when_task_is_republished(store, later):
     assert await store.start_attempt(start("n1:a"), ttl_s=60) == 1
     assert await store.start_attempt(start("n2:b", later), ttl_s=60) == 1
     await store.release_start(start("n1:a"))
     assert await store.start_attempt(start("n3:c", later), ttl_s=60) == 2
 
 
-async def test_starts_expire_with_the_result(store, harness):
+async def test_start_count_expires_together_with_the_task_result(store, harness):
     assert await store.start_attempt(start("n1:a", AGAIN), ttl_s=60) == 1
     await record(store)
     await harness.advance(1.1)

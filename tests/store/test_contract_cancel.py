@@ -16,7 +16,7 @@ def cancellation(task_id: str = "me-1", **fields):
 # -- cancellations
 
 
-async def test_cancel_records_result_and_cancellation_and_notifies(store, other):
+async def test_cancel_stores_cancelled_result_and_notifies_submitter(store, other):
     async with other.listen(done_channel("me-1")) as notices:
         assert await store.cancel(cancellation()) == cancellation()
         assert await take(notices, 1) == ["me-1"]
@@ -69,7 +69,7 @@ async def test_older_generation_cannot_be_cancelled_after_replay(store, state):
     assert await store.cancelled() == {}
 
 
-async def test_cancelled_returns_the_newest_generation_of_each_task(store, other, harness):
+async def test_cancellation_list_contains_newest_generation_of_each_task(store, other, harness):
     for generation in (0, 1, 10):
         await store.cancel(cancellation(generation=generation), ttl_s=1)
     await harness.advance(1.1)  # The results expire. An old worker then cancels an earlier generation.
@@ -88,7 +88,7 @@ async def test_cancellation_outlives_its_result(store, harness):
     assert await store.cancelled() == {"me-1": 0, "me-3": 0}
 
 
-async def test_cancelled_returns_more_than_one_batch(store):
+async def test_cancellation_list_can_span_multiple_batches(store):
     async def cancel(numbers: range) -> None:
         for n in numbers:
             await store.cancel(cancellation(f"me-{n}"))
@@ -137,7 +137,7 @@ async def test_confirmation_resets_expiry_time(store, other, harness):
     assert await other.claim("k", "you-1", ttl_s=60) == Claim("me-1", confirmed=True)
 
 
-async def test_confirming_expired_claim_reacquires_free_key(store, other, harness):
+async def test_confirming_an_expired_claim_restores_it_if_key_is_still_free(store, other, harness):
     for key in ("free", "taken"):
         await store.claim(key, "me-1", ttl_s=1)
     await harness.advance(1.1)

@@ -152,7 +152,7 @@ async def test_several_indexers_apply_each_record_once(index, second):
 # -- update rules
 
 
-async def test_newer_generation_replaces_dead_letter_and_is_parked(index):
+async def test_newer_generation_replaces_dead_letter_and_resets_its_state(index):
     await build(index, letter("a", 0), fate("replayed"), letter("a", 2, generation=1, error="again"))
     assert await all_of(index) == [letter("a", 2, generation=1, error="again")]
 
@@ -172,7 +172,7 @@ async def test_older_dead_letter_is_ignored(index, generation, revision):
     assert await all_of(index) == [known]
 
 
-async def test_identical_dead_letter_changes_only_offset(index):
+async def test_reindexing_identical_dead_letter_updates_only_its_offset(index):
     await build(index, letter("a", 0), letter("b", 1), fate("replayed"), letter("a", 3))
     assert await index.get("a") == replayed(letter("a", 3))
     assert [each.id for each in await all_of(index)] == ["b", "a"]
@@ -186,7 +186,7 @@ async def test_generations_and_revisions_are_compared_as_numbers(index):
     assert (await index.get("b")).revision == 10
 
 
-async def test_new_dead_letter_is_parked_regardless_of_its_state(index):
+async def test_new_dead_letter_is_indexed_with_the_initial_state(index):
     await build(index, letter("a", 0, **REPLAYED))
     assert await index.get("a") == letter("a", 0)
 

@@ -40,7 +40,7 @@ async def states(store) -> list[str]:
     return [each.state for each in await store.flows.steps(ID, 1)]
 
 
-async def test_gather_joins_once_even_if_steps_and_results_are_written_twice(store):
+async def test_gather_completes_only_once_even_if_steps_and_results_are_written_twice(store):
     assert await store.flows.add(HEAD, joined(), 60)
     assert await take(store) == [1, 2]
     for generation in (0, 0, 1):
@@ -56,7 +56,7 @@ async def test_gather_joins_once_even_if_steps_and_results_are_written_twice(sto
     assert await store.flows.results(ID, -1, 0) == ResultPage([result(1), result(2)], 2)
 
 
-async def test_gather_does_not_join_before_it_is_complete(store):
+async def test_gather_does_not_complete_until_the_whole_flow_is_submitted(store):
     for node in joined()[:2]:
         await store.flows.add(HEAD, [node], 60)
         assert await take(store) == [node.number]
@@ -97,7 +97,7 @@ async def test_first_failure_or_cancellation_ends_flow(store, number):
     assert not await store.flows.add(HEAD, [step(4)], 60)
 
 
-async def test_failed_step_supplies_the_error_for_the_gather_member_it_belongs_to(store):
+async def test_gather_member_reports_the_error_of_its_failed_step(store):
     await store.flows.add(HEAD, [step(1, error_slot="-1:0")], 60)
     await store.record(result(1, "failed"))
     inner = [step(3, slot="-2:0", error_slot="-1:1"), FlowNode(number=-2, slot="-1:1", members=1)]
@@ -110,7 +110,7 @@ async def test_failed_step_supplies_the_error_for_the_gather_member_it_belongs_t
 
 
 @pytest.mark.parametrize(("added", "is_finished"), [(3, True), (4, False)])
-async def test_submitter_lease_expiry_ends_a_flow_only_if_it_is_partly_submitted(store, harness, added, is_finished):
+async def test_expired_submitter_lease_fails_only_partially_submitted_flows(store, harness, added, is_finished):
     await store.flows.add(HEAD, joined()[:added], 0.05)
     await take(store, lease_s=0.05)
     await store.flows.confirm(ID, [1, 2])

@@ -83,7 +83,7 @@ async def test_renewal_restores_permit_lost_by_store(store):
     assert await store.limits.acquire(permit("b")) is not None
 
 
-async def test_starts_are_spaced_by_interval_even_after_pause(store, harness):
+async def test_rate_limit_spaces_starts_evenly_even_after_idle_period(store, harness):
     assert await store.limits.acquire(permit("a", at_once=0, interval_s=0.05)) is None
     await harness.advance(0.4)
     assert await store.limits.acquire(permit("b", at_once=0, interval_s=100)) is None
@@ -91,7 +91,7 @@ async def test_starts_are_spaced_by_interval_even_after_pause(store, harness):
     assert wait.retry_after_s == wait.rate_s == pytest.approx(100, abs=10)
 
 
-async def test_waiting_tasks_are_told_the_average_run_time(store):
+async def test_waiting_tasks_receive_the_average_run_time(store):
     for ticket, run_s in (("a", 1.0), ("b", 2.0)):
         await store.limits.acquire(permit(ticket))
         await store.limits.release(permit(ticket), run_s)

@@ -28,7 +28,7 @@ async def test_only_the_first_write_based_on_a_given_revision_succeeds(store, ot
     assert await store.schedules.get(ID) == stored(ID, "c")
 
 
-async def test_repeated_swap_returns_same_result(store):
+async def test_retrying_a_successful_compare_and_swap_succeeds_again(store):
     for revision, new in (("", stored(ID, "a")), ("a", stored(ID, "b")), ("b", None)):
         assert await store.schedules.swap(ID, revision, new)
         assert await store.schedules.swap(ID, revision, new)
@@ -43,7 +43,7 @@ async def test_deleted_schedule_is_not_restored_by_late_writer(store):
     assert await store.schedules.upcoming("shop", AT.timestamp(), 10) == []
 
 
-async def test_upcoming_lists_schedules_of_one_service_by_wake_time(store):
+async def test_upcoming_schedules_are_listed_per_service_in_wake_time_order(store):
     for each, wake_s in (("shop/a", 2), ("shop/b", 0), ("shop/c", 3), ("shop-2/a", 0)):
         await store.schedules.swap(each, "", stored(each, "a", wake_s))
     at = AT.timestamp()

@@ -142,7 +142,7 @@ async def test_cancelling_replayed_task_applies_to_its_new_generation():
 
 
 @pytest.mark.parametrize("ended", ["failed", "cancelled"])
-async def test_replay_can_be_cancelled_after_earlier_result_expires(ended):
+async def test_replayed_task_can_be_cancelled_after_earlier_result_expires(ended):
     async with alone() as it:
         await it.record(ended)
         await it.replay()
@@ -152,7 +152,7 @@ async def test_replay_can_be_cancelled_after_earlier_result_expires(ended):
 
 
 @pytest.mark.parametrize("kept", [True, False], ids=["with its record", "without"])
-async def test_second_replay_is_found_and_cancelled(kept):
+async def test_task_replayed_twice_can_be_found_and_cancelled(kept):
     async with alone() as it:
         await it.replay()
         await it.record("succeeded", generation=1)
@@ -263,7 +263,7 @@ async def test_queued_replay_is_not_reported_as_failed():
         assert (await it.tracker.where("a-1", wait_s=0.01)).state == "succeeded"
 
 
-async def test_status_comes_from_executors_during_store_outage():
+async def test_executors_provide_task_status_during_store_outage():
     async with listening() as system:
         handle = await system.submit(tasks.hold, "a")
         await system.recorder.wait_for(TaskStarted, task_id=handle.id)
@@ -276,7 +276,7 @@ async def test_status_comes_from_executors_during_store_outage():
         await handle.result(5)
 
 
-async def test_status_comes_from_result_during_broker_outage():
+async def test_stored_result_provides_task_status_during_broker_outage():
     async with alone() as it:
         await it.record("expired")
         await it.bus.close()

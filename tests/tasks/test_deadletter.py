@@ -82,7 +82,7 @@ def test_redelivered_message_keeps_dead_letter_id(body, message_id):
     assert again.id != other.id
 
 
-def test_new_dead_letter_names_the_process_that_read_it_as_worker():
+def test_worker_field_of_new_dead_letter_defaults_to_receiving_process():
     death = Death("tasks.normal", "delivery_limit")
     for body, kind in ((b"\xff", ""), (b"\xff", DEAD_LETTER_TYPE), (encode(TASK), "task")):
         assert from_delivery(delivery(body, type=kind, death=death), NOW, "node/dlq-reaper").worker == "node/dlq-reaper"

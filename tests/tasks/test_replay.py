@@ -70,7 +70,7 @@ def test_task_from_other_queue_is_replayed_through_delay_queue():
 
 
 @pytest.mark.parametrize("origin", ["work.research.tasks.high", "research.tasks"])
-def test_replay_to_task_queue_goes_through_its_own_delay_queue(origin):
+def test_task_queue_replay_uses_the_delay_queue_of_the_original_queue(origin):
     body = encode(msgspec.structs.replace(TASK, level=9))
     replay = replay_of(letter(body, origin=origin))
     assert (replay.exchange, replay.key, replay.is_task) == ("retry.1", f"due.{origin}", True)
@@ -95,7 +95,7 @@ def test_non_task_message_is_replayed_unchanged(origin, key):
     assert (replay.message.body, replay.message.content_type) == (b"\x00\xff", "text/xml")
 
 
-def test_replay_falls_back_to_origin_field_of_task():
+def test_replay_uses_origin_field_of_task_as_fallback():
     body = encode(msgspec.structs.replace(TASK, origin="tasks.low_priority"))
     assert replay_of(letter(body, origin=None)).key == "low_priority"
 

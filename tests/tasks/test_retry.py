@@ -79,7 +79,7 @@ def test_full_jitter_uses_whole_range() -> None:
     assert drawn[900] > 85
 
 
-def test_attempts_include_first_run() -> None:
+def test_attempt_count_includes_first_run() -> None:
     policy, rng = RetryPolicy(attempts=3, jitter=False), Random(0)
     waits = [decide(policy, n, ValueError(), rng) for n in (1, 2, 3, 4)]
     assert waits == [1, 2, None, None]
@@ -104,13 +104,13 @@ def test_only_errors_listed_in_policy_are_retried(error: BaseException, again: b
     assert (decide(policy, 1, error, Random(0)) is not None) is again
 
 
-def test_rust_panic_is_retried_but_exit_is_not() -> None:
+def test_rust_panic_is_retried_but_system_exit_is_not() -> None:
     assert RetryPolicy().retries(PanicException())
     assert not RetryPolicy(never_on=(PanicException,)).retries(PanicException())
     assert not RetryPolicy().retries(SystemExit())
 
 
-def test_retry_overrides_delay_but_not_attempt_limit() -> None:
+def test_retry_exception_overrides_delay_but_not_attempt_limit() -> None:
     policy, rng = RetryPolicy(attempts=2, jitter=False), Random(0)
     assert decide(policy, 1, Retry(30), rng) == 30
     assert decide(policy, 1, Retry(), rng) == 1
@@ -126,7 +126,7 @@ def test_worker_process_failure_follows_same_policy() -> None:
     assert next_delay(policy, 2, rng, retryable=True, requested_s=30) is None
 
 
-def test_retry_and_skip_are_not_fog_errors() -> None:
+def test_retry_and_skip_exceptions_are_not_fogactors_errors() -> None:
     assert not issubclass(Retry, FogError)
     assert not issubclass(Skip, FogError)
 
@@ -161,7 +161,7 @@ def _hops(planned_s: float) -> list[int]:
     return hops
 
 
-def test_one_day_delay_takes_six_delay_queues() -> None:
+def test_one_day_delay_passes_through_six_delay_queues() -> None:
     assert _hops(86_400) == [65_536, 16_384, 4_096, 256, 64, 64]
 
 

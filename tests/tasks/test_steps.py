@@ -194,7 +194,7 @@ async def test_misuse_fails_task_permanently_with_one_line_error(body, text):
     assert (result.attempts, result.error.message.count("\n")) == (1, 0)
 
 
-async def test_retry_does_not_repeat_submit_step():
+async def test_retry_does_not_resubmit_task_submitted_in_a_step():
     shop, sent = Service("shop"), []
 
     @shop.task
@@ -237,7 +237,7 @@ async def values_of_two_attempts(use_steps):
     ],
     ids=["task", "options", "service", "flow"],
 )
-async def test_submit_step_returns_typed_handle_in_every_attempt(call, expected):
+async def test_step_that_submits_a_task_returns_typed_handle_in_every_attempt(call, expected):
     async def use_steps(ctx, service, task, _):
         return await (await ctx.step("a", *call(service, task))).result(timeout=10)
 
@@ -245,7 +245,7 @@ async def test_submit_step_returns_typed_handle_in_every_attempt(call, expected)
     assert charged == [7]
 
 
-async def test_blocking_submit_step_returns_blocking_handle():
+async def test_step_that_uses_blocking_submit_returns_blocking_handle():
     def use_steps(ctx, service, task, _):
         return anyio.to_thread.run_sync(lambda: ctx.blocking_step("a", service.blocking.submit, task, 7).result(10))
 
@@ -253,7 +253,7 @@ async def test_blocking_submit_step_returns_blocking_handle():
     assert charged == [7]
 
 
-async def test_submit_many_step_returns_handles():
+async def test_step_that_submits_many_tasks_returns_their_handles():
     async def use_steps(ctx, service, task, _):
         (handle,) = await ctx.step("a", service.submit_many, [task.call(7)])
         return await handle.result(timeout=10, returns=Receipt)
@@ -262,11 +262,11 @@ async def test_submit_many_step_returns_handles():
     assert charged == [7]
 
 
-async def test_publish_step_returns_same_event():
+async def test_step_that_publishes_an_event_returns_the_same_event_on_retry():
     first, second = await values_of_two_attempts(lambda ctx, service, *_: ctx.step("a", service.publish, "paid"))
     assert first.event_id == second.event_id
 
 
-async def test_call_step_returns_typed_reply():
+async def test_step_that_makes_a_call_returns_typed_reply():
     assert await values_of_two_attempts(lambda ctx, _, __, remote: ctx.step("a", remote.call, 7)) == [Receipt(7)] * 2
     assert charged == [7]

@@ -123,7 +123,7 @@ def module_level(n: int) -> int:
     ],
     ids=str,
 )
-def test_cpu_true_selects_process_mode_and_number_sets_cores(
+def test_cpu_option_selects_process_mode_if_true_and_sets_cores_if_numeric(
     settings: dict[str, Any], mode: str, cpu: float | None
 ) -> None:
     definition = define(module_level, **settings)
@@ -159,12 +159,12 @@ def test_decorator_rejects_unknown_and_submit_only_options(option: str) -> None:
 
 
 @pytest.mark.parametrize("options", [{"retries": 1}, {"name": "other"}], ids=str)
-def test_options_rejects_unknown_and_definition_only_options(options: dict[str, Any]) -> None:
+def test_options_method_rejects_unknown_and_definition_only_options(options: dict[str, Any]) -> None:
     with pytest.raises(TypeError, match=next(iter(options))):
         resize.options(**options)
 
 
-def test_options_returns_copy() -> None:
+def test_options_method_returns_a_copy_of_the_task() -> None:
     start = dt.datetime(2030, 1, 1, tzinfo=dt.UTC)
     changed = resize.options(priority="low", tier="heavy", time_limit=None, retry=None, not_before=start)
     assert (changed.settings.priority, changed.settings.tier, changed.settings.cpu) == ("low", "heavy", 2.0)

@@ -39,7 +39,7 @@ def early_s(task: TaskMessage, clock: Clock, came_from: str = "") -> float:
         ({"not_before": NOW + HOUR}, "", 3600, 3600),  # external client: only the local clock is available
     ],
 )
-def test_early_task_waits_for_remaining_delay(fields, came_from, shared_s, unknown_s):
+def test_task_delivered_early_waits_for_remaining_delay(fields, came_from, shared_s, unknown_s):
     assert early_s(task(**fields), SHARED, came_from) == shared_s
     assert early_s(task(**fields), UNKNOWN, came_from) == unknown_s
 

@@ -41,7 +41,7 @@ def depth_in_threads(below: int) -> int:
 
 
 @pytest.mark.parametrize("nested", [depth, depth_in_threads], ids=["loop", "threads"])
-async def test_mutually_waiting_tasks_can_exceed_slot_count(nested):
+async def test_tasks_waiting_for_subtasks_do_not_deadlock_when_slots_are_full(nested):
     global system
     async with any_fog(registry=registry) as system:
         assert system.tiers.lightest.slots == 4

@@ -32,7 +32,7 @@ async def system() -> AsyncIterator[Fog]:
 
 
 @pytest.mark.asyncio
-async def test_fog_works_as_pytest_asyncio_fixture(system: Fog):
+async def test_test_kit_works_as_pytest_asyncio_fixture(system: Fog):
     assert await (await system.submit(add, 1, 2)).result(timeout=5) == 3
 
 
@@ -48,7 +48,7 @@ async def system_of_anyio(anyio_backend: str) -> AsyncIterator[Fog]:
 
 
 @pytest.mark.anyio
-async def test_fog_works_as_anyio_fixture(system_of_anyio: Fog):
+async def test_test_kit_works_as_anyio_fixture(system_of_anyio: Fog):
     assert await (await system_of_anyio.submit(add, 1, 2)).result(timeout=5) == 3
 
 

@@ -73,7 +73,7 @@ async def test_task_fails_twice_then_succeeds():
 
 
 @pytest.mark.parametrize("kind", [charge, charge_in_a_thread, charge_in_a_process], ids=lambda each: each.mode)
-async def test_fail_next_works_in_every_mode(kind):
+async def test_failure_injection_works_in_every_execution_mode(kind):
     async with fog() as system:
         system.fail_next(kind, ConnectionError("reset"))
         handle = await system.submit(kind, 7)
@@ -185,7 +185,7 @@ async def test_error_in_test_body_takes_precedence_over_unused_injected_failures
         await test()
 
 
-async def test_fail_next_rejects_unknown_tasks_and_invalid_counts():
+async def test_failure_injection_rejects_unknown_tasks_and_invalid_counts():
     async with fog(registry=Registry()) as system:
         with pytest.raises(UnknownTask):
             system.fail_next(charge, ConnectionError("reset"))
@@ -254,7 +254,7 @@ async def test_clock_can_be_advanced_while_task_runs():
         await running.result(timeout=5)
 
 
-async def test_delays_are_advanced_manually_without_skip_delays():
+async def test_clock_is_advanced_manually_when_delay_skipping_is_disabled():
     async with fog(skip_delays=False) as system:
         handle = await system.submit(charge.options(delay_s=16), 7)
         await anyio.sleep(SILENCE_S)
@@ -307,7 +307,7 @@ async def test_all_timestamps_use_one_clock():
 # -- dead letters
 
 
-async def test_wait_for_returns_a_dead_letter():
+async def test_waiting_for_a_dead_letter_returns_it():
     async with fog() as system:
         assert not system.dead_letters
         system.fail_next(charge, ConnectionError("reset"), times=3)
@@ -319,7 +319,7 @@ async def test_wait_for_returns_a_dead_letter():
         assert repr(system.dead_letters) == f"<dead letters: {charge.name} failed (ConnectionError: reset)>"
 
 
-async def test_failed_wait_lists_dead_letters():
+async def test_failed_wait_lists_existing_dead_letters_in_its_error():
     async with fog() as system:
         system.fail_next(choosy, ValueError("no such account"))
         await system.submit(choosy)

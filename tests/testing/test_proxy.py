@@ -145,7 +145,7 @@ async def test_stalled_connection_can_be_cut():
             await client.receive()
 
 
-async def test_half_open_discards_server_data_and_eof():
+async def test_half_open_connection_discards_server_data_and_eof():
     async with world() as (echo, proxy), await dial(proxy) as client:
         assert await ask(client, b"one") == b"one"
         proxy.half_open()
@@ -158,7 +158,7 @@ async def test_half_open_discards_server_data_and_eof():
             await client.receive()
 
 
-async def test_data_discarded_by_half_open_is_never_delivered():
+async def test_data_discarded_on_half_open_connection_is_never_delivered():
     async with world() as (echo, proxy), await dial(proxy) as client:
         proxy.half_open()
         await client.send(b"lost")
@@ -168,7 +168,7 @@ async def test_data_discarded_by_half_open_is_never_delivered():
         assert await ask(client, b"found") == b"found"
 
 
-async def test_delay_s_delays_both_directions():
+async def test_configured_delay_applies_in_both_directions():
     async with world() as (_, proxy), await dial(proxy) as client:
         proxy.delay_s = 0.1
         began = anyio.current_time()

@@ -91,7 +91,7 @@ async def test_cancellation_is_preserved(data):
         assert await store.cancelled() == {IDS["cancelled"]: 0}
 
 
-async def test_crashed_start_is_still_counted(data):
+async def test_crash_count_is_preserved(data):
     [(value,)] = sql(data, "SELECT value FROM entries WHERE kind = 'attempt'")
     async with upgraded(data) as store:
         assert await store.start_attempt(AttemptStart(**json.loads(value)[0] | {"start": "new"}), ttl_s=60) == 2
@@ -133,7 +133,7 @@ async def test_confirmed_step_is_not_published_again(data):
     assert (taken.steps, taken.in_flight) == ((), 1)
 
 
-async def test_unconfirmed_step_is_republished_as_repeat(data):
+async def test_unconfirmed_step_is_republished_and_marked_as_a_repeat(data):
     sql(data, DELETE_CONFIRMS)
     async with upgraded(data) as store:
         taken = await store.flows.take(IDS["flow"], 10, 60)

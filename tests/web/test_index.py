@@ -79,7 +79,7 @@ async def test_outcome_is_reset_by_replay_but_not_by_late_records(index):
 
 
 @pytest.mark.asyncio
-async def test_repeated_chunk_counts_once(index):
+async def test_duplicate_history_chunk_is_counted_once(index):
     for _ in range(2):
         await add(index, record("a"))
     assert [row["succeeded"] for row in await index.totals(0)] == [1]

@@ -118,7 +118,7 @@ def test_server_can_create_call_queues_but_caller_cannot():
     assert caller.may_inspect("rpc.math")
 
 
-def test_user_can_bind_only_own_reply_keys_and_services():
+def test_user_can_bind_only_to_its_own_reply_and_service_keys():
     def may_bind(exchange: str, keys: list[str], *roles: str, **fields: Any) -> set[str]:
         who = User("shop", roles, services=("math", "a.b"), **fields)
         return matched(permissions(who, TIERS).binds[exchange], keys)

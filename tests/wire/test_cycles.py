@@ -47,7 +47,7 @@ def test_rejections_through_delay_queue_create_no_cycle():
     assert cycles_of(Policy(dead_letter_exchange="x", max_length=5, overflow="reject-publish")) == []
 
 
-def test_path_stops_at_queue_without_dead_lettering():
+def test_cycle_search_stops_at_queue_without_dead_letter_exchange():
     assert cycles_of(LIMITED, Policy()) == []
 
 
@@ -83,7 +83,7 @@ def test_direct_and_fanout_exchanges_are_followed():
     assert cycles_of(LIMITED, key="", kind="fanout")
 
 
-def test_queue_dead_lettering_to_itself_is_cycle():
+def test_queue_that_dead_letters_to_itself_forms_a_cycle():
     itself = Queue("q", policy=BY_HAND)
     assert dead_letter_cycles(Topology((DLX,), (itself,), (Binding("x", "#", "q"),))) == [("q", "q")]
 

@@ -154,7 +154,7 @@ def test_task_queue_declares_three_queues_with_one_delay_queue_each(exchange):
     assert [each.name for each in one.queues] == ["work.research.tasks", "due.work.research.tasks"]
 
 
-def test_declared_task_queue_has_plain_name_and_dedicated_policies():
+def test_declared_task_queue_has_unprefixed_name_and_dedicated_policies():
     topology = declared_work("research.tasks", "kitty.tasks", max_length=5)
     queues = {each.name: each.policy for each in topology.queues}
     for name in ("research.tasks.high", "research.tasks", "research.tasks.low"):
@@ -205,7 +205,7 @@ def test_tier_names_must_be_unique(tiers):
         fog_topology(tiers=tiers)
 
 
-def test_retry_exchange_rejects_unknown_steps():
+def test_retry_exchange_rejects_unsupported_delays():
     assert [retry_exchange(step) for step in RETRY_STEPS_S][:3] == ["retry.1", "retry.4", "retry.16"]
     with raises(SpecError, 2):
         retry_exchange(2)

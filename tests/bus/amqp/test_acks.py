@@ -20,7 +20,7 @@ class Broker:
 @given(
     st.permutations(range(1, 13)), st.lists(st.sampled_from(["ack", "ack", "reject", "keep"]), min_size=12), st.data()
 )
-def test_frames_acknowledge_exactly_the_acked_tags(order, ends, data):
+def test_ack_frames_cover_only_the_acknowledged_delivery_tags(order, ends, data):
     acks, broker = Acks(), Broker(12)
     in_hand = set(broker.unsettled)
     for tag, end in zip(order, ends, strict=False):

@@ -241,7 +241,7 @@ async def reopened_onto(rabbit: RabbitMQ, bus: AmqpBus, one: TcpProxy, two: TcpP
     return one if one.connections else two
 
 
-async def test_host_that_never_confirms_triggers_only_one_failover(rabbit: RabbitMQ, n: Names):
+async def test_host_that_never_confirms_a_publish_causes_only_one_failover(rabbit: RabbitMQ, n: Names):
     async with quiet(), TcpProxy.to("127.0.0.1", rabbit.port) as one, TcpProxy.to("127.0.0.1", rabbit.port) as two:
         url = through(one, rabbit.amqp_url).replace(f":{one.port}", f":{one.port},127.0.0.1:{two.port}")
         bus = AmqpBus(url)
@@ -287,7 +287,7 @@ async def test_no_failover_if_host_responds_to_first_message(rabbit: RabbitMQ, n
         await bus.close()
 
 
-async def test_last_working_host_is_tried_first_with_failover(rabbit: RabbitMQ):
+async def test_reconnect_tries_last_working_host_first_and_then_fails_over(rabbit: RabbitMQ):
     async with quiet(), TcpProxy.to("127.0.0.1", rabbit.port) as one, TcpProxy.to("127.0.0.1", rabbit.port) as two:
         url = through(one, rabbit.amqp_url).replace(f":{one.port}", f":{one.port},127.0.0.1:{two.port}")
         bus = AmqpBus(url)
@@ -312,7 +312,7 @@ async def test_last_working_host_is_tried_first_with_failover(rabbit: RabbitMQ):
         await bus.close()
 
 
-async def test_each_unresponsive_host_delays_open_by_two_seconds(rabbit: RabbitMQ):
+async def test_each_unresponsive_host_delays_connecting_by_two_seconds(rabbit: RabbitMQ):
     async with quiet(), TcpProxy.to("127.0.0.1", rabbit.port) as silent:
         silent.stall()
         good = f"127.0.0.1:{rabbit.port}"

@@ -41,7 +41,7 @@ async def test_priorities_are_strict_and_fifo_within_each_level():
 
 
 @pytest.mark.asyncio
-async def test_requeued_message_precedes_all_priorities():
+async def test_requeued_message_is_delivered_first_regardless_of_priority():
     async with client(queue()) as (_, bus):
         inbox = Inbox()
         await bus.consume("q", inbox, prefetch=1)

@@ -49,7 +49,7 @@ def test_message_expires_only_at_head_of_queue():
     virtually(main)
 
 
-def test_earlier_deadline_shortens_wait():
+def test_message_with_short_ttl_expires_on_time_despite_pending_long_ttl():
     async def main() -> None:
         topology = queue(Policy(message_ttl_ms=1_000)) + Topology(
             queues=(Queue("slow", policy=Policy(message_ttl_ms=100_000)),), bindings=(Binding("x", "s", "slow"),)

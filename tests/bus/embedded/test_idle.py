@@ -91,7 +91,7 @@ async def test_consecutive_delays_are_skipped():
         await it.comes()
 
 
-async def test_unsettled_messages_prevent_a_skip():
+async def test_unacknowledged_messages_prevent_skipping_a_delay():
     async with world() as it:
         inbox = Inbox()
         await it.bus.consume("q", inbox, prefetch=1)
@@ -102,7 +102,7 @@ async def test_unsettled_messages_prevent_a_skip():
         await it.comes()
 
 
-async def test_messages_of_disconnected_consumer_prevent_skip():
+async def test_messages_of_disconnected_consumer_prevent_skipping_a_delay():
     async with world() as it:
         worker = MemoryBus(it.broker, name="worker")
         await worker.open()
@@ -124,7 +124,7 @@ async def test_messages_of_disconnected_consumer_prevent_skip():
         await it.comes()
 
 
-async def test_continuous_publishes_prevent_a_skip():
+async def test_continuous_publishing_prevents_skipping_a_delay():
     async with world() as it:
         await it.delay()
         for _ in range(100):
@@ -134,7 +134,7 @@ async def test_continuous_publishes_prevent_a_skip():
         await it.comes()
 
 
-async def test_messages_without_consumer_do_not_prevent_skip():
+async def test_messages_without_consumer_do_not_prevent_skipping_a_delay():
     async with world() as it:
         consumer = await it.bus.consume("q", Inbox(), prefetch=1)
         await consumer.close()
@@ -145,7 +145,7 @@ async def test_messages_without_consumer_do_not_prevent_skip():
         await it.comes()
 
 
-async def test_publish_waiting_for_its_connection_prevents_skip():
+async def test_publish_waiting_for_connection_prevents_skipping_a_delay():
     async with world() as it:
         other = MemoryBus(it.broker)
         async with anyio.create_task_group() as tasks:
@@ -157,7 +157,7 @@ async def test_publish_waiting_for_its_connection_prevents_skip():
         await it.comes()
 
 
-async def test_publish_waiting_for_its_confirm_prevents_skip():
+async def test_publish_waiting_for_confirm_prevents_skipping_a_delay():
     async with world() as it:
         it.broker.faults.confirm_delay_s = 2 * SILENCE_S
         async with anyio.create_task_group() as tasks:

@@ -198,7 +198,7 @@ async def test_unreadable_pending_result_becomes_dead_letter():
         await all_done(system)
 
 
-async def test_lost_connection_only_restarts_reaper():
+async def test_reaper_restarts_without_failing_after_connection_loss():
     async with fog(roles=("dlq-reaper", "tier-executor")) as system:
         system.kill("dlq-reaper")
         handle = await system.submit(tasks.bad, "raise")
@@ -256,7 +256,7 @@ async def test_policy_limits_number_of_replays():
         await all_done(system)
 
 
-async def test_dead_letter_without_policy_is_only_stored():
+async def test_dead_letter_without_policy_is_stored_but_not_replayed():
     async with reaper_alone(skip_delays=False, **policy(expired=DlqPolicy(replay_after_s=60))) as system:
         await abandoned(system)
         await system.dead_letters.wait_for(task_id="a-1")
@@ -265,7 +265,7 @@ async def test_dead_letter_without_policy_is_only_stored():
 
 
 @pytest.mark.parametrize("fields", [{"body": b"\xff", "task_id": None}, {"body": b""}, {"origin": None}])
-async def test_unreplayable_dead_letter_is_only_stored(fields):
+async def test_unreplayable_dead_letter_is_stored_but_not_replayed(fields):
     """A malformed task has no replay counter, so it would be replayed forever."""
     async with reaper_alone(skip_delays=False, **policy(failed=DlqPolicy(replay_after_s=60, max_replays=5))) as system:
         if fields.get("origin", "") is None:

@@ -97,7 +97,7 @@ async def test_unexpected_server_exit_is_reported_and_server_restarts(tmp_path):
             await recorder.wait_for(ClusterSettled)
 
 
-async def test_node_with_lost_volume_is_forgotten_and_rejoins(tmp_path):
+async def test_node_with_lost_volume_is_removed_from_cluster_and_rejoins(tmp_path):
     async with stage(tmp_path, A, B, C) as here:
         here.registered = {"other", "third"}
         for peer in (B, C):
@@ -208,7 +208,7 @@ async def test_waiting_blank_node_announces_that_it_is_blank(tmp_path):
         assert await here.sentinel.store.holder(blank_lease(A)) == A
 
 
-async def test_failures_of_the_sentinels_children_never_escalate(tmp_path):
+async def test_child_actor_failures_never_stop_the_sentinel(tmp_path):
     settings = Settings(cluster=ClusterConfig(nodes=("a",), node="a", data_dir=str(tmp_path)))
     async with connect(settings, "roles") as clients:
         tree = node_sentinel.tree(role_context(clients))

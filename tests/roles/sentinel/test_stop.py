@@ -81,7 +81,7 @@ async def test_stop_retries_quorum_check_while_queue_is_unresponsive(tmp_path):
         assert sum("await_online_quorum_plus_one" in call for call in here.calls) == 2
 
 
-async def test_broker_without_current_status_is_still_drained(tmp_path):
+async def test_broker_is_drained_even_if_its_status_is_unknown(tmp_path):
     async with stage(tmp_path, A, stop_wait_s=20.0) as here:
         here.says(A, A, A)
         async with running(here) as recorder:

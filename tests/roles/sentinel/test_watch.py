@@ -54,7 +54,7 @@ async def test_condition_stays_active_when_its_detail_changes(tmp_path):
         assert lost == [(True, f"{B}, {C}"), (False, f"{B}, {C}"), (True, f"{B}, {A}, {C}")]
 
 
-async def test_critical_queue_is_reported_after_initial_tool_failure(tmp_path):
+async def test_quorum_critical_queue_is_reported_even_if_first_check_fails(tmp_path):
     async with stage(tmp_path, A, B, C, watch_interval_s=0.1, timings=Timings(quorum_retry_s=0.2)) as here:
         here.data.mkdir(parents=True)
         (here.data / "kept").touch()

@@ -112,7 +112,7 @@ async def test_submit_reuses_id_after_crash_before_publish():
         assert task.hops == 1  # The first submit may have published it, so the worker checks for a result.
 
 
-async def test_task_may_run_twice_but_is_recorded_once_after_crash_before_confirm():
+async def test_crash_before_confirm_may_rerun_task_but_records_one_result():
     async with fog(timings=TIMINGS) as system:
         store = Hanging(local_store(system.store), "confirm")
         async with Submitter(system.bus, store, system.tiers) as dying:

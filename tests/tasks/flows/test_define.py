@@ -95,7 +95,7 @@ class Model(BaseModel):
         (list[Outcome[Tree]], list[Outcome[Size]]),
     ],
 )
-def test_type_matches_wider_type_but_not_narrower(given, wanted):
+def test_type_is_compatible_with_wider_type_but_not_narrower_type(given, wanted):
     assert fits(given, wanted)
     assert not fits(wanted, given)
 

@@ -267,7 +267,7 @@ async def test_cancelled_step_fails_its_flow(number):
         seen.append("open a")
 
 
-async def test_step_finished_during_store_outage_is_joined_later():
+async def test_flow_continues_if_step_finishes_during_store_outage():
     async with shop.testing() as fog:
         handle = await gather([hold.call("a")], into=total).submit()
         await reach("a")
