@@ -81,7 +81,7 @@ async def test_sentinel_starts_broker_and_retries_when_store_rejects_login(tmp_p
             assert away.error == Mentions("Redis", "invalid username-password pair")
             redis.answer = takes
             await recorder.wait_for(HeartbeatRecovered)
-        assert recorder.of(ShutdownStep)[-1].outcome == "in order"
+        assert recorder.of(ShutdownStep)[-1].outcome == "done"
 
 
 async def test_other_roles_wait_for_store_login():

@@ -295,7 +295,12 @@ async def test_stop_drains_node_and_exits_0(brokers):
     assert await node.stop(timeout=120) == 0
 
     steps = [(row["step"], row["outcome"]) for row in node.events("ShutdownStep")][-4:]
-    assert steps == [("turn", "ours"), ("quorum without us", "done"), ("drain", "done"), ("server stopped", "in order")]
+    assert steps == [
+        ("acquire stop lease", "done"),
+        ("check quorum", "done"),
+        ("drain", "done"),
+        ("stop server", "done"),
+    ]
     async with brokers.store() as store:
         assert await store.holder("fog:cluster:stopping") is None
     node.start()

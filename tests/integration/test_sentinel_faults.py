@@ -132,5 +132,5 @@ async def _raise_everywhere(brokers: Brokers, times: int) -> None:
             # The reported uptime can be five seconds stale. A restarted server would report a much lower value.
             assert await node.uptime_s() >= uptime_s + (anyio.current_time() - began) - 6.0
             recorder.clear()
-        await recorder.wait_for(ShutdownStep, step="server stopped", outcome="in order", timeout=1)
+        await recorder.wait_for(ShutdownStep, step="stop server", outcome="done", timeout=1)
         assert not state.server.running

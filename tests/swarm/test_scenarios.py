@@ -319,13 +319,15 @@ def test_simultaneous_update_loses_no_tasks(stack: Stack) -> None:
         it.figures["updated, s"] = round(time.time() - it.at, 1)
         it.wait_whole(120)
         stops = {broker: stop_of(stack, broker, it.at) for broker in BROKERS}
-    assert stops == {broker: {"turn": "ours", "quorum without us": "done"} for broker in BROKERS}
+    assert stops == {broker: {"acquire stop lease": "done", "check quorum": "done"} for broker in BROKERS}
 
 
 def stop_of(stack: Stack, broker: str, since: float) -> dict[str, str]:
     """Return how the broker's sentinel acquired its turn to stop, and whether any queue still needed the broker."""
     stops = [event for event in stack.events(broker, since) if event["event"] == "ShutdownStep"]
-    return {event["step"]: event["outcome"] for event in stops if event["step"] in ("turn", "quorum without us")}
+    return {
+        event["step"]: event["outcome"] for event in stops if event["step"] in ("acquire stop lease", "check quorum")
+    }
 
 
 @pytest.mark.slow

@@ -41,8 +41,8 @@ class ServerKeeper(SentinelActor):
         if exit.kind != "stopped":
             return
         in_order = await state.server.stop(stop_timeout_s)
-        outcome = "in order" if in_order else f"killed: it had not exited after {stop_timeout_s:g} s"
-        self.ctx.emit(ShutdownStep(at=state.now(), broker=state.node, step="server stopped", outcome=outcome))
+        outcome = "done" if in_order else f"killed: it had not exited after {stop_timeout_s:g} s"
+        self.ctx.emit(ShutdownStep(at=state.now(), broker=state.node, step="stop server", outcome=outcome))
         if state.stop_lease is not None:
             with suppress(StoreError, TimeoutError), anyio.fail_after(STORE_S):
                 await state.store.release(state.stop_lease)
@@ -64,14 +64,14 @@ class Stopper(SentinelActor):
         if exit.kind != "stopped" or not state.server.running:
             return
         deadline = anyio.current_time() + config.stop_wait_s
-        self._emit("turn", await self._acquire_stop_lease(deadline))
+        self._emit("acquire stop lease", await self._acquire_stop_lease(deadline))
         # Skip the remaining steps only if the server never came up. Otherwise it may host queues, regardless of its
         # current status.
         if not state.has_started:
             return
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._renew)
-            await self._step("quorum without us", deadline, self._quorum_without_us)
+            await self._step("check quorum", deadline, self._quorum_without_us)
             await self._step("drain", anyio.current_time() + STOP_DRAIN_S, state.ctl.drain)
             tasks.cancel_scope.cancel()
 
@@ -86,7 +86,7 @@ class Stopper(SentinelActor):
                 with anyio.fail_after(STORE_S):
                     state.stop_lease = await state.store.acquire(CLUSTER_STOPPING, state.node, self._lease_s)
                     if state.stop_lease is not None:
-                        return "ours"
+                        return "done"
                     holder = await state.store.holder(CLUSTER_STOPPING)
                 replied_at = anyio.current_time()
             except (StoreError, TimeoutError) as error:

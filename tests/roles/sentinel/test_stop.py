@@ -28,10 +28,10 @@ async def test_stop_waits_its_turn_then_drains_and_stops_server(tmp_path):
             await recorder.wait_for(SetupDone, count=2)
         turns = [(each.step, each.outcome) for each in here.recorder.of(ShutdownStep)]
         assert turns == [
-            ("turn", Mentions(2, B)),
-            ("quorum without us", Mentions("time")),
+            ("acquire stop lease", Mentions(2, B)),
+            ("check quorum", Mentions("time")),
             ("drain", "done"),
-            ("server stopped", "in order"),
+            ("stop server", "done"),
         ]
         await here.sentinel.store.release(other)
         assert not here.sentinel.server.running
@@ -55,7 +55,7 @@ async def test_stop_waits_while_redis_restarts(tmp_path):
             await recorder.wait_for(SetupDone, count=2)
             here.store.unavailable = True
         assert not here.store.unavailable
-        assert here.recorder.of(ShutdownStep)[0].outcome == "ours"
+        assert here.recorder.of(ShutdownStep)[0].outcome == "done"
 
 
 async def test_stop_continues_without_redis_after_deadline(tmp_path):
@@ -67,7 +67,7 @@ async def test_stop_continues_without_redis_after_deadline(tmp_path):
             here.store.unavailable = True
         turns = [(each.step, each.outcome) for each in here.recorder.of(ShutdownStep)]
         assert turns[0][1] == Mentions("Redis", 0.5)
-        assert turns[1:] == [("quorum without us", "done"), ("drain", "done"), ("server stopped", "in order")]
+        assert turns[1:] == [("check quorum", "done"), ("drain", "done"), ("stop server", "done")]
 
 
 async def test_stop_retries_quorum_check_while_queue_is_unresponsive(tmp_path):
@@ -77,7 +77,7 @@ async def test_stop_retries_quorum_check_while_queue_is_unresponsive(tmp_path):
             await recorder.wait_for(ClusterSettled)
             await recorder.wait_for(SetupDone, count=2)
             (tmp_path / "elects").touch()
-        assert ("quorum without us", "done") in [(each.step, each.outcome) for each in here.recorder.of(ShutdownStep)]
+        assert ("check quorum", "done") in [(each.step, each.outcome) for each in here.recorder.of(ShutdownStep)]
         assert sum("await_online_quorum_plus_one" in call for call in here.calls) == 2
 
 
