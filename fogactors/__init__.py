@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any
 from fogactors.deprecated import deprecated_names
 
 if TYPE_CHECKING:
+    from fogactors.config.settings import Settings
+    from fogactors.config.settings import load as load_settings
     from fogactors.core import Actor, ActorSystem, ChildSpec, Ref, Stop, SupervisorSpec
     from fogactors.errors import FogError
     from fogactors.messaging.event import Event
@@ -19,6 +21,7 @@ if TYPE_CHECKING:
     from fogactors.messaging.rpc_client import RPCClient
     from fogactors.messaging.rpc_server import RPCServer
     from fogactors.messaging.taskqueue import QueueTask, TaskQueue
+    from fogactors.ops.topology import apply_topology
     from fogactors.service.service import Service
     from fogactors.tasks.client.handle import Handle
     from fogactors.tasks.client.submitter import Submitter
@@ -71,6 +74,10 @@ __all__ = [
     # tracing
     "traced",
     "traceparent",
+    # configuration
+    "Settings",
+    "apply_topology",
+    "load_settings",
     # errors
     "FogError",
 ]
@@ -98,22 +105,26 @@ _HOME = {
     "RetryPolicy": "tasks.retry",
     "RetryableError": "tasks.retry",
     "Service": "service.service",
+    "Settings": "config.settings",
     "Skip": "tasks.retry",
     "Stop": "core",
     "Submitter": "tasks.client.submitter",
     "SupervisorSpec": "core",
     "TaskQueue": "messaging.taskqueue",
     "TaskStatus": "tasks.client.tracker",
+    "apply_topology": "ops.topology",
     "chain": "tasks.flows.define",
     "gather": "tasks.flows.define",
+    "load_settings": "config.settings",
     "task": "tasks.task",
     "traced": "tasks.tracing",
     "traceparent": "tasks.tracing",
     "use": "tasks.resources",
 }
+_DEFINED_AS = {"load_settings": "load"}
 
 
 def __getattr__(name: str) -> Any:
     if (home := _HOME.get(name)) is None:
         return deprecated_names(__name__, stacklevel=3)(name)
-    return getattr(import_module(f"{__name__}.{home}"), name)
+    return getattr(import_module(f"{__name__}.{home}"), _DEFINED_AS.get(name, name))

@@ -17,8 +17,13 @@ REFERENCE = "".join(page.read_text() for page in (ROOT / "docs/api").glob("*.rst
 # This module requires Django 6, which does not support Python 3.11, so the tests read it without importing it.
 DJANGO = "fogactors.contrib.django"
 CONTRIB = [f"fogactors.contrib.{path.stem}" for path in sorted(ROOT.glob("fogactors/contrib/[!_]*.py"))]
-MODULES = [f"fogactors{name}" for name in ("", ".core", ".errors", ".testing", ".blocking", ".messaging")]
+MODULES = [f"fogactors{name}" for name in ("", ".core", ".errors", ".testing", ".blocking", ".messaging", ".telemetry")]
 MODULES += [module for module in CONTRIB if module != DJANGO]
+# Dotted names in the docs that are not imports: loggers, a span attribute, and the demo's value for FOG_TASKS_MODULES.
+NOT_IMPORTS = {f"fogactors.{name}" for name in ("actors", "calls", "connection", "events", "schedules", "tasks")}
+NOT_IMPORTS |= {"fogactors.attempt", "fogactors.demo.work"}
+GUIDES = [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]
+GUIDES += sorted(path for path in ROOT.glob("examples/**/*") if path.suffix in {".py", ".md", ".toml"})
 
 
 def exported(module_name: str) -> list[str]:
@@ -78,6 +83,40 @@ def test_names_imported_by_the_docs_are_in_the_reference():
     names = {f"{module}.{name}" for module, names in imports for name in names.split(", ")}
     assert names
     assert [name for name in sorted(names) if not is_documented(name)] == []
+
+
+def internal_names(text: str) -> list[str]:
+    """Return the imports and dotted names in a text that no public module exports."""
+    names = set(re.findall(r"(?<![\w./-])fogactors(?:\.\w+)+", text)) - NOT_IMPORTS
+    names |= set(re.findall(r"^ *import (fogactors[\w.]*)", text, re.MULTILINE))
+    for module, imported in re.findall(r"\bfrom (fogactors[\w.]*) import (\([^)]*\)|[\w, ]+)", text):
+        names |= {f"{module}.{name}" for name in re.findall(r"(\w+)(?: as \w+)?", imported)}
+    public = {name for module in MODULES for name in exported(module)}
+    public |= {name for name in documented() if name.startswith(DJANGO)}
+    attributes = tuple(f"{name}." for name in public)
+    return sorted(name for name in names - {*public, *MODULES, DJANGO} if not name.startswith(attributes))
+
+
+@pytest.mark.parametrize("path", GUIDES, ids=lambda path: str(path.relative_to(ROOT)))
+def test_docs_and_examples_use_only_public_modules(path: Path):
+    text = path.read_text()
+    if path.name == "upgrading.md":  # This page lists former names, so only its code blocks are checked.
+        text = "".join(text.split("```")[1::2])
+    assert internal_names(text) == []
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "from fogactors.config.settings import load",
+        "from fogactors.tasks import (\n    logs,\n)",
+        "from fogactors import Service, wire",
+        "import fogactors.tasks",
+        '{"()": "fogactors.tasks.logs.JsonFormatter"}',
+    ],
+)
+def test_internal_names_are_detected(text: str):
+    assert internal_names(text)
 
 
 def test_names_in_the_reference_have_docstrings():

@@ -16,10 +16,8 @@ from typing import Any
 import anyio
 
 from examples.kitt import audit, fabrication, names, notification, research
-from fogactors import Event, EventBus, RPCClient, TaskQueue
-from fogactors.config.settings import Settings
+from fogactors import Event, EventBus, RPCClient, Settings, TaskQueue, apply_topology
 from fogactors.errors import NoSuchService
-from fogactors.ops.topology import apply_topology
 
 Running = Callable[[str, str], AbstractAsyncContextManager[None]]
 SERVICES: dict[str, Running] = {

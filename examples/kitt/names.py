@@ -6,7 +6,7 @@ import os
 import sys
 from pathlib import Path
 
-from fogactors.config.settings import Settings, load
+from fogactors import Settings, load_settings
 
 EVENTS = "kitty.events"
 TASKS = "kitty.tasks"
@@ -24,4 +24,4 @@ def say(line: str) -> None:
 
 
 def settings() -> Settings:
-    return load(Path(__file__).with_name("actors.toml"), os.environ, default_ok=False)
+    return load_settings(Path(__file__).with_name("actors.toml"), os.environ, default_ok=False)
