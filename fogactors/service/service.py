@@ -8,7 +8,8 @@ Clients and workers import the same service object::
 
 
     @shop.task(priority="high", retry=5)
-    async def charge(order: str, cents: int) -> str: ...
+    async def charge(order: str, cents: int) -> str:
+        return f"{order}: paid"
 
 
     async def main() -> None:
@@ -121,7 +122,8 @@ class Service:
 
 
         @shop.task(priority="high", retry=5)
-        async def charge(order: str, cents: int) -> str: ...
+        async def charge(order: str, cents: int) -> str:
+            return f"{order}: paid"
 
 
         async def main() -> None:
@@ -353,7 +355,8 @@ class Service:
         Use this decorator with or without options. The service's workers run the function::
 
             @shop.rpc
-            async def estimate(grams: float) -> float: ...
+            async def estimate(grams: float) -> float:
+                return grams * 0.04
 
 
             cost = await estimate.call(125.5)

@@ -239,7 +239,8 @@ class TaskDef(Generic[P, R]):
     Use `submit` to run the task on a worker, or call the object directly to run the function in the current process::
 
         @shop.task(retry=3)
-        async def charge(order: str) -> int: ...
+        async def charge(order: str) -> int:
+            return 1250
 
         handle = await charge.submit("order-7")
         cents = await handle.result(timeout=30)

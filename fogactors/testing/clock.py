@@ -59,9 +59,11 @@ def run_virtual(main: Callable[..., Awaitable[T]], *args: Any, within_s: float =
 class FakeClock:
     """A clock that changes only when the test advances it.
 
-    Call the instance to get the time in seconds, or pass it to code that expects a clock function::
+    Pass the instance to code that expects a clock function, or call it to get the time in seconds::
 
-        store = Keyspace(clock := FakeClock())
+        clock = FakeClock(start=0)
+        clock.advance(60)
+        assert clock() == 60
 
     Args:
         start: The initial time in seconds.

@@ -21,7 +21,7 @@ class EventRecorder:
         async with ActorSystem() as system:
             recorder = EventRecorder(system)
             root = await system.start(tree)
-            ...
+            await system.ref("root/link").tell(Crash())
             await recorder.wait_for(ActorStarted, path="root/link", incarnation=2, timeout=1)
             assert not recorder.of(ChildStuck)
 

@@ -98,7 +98,7 @@ class Script:
             await system.start(tree)
             script["b"].fail_starts = 2
             await system.ref("root/b").tell(Crash())
-            ...
+            await eventually(lambda: script.ids("started").count("b") == 2, "b to restart")
         assert script.ids("stopped") == ["b", "b", "a"]
 
     Each ID may be used only once per test.
