@@ -330,10 +330,14 @@ class Bus(Protocol):
         ...
 
 
-def check_publish(exchange: str, key: str, message: Message, max_body: int) -> None:
-    """Validate a message before it is published. Raises `MessageTooLarge` or `AccessRefused`."""
+def check_publish(exchange: str, key: str, message: Message, max_body: int, max_payload: int | None = None) -> None:
+    """Validate a message before it is published. Raises `MessageTooLarge` or `AccessRefused`.
+
+    If `max_body` was derived from the setting `max_payload`, the error shows the setting's value.
+    """
     if len(message.body) > max_body:
-        text = f"publish to {exchange}, key {key}: the body is {len(message.body)} bytes, over the limit of {max_body}"
+        limit = max_payload or max_body
+        text = f"publish to {exchange}, key {key}: the body is {len(message.body)} bytes, over the limit of {limit}"
         raise MessageTooLarge(f"{text}; publish a reference to the data, or raise [bus] max_body_bytes", unsent=message)
     if not exchange:  # Write permission on the default exchange would allow publishing to every queue.
         raise AccessRefused(f"publish with key {key}: cannot publish to the default exchange", unsent=message)

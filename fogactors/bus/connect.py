@@ -30,12 +30,12 @@ def create_bus(url: str, name: str, max_payload: int) -> Bus:
     """
     max_body = 2 * max_payload + ENVELOPE_BYTES
     if url.startswith(MEMORY):
-        return MemoryBus(embedded_broker(url), name=name, max_body=max_body)
+        return MemoryBus(embedded_broker(url), name=name, max_body=max_body, max_payload=max_payload)
     if not url.startswith(("amqp://", "amqps://")):
         raise ConfigError("the broker URL must start with amqp://, amqps:// or memory://")
     from fogactors.bus.amqp import AmqpBus  # This import is slow, and `memory://` does not need it.
 
-    return AmqpBus(url, name=name, max_body=max_body)
+    return AmqpBus(url, name=name, max_body=max_body, max_payload=max_payload)
 
 
 async def close_bus(bus: Bus) -> None:

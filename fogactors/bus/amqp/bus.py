@@ -68,12 +68,21 @@ The timeout is long enough for a queue to elect a leader.
 class AmqpBus:
     """An asyncio implementation of `fogactors.bus.base.Bus` for RabbitMQ. `url` may list several cluster hosts."""
 
-    def __init__(self, url: str, *, name: str = "", max_body: int = MAX_BODY, heartbeat_s: int = HEARTBEAT_S) -> None:
+    def __init__(
+        self,
+        url: str,
+        *,
+        name: str = "",
+        max_body: int = MAX_BODY,
+        max_payload: int | None = None,
+        heartbeat_s: int = HEARTBEAT_S,
+    ) -> None:
         self.name = name or f"fogactors-{secrets.token_hex(4)}"
         self.stats = BusStats()
         self._hosts = parse_hosts(url)
         self.user = self._hosts.user
         self._max_body = max_body
+        self._max_payload = max_payload
         self._heartbeat_s = heartbeat_s
         self._rng = random.Random()  # noqa: S311 - only shuffles the hosts
         self._last_good: int | None = None
@@ -200,7 +209,7 @@ class AmqpBus:
     async def publish(
         self, exchange: str, key: str, message: Message, *, mandatory: bool = True, timeout: float = PUBLISH_TIMEOUT_S
     ) -> None:
-        check_publish(exchange, key, message, self._max_body)
+        check_publish(exchange, key, message, self._max_body, self._max_payload)
         message_id = message.message_id or next(self._message_ids)
         due = asyncio.get_running_loop().time() + timeout
         pending = Publish(exchange, key, message, message_id, mandatory, due)

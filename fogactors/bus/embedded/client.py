@@ -44,6 +44,7 @@ class MemoryBus:
         broker: The broker to connect to. Several clients may share it.
         name: The connection name, which `MemoryBroker.kill_connection` accepts.
         max_body: The maximum size of a message body, in bytes.
+        max_payload: The configured limit that `max_body` was derived from. Errors show this value.
     """
 
     # The embedded broker imitates RabbitMQ 4.3, without logins or alarms.
@@ -51,11 +52,14 @@ class MemoryBus:
     user = "guest"
     is_blocked = False
 
-    def __init__(self, broker: MemoryBroker, *, name: str = "", max_body: int = MAX_BODY) -> None:
+    def __init__(
+        self, broker: MemoryBroker, *, name: str = "", max_body: int = MAX_BODY, max_payload: int | None = None
+    ) -> None:
         self.name = name or f"client-{next(_names)}"
         self.stats = BusStats()
         self._broker = broker
         self._max_body = max_body
+        self._max_payload = max_payload
         self._connection: MemoryConnection | None = None
         self._opened = anyio.Event()
         self._turn = 0
@@ -93,7 +97,7 @@ class MemoryBus:
     async def publish(
         self, exchange: str, key: str, message: Message, *, mandatory: bool = True, timeout: float = PUBLISH_TIMEOUT_S
     ) -> None:
-        check_publish(exchange, key, message, self._max_body)
+        check_publish(exchange, key, message, self._max_body, self._max_payload)
         connection = self._connection
         rest = timeout
         if connection is None or connection.reason is not None:
