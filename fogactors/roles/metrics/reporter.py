@@ -16,7 +16,7 @@ from msgspec import Struct
 
 from fogactors.bus.base import Bus, Message
 from fogactors.core import Actor, ChildSpec, Exit, StopRequested, SupervisorSpec
-from fogactors.errors import BusError, QueueMissing
+from fogactors.errors import BusError, BusUnavailable, QueueMissing
 from fogactors.messages import NodeMetrics, TierLoad
 from fogactors.role_config import MetricsConfig
 from fogactors.roles.base import RoleContext
@@ -42,20 +42,28 @@ CLOSE_S: Final = 0.5
 
 
 class MetricsLost(Struct, frozen=True, kw_only=True):
-    """Metric reports cannot be published."""
+    """Metric reports cannot be published. `is_outage` is true if the broker is unavailable, which the link reports."""
 
     at: datetime
     node: str
     error: str
+    is_outage: bool = False
 
-    level = "warning"
+    @property
+    def level(self) -> str:
+        return "debug" if self.is_outage else "warning"
 
 
 class MetricsRecovered(Struct, frozen=True, kw_only=True):
-    """Metric reports are being published again."""
+    """Metric reports are being published again. `is_outage` has the same value as in the last `MetricsLost`."""
 
     at: datetime
     node: str
+    is_outage: bool = False
+
+    @property
+    def level(self) -> str:
+        return "debug" if self.is_outage else "info"
 
 
 class Reporter(Actor[Any]):
@@ -80,7 +88,7 @@ class Reporter(Actor[Any]):
         self._role = role
         self._executors = executors
         self._queues = queues
-        self._unavailable = False
+        self._lost: MetricsLost | None = None
         self._reported_stop = False
         self._process = psutil.Process()
 
@@ -140,15 +148,15 @@ class Reporter(Actor[Any]):
             message = Message(encode(report), type="node_metrics", persistent=False, expiration=self._config.silent_s)
             key = f"metrics.node.{self._node}.{self._role}"
             await self._bus.publish(METRICS, key, message, mandatory=False, timeout=SEND_S)
-            error = ""
-        except BusError as lost:
-            error = str(lost)
-        if bool(error) != self._unavailable:
-            self._unavailable = bool(error)
-            if error:
-                self.ctx.emit(MetricsLost(at=report.at, node=self._node, error=error))
-            else:
-                self.ctx.emit(MetricsRecovered(at=report.at, node=self._node))
+        except BusError as error:
+            is_outage = isinstance(error, BusUnavailable)
+            if self._lost is None or (self._lost.is_outage and not is_outage):
+                self._lost = MetricsLost(at=report.at, node=self._node, error=str(error), is_outage=is_outage)
+                self.ctx.emit(self._lost)
+        else:
+            if self._lost is not None:
+                self.ctx.emit(MetricsRecovered(at=report.at, node=self._node, is_outage=self._lost.is_outage))
+                self._lost = None
 
     async def _depths(self) -> dict[str, int]:
         depths: dict[str, int] = {}

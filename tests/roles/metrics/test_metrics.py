@@ -141,7 +141,8 @@ async def test_broker_outage_is_reported_once_and_loses_no_counts():
         lost = await system.recorder.wait_for(MetricsLost)
         assert "closed on Sundays" in lost.error
         system.broker.faults.up()
-        await system.recorder.wait_for(MetricsRecovered)
+        recovered = await system.recorder.wait_for(MetricsRecovered)
+        assert (lost.level, recovered.level) == ("debug", "debug"), "the link reports the outage"
         last = await fresh(system)
         assert len(system.recorder.of(MetricsLost)) == len(system.recorder.of(MetricsRecovered)) == 1
         assert not [e for e in system.recorder.of(ActorExited) if e.path.startswith("fogactors/metrics")]
