@@ -202,6 +202,10 @@ class StoreUnavailable(StoreError):
     """The store is unreachable or is not accepting writes."""
 
 
+class StoreUnreachable(StoreUnavailable):
+    """The store cannot be reached or did not reply in time."""
+
+
 class StoreRejected(StoreError, ConfigError):
     """The store rejected the credentials or denied the operation."""
 

@@ -65,6 +65,7 @@ class HeartbeatLost(Struct, frozen=True, kw_only=True):
     error: str
 
     level = "warning"
+    store_component = "heartbeat"
 
 
 class HeartbeatRecovered(Struct, frozen=True, kw_only=True):
@@ -72,6 +73,8 @@ class HeartbeatRecovered(Struct, frozen=True, kw_only=True):
 
     at: datetime
     node: str
+
+    store_component = "heartbeat"
 
 
 class ClockSkewed(Struct, frozen=True, kw_only=True):

@@ -23,8 +23,9 @@ from redis.exceptions import (
 )
 from redis.retry import Retry
 
-from fogactors.errors import StoreRejected, StoreUnavailable
+from fogactors.errors import StoreRejected, StoreUnavailable, StoreUnreachable
 from fogactors.store.clock import clock_of
+from fogactors.store.outage import monitor_of
 from fogactors.store.transport import Argument, BlockingTransport, LuaScript, Notifications, Transport
 
 CONNECT_TIMEOUT_S: Final = 1.0
@@ -68,6 +69,7 @@ class RedisTransport(Transport):
     def __init__(self, url: str, name: str) -> None:
         super().__init__(clock_of(url))
         self._url = url
+        self._monitor = monitor_of(url)
         self._name = name
         # The redis-py type hints do not distinguish between synchronous and asynchronous replies.
         self._client: Any = redis.asyncio.Redis.from_url(url, **_options(name, AsyncRetry))  # pyright: ignore[reportUnknownMemberType]
@@ -105,7 +107,11 @@ class RedisTransport(Transport):
         client: Any = redis.Redis.from_url(self._url, **_options(f"{self._name}-beat", Retry))  # pyright: ignore[reportUnknownMemberType]
 
         def transact(operation: str, commands: Sequence[Sequence[Argument]]) -> list[Any]:
-            with _translated(operation), client.pipeline(transaction=len(commands) > 1) as pipeline:
+            with (
+                self._monitor.watch(operation),
+                _translated(operation),
+                client.pipeline(transaction=len(commands) > 1) as pipeline,
+            ):
                 for command in commands:
                     pipeline.execute_command(*command)
                 return pipeline.execute()
@@ -132,7 +138,7 @@ class RedisTransport(Transport):
     async def _request(self, operation: str) -> AsyncGenerator[None]:
         """Wait for a free connection, apply the request timeout and translate errors."""
         self.check_open(operation)
-        with _request_timeout(operation), _translated(operation):
+        with self._monitor.watch(operation), _request_timeout(operation), _translated(operation):
             async with self._slots:
                 yield
 
@@ -206,11 +212,14 @@ def _translated(operation: str) -> Generator[None]:
             raise StoreRejected(f"{operation}: the Redis server's certificate is not trusted: {error}") from error
         if "NOPERM" in str(error) or "ACL failure" in str(error):  # In scripts, ACL errors are a plain ResponseError.
             raise StoreRejected(f"{operation}: Redis refused access: {error}") from error
-        raise StoreUnavailable(f"{operation}: {type(error).__name__}: {error}") from error
+        kind = (
+            StoreUnreachable if isinstance(error, ConnectionError | redis.TimeoutError | OSError) else StoreUnavailable
+        )
+        raise kind(f"{operation}: {type(error).__name__}: {error}") from error
     except RuntimeError as error:
         if not _is_closed_transport(error):
             raise
-        raise StoreUnavailable(f"{operation}: the connection to Redis was closed") from error
+        raise StoreUnreachable(f"{operation}: the connection to Redis was closed") from error
 
 
 @contextmanager
@@ -219,7 +228,7 @@ def _request_timeout(operation: str) -> Generator[None]:
         with anyio.fail_after(CALL_TIMEOUT_S):
             yield
     except TimeoutError:
-        raise StoreUnavailable(f"{operation}: Redis did not reply within {CALL_TIMEOUT_S:g} s") from None
+        raise StoreUnreachable(f"{operation}: Redis did not reply within {CALL_TIMEOUT_S:g} s") from None
 
 
 @contextmanager

@@ -5,6 +5,8 @@ An event is a `Struct` or a dataclass. These optional class attributes control h
 - `level`: `debug`, `info` (the default), `warning` or `error`.
 - `logger`: the name of the logger, by default `fogactors.actors`.
 - `logged_at_source`: if true, the code that emits the event calls `log_event` itself, so `Log` skips the event.
+- `store_component`: the component whose store failure or recovery the event reports. If a store outage explains the
+  failure, both are logged at debug level.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from msgspec import Struct
 from fogactors.calls import brief, error_info
 from fogactors.core import ActorEvent, ActorExited, ActorStarted, Events, Exit, RestartFailed, SupervisorPaused
 from fogactors.errors import RemoteError
+from fogactors.store.outage import OutageMonitor
 from fogactors.tasks.logs import format_fields
 from fogactors.tasks.tracing import trace_id, traced
 from fogactors.text import printable
@@ -39,9 +42,9 @@ _FIELD_NAMES: Final = {"worker": "actor", "task_id": "message_id", "event_id": "
 _get_logger: Final = cache(logging.getLogger)
 
 
-def log_event(event: object) -> None:
-    """Log an event if its level is enabled. This function is thread-safe."""
-    logger, level = _get_logger(getattr(event, "logger", _ACTORS)), _LEVELS[getattr(event, "level", "info")]
+def log_event(event: object, level: int | None = None) -> None:
+    """Log an event if its level, or the given one, is enabled. This function is thread-safe."""
+    logger, level = _get_logger(getattr(event, "logger", _ACTORS)), level or _LEVELS[getattr(event, "level", "info")]
     if logger.isEnabledFor(level):
         _log(logger, level, event)
 
@@ -63,6 +66,8 @@ class Log:
     of connections. Another warning is logged if the error type changes. Failed reconnects and repeated outages within
     `REPEAT_S` are logged at debug level. For any other actor that keeps failing, a warning is logged every `REPEAT_S`.
 
+    A store outage is also logged as one warning and one info message. See `fogactors.store.outage`.
+
     Args:
         is_connected: A function that returns whether the actors' connection is open. While it is closed, actor
             failures are expected and are logged at debug level.
@@ -71,6 +76,7 @@ class Log:
     def __init__(self, is_connected: Callable[[], bool] = lambda: True) -> None:
         self._is_connected = is_connected
         self._outages: dict[str, _Outage] = {}
+        self._explained: dict[tuple[str, str], bool] = {}
 
     def attach(self, events: Events, *, exclude: tuple[type, ...] = ()) -> Callable[[], None]:
         """Log all future events.
@@ -82,17 +88,27 @@ class Log:
         Returns:
             A function that stops the logging.
         """
+        OutageMonitor.report = log_event
         return events.subscribe(self._on_event, lambda kind: not (kind in exclude or hasattr(kind, "logged_at_source")))
 
     def _on_event(self, event: object) -> None:
         if not isinstance(event, ActorEvent):
-            log_event(event)
+            log_event(event, logging.DEBUG if self._is_explained(event) else None)
             return
         is_link = event.path.endswith("/link")
         level, extra = self._classify(event, is_link)
         logger = _get_logger("fogactors.connection" if is_link else _ACTORS)
         if logger.isEnabledFor(level):
             _log(logger, level, event, **extra)
+
+    def _is_explained(self, event: object) -> bool:
+        """Return whether the event reports a failure that a store outage caused, or the recovery from one."""
+        if (component := getattr(event, "store_component", None)) is None:
+            return False
+        key = component, getattr(event, "worker", "")
+        if hasattr(event, "error"):
+            self._explained[key] = OutageMonitor.explains_failure()
+        return self._explained.get(key, False)
 
     def _classify(self, event: ActorEvent, is_link: bool) -> tuple[int, dict[str, float]]:
         """Update the actor's outage state, and return the log level and extra fields for the event."""

@@ -152,6 +152,7 @@ class LimitsUnavailable(WorkerEvent, frozen=True, kw_only=True):
     error: str
 
     level = "warning"
+    store_component = "limits"
 
 
 class ConsumerStalled(WorkerEvent, frozen=True, kw_only=True):
@@ -184,6 +185,7 @@ class FlowDelayed(WorkerEvent, frozen=True, kw_only=True):
     error: str
 
     level = "warning"
+    store_component = "flows"
 
 
 class ResultStoreUnavailable(WorkerEvent, frozen=True, kw_only=True):
@@ -196,12 +198,15 @@ class ResultStoreUnavailable(WorkerEvent, frozen=True, kw_only=True):
     error: str
 
     level = "warning"
+    store_component = "results"
 
 
 class ResultStoreRecovered(WorkerEvent, frozen=True, kw_only=True):
     """The store has recovered. `unrecorded` is the number of results that this worker sent to `results.pending`."""
 
     unrecorded: int = 0
+
+    store_component = "results"
 
 
 class TaskDeadLettered(WorkerEvent, frozen=True, kw_only=True):

@@ -147,5 +147,5 @@ async def test_every_confirmed_task_has_an_outcome_after_redis_is_killed(fog, ki
         lost = await without_end(fog, set(load.confirmed))
         when = sorted(round(load.confirmed[each] - killed, 2) for each in lost)
         assert not lost, f"{len(lost)} of {len(load.confirmed)}, confirmed {when[0]} to {when[-1]} s from its death"
-        assert executor.logged("ResultStoreUnavailable"), "nothing was recorded while it was away"
+        assert executor.logged("StoreOutageStarted")
         assert [(await each.stop()).code for each in (reaper, executor)] == [0, 0]

@@ -7,6 +7,7 @@ logged in one line.
 from __future__ import annotations
 
 import os
+import re
 import signal
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -32,6 +33,8 @@ from tests.support.proxy import TcpProxy
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
+OUTAGE_EVENT = re.compile("Store|Heartbeat|Unavailable|Recovered")
+
 
 @asynccontextmanager
 async def own_redis(fog: Fog) -> AsyncIterator[RedisServer]:
@@ -55,7 +58,7 @@ async def test_startup_succeeds_while_redis_is_down(fog):
         reaper = await fog.role("dlq-reaper")
         executor = await fog.executor()
         submit = fog.start_submit("add", "a=40", "b=2")
-        await executor.line("ResultStoreUnavailable")
+        await executor.line("StoreOutageStarted")
         await server.restart()
         done = await submit.wait()
         assert (done.code, done.out) == (0, "42\n")
@@ -96,9 +99,9 @@ async def test_results_survive_redis_outage_under_load(fog, tmp_path, how):
             ids = dict.fromkeys((handle.id for handle in handles), 1)
             await eventually(lambda: len(feed) == len(ids), "every notice")
             assert (feed, lines(trace)) == (ids, len(ids)), "once each"
-        await eventually(lambda: executor.logged("ResultStoreRecovered"), "that it is over")
-        events = [(each["level"], each["event"]) for each in executor.log if each["event"].startswith("ResultStore")]
-        assert events == [("warning", "ResultStoreUnavailable"), ("info", "ResultStoreRecovered")]
+        await eventually(lambda: executor.logged("StoreOutageEnded"), "that it is over")
+        events = [(each["level"], each["event"]) for each in executor.log if OUTAGE_EVENT.search(each["event"])]
+        assert events == [("warning", "StoreOutageStarted"), ("info", "StoreOutageEnded")]
         assert (await executor.stop()).code == 0
         assert not executor.logged("ActorExited")
 
@@ -119,7 +122,9 @@ async def test_results_survive_long_redis_outage_and_executor_crash(fog, tmp_pat
                 handles.append(await submitter.submit_raw(task, line(trace, f"task-{len(handles)}", 0.02)))
             if len(executors) == 1 and anyio.current_time() > until_s - seconds / 2:
                 executors[0].kill9()
-                executors.append(fog.start("run", "tier-executor", "--tier", "light", "-i", fog.module))
+                executors.append(
+                    fog.start("run", "tier-executor", "--tier", "light", "-i", fog.module, LOG__LEVEL="debug")
+                )
             late.append((await bus.inspect("tasks.normal")).ready)
             await anyio.sleep(tick_s)
         await eventually(lambda: lines(trace) > len(handles), "all have run while the store was away")
@@ -129,10 +134,10 @@ async def test_results_survive_long_redis_outage_and_executor_crash(fog, tmp_pat
         # Each second's tasks were consumed within the next second, except while there was no executor.
         assert max(late[: len(late) // 2 - 1]) <= 2 * per_s
         (first, second), in_hand = executors, 3 * 5
-        assert len(first.logged("ResultStoreUnavailable")) == 1
-        assert not first.logged("ResultStoreRecovered")
+        assert len(first.logged("StoreOutageStarted")) == 1
+        assert not first.logged("StoreOutageEnded")
         await eventually(lambda: second.logged("ResultStoreRecovered"), "it is over")
-        assert len(second.logged("ResultStoreUnavailable")) == 1
+        assert len(second.logged("StoreOutageStarted")) == len(second.logged("StoreOutageEnded")) == 1
         assert second.logged("ResultStoreRecovered")[-1]["unrecorded"] >= len(handles) // 8, "counted"
         # The store was unavailable for deduplication, so the dead executor's unacked tasks may have run twice.
         # Those whose results it had already published are counted as duplicates.
@@ -140,7 +145,8 @@ async def test_results_survive_long_redis_outage_and_executor_crash(fog, tmp_pat
         counted = sum(len(each.logged("DuplicateResult")) for each in (*executors, reaper))
         assert 0 <= counted <= twice <= in_hand
         assert (await second.stop()).code == 0
-        assert not second.logged("ActorExited") + reaper.logged("ActorExited")
+        assert not [each for each in second.logged("ActorExited") if each["exit"] == "failed"]
+        assert not reaper.logged("ActorExited")
 
 
 Mend = Callable[[], Awaitable[None]]

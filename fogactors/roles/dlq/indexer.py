@@ -61,6 +61,7 @@ class DeadLetterIndexUnavailable(Struct, frozen=True, kw_only=True):
     error: str
 
     level = "warning"
+    store_component = "index"
 
 
 class DeadLetterIndexRecovered(Struct, frozen=True, kw_only=True):
@@ -68,6 +69,8 @@ class DeadLetterIndexRecovered(Struct, frozen=True, kw_only=True):
 
     at: datetime
     worker: str
+
+    store_component = "index"
 
 
 class DeadLetterRecordSkipped(Struct, frozen=True, kw_only=True):

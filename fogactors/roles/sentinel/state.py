@@ -111,10 +111,13 @@ class StoreLost(_NodeEvent, frozen=True, kw_only=True):
     error: str
 
     level = "warning"
+    store_component = "leases"
 
 
 class StoreRecovered(_NodeEvent, frozen=True, kw_only=True):
     """Redis is available for cluster coordination again."""
+
+    store_component = "leases"
 
 
 @dataclass(slots=True)

@@ -13,7 +13,7 @@ import anyio
 from msgspec import DecodeError
 
 from fogactors.bus.hosts import Hosts, parse_hosts
-from fogactors.errors import MessageTooLarge, StoreRejected, StoreUnavailable
+from fogactors.errors import MessageTooLarge, StoreRejected, StoreUnavailable, StoreUnreachable
 from fogactors.store.clock import clock_of
 from fogactors.store.embedded.inbox import Inbox
 from fogactors.store.embedded.protocol import (
@@ -26,6 +26,7 @@ from fogactors.store.embedded.protocol import (
     pop_frame,
     to_bytes,
 )
+from fogactors.store.outage import OutageMonitor, monitor_of
 from fogactors.store.transport import Argument, BlockingTransport, Notifications, Transport
 
 REPLY_TIMEOUT_S: Final = 5.0
@@ -41,12 +42,16 @@ class RemoteTransport(Transport):
     def __init__(self, url: str) -> None:
         super().__init__(clock_of(url))
         self._hosts = parse_hosts(url)
+        self._monitor = monitor_of(url)
         self._connection: _StoreClientProtocol | None = None
         self._connecting = anyio.Lock()
 
     async def command(self, operation: str, *command: Argument, durable: bool = True) -> Any:
-        connection = await self._connect(operation)
-        return _values(operation, await connection.request([to_bytes(command)], durable=durable))[0]
+        self.check_open(operation)
+        with self._monitor.watch(operation):
+            connection = await self._connect(operation)
+            reply = await connection.request([to_bytes(command)], durable=durable)
+            return _values(operation, reply, is_lost=reply is connection.failure)[0]
 
     @asynccontextmanager
     async def listen(self, channel: str) -> AsyncGenerator[Notifications]:
@@ -61,7 +66,7 @@ class RemoteTransport(Transport):
             connection.update_subscriptions()
 
     def blocking(self) -> BlockingTransport:
-        connection = _BlockingConnection(self._hosts)
+        connection = _BlockingConnection(self._hosts, self._monitor)
         return BlockingTransport(connection.transact, connection.close)
 
     async def disconnect(self) -> None:
@@ -87,7 +92,8 @@ class RemoteTransport(Transport):
         connection = _StoreClientProtocol(self._hosts)
         await asyncio.get_running_loop().create_connection(lambda: connection, *self._hosts.hosts[0])
         try:
-            _values(operation, await connection.send(0, _login(self._hosts)))
+            reply = await connection.send(0, _login(self._hosts))
+            _values(operation, reply, is_lost=reply is connection.failure)
             self.check_open(operation)
         except BaseException:
             connection.abort("the login failed")
@@ -173,12 +179,16 @@ class _StoreClientProtocol(asyncio.Protocol):
 class _BlockingConnection:
     """A connection for a thread without an event loop. It reconnects on the first request after an error."""
 
-    def __init__(self, hosts: Hosts) -> None:
+    def __init__(self, hosts: Hosts, monitor: OutageMonitor) -> None:
         self._hosts = hosts
+        self._monitor = monitor
         self._socket: socket.socket | None = None
 
     def transact(self, operation: str, commands: Sequence[Sequence[Argument]]) -> list[Any]:
-        request = StoreRequest(1, [to_bytes(command) for command in commands], durable=False)
+        with self._monitor.watch(operation):
+            return self._send(operation, StoreRequest(1, [to_bytes(command) for command in commands], durable=False))
+
+    def _send(self, operation: str, request: StoreRequest) -> list[Any]:
         try:
             if self._socket is None:
                 self._socket = socket.create_connection(self._hosts.hosts[0], REPLY_TIMEOUT_S)
@@ -211,11 +221,12 @@ def _login(hosts: Hosts) -> bytes:
     return HEADER + frame(hosts.password.encode())
 
 
-def _values(operation: str, reply: StoreReply) -> list[Any]:
+def _values(operation: str, reply: StoreReply, *, is_lost: bool = False) -> list[Any]:
     if reply.error:
-        raise (StoreRejected if reply.is_rejected else StoreUnavailable)(f"{operation}: {reply.error}")
+        kind = StoreRejected if reply.is_rejected else StoreUnreachable if is_lost else StoreUnavailable
+        raise kind(f"{operation}: {reply.error}")
     return reply.values
 
 
-def _unreachable(operation: str, error: Exception) -> StoreUnavailable:
-    return StoreUnavailable(f"{operation}: the store cannot be reached: {str(error) or 'timed out'}")
+def _unreachable(operation: str, error: Exception) -> StoreUnreachable:
+    return StoreUnreachable(f"{operation}: the store cannot be reached: {str(error) or 'timed out'}")

@@ -98,6 +98,11 @@ class ScheduleFailed(ScheduleEvent, frozen=True, kw_only=True):
 
     error: str
 
+    @property
+    def store_component(self) -> str | None:
+        """The component name if the store failed. A single schedule can fail for other reasons."""
+        return "schedules" if self.schedule.endswith("/*") else None
+
 
 # -- Rules
 

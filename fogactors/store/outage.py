@@ -1,0 +1,109 @@
+"""Detection of store outages, shared by all the store clients in a process.
+
+An outage is a period in which the store does not reply. An error reply, such as from a full store, is not an outage.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+import time
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from functools import cache
+from typing import ClassVar, Final
+
+from msgspec import Struct
+
+from fogactors.errors import StoreError, StoreUnreachable
+
+SILENCE_S: Final = 0.9
+"""The seconds after which a cancelled request counts as a timeout. Callers' timeouts expire before the transport's."""
+EXPLAINS_S: Final = 1.0
+"""The seconds after a failed request during which a component's failure is attributed to the outage."""
+
+
+class StoreOutageStarted(Struct, frozen=True):
+    """The store is unreachable or is not replying."""
+
+    error: str
+
+    level = "warning"
+    logger = "fogactors.connection"
+
+
+class StoreOutageEnded(Struct, frozen=True):
+    """The store is replying again."""
+
+    downtime_s: float
+
+    logger = "fogactors.connection"
+
+
+class StoreRequestFailed(Struct, frozen=True):
+    """The store's first error reply after an outage. Components that are still failing do not report the new cause."""
+
+    error: str
+
+    level = "warning"
+    logger = "fogactors.connection"
+
+
+class OutageMonitor:
+    """A thread-safe monitor of the requests to one store.
+
+    Attributes:
+        report: Receives the events of all monitors. Outages are not tracked until it is set.
+    """
+
+    report: ClassVar[Callable[[object], None] | None] = None
+    _failed_at: ClassVar[float] = -math.inf
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()
+        self._is_down = False
+        self._changed_at = -math.inf
+        self._reports_error = False
+
+    @staticmethod
+    def explains_failure() -> bool:
+        """Return whether a request has just failed because of an outage that was reported."""
+        return time.monotonic() - OutageMonitor._failed_at < EXPLAINS_S
+
+    @contextmanager
+    def watch(self, operation: str) -> Generator[None]:
+        """Record the outcome of the request that is made in this context."""
+        started = time.monotonic()
+        try:
+            yield
+        except StoreError as error:
+            self._record(started, error)
+            raise
+        except asyncio.CancelledError:
+            if (waited_s := time.monotonic() - started) >= SILENCE_S:
+                self._record(started, StoreUnreachable(f"{operation}: the store did not reply within {waited_s:.1f} s"))
+            raise
+        self._record(started, None)
+
+    def _record(self, started: float, error: StoreError | None) -> None:
+        if (report := OutageMonitor.report) is None:
+            return
+        with self._lock:
+            now, is_down = time.monotonic(), isinstance(error, StoreUnreachable)
+            if is_down != self._is_down and started >= self._changed_at:  # An older request's outcome is out of date.
+                report(
+                    StoreOutageStarted(str(error)) if is_down else StoreOutageEnded(round(now - self._changed_at, 1))
+                )
+                self._is_down, self._changed_at, self._reports_error = is_down, now, True
+            if is_down:
+                OutageMonitor._failed_at = now
+            elif error is not None and self._reports_error:
+                self._reports_error = False
+                report(StoreRequestFailed(str(error)))
+
+
+@cache
+def monitor_of(url: str) -> OutageMonitor:
+    """Return the monitor for a store URL."""
+    return OutageMonitor()

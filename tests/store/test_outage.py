@@ -1,0 +1,94 @@
+"""Logging of store outages."""
+
+from __future__ import annotations
+
+import logging
+import math
+import socket
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import UTC, datetime
+
+import pytest
+
+from fogactors.core import Events
+from fogactors.errors import StoreError, StoreRejected, StoreUnavailable, StoreUnreachable
+from fogactors.roles.heartbeat import HeartbeatLost, HeartbeatRecovered
+from fogactors.store.breaker import within
+from fogactors.store.connect import close_store, create_store
+from fogactors.store.outage import OutageMonitor
+from fogactors.tasks.event_log import Log
+
+LOST = HeartbeatLost(at=datetime.now(UTC), node="n", error="failed")
+RECOVERED = HeartbeatRecovered(at=datetime.now(UTC), node="n")
+STARTED, ENDED = ("WARNING", "StoreOutageStarted"), ("INFO", "StoreOutageEnded")
+
+
+@pytest.fixture
+def events(monkeypatch) -> Events:
+    monkeypatch.setattr(OutageMonitor, "report", None)
+    monkeypatch.setattr(OutageMonitor, "_failed_at", -math.inf)
+    Log().attach(events := Events())
+    return events
+
+
+@pytest.fixture
+def logged(events, caplog) -> Callable[[], list[tuple[str, str]]]:
+    caplog.set_level(logging.INFO, "fogactors")
+    return lambda: [(each.levelname, each.event) for each in caplog.records if hasattr(each, "event")]
+
+
+def request(monitor: OutageMonitor, error: StoreError | None = None) -> None:
+    with suppress(StoreError), monitor.watch("write"):
+        if error:
+            raise error
+
+
+def test_outage_logs_one_warning_and_one_info_line(events, logged):
+    monitor = OutageMonitor()
+    for _ in range(3):
+        request(monitor, StoreUnreachable("no reply"))
+    events.emit(LOST)
+    request(monitor)
+    events.emit(RECOVERED)
+    assert logged() == [STARTED, ENDED]
+
+
+@pytest.mark.parametrize("error", [StoreUnavailable("full"), StoreRejected("no permission")])
+def test_error_reply_is_not_an_outage(events, logged, error):
+    request(OutageMonitor(), error)
+    events.emit(LOST)
+    events.emit(RECOVERED)
+    assert logged() == [("WARNING", "HeartbeatLost"), ("INFO", "HeartbeatRecovered")]
+
+
+def test_error_reply_after_an_outage_is_a_warning(logged):
+    monitor = OutageMonitor()
+    for error in (StoreUnreachable("no reply"), None, StoreUnavailable("full"), StoreUnavailable("full")):
+        request(monitor, error)
+    assert logged() == [STARTED, ENDED, ("WARNING", "StoreRequestFailed")]
+
+
+def test_late_timeout_does_not_start_another_outage(logged):
+    monitor = OutageMonitor()
+    request(monitor, StoreUnreachable("no reply"))
+    with suppress(StoreError), monitor.watch("write"):
+        request(monitor)
+        raise StoreUnreachable("no reply")
+    assert logged() == [STARTED, ENDED]
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("scheme", ["redis", "amqp"])
+@pytest.mark.parametrize("is_frozen", [False, True], ids=["refused", "frozen"])
+async def test_clients_of_one_store_log_one_warning(logged, scheme, is_frozen):
+    with socket.socket() as server:
+        server.bind(("127.0.0.1", 0))
+        if is_frozen:
+            server.listen()
+        for name in ("first", "second"):
+            store = create_store(f"{scheme}://127.0.0.1:{server.getsockname()[1]}", name)
+            with pytest.raises(StoreUnavailable):
+                await within(1.0, store.read_clock())
+            await close_store(store)
+    assert logged() == [STARTED]
