@@ -26,6 +26,8 @@ CONNECT_TIMEOUT_S = 10.0
 PUBLISH_TIMEOUT_S = 10.0
 MAX_BODY = 1024 * 1024
 """The largest message body that `publish` accepts by default, in bytes (1 MiB)."""
+UNCOUNTED_REQUEUE = (4, 3)
+"""The first RabbitMQ version in which `Delivery.release` does not increase the delivery count."""
 
 
 def fits_property(text: str) -> bool:
@@ -76,7 +78,7 @@ class Death:
 
 
 class Delivery(Protocol):
-    """A message delivered to a consumer. Settle it once, with `ack`, `reject` or `requeue`.
+    """A message delivered to a consumer. Settle it once, with `ack`, `reject`, `requeue` or `release`.
 
     `delivery_count` is the number of times the message was returned to the queue. It is 0 for a first delivery, and
     `None` if the broker did not report it.
@@ -129,6 +131,13 @@ class Delivery(Protocol):
         """Return the message to its queue and increase its delivery count.
 
         This sends `basic.reject(requeue=true)`, which counts toward the delivery limit on every RabbitMQ version.
+        """
+        ...
+
+    async def release(self) -> None:
+        """Return the message to the front of its queue, because the consumer has not used it.
+
+        This sends `basic.nack(requeue=true)`. Before `UNCOUNTED_REQUEUE`, it has the same effect as `requeue`.
         """
         ...
 

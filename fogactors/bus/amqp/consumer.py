@@ -89,6 +89,10 @@ class AmqpConsumer(AmqpChannel):
         self._acks.skip(tag)
         self.send(commands.Basic.Reject(tag, requeue))
 
+    def release(self, tag: int) -> None:
+        self._acks.skip(tag)
+        self.send(commands.Basic.Nack(tag, multiple=False, requeue=True))
+
     def _send_acks(self) -> None:
         for tag, multiple in self._acks.take():
             self.connection.write(ack_frame(self.number, tag, multiple=multiple))
@@ -224,6 +228,10 @@ class AmqpDelivery:
     async def requeue(self) -> None:
         if self._mark_settled():
             self._consumer.reject(self._tag, requeue=True)
+
+    async def release(self) -> None:
+        if self._mark_settled():
+            self._consumer.release(self._tag)
 
     def _mark_settled(self) -> bool:
         """Mark the delivery as settled. Return false if it was already settled or the channel is closed."""

@@ -21,6 +21,7 @@ class Settlement(Enum):
     ACK = "ack"
     REJECT = "reject"
     REQUEUE = "requeue"
+    RELEASE = "release"
 
 
 class WireMessage(Message, frozen=True):
@@ -42,7 +43,8 @@ class StoredMessage:
     Attributes:
         id: The message's ID in the journal.
         seq: The message's sequence number in the queue. In a stream, this is its offset.
-        returns: The number of times the message was requeued.
+        returns: The number of times the message was requeued after a failed delivery.
+        was_released: Whether the message was ever requeued in a way that does not count as a failed delivery.
         deaths: The dead-letter history, most recent first.
     """
 
@@ -58,6 +60,7 @@ class StoredMessage:
         self.seq = 0
         self.expires = inf
         self.returns = 0
+        self.was_released = False
 
 
 class MemoryDelivery:
@@ -78,8 +81,9 @@ class MemoryDelivery:
         self.correlation_id: str | None = message.correlation_id
         self.reply_to: str | None = message.reply_to
         self.priority: int | None = message.priority
-        self.redelivered: bool = stored.returns > 0
-        self.delivery_count: int | None = None if source.is_transient and stored.returns else stored.returns
+        self.redelivered: bool = stored.returns > 0 or stored.was_released
+        is_uncounted = self.redelivered and (source.is_transient or not stored.returns)
+        self.delivery_count: int | None = None if is_uncounted else stored.returns
         self.death: Death | None = None
         if stored.deaths:
             self.death = next((each for each in stored.deaths if not is_delay_queue(each.queue)), None)
@@ -100,6 +104,9 @@ class MemoryDelivery:
 
     async def requeue(self) -> None:
         self.settle(Settlement.REQUEUE)
+
+    async def release(self) -> None:
+        self.settle(Settlement.RELEASE)
 
 
 class MemoryConsumer:

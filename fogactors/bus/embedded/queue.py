@@ -500,6 +500,9 @@ class MemoryQueue(MessageSource):
         self.unsettled -= 1
         if outcome is Settlement.REJECT:
             self._discard(stored, "rejected")
+        elif outcome is Settlement.RELEASE:
+            stored.was_released = True
+            self._ready.push_returned(stored, in_order=self.is_transient)
         elif outcome is Settlement.REQUEUE or self._faults.take_redelivery(self.name):
             self._requeue(stored)
         else:

@@ -380,7 +380,7 @@ class ServerChannel:
         broker, link = self._broker, self._connection.link
         match method:
             case commands.Basic.Nack():
-                outcome = Settlement.REQUEUE if method.requeue else Settlement.REJECT
+                outcome = Settlement.RELEASE if method.requeue else Settlement.REJECT
                 self._settle(method.delivery_tag, outcome, multiple=method.multiple)
             case commands.Basic.Reject():
                 self._settle(method.delivery_tag or 0, Settlement.REQUEUE if method.requeue else Settlement.REJECT)
