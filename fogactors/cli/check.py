@@ -84,7 +84,7 @@ async def tree(
         return await _live(node, role, wait, json)
     async with connect(load_settings(), "tree") as clients:  # The tree is not started, so no connection is opened.
         context = role_context(clients)
-        spec = up_tree(context, UP if role is None else (role,), context.tiers.names)
+        spec = up_tree(context, UP if role is None else (role,), ("",))
     if json:
         print_json(_as_data(spec))
     else:

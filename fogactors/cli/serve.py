@@ -30,7 +30,7 @@ from fogactors.cli.common import (
 from fogactors.cli.common import run as run_main
 from fogactors.cli.listen import Endpoint, listening, parse_address
 from fogactors.cli.unit import OPTION, unit_file
-from fogactors.config.container import low_memory_warning, memory_limit_mb
+from fogactors.config.container import capacity_of, low_memory_warning, memory_limit_mb
 from fogactors.config.load import masked
 from fogactors.config.settings import Settings
 from fogactors.core import Events
@@ -55,16 +55,40 @@ from fogactors.store.connect import embedded_store
 from fogactors.store.schedules import service_of
 from fogactors.tasks.resources import opened
 from fogactors.tasks.task import default_registry
+from fogactors.tasks.tiers import MAX_SLOTS, Tiers
 from fogactors.timings import DEFAULT_TIMINGS
 
 Sync = Literal["full", "normal"]
+Tier = Annotated[
+    list[str] | None,
+    typer.Option("--tier", "-t", metavar="TIER", help="Use the size of this tier instead of the size of the machine."),
+]
+Cpu = Annotated[
+    float | None,
+    typer.Option("--cpu", metavar="CORES", min=0.001, max=65_536, help="The cores for tasks; by default all of them."),
+]
+Memory = Annotated[
+    int | None,
+    typer.Option("--memory", metavar="MIB", min=1, help="The memory for tasks in MiB; by default nearly all of it."),
+]
+Concurrency = Annotated[
+    int | None,
+    typer.Option(
+        "--concurrency",
+        "-n",
+        min=1,
+        max=MAX_SLOTS,
+        help="The number of concurrent tasks that declare no CPU or memory; by default 8 per core.",
+    ),
+]
 
 
 def run(
     role: Annotated[str, typer.Argument(metavar="ROLE", help=f"One of: {', '.join(ROLES)}.")],
-    tier: Annotated[
-        list[str] | None, typer.Option("--tier", "-t", metavar="TIER", help="The tier for tier-executor; repeatable.")
-    ] = None,
+    tier: Tier = None,
+    cpu: Cpu = None,
+    memory: Memory = None,
+    concurrency: Concurrency = None,
     imports: Imports = None,
     parent: Annotated[int | None, typer.Option("--parent", hidden=True)] = None,
 ) -> None:
@@ -75,11 +99,8 @@ def run(
         near = get_close_matches(role, ROLES, n=1)
         hint = f" (did you mean {near[0]}?)" if near else ""
         raise ConfigError(f"unknown role {role!r}{hint}; the roles are: {', '.join(ROLES)}")
-    settings = checked_settings(imports)
-    tiers = _tiers(settings, tier)
-    if role == "tier-executor" and tier is None:
-        names = ", ".join(each.name for each in settings.tiers)
-        raise ConfigError(f"specify this executor's tier with --tier; the tiers are: {names}")
+    settings = _with_capacity(checked_settings(imports), cpu, memory, concurrency)
+    size = _largest(settings, tier)
     if role == "metrics-sink" and settings.metrics.port == 0:
         raise ConfigError("[metrics] port is 0; set a port for Prometheus, e.g. FOGACTORS_METRICS__PORT=9464")
     if role == CONSOLE and (problem := _no_console(settings)):
@@ -89,34 +110,25 @@ def run(
         settings = with_discovered(settings, service.name if service else "")
     _require_shared_broker(settings)
     roles = (role,) if ROLES[role].beats else ("heartbeat", role)
-    run_main(lambda: _serve(settings, roles, tiers, role, service))
+    run_main(lambda: _serve(settings, roles, size, role, service))
 
 
 def worker(
     service: Annotated[str, typer.Argument(metavar="MODULE:NAME", help="The service, such as shop.jobs:shop.")],
-    tier: Annotated[
-        list[str] | None, typer.Option("--tier", "-t", metavar="TIER", help="Run only this tier's tasks; repeatable.")
-    ] = None,
-    concurrency: Annotated[
-        int | None,
-        typer.Option(
-            "--concurrency",
-            "-n",
-            min=1,
-            max=10_000,
-            help="The number of concurrent tasks per tier. Useful for I/O-bound tasks.",
-        ),
-    ] = None,
+    tier: Tier = None,
+    cpu: Cpu = None,
+    memory: Memory = None,
+    concurrency: Concurrency = None,
 ) -> None:
     """Start a worker for a service's tasks, events and calls.
 
     Runs until SIGTERM or SIGINT, then shuts down gracefully."""
     found = find_service(service)
     settings = checked_settings(urls={"bus": found.url, "store": found.store})
-    settings = _with_slots(with_discovered(settings, found.name), concurrency)
+    settings = _with_capacity(with_discovered(settings, found.name), cpu, memory, concurrency)
     _require_shared_broker(settings)
     roles = ("heartbeat", "tier-executor") if found.registry.names() else ("heartbeat",)
-    run_main(lambda: _serve(settings, roles, _tiers(settings, tier), f"worker-{found.name}", found))
+    run_main(lambda: _serve(settings, roles, _largest(settings, tier), f"worker-{found.name}", found))
 
 
 def up(
@@ -124,9 +136,7 @@ def up(
         list[str] | None,
         typer.Argument(metavar="[MODULE:NAME]...", help="Also run workers for these services, such as shop.jobs:shop."),
     ] = None,
-    tier: Annotated[
-        list[str] | None, typer.Option("--tier", "-t", metavar="TIER", help="Run only this tier's tasks; repeatable.")
-    ] = None,
+    tier: Tier = None,
     imports: Imports = None,
     data: Annotated[
         Path | None,
@@ -159,7 +169,7 @@ def up(
         )
     if data is not None and memory:
         raise ConfigError("--data and --memory are mutually exclusive; specify only one")
-    tiers = _tiers(settings, tier)
+    size = _largest(settings, tier)
     if service_file:
         print(unit_file(sys.argv[1:], _stop_budget_s(settings, found)), end="")
         return
@@ -174,10 +184,10 @@ def up(
 
     async def main() -> int:
         if not settings.bus.is_embedded:
-            return await _serve(settings, roles, tiers, "up", others=found)
+            return await _serve(settings, roles, size, "up", others=found)
         async with _without_data() if memory else _with_data(data, found, sync) as (directory, journal):
             endpoint = Endpoint(directory / INSTANCE_FILE, address, settings.up.password)
-            return await _serve(settings, roles, tiers, "up", others=found, journal=journal, at=endpoint)
+            return await _serve(settings, roles, size, "up", others=found, journal=journal, at=endpoint)
 
     run_main(main)
 
@@ -251,29 +261,38 @@ async def _with_data(
         yield folder, journal
 
 
-def _with_slots(settings: Settings, slots: int | None) -> Settings:
-    """Return settings in which each tier's concurrency is `slots`.
+def _with_capacity(settings: Settings, cpu: float | None, memory_mb: int | None, concurrency: int | None) -> Settings:
+    """Return the settings with the given command-line options applied."""
+    node, executor = settings.node, settings.executor
+    return replace(
+        settings,
+        node=replace(node, cpu=cpu or node.cpu, memory_mb=memory_mb or node.memory_mb),
+        executor=replace(executor, concurrency=concurrency or executor.concurrency),
+    )
 
-    This limit applies to tasks that declare no CPU or memory requirement.
-    """
-    if slots is None:
-        return settings
-    tiers = tuple(replace(tier, slots=slots) for tier in settings.tiers)
-    return replace(settings, tiers=tiers)
 
-
-def _tiers(settings: Settings, wanted: list[str] | None) -> tuple[str, ...] | None:
+def _largest(settings: Settings, wanted: list[str] | None) -> str:
+    """Return the largest of the given tiers, whose worker also serves the others, or an empty string if none is given."""
     names = [tier.name for tier in settings.tiers]
     unknown = next((name for name in wanted or () if name not in names), None)
     if unknown is not None:
         raise ConfigError(f"unknown tier {unknown!r}; [tiers] defines: {', '.join(names)}")
-    return tuple(wanted) if wanted else None
+    return max(wanted or (), key=names.index, default="")
+
+
+def _print_capacity(settings: Settings, tier: str) -> None:
+    tiers, capacity = Tiers(settings.tiers), capacity_of(settings, tier)
+    served = tiers.up_to(tier) if tier else tiers.served_by(capacity.size)
+    slots = capacity.size.count(capacity.need(tiers.get(tier) if tier else tiers.lightest))
+    print_stderr(f"capacity: {capacity.size}; concurrency: {slots}; tiers: {', '.join(each.name for each in served)}")
+    if tier and (text := low_memory_warning(tier, served[-1].memory_mb, memory_limit_mb())):
+        print(f"fogactors: {text}", file=sys.stderr)
 
 
 async def _serve(
     settings: Settings,
     roles: tuple[str, ...],
-    tiers: tuple[str, ...] | None,
+    tier: str,
     name: str,
     service: Service | None = None,
     *,
@@ -281,10 +300,8 @@ async def _serve(
     journal: Journal | None = None,
     at: Endpoint | None = None,
 ) -> int:
-    if "tier-executor" in roles:
-        largest = [tier for tier in settings.tiers if tiers is None or tier.name in tiers][-1]
-        if text := low_memory_warning(largest.name, largest.memory_mb, memory_limit_mb()):
-            print(f"fogactors: {text}", file=sys.stderr)
+    if "tier-executor" in roles or any(each.registry.names() for each in others):
+        _print_capacity(settings, tier)
     hosted = list(filter(None, (service, *others)))
     for each in hosted:
         each.schedules.declared(settings.schedules)  # Reject invalid schedules before any task starts.
@@ -304,7 +321,7 @@ async def _serve(
                 Program.start(
                     settings,
                     roles,
-                    tiers=tiers,
+                    tier=tier,
                     events=events,
                     request_stop=stopping.request,
                     stop=stopping.event,

@@ -1,9 +1,16 @@
-"""The memory limit of this process's container, and the share of it that is available to tasks."""
+"""The CPU and memory of this machine or container, and the part of them that is available to tasks."""
 
 from __future__ import annotations
 
+import os
+from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import Final
+
+from fogactors.config.settings import Settings
+from fogactors.tasks.capacity import Capacity
+from fogactors.tasks.tiers import Amount, Tiers
 
 OWN_MB: Final = 192
 """The memory in MiB that an executor's container needs in addition to the memory for running tasks.
@@ -14,18 +21,31 @@ The executor itself uses about 80 MiB. The rest is reserved for idle worker proc
 _NO_LIMIT: Final = 1 << 60
 
 
-def task_memory_mb(asked_mb: int, limit_mb: int | None) -> int:
-    """Return the total memory limit in MiB for this process's running tasks, or 0 if only per-tier limits apply.
+def capacity_of(settings: Settings, tier: str = "") -> Capacity:
+    """Return the capacity of a worker in this process.
 
-    Args:
-        asked_mb: The value of `[node] memory_mb`, or 0 if it is not set.
-        limit_mb: The container's memory limit, or `None` if it has no limit.
+    The worker has the size of `tier`, or of the machine if `tier` is empty. `[node] cpu` and `[node] memory_mb`
+    override that size. The memory never exceeds the container's limit, because the kernel would kill the worker.
+
+    Raises:
+        NoTierFits: The tier does not exist.
     """
-    if limit_mb is None:
-        return asked_mb
-    # Reserve less memory in a small container, since its tasks are small too.
-    free_mb = limit_mb - min(OWN_MB, limit_mb // 4)
-    return min(asked_mb or free_mb, free_mb)
+    node, limit_mb = settings.node, memory_limit_mb()
+    size = Tiers(settings.tiers).get(tier).size if tier else _machine_size()
+    memory_mb = min(node.memory_mb or size.memory_mb, task_memory_mb(limit_mb or _NO_LIMIT))
+    return Capacity(Amount(node.cpu or size.cpu, memory_mb), settings.executor.concurrency, 0.0 if tier else 1.0)
+
+
+def _machine_size() -> Amount:
+    import psutil  # Only workers need this import.
+
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return Amount(min(cores, cpu_limit() or cores), task_memory_mb(psutil.virtual_memory().total >> 20))
+
+
+def task_memory_mb(total_mb: int) -> int:
+    """Return how much of a machine's or container's memory is available to tasks, in MiB."""
+    return total_mb - min(OWN_MB, total_mb // 4)  # Small containers run small tasks, so reserve less.
 
 
 def low_memory_warning(largest: str, largest_mb: int, limit_mb: int | None) -> str:
@@ -36,12 +56,11 @@ def low_memory_warning(largest: str, largest_mb: int, limit_mb: int | None) -> s
         largest_mb: The value of `[tiers.<largest>] memory_mb`.
         limit_mb: The container's memory limit, or `None` if it has no limit.
     """
-    free_mb = task_memory_mb(0, limit_mb)
-    if limit_mb is None or free_mb >= largest_mb:
+    if limit_mb is None or (free_mb := task_memory_mb(limit_mb)) >= largest_mb:
         return ""
     return (
         f"the container's {limit_mb} MiB limit leaves {free_mb} MiB for tasks, less than [tiers.{largest}] memory_mb = "
-        f"{largest_mb}, which limits concurrency and memory per task; give the container {largest_mb + OWN_MB} MiB"
+        f"{largest_mb}, so larger tasks cannot run here; give the container {largest_mb + OWN_MB} MiB"
     )
 
 
@@ -51,35 +70,45 @@ def memory_limit_mb(root: Path = Path("/")) -> int | None:
     Args:
         root: The directory that contains `proc` and `sys`.
     """
-    limits = [limit for file in _files(root) if (limit := _limit(file)) is not None]
+    files = (folder / name for folder in _groups(root, "memory") for name in ("memory.max", "memory.limit_in_bytes"))
+    limits = [numbers[0] for file in files if (numbers := _numbers(file)) and numbers[0] < _NO_LIMIT]
     return min(limits) >> 20 if limits else None
 
 
-def _files(root: Path) -> list[Path]:
-    """Return the paths of the memory limit files for this process's cgroup and its ancestors. Some may not exist."""
+def cpu_limit(root: Path = Path("/")) -> float | None:
+    """Return the smallest CPU quota among this process's control groups in cores, or `None` if there is no quota.
+
+    Args:
+        root: The directory that contains `proc` and `sys`.
+    """
+    limits: list[float] = []
+    for folder in _groups(root, "cpu"):
+        v1 = _numbers(folder / "cpu.cfs_quota_us") + _numbers(folder / "cpu.cfs_period_us")
+        match _numbers(folder / "cpu.max") or v1:
+            case [quota, period] if quota > 0 and period > 0:
+                limits.append(quota / period)
+            case _:
+                pass
+    return min(limits, default=None)
+
+
+def _groups(root: Path, controller: str) -> Iterator[Path]:
+    """Yield the directories of this process's cgroup and its ancestors. Some of them may not exist."""
     try:
         lines = (root / "proc/self/cgroup").read_text().splitlines()
-    except OSError:  # Control groups exist only on Linux.
-        return []
-    files: list[Path] = []
+    except OSError:  # This is not Linux.
+        return
     for line in lines:
         _, controllers, path = line.split(":", 2)
-        if controllers == "":
-            top, name = root / "sys/fs/cgroup", "memory.max"
-        elif "memory" in controllers.split(","):
-            top, name = root / "sys/fs/cgroup/memory", "memory.limit_in_bytes"
-        else:
-            continue
-        # In a container, this path may exist only on the host. In that case, the container's cgroup is at the root.
-        group = PurePosixPath(path.lstrip("/"))
-        files += [top / each / name for each in (group, *group.parents)]
-    return files
+        if controllers == "" or controller in controllers.split(","):
+            top = root / "sys/fs/cgroup" / (controller if controllers else "")
+            # In a container, this path may exist only on the host. The container's cgroup is then at the root.
+            group = PurePosixPath(path.lstrip("/"))
+            yield from (top / each for each in (group, *group.parents))
 
 
-def _limit(file: Path) -> int | None:
-    try:
-        text = file.read_text().strip()
-    except OSError:
-        return None
-    # cgroup v2 represents "no limit" as "max", and v1 as a very large number.
-    return int(text) if text.isdecimal() and int(text) < _NO_LIMIT else None
+def _numbers(file: Path) -> list[int]:
+    """Return the integers in a cgroup file. The list is empty if the file is missing or contains `max`."""
+    with suppress(OSError, ValueError):
+        return [int(word) for word in file.read_text().split()]
+    return []

@@ -20,7 +20,9 @@ RENAMED: Final = {
 REMOVED: Final = (
     "bus.reconnect_max_s",
     "executor.guarantee_every",
+    "executor.help_after_s",
     "executor.help_grace_s",
+    "executor.look_ahead",
     "supervision.intensity",
     "supervision.period_s",
     "supervision.backoff_first_s",

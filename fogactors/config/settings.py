@@ -221,10 +221,6 @@ def conflicts(settings: Settings) -> Iterator[Conflict]:
             if high < low:
                 text = f"{high} is less than the {low} of [tiers.{smaller.name}]; list tiers from small to large"
                 yield (f"tiers.{larger.name}.{key}", f"tiers.{smaller.name}.{key}"), text
-    budget_mb, smallest = settings.node.memory_mb, settings.tiers[0]
-    if 0 < budget_mb < smallest.memory_mb:
-        text = f"{budget_mb} is less than the {smallest.memory_mb} of [tiers.{smallest.name}]; no tier fits"
-        yield ("node.memory_mb", f"tiers.{smallest.name}.memory_mb"), text
     limit_s, longest = settings.tasks.time_limit_s, settings.bus.max_time_limit_s
     if limit_s > longest:
         timeout_s = settings.bus.consumer_timeout_s

@@ -22,7 +22,7 @@ from fogactors.tasks.deadletter import DlqConfig
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.history import HistoryConfig
 from fogactors.tasks.process import RECYCLE_AFTER, START_TIMEOUT_S
-from fogactors.tasks.tiers import DEFAULT_TIERS, Tier
+from fogactors.tasks.tiers import DEFAULT_TIERS, MAX_SLOTS, Tier
 from fogactors.tasks.times import SETTLE_MARGIN_S, longest_s
 from fogactors.wire.topology import CONSUMER_TIMEOUT_S, EVENTS_MAX_LENGTH, ExchangeType, QueueType
 from fogactors.wire.url import MEMORY
@@ -56,7 +56,7 @@ PublicUrl = Annotated[
 ]
 
 
-_EXECUTOR: Final = ExecutorConfig(node="", tier="")
+_EXECUTOR: Final = ExecutorConfig(node="")
 """The default executor settings."""
 
 
@@ -64,6 +64,7 @@ _EXECUTOR: Final = ExecutorConfig(node="", tier="")
 class NodeSettings:
     name: Name = ""
     user: str = ""
+    cpu: Annotated[float, Meta(ge=0, le=65_536)] = 0.0
     memory_mb: Annotated[int, Meta(ge=0)] = 0
 
     def __post_init__(self) -> None:
@@ -111,8 +112,7 @@ class TlsSettings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExecutorSettings:
-    look_ahead: Annotated[int, Meta(ge=1, le=10_000)] = _EXECUTOR.look_ahead
-    help_after_s: Delay = _EXECUTOR.help_after_s
+    concurrency: Annotated[int, Meta(ge=0, le=MAX_SLOTS)] = 0
     drain_s: Seconds = _EXECUTOR.drain_s
     watchdog_s: Seconds = _EXECUTOR.watchdog_s
     feed: Literal["each", "off"] = "each"

@@ -40,6 +40,7 @@ from fogactors.core import (
 )
 from fogactors.errors import (
     AccessRefused,
+    ActorDead,
     ActorError,
     AskTimeout,
     BusUnavailable,
@@ -236,6 +237,37 @@ class Session:
             NoSuchChild: The session has no actor with this ID.
         """
         await self._root.ask(RemoveChild(id), timeout=self.timings.supervisor_timeout_s + drain_s)
+
+    async def start_independent(self, child: ChildSpec) -> None:
+        """Start an actor that keeps running while the connection is lost. It must handle reconnects itself.
+
+        Args:
+            child: The actor's specification.
+
+        Raises:
+            StartFailed: The ID is already in use, or the actor failed to start.
+        """
+        await self.actors.start(_recovering(f"{self._root.path}-{child.id}", child))
+
+    def independent_ref(self, id: str) -> Ref[Any]:  # noqa: A002
+        """Look up an actor that `start_independent` starts. The actor does not need to be running yet.
+
+        Args:
+            id: The ID in the actor's `ChildSpec`.
+
+        Returns:
+            The actor's reference.
+        """
+        return self.actors.ref(f"{self._root.path}-{id}/{id}")
+
+    async def stop_independent(self, id: str) -> None:  # noqa: A002
+        """Stop an actor that `start_independent` has started, and wait for it. Do nothing if it is not running.
+
+        Args:
+            id: The ID in the actor's `ChildSpec`.
+        """
+        with suppress(ActorDead):
+            await self.actors.stop(self.actors.ref(f"{self._root.path}-{id}"))
 
     async def _undo_start(self, spec: SupervisorSpec) -> None:
         """Stop a child after a cancelled `start` call. Otherwise, the child would keep running without an owner."""

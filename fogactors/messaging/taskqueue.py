@@ -210,7 +210,6 @@ class TaskQueue(Connected, TaskQueueOptions):
         self._routes = TaskRoutes((name,), name, self.exchange, self.declared, self.priority == "levels")
         self._handlers = Handlers(name)
         self._is_running = False
-        self._drain_s = 0.0
 
     def __repr__(self) -> str:
         return f"<TaskQueue {self.name}>"
@@ -490,8 +489,7 @@ class TaskQueue(Connected, TaskQueueOptions):
         config = ExecutorConfig(
             node=self.source,
             tier=self.name,
-            look_ahead=prefetch - concurrency,
-            adaptive_prefetch=False,
+            lookahead=prefetch - concurrency,
             drain_s=drain_s,
             unknown_for_s=self.unknown_for_s or 0.0,
             time_limit_s=min(TIME_LIMIT_S, longest_s(self.consumer_timeout_s)),
@@ -506,12 +504,13 @@ class TaskQueue(Connected, TaskQueueOptions):
         )
         role, tiers = f"task-queue-{self.name}", _single_tier(self.name, concurrency)
         executor, control = build_worker(
-            role, config, session.bus, self._store, self._handlers, tiers, ref=session.ref(EXECUTOR)
+            role, config, session.bus, self._store, self._handlers, tiers, ref=session.independent_ref(EXECUTOR)
         )
-        self._is_running, self._drain_s = True, drain_s
+        self._is_running = True
         try:
-            for child in (control, executor):  # Start `control` first, so that every running task can be cancelled.
-                await session.start(child, timeout=self.connect_timeout_s)
+            # Start `control` first, so that every running task can be cancelled.
+            await session.start(control, timeout=self.connect_timeout_s)
+            await session.start_independent(executor)
         except BaseException:
             with anyio.move_on_after(UNDO_S + drain_s, shield=True):
                 await self.stop()
@@ -522,17 +521,13 @@ class TaskQueue(Connected, TaskQueueOptions):
 
         Running tasks have `drain_s` seconds to finish. The rest are requeued, which does not count as an attempt.
         """
-        if self._is_running and self._session is not None:
+        if self._is_running and (session := self._session) is not None:
             try:  # Stop `control` last, so that tasks can be inspected and cancelled while the worker drains.
-                await self._remove(EXECUTOR)
+                await session.stop_independent(EXECUTOR)
             finally:
-                await self._remove(CONTROL)
+                with suppress(NoSuchChild):  # A concurrent call may already have stopped the actor.
+                    await session.stop(CONTROL)
         self._is_running = False  # Reset the flag last, so that `stop` can be retried if it is cancelled.
-
-    async def _remove(self, id_: str) -> None:
-        if self._session is not None:
-            with suppress(NoSuchChild):  # A concurrent call may already have stopped the actor.
-                await self._session.stop(id_, drain_s=self._drain_s)
 
     async def run(self, *, concurrency: int = 1, prefetch: int | None = None, drain_s: float = DRAIN_S) -> None:
         """Run a worker until SIGTERM or Ctrl-C, then wait for running tasks and return.

@@ -71,7 +71,7 @@ def up_tree(
     Args:
         context: The context passed to each role.
         names: The names of the roles.
-        tiers: The tiers that the executors serve.
+        tiers: The size of each executor, as a tier name. An empty name stands for the size of the machine.
         added_later: The services whose executors will be added after startup. Heartbeats and reports cover them too.
     """
     running = [tier_executor.name_of(tier, context.service) for tier in tiers if "tier-executor" in names]
@@ -88,9 +88,12 @@ def up_tree(
 def _process(names: tuple[str, ...], executors: list[str], service: str) -> str:
     """Return a name for this process.
 
-    A process with a single role or tier is named after it. Any other process is named `worker-<service>` or `up`.
+    A service's worker is named `worker-<service>`, unless it has the size of a tier. Any other process with a single
+    role is named after that role, and a process with several roles is named `up`.
     """
     roles = executors + [name for name in names if name not in ("tier-executor", "heartbeat")]
+    if service and roles == [tier_executor.name_of("", service)]:
+        return f"worker-{service}"
     if len(roles) <= 1 and (roles or not service):
         return (roles or ["heartbeat"])[0]
     return f"worker-{service}" if service else ALL_ROLES

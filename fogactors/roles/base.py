@@ -16,9 +16,9 @@ from fogactors.role_config import HeartbeatConfig, MetricsConfig
 from fogactors.roles.health import Health
 from fogactors.roles.metrics.reports import MetricsServer, Reports
 from fogactors.store import Store
+from fogactors.tasks.capacity import Budget
 from fogactors.tasks.commands import ControlActor, control_child
 from fogactors.tasks.deadletter import DlqConfig
-from fogactors.tasks.executor.budget import MemoryBudget
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.history import HistoryConfig
 from fogactors.tasks.process.pool import ProcessPool
@@ -37,7 +37,7 @@ class RoleContext:
         create_bus: Returns a dedicated connection for each tree, so that trees cannot interfere with each other.
         history: The task history limits that the reaper applies, or `None` to apply no limits.
         serve_metrics: Starts the metrics server. It is injected because only `observe` may import Prometheus.
-        memory: This process's memory budget, shared by the executors of all its tiers.
+        budget: The capacity that this process's executors share. By default, each executor has a separate one.
         health: The registry where roles register their health checks.
         request_stop: Asks the program to stop, as SIGTERM does. The `drain` command calls it.
         broker_node: Returns the name of the RabbitMQ node that this process writes heartbeats for, such as
@@ -64,7 +64,7 @@ class RoleContext:
     intensity: Intensity = field(default_factory=Intensity)
     backoff: Backoff = field(default_factory=Backoff)
     timings: Timings = DEFAULT_TIMINGS
-    memory: MemoryBudget = field(default_factory=MemoryBudget)
+    budget: Budget | None = None
     now: Callable[[], datetime] = utc_now
     health: Health = field(default_factory=Health)
     request_stop: Callable[[], None] = lambda: None

@@ -29,7 +29,7 @@ from fogactors.roles.base import RoleContext
 from fogactors.roles.metrics.loads import loads_of
 from fogactors.store.clock import SKEW_WARNING_S, skew_text
 from fogactors.tasks.event_log import log_event
-from fogactors.tasks.executor.run_queue import Load
+from fogactors.tasks.executor.inspection import Load
 
 TICK_S: Final = 0.2
 """The interval in seconds at which the event loop signals that it is responsive."""

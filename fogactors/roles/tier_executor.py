@@ -1,33 +1,37 @@
-"""The `tier-executor` role, which runs the tasks in one resource tier."""
+"""The `tier-executor` role, which runs tasks within the capacity of a machine or of one tier."""
 
 from __future__ import annotations
+
+from dataclasses import replace
 
 from fogactors.core import SupervisorSpec
 from fogactors.messages import Control
 from fogactors.roles.base import RoleContext, with_link
 from fogactors.tasks.commands import ControlActor
 from fogactors.tasks.executor.inspection import Signature, signature_of
-from fogactors.tasks.requests import Pause, Resume
-from fogactors.tasks.worker import EXECUTOR, build_worker
+from fogactors.tasks.worker import build_worker
 
 
 def name_of(tier: str, service: str = "") -> str:
-    """Return the name of an executor's supervision tree, such as `tier-executor-light`.
-
-    If a service is given, its name is appended, as in `tier-executor-light-shop`.
-    """
+    """Return the name of an executor's tree, such as `tier-executor-shop` or `tier-executor-light-shop`."""
     return "-".join(filter(None, ("tier-executor", tier, service)))
 
 
 def tree(context: RoleContext, tier: str) -> SupervisorSpec:
-    """Return the supervision tree for a tier's executor. Raises `NoTierFits` if the tier does not exist."""
+    """Return the supervision tree for an executor of a tier's size, or of the machine's size if `tier` is empty.
+
+    The executor is a sibling of the `connection` supervisor, so its tasks keep running while the link restarts.
+
+    Raises:
+        NoTierFits: The tier does not exist.
+    """
     name = name_of(tier, context.service)
     bus = context.create_bus(name)
 
     async def describe(_: ControlActor, __: Control) -> list[Signature]:
         return [signature_of(task, context.service) for task in context.registry.definitions()]
 
-    worker = build_worker(
+    executor, control = build_worker(
         name,
         context.executor(tier),
         bus,
@@ -35,12 +39,14 @@ def tree(context: RoleContext, tier: str) -> SupervisorSpec:
         context.registry,
         context.tiers,
         create_pool=context.create_pool,
-        memory=context.memory,
-        commands={
-            "drain": context.on_drain,
-            "describe": describe,
-            "pause": lambda control, _: control.ctx.sibling(EXECUTOR).ask(Pause()),
-            "resume": lambda control, _: control.ctx.sibling(EXECUTOR).ask(Resume()),
-        },
+        budget=context.budget,
+        commands={"drain": context.on_drain, "describe": describe},
+        can_pause=True,
     )
-    return with_link(context, name, bus, *worker)
+    return SupervisorSpec(
+        id=name,
+        exceeded="pause",
+        intensity=context.intensity,
+        backoff=context.backoff,
+        children=(replace(with_link(context, name, bus, control), id="connection"), executor),
+    )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import asdict, dataclass, field, fields, replace
@@ -12,7 +11,7 @@ import anyio
 
 from fogactors.config.check import overlong
 from fogactors.config.cluster import broker_definitions
-from fogactors.config.container import memory_limit_mb, task_memory_mb
+from fogactors.config.container import capacity_of
 from fogactors.config.settings import Settings
 from fogactors.config.topology import topology_of
 from fogactors.core import (
@@ -42,8 +41,8 @@ from fogactors.runtime.connect import (
 )
 from fogactors.store import Store
 from fogactors.store.schedules import Definition
+from fogactors.tasks.capacity import Budget
 from fogactors.tasks.client.submitter import Submitter
-from fogactors.tasks.executor.budget import MemoryBudget
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.schedules.manage import ScheduleClient
@@ -59,13 +58,13 @@ START_S: Final = 30.0
 
 @dataclass(slots=True)
 class Program:
-    """A running program. `tiers` lists the tiers whose tasks it runs."""
+    """A running program. Its executors have the size of `tier`, or of the machine if `tier` is empty."""
 
     settings: Settings
     system: ActorSystem
     context: RoleContext
     clients: Clients
-    tiers: tuple[str, ...]
+    tier: str
     _draining: anyio.Lock = field(default_factory=anyio.Lock)
     _drain_started: anyio.Event = field(default_factory=anyio.Event)
 
@@ -76,7 +75,7 @@ class Program:
         settings: Settings,
         roles: tuple[str, ...],
         *,
-        tiers: tuple[str, ...] | None = None,
+        tier: str = "",
         events: Events | None = None,
         registry: Registry = default_registry,
         request_stop: Callable[[], None] = lambda: None,
@@ -91,7 +90,7 @@ class Program:
         """Import the task modules, connect, and run the given roles until the `with` block exits.
 
         Args:
-            tiers: The tiers that this process serves. Defaults to all tiers.
+            tier: The tier whose size the process's executors have. By default, they have the size of the machine.
             request_stop: Called by the `drain` command.
             stop: An event that cancels the wait for the broker.
             health: The health checks reported to probes, if any.
@@ -113,23 +112,20 @@ class Program:
         registry.import_modules(() if service else settings.tasks.modules)
         for finding in overlong(settings, registry):
             raise ConfigError(finding.text)
-        if "tier-executor" in roles:
-            _check_budget(settings, tiers)
         # The console starts without a broker, so that it can report a broker outage.
         needs_broker = CONSOLE not in roles and not any(ROLES[role].runs_broker for role in roles)
         async with AsyncExitStack() as stack:
             if settings.bus.is_embedded:
                 await stack.enter_async_context(embedded_servers(settings, journal))
             elif needs_broker:
-                await wait_for_servers(settings, _required_topology(settings, needs or roles, tiers), stop)
+                await wait_for_servers(settings, _required_topology(settings, needs or roles, tier), stop)
             clients = await stack.enter_async_context(connect(settings, "roles"))
-            context = role_context(clients, registry, request_stop, health, service)
+            context = role_context(clients, registry, request_stop, health, service, tier)
             system = await stack.enter_async_context(ActorSystem(events=events))
-            served = tiers or context.tiers.names
             if health is not None and settings.probe.port:
                 await system.start(store_watch(context.store, health))
-            await system.start(up_tree(context, roles, served, added_later))
-            program = cls(settings, system, context, clients, served)
+            await system.start(up_tree(context, roles, (tier,), added_later))
+            program = cls(settings, system, context, clients, tier)
             context.health.program = OK
             yield program
             await program.drain()
@@ -151,8 +147,7 @@ class Program:
         if service != context.service:
             configs = executor_configs(settings, context.store, service)
             context = replace(context, service=service, registry=registry, executor=configs)
-            for tier in self.tiers:
-                await root.ask(StartChild(executor_tree(context, tier)), timeout=START_S)
+            await root.ask(StartChild(executor_tree(context, self.tier)), timeout=START_S)
         name = f"scheduler-{service}"
         bus = context.create_bus(name)
         scheduler = Scheduler(
@@ -178,8 +173,6 @@ class Program:
 
         async def stop(supervisor: Ref[Any], timeout: float) -> None:
             with suppress(ActorError):  # The executor or its supervisor is already down, so there is nothing to drain.
-                # Remove the executor from its supervisor, so that it is not restarted if the broker connection fails
-                # while other tiers are still draining.
                 await supervisor.ask(RemoveChild(EXECUTOR), timeout)
 
         self.context.health.program = "stopping"
@@ -203,25 +196,14 @@ class Program:
                 await self.system.stop(link)
 
 
-def _required_topology(settings: Settings, roles: tuple[str, ...], tiers: tuple[str, ...] | None) -> Topology:
+def _required_topology(settings: Settings, roles: tuple[str, ...], tier: str) -> Topology:
     """Return the queues and exchanges that the given roles use and are permitted to inspect.
 
     If no roles are given, the `submitter` role is assumed.
     """
     known: list[AccessRole] = [role for role in ACCESS_ROLES if role in roles]
     names = tiers_of(settings).names
-    return topology_for_roles(topology_of(settings), known or ["submitter"], names, tiers or names)
-
-
-def _check_budget(settings: Settings, served: tuple[str, ...] | None) -> None:
-    """Raise `ConfigError` if `[node] memory_mb` is too small for one of the tiers that this process serves."""
-    budget_mb = settings.node.memory_mb
-    for tier in settings.tiers:
-        if 0 < budget_mb < tier.memory_mb and (served is None or tier.name in served):
-            raise ConfigError(
-                f"[node] memory_mb = {budget_mb} is less than [tiers.{tier.name}] memory_mb = {tier.memory_mb}, and "
-                f"this process serves that tier; increase [node] memory_mb, or select other tiers with --tier"
-            )
+    return topology_for_roles(topology_of(settings), known or ["submitter"], names, (tier,) if tier else names)
 
 
 def role_context(
@@ -230,10 +212,10 @@ def role_context(
     request_stop: Callable[[], None] = lambda: None,
     health: Health | None = None,
     service: str = "",
+    tier: str = "",
 ) -> RoleContext:
     """Build the context for the roles from the settings."""
     settings, store, tasks = clients.settings, clients.store, clients.settings.tasks
-    memory_mb = task_memory_mb(settings.node.memory_mb, memory_limit_mb())
 
     def create_pool(size: int) -> ProcessPool:
         return ProcessPool(size, recycle_after=tasks.recycle_after, start_s=tasks.process_start_timeout_s)
@@ -258,7 +240,7 @@ def role_context(
         history=settings.history,
         metrics=settings.metrics,
         serve_metrics=serve,
-        memory=MemoryBudget(memory_mb),
+        budget=Budget(capacity_of(settings, tier).size),
         health=health or Health(dead_s=settings.heartbeat.loop_dead_s),
         request_stop=request_stop,
         cluster=settings.cluster,
@@ -272,11 +254,10 @@ def executor_configs(settings: Settings, store: Store, service: str = "") -> Cal
     names = {each.name for each in fields(ExecutorConfig)} - {"feed"}
     tables = (settings.bus, settings.store, settings.tasks, settings.executor)
     values = {key: value for table in tables for key, value in asdict(table).items() if key in names}
-    memory_mb = task_memory_mb(settings.node.memory_mb, memory_limit_mb())
     return lambda tier: ExecutorConfig(
         node=settings.node.name,
         tier=tier,
-        memory_mb=memory_mb or math.inf,
+        capacity=capacity_of(settings, tier),
         now=store.clock.now,
         routes=routes_of(settings, service),
         feed=not service and settings.executor.feed == "each",

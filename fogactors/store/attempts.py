@@ -9,7 +9,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from fogactors.store.results import attempt_key, result_key
 from fogactors.store.transport import LuaScript, Operations, ttl_ms
@@ -44,6 +44,25 @@ class AttemptStart:
     hops: int
     start: str = ""
 
+
+class Starts(NamedTuple):
+    """The earlier starts of a task.
+
+    Attributes:
+        has_started: Whether any attempt of the task has been recorded as started.
+        unreleased: The number of starts of this copy that have not been released, or `UNCOUNTED`.
+    """
+
+    has_started: bool
+    unreleased: int
+
+
+_COUNT: Final = LuaScript("""
+-- KEYS: attempt, starts. ARGV: the copy. Returns -1 if no attempt has started, or else the copy's number of starts.
+if redis.call('TYPE', KEYS[1]).ok ~= 'string' then return -1 end
+if redis.call('GET', KEYS[1]) ~= ARGV[1] or redis.call('TYPE', KEYS[2]).ok ~= 'set' then return 0 end
+return redis.call('SISMEMBER', KEYS[2], 'of ' .. ARGV[1]) * (redis.call('SCARD', KEYS[2]) - 1)
+""")
 
 _START: Final = LuaScript("""
 -- KEYS: attempt, result, starts. ARGV: attempt, mark, hops, ttl in ms, generation, start. Returns 0 if a later attempt
@@ -88,6 +107,13 @@ class AttemptOperations(Operations):
         keys = [attempt_key(start.generation, start.task_id), result_key(start.task_id), _starts_key(start)]
         args = [start.attempt, start.mark, start.hops, ttl_ms(ttl_s), start.generation, start.start]
         return int(await self.transport.run("start an attempt", _START, keys, args))
+
+    async def count_starts(self, start: AttemptStart) -> Starts:
+        """Look up the earlier starts of a task, without recording a new one."""
+        keys = [attempt_key(start.generation, start.task_id), _starts_key(start)]
+        copy = f"{start.attempt} {start.hops} {start.mark}"
+        count = int(await self.transport.run("count the starts of an attempt", _COUNT, keys, [copy]))
+        return Starts(count >= 0, max(count, 0))
 
     async def release_start(self, start: AttemptStart) -> None:
         """Remove the record of a started attempt, so that the attempt is not counted as a crash."""

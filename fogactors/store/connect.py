@@ -11,7 +11,7 @@ from anyio.lowlevel import RunVar
 from fogactors.bus.embedded.registry import per_loop
 from fogactors.errors import ConfigError
 from fogactors.messages import TaskResult
-from fogactors.store.attempts import UNCOUNTED, AttemptStart
+from fogactors.store.attempts import UNCOUNTED, AttemptStart, Starts
 from fogactors.store.client import Store
 from fogactors.store.clock import Clock
 from fogactors.store.embedded.keyspace import Keyspace
@@ -89,6 +89,9 @@ class Storeless(Store):
 
     async def start_attempt(self, start: AttemptStart, *, ttl_s: float) -> int:
         return UNCOUNTED
+
+    async def count_starts(self, start: AttemptStart) -> Starts:
+        return Starts(has_started=False, unreleased=UNCOUNTED)
 
     async def cancel(
         self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S, keep_s: float = CANCEL_KEEP_S

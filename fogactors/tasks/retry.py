@@ -229,3 +229,11 @@ def close_enough(rest_s: float) -> bool:
     start a task scheduled for tomorrow two hours early.
     """
     return rest_s <= MIN_STEP_S
+
+
+def backoff_for_hops(hops: int) -> float:
+    """Return the delay in seconds for a task that this worker cannot run, and that has been republished `hops` times.
+
+    The first delays are short, because the next delivery will probably reach a different worker.
+    """
+    return MIN_STEP_S if hops < 8 else 4.0 if hops < 16 else 16.0

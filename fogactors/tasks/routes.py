@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from fogactors.messages import PRIORITIES, Priority
-from fogactors.wire.topology import TASK_QUEUES, TASKS, Topology, due_queue, task_key, task_queue
+from fogactors.wire.topology import TASK_QUEUES, TASKS, WORK_PREFIX, Topology, due_queue, task_key, task_queue
 from fogactors.wire.work import work_delay_queue, work_queue, work_topology
 
 
@@ -61,6 +61,10 @@ class TaskRoutes:
             return Route(TASKS, task_key(priority, tier, self.tiers[0]), task_queue(priority, tier, self.tiers[0]))
         queue = work_queue(self._base_name(tier), "normal" if self.levels else priority, declared=self.declared)
         return Route(self.exchange, queue, queue)
+
+    def to_queue(self, queue: str) -> tuple[str, str]:
+        """Return the exchange and routing key that deliver a message directly to one of these queues."""
+        return (self.exchange, queue) if queue.startswith(WORK_PREFIX) else (TASKS, queue.removeprefix("tasks."))
 
     def retry_routing_key(self, queue: str) -> str:
         """Return the routing key that sends a message back to `queue` after a delay."""

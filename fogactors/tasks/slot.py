@@ -18,7 +18,7 @@ from fogactors.errors import TaskError
 from fogactors.tasks.process import is_worker_process
 
 if TYPE_CHECKING:
-    from fogactors.tasks.executor.settle import HeldTask
+    from fogactors.tasks.executor.held import HeldTask
 
 
 T = TypeVar("T")

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
 from fogactors.errors import ConfigError, NoTierFits
 from fogactors.ranges import Count
+
+MAX_SLOTS: Final = 10_000
+"""The maximum value of a tier's `slots` and of a worker's concurrency."""
 
 
 class Amount(Struct, frozen=True):
@@ -28,6 +32,18 @@ class Amount(Struct, frozen=True):
     def __sub__(self, other: Amount) -> Amount:
         return Amount(self.cpu - other.cpu, self.memory_mb - other.memory_mb)
 
+    def __mul__(self, factor: int) -> Amount:
+        return Amount(self.cpu * factor, self.memory_mb * factor)
+
+    def __str__(self) -> str:
+        return f"{self.cpu:g} {'core' if self.cpu == 1 else 'cores'} and {self.memory_mb:.0f} MiB"
+
+    def count(self, other: Amount) -> int:
+        """Return how many times `other` fits within this amount, up to `MAX_SLOTS`."""
+        by_cpu = (self.cpu + 1e-9) / other.cpu if other.cpu else MAX_SLOTS
+        by_memory = (self.memory_mb + 1e-6) / other.memory_mb if other.memory_mb else MAX_SLOTS
+        return int(min(by_cpu, by_memory, MAX_SLOTS))
+
 
 @dataclass(frozen=True, slots=True)
 class Tier:
@@ -44,7 +60,7 @@ class Tier:
     name: str
     cpu: Annotated[float, Meta(gt=0, le=65_536)]
     memory_mb: Count
-    slots: Annotated[int, Meta(ge=1, le=10_000)]
+    slots: Annotated[int, Meta(ge=1, le=MAX_SLOTS)]
 
     @property
     def size(self) -> Amount:
@@ -89,10 +105,16 @@ class Tiers:
                 return tier
         raise NoTierFits(f"there is no tier {name!r}; available tiers: {', '.join(self.names)}")
 
-    def smaller_than(self, name: str) -> tuple[Tier, ...]:
-        """Return the tiers smaller than `name`, largest first. An executor for `name` may also run their tasks."""
-        at = self.names.index(self.get(name).name)
-        return tuple(reversed(self._tiers[:at]))
+    def up_to(self, name: str) -> tuple[Tier, ...]:
+        """Return the named tier and all smaller tiers, smallest first. Raises `NoTierFits`."""
+        return self._tiers[: self._tiers.index(self.get(name)) + 1]
+
+    def served_by(self, size: Amount) -> tuple[Tier, ...]:
+        """Return the tiers that may contain tasks that fit a worker of this size, smallest first.
+
+        A task is routed to a tier only if it exceeds the previous tier, so the worker must exceed that tier too.
+        """
+        return (self.lightest, *(tier for smaller, tier in pairwise(self._tiers) if not smaller.size.fits(size)))
 
     def smallest_for(self, cpu: float | None, memory_mb: float | None) -> Tier:
         """Return the smallest tier that provides this much CPU and memory. Raises `NoTierFits`."""

@@ -10,14 +10,14 @@ from fogactors.bus.base import Bus
 from fogactors.core import ChildSpec, Ref
 from fogactors.messages import Command
 from fogactors.store import Store
+from fogactors.tasks.capacity import Budget
 from fogactors.tasks.commands import CommandHandler, ControlActor, control_child
 from fogactors.tasks.executor.actor import TierExecutor
-from fogactors.tasks.executor.budget import MemoryBudget
 from fogactors.tasks.executor.config import DRAIN_MARGIN_S, ExecutorConfig
 from fogactors.tasks.process.pool import ProcessPool
-from fogactors.tasks.requests import Cancel, GetStatus, Inspect, PauseState, Refresh
+from fogactors.tasks.requests import Cancel, GetStatus, Inspect, Pause, PauseState, Refresh, Resume
 from fogactors.tasks.task import Registry
-from fogactors.tasks.tiers import Tiers
+from fogactors.tasks.tiers import MAX_SLOTS, Tiers
 
 EXECUTOR: Final = "executor"
 """The child ID of a worker's executor."""
@@ -32,8 +32,9 @@ def build_worker(
     tiers: Tiers,
     *,
     create_pool: Callable[[int], ProcessPool] = ProcessPool,
-    memory: MemoryBudget | None = None,
+    budget: Budget | None = None,
     commands: Mapping[Command, CommandHandler] | None = None,
+    can_pause: bool = False,
     ref: Ref[Any] | None = None,
 ) -> tuple[ChildSpec, ChildSpec]:
     """Return the specs of an executor and its control actor.
@@ -46,16 +47,18 @@ def build_worker(
         registry: The tasks to run.
         tiers: All tiers, including those that this worker does not serve.
         create_pool: A function that creates a process pool of the given size.
-        memory: The memory budget shared with other executors in this process.
+        budget: The capacity shared with other executors in this process.
         commands: Handlers for additional commands.
-        ref: A reference to the executor. It is needed only if the two actors have different supervisors.
+        can_pause: Whether the worker accepts the `pause` and `resume` commands.
+        ref: A reference to the executor. By default, it is a sibling of the control actor's supervisor.
 
     Raises:
         NoTierFits: The configured tier does not exist.
     """
 
     async def ask(control: ControlActor, request: object) -> Any:
-        return await (ref or control.ctx.sibling(EXECUTOR)).ask(request)
+        executor = ref or control.ctx.system.ref(f"{control.ctx.path.rsplit('/', 2)[0]}/{EXECUTOR}")
+        return await executor.ask(request)
 
     handlers: dict[Command, CommandHandler] = {
         "cancel": lambda control, command: ask(control, Cancel(command.task_id or "")),
@@ -64,10 +67,12 @@ def build_worker(
         "inspect": lambda control, _: ask(control, Inspect()),
         **(commands or {}),
     }
-    # Size the pool for the maximum number of tasks that the broker may deliver at once. With a smaller pool, small
-    # tasks would have to wait for a process even when CPU and memory are available.
-    pool = partial(create_pool, 3 * (config.prefetch(tiers) + len(tiers.smaller_than(config.tier))))
-    factory = partial(TierExecutor, config, bus, store, registry, tiers, pool, PauseState(), memory)
+    if can_pause:
+        handlers["pause"] = lambda control, _: ask(control, Pause())
+        handlers["resume"] = lambda control, _: ask(control, Resume())
+    config.tiers_in(tiers)  # Reject an unknown tier now, instead of at every restart of the executor.
+    pool = partial(create_pool, MAX_SLOTS)  # The executor limits the number of running tasks.
+    factory = partial(TierExecutor, config, bus, store, registry, tiers, pool, PauseState(), budget)
     return (
         ChildSpec(id=EXECUTOR, factory=factory, shutdown_s=config.drain_s + DRAIN_MARGIN_S),
         # Refresh after subscribing, because a task may have been cancelled since the executor last read the store.

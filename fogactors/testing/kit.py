@@ -40,7 +40,7 @@ from fogactors.bus.embedded.registry import register_broker
 from fogactors.config.settings import Settings
 from fogactors.config.tables import BusSettings, StoreSettings
 from fogactors.core import ActorSystem, Backoff, Events, Intensity, Ref
-from fogactors.errors import ActorDead
+from fogactors.errors import ActorDead, ActorError
 from fogactors.messages import TaskResult
 from fogactors.role_config import HeartbeatConfig, MetricsConfig
 from fogactors.roles import ROLES, RoleContext, up_tree
@@ -53,8 +53,8 @@ from fogactors.tasks.client.submitter import Handle, Submitter
 from fogactors.tasks.deadletter import DlqConfig
 from fogactors.tasks.event_log import Log
 from fogactors.tasks.executor.config import ExecutorConfig
+from fogactors.tasks.executor.inspection import Load
 from fogactors.tasks.executor.limiter import AHEAD_S
-from fogactors.tasks.executor.run_queue import Load
 from fogactors.tasks.history import HistoryConfig
 from fogactors.tasks.requests import GetLoad
 from fogactors.tasks.schedules.manage import ScheduleClient
@@ -273,11 +273,15 @@ class Fog:
             ValueError: No connection has this name.
         """
         cut = self.cut(role, reason)
-        self.store.mark_crashed(f"{NODE}/{role.removeprefix('tier-executor-')}")
+        if role.startswith("tier-executor-"):
+            tier = role.removeprefix("tier-executor-")
+            self.store.mark_crashed(f"{NODE}/{tier}")
+            with suppress(ActorError):  # The executor may still be restarting after an earlier crash.
+                self.executor(tier).kill()
         return cut
 
     def cut(self, role: str, reason: str = "cut by the test") -> int:
-        """Close a role's broker connection. The role keeps running and reconnects.
+        """Close a role's broker connection. The role reconnects, and its tasks keep running.
 
         Args:
             role: The name of the role's supervision tree, such as `tier-executor-light`.
@@ -387,7 +391,7 @@ async def fog(
     events = Events()
     Log().attach(events)
     # Fail unknown tasks immediately, because there is no other worker that could run them.
-    executor = {"drain_s": 2.0, "help_after_s": 0.05, "help_grace_s": 0.2, "unknown_for_s": 0.0} | executor
+    executor = {"drain_s": 2.0, "unknown_for_s": 0.0} | executor
     clock, failures = SkewedClock(start), Failures()
     registry = FailingRegistry(registry, failures)
     broker = MemoryBroker(clock=clock.monotonic, skip=clock.advance if skip_delays else None)

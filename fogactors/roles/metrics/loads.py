@@ -8,7 +8,7 @@ import anyio
 
 from fogactors.core import ActorSystem
 from fogactors.errors import FogError
-from fogactors.tasks.executor.run_queue import Load
+from fogactors.tasks.executor.inspection import Load
 from fogactors.tasks.requests import GetLoad
 
 LOAD_S: Final = 0.5
@@ -16,7 +16,10 @@ LOAD_S: Final = 0.5
 
 
 async def loads_of(system: ActorSystem, executors: tuple[str, ...]) -> list[Load]:
-    """Return the load of each executor, in order. Executors that are down or too busy to reply are omitted."""
+    """Return the load for each distinct capacity. Executors that are down or too busy to reply are omitted.
+
+    The executors of several services share one capacity, so their loads are combined.
+    """
     loads: dict[str, Load] = {}
 
     async def ask(path: str) -> None:
@@ -28,4 +31,7 @@ async def loads_of(system: ActorSystem, executors: tuple[str, ...]) -> list[Load
     async with anyio.create_task_group() as asking:
         for path in executors:
             asking.start_soon(ask, path)
-    return [loads[path] for path in executors if path in loads]
+    by_tier: dict[str, Load] = {}
+    for load in (loads[path] for path in executors if path in loads):
+        by_tier[load.tier] = by_tier[load.tier].combined_with(load) if load.tier in by_tier else load
+    return list(by_tier.values())

@@ -24,7 +24,7 @@ from fogactors.roles.metrics.loads import loads_of
 from fogactors.roles.metrics.reports import ALL_ROLES, REPORTING
 from fogactors.roles.metrics.totals import Totals
 from fogactors.store.clock import Clock
-from fogactors.tasks.executor.run_queue import Load
+from fogactors.tasks.executor.inspection import Load
 from fogactors.wire.codec import encode
 from fogactors.wire.topology import DLQ, METRICS, RESULTS_PENDING
 
@@ -189,8 +189,8 @@ def trees(context: RoleContext, roles: Iterable[str], tiers: tuple[str, ...]) ->
     names, config = [role for role in roles if role != "heartbeat"], context.metrics
     if config is None or config.interval_s <= 0 or not set(names) & set(REPORTING):
         return ()
-    helped = (smaller.name for tier in tiers for smaller in context.tiers.smaller_than(tier))
-    totals = Totals(dict.fromkeys((*tiers, *helped)))
+    served = (each.name for tier in tiers for each in context.executor(tier).tiers_in(context.tiers))
+    totals = Totals(dict.fromkeys(served))
     bus, clock = context.create_bus("metrics"), context.store.clock
     role = names[0] if len(names) == 1 else ALL_ROLES
     # Only the reaper reports these queues, because executors lack permission to inspect them.

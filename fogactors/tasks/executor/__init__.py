@@ -1,16 +1,16 @@
-"""The executor of one tier: it runs the tasks that the broker delivers.
+"""The executor, which runs the tasks that the broker delivers to a worker.
 
-The way of a task, in the order of `actor.py`:
+Decisions are separate from I/O. These modules are pure, so tests and simulations can drive them in virtual time:
 
-| step | where |
-|---|---|
-| the broker delivers it | `intake.py`, `Intake` |
-| can it run here, and at once? | `TierExecutor._admit`, `admission.py` |
-| it waits for its turn and its share of the tier | `run_queue.py`, `policy.py` |
-| if it has a limit, it asks for a permit | `TierExecutor._run_limited`, `limiter.py` |
-| its function runs | `TierExecutor._run`, `attempt.py` |
-| its result is stored with all that end meanwhile, then acked | `TierExecutor._record_results`, `settle.py` |
+* `state.py` is the state machine. It has the transition table, and is the best place to start reading.
+* `sources.py` decides when to consume from each queue, and how many tasks to prefetch.
+* `policy.py` selects the next task to start.
+* `outcomes.py` lists the ways in which the executor can finish with a delivery.
 
-What cannot go straight on leaves this way: `_reject` (no task, or none for this executor), `_look_up` (it may have run
-before, or comes early), `_settle` with an outcome other than success (a retry, a dead letter, a hand back).
+`actor.py` feeds events to the state machine and carries out its instructions, using these modules in order:
+
+1. `intake.py` manages the consumers, and `admission.py` decodes each delivery.
+2. `preparation.py` reads a flow step's input, acquires a permit and checks for earlier runs, if necessary.
+3. `attempt.py` runs the task's function.
+4. `settle.py` records the outcome, and then acknowledges the delivery.
 """

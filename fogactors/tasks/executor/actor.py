@@ -1,16 +1,16 @@
-"""The actor that runs tasks inside one resource tier.
+"""The actor that runs a worker's tasks.
 
-It puts deliveries into its run queue, starts the tasks that `policy.choose` selects, and leaves each outcome to the
-`Settler`. On a stop it drains: running tasks get `drain_s` to finish, and all others are handed back without counting
-an attempt.
+It reports events to the state machine in `state.py`, and carries out the resulting instructions. The actor is not
+restarted when the broker connection is lost, so its tasks keep running. When it is stopped, it drains: running tasks
+get `drain_s` seconds to finish, and all other tasks are requeued without using an attempt.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from datetime import datetime
 from functools import partial
 from typing import Any, Final, cast
 
@@ -18,47 +18,41 @@ import anyio
 from anyio.abc import TaskGroup
 
 from fogactors.bus.base import Bus, Delivery
-from fogactors.calls import error_info, is_json
-from fogactors.core import Actor, Exit, StopRequested, Timer
-from fogactors.errors import ActorError, BusError, TaskArgumentError, TaskDefinitionError
+from fogactors.calls import error_info
+from fogactors.core import Actor, Exit, StopRequested
 from fogactors.messages import TaskMessage
 from fogactors.store import PAUSED_QUEUES, Store
 from fogactors.store.flows import FLOW
-from fogactors.tasks.events import QueueUnavailable, TaskIsolated, TaskStarted, TaskUnknown, ThreadAbandoned
-from fogactors.tasks.executor.admission import (
-    Admission,
-    Rejection,
-    UnknownTasks,
-    early_by,
-    expired_outcome,
-    is_checked_later,
-    is_suspect,
-    is_unknown,
-    may_have_run,
-    waited_s,
-)
-from fogactors.tasks.executor.attempt import (
-    Attempt,
+from fogactors.tasks.capacity import Budget
+from fogactors.tasks.events import TaskIsolated, TaskStarted, ThreadAbandoned
+from fogactors.tasks.executor.admission import Admission, Rejection, waited_s
+from fogactors.tasks.executor.attempt import Attempt, error_of
+from fogactors.tasks.executor.cancellations import Cancellations, Loader
+from fogactors.tasks.executor.config import ExecutorConfig
+from fogactors.tasks.executor.crashes import RECYCLE_AFTER, CrashCounter
+from fogactors.tasks.executor.flows import FlowSteps, flow_of
+from fogactors.tasks.executor.held import HeldTask
+from fogactors.tasks.executor.inspection import Inspection, Load, Reporter
+from fogactors.tasks.executor.intake import Intake
+from fogactors.tasks.executor.jobs import Job, Jobs, TimeLimits
+from fogactors.tasks.executor.limiter import Limiter
+from fogactors.tasks.executor.outcomes import (
+    AttemptOutcome,
     Cancelled,
     Crashed,
+    Duplicate,
     FailedPermanently,
     Mismatch,
     NotRun,
     Outcome,
+    Recycled,
+    Returned,
     Succeeded,
-    error_of,
 )
-from fogactors.tasks.executor.budget import MemoryBudget
-from fogactors.tasks.executor.cancellations import Cancellations, Loader
-from fogactors.tasks.executor.config import ExecutorConfig
-from fogactors.tasks.executor.flows import FlowSteps, flow_of
-from fogactors.tasks.executor.inspection import MAX_REPORTED_RUNNING, Inspection, machine
-from fogactors.tasks.executor.intake import Intake, QueueSubscription, SubscribeFailed, SubscriptionLost
-from fogactors.tasks.executor.jobs import Job, Jobs, TimeLimits
-from fogactors.tasks.executor.limiter import Limiter
-from fogactors.tasks.executor.policy import reserve, should_help
-from fogactors.tasks.executor.run_queue import Load, RunQueue
-from fogactors.tasks.executor.settle import HeldTask, Settler, event_fields, is_delayed
+from fogactors.tasks.executor.preparation import Preparer
+from fogactors.tasks.executor.settle import Settler
+from fogactors.tasks.executor.sources import Source, Subscription
+from fogactors.tasks.executor.state import WAITING, Action, WorkerState
 from fogactors.tasks.executor.store import GuardedStore
 from fogactors.tasks.executor.watchdog import Watchdog
 from fogactors.tasks.flows.advance import Advancer
@@ -75,36 +69,47 @@ from fogactors.tasks.requests import (
     Refresh,
     Resume,
 )
-from fogactors.tasks.retry import MIN_STEP_S
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.slot import TaskSlot, current
 from fogactors.tasks.steps import StepClient, current_store
-from fogactors.tasks.task import Limit, Registry
+from fogactors.tasks.task import Registry
 from fogactors.tasks.threads import ThreadPool
 from fogactors.tasks.tiers import Tiers
-from fogactors.tasks.times import delay_error
 from fogactors.tasks.tracing import NO_SPAN, Span, handling
-from fogactors.tasks.unknown import next_delay_s, unmatched
 
 KILL_S = 3.0
-"""Seconds that cancelled work may take to end: a process to be reaped, a channel to be closed."""
+"""How long cancelled work may take to stop, in seconds. This covers reaping a process and closing a channel."""
 
 RESULT_BATCH: Final = 200
-"""Results in one request to the store, so that none blocks it for long."""
+"""The maximum number of results per store request, so that no request blocks the store for long."""
 COLLECT_S: Final = 0.005
 BUSY_PER_S: Final = 2000
-"""While more tasks than this end in a second, results are collected for `COLLECT_S`: a request costs as much as ten
-results."""
+"""Above this many tasks per second, results are collected for `COLLECT_S`. A request costs as much as ten results."""
+MIN_SLEEP_S: Final = 0.001
+"""The resolution of the event loop's timers, in seconds."""
+
+PAUSED: Final = "paused"
+DRAINING: Final = "draining"
+LOST_PERMIT: Final = "its permit expired"
+NEVER_RUNS: Final = (Cancelled, Duplicate, FailedPermanently, Mismatch)
+"""The outcomes after which a task that has not started gives up its position on a limit's waiting list."""
 
 _TICK = object()
-"""Message to self: check the conditions that depend on time."""
+"""The message that triggers periodic housekeeping."""
 
 
 class TierExecutor(Actor[Any]):
-    """The executor of one tier on one node.
+    """The executor of one worker.
 
-    The bus belongs to the link before it in the supervision tree. The process pool belongs to the executor, which makes
-    a new one at each start.
+    Args:
+        config: The worker's name, capacity, routes and limits.
+        bus: The broker connection. Another actor opens it, and reopens it when it is lost.
+        store: The store client.
+        registry: The tasks to run.
+        tiers: All tiers.
+        create_pool: Creates the process pool, which the executor closes when it exits.
+        pause_state: The pauses that were in effect before a restart.
+        budget: The capacity to share with other executors in this process. By default, it is not shared.
     """
 
     def __init__(
@@ -116,43 +121,61 @@ class TierExecutor(Actor[Any]):
         tiers: Tiers,
         create_pool: Callable[[], ProcessPool],
         pause_state: PauseState | None = None,
-        memory: MemoryBudget | None = None,
+        budget: Budget | None = None,
     ) -> None:
         self._config = config
-        self._pause_state = pause_state or PauseState()
-        self._memory = memory.claimant(self._schedule_dispatch) if memory is not None and memory.total_mb else None
         self._bus = bus
         self._store = store
         self._tiers = tiers
-        self._tier = tiers.get(config.tier)
-        self._admission = Admission(registry, tiers, config)
+        self._routes = config.routes or TaskRoutes(tiers.names)
+        self._capacity = config.capacity_in(tiers)
+        self._admission = Admission(registry, tiers, config, store.clock)
         self._create_pool = create_pool
-        self._queue = RunQueue(tiers, config.tier, config.guarantee_every, self._memory)
-        self._free_since: float | None = None
-        self._draining = False
-        self._unknown = UnknownTasks(config.worker)
-        self._suspect: HeldTask | None = None
-        self._delivered: list[tuple[QueueSubscription, Delivery]] = []
-        self._succeeded: list[tuple[HeldTask, Succeeded]] = []
-        self._is_recording = False
-        self._dispatch_scheduled = False
-        self._finished = 0
-        self._counted_since = 0.0
-        self._throughput = 0.0
-        self._start_timer: Timer | None = None
+        self._pause_state = pause_state or PauseState()
+        self._state = WorkerState[HeldTask](
+            budget or Budget(self._capacity.size), self._sources(), self._schedule_step, config.lookahead
+        )
         self._history = HistoryWriter(store, config.worker) if config.history else None
-        self._tasks: TaskGroup
-        self._jobs: Jobs
         self._cancelled = Cancellations(store, lambda: self._cancel(self._cancelled.should_stop), config.timings)
         self._paused_queues = Loader(self._load_paused_queues, config.timings)
+        self._succeeded: list[tuple[HeldTask, Succeeded]] = []
+        self._is_recording = False
+        self._is_step_scheduled = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = math.inf
+        self._drained: anyio.Event | None = None
+        self._actions: dict[Action, Callable[[HeldTask], None]] = {
+            "prepare": self._start_preparing,
+            "run": self._start_running,
+            "interrupt": self._interrupt,
+            "resume": self._resume,
+            "detach": self._detach,
+            "rejoin": self._rejoin,
+            "settle": self._start_settling,
+            "forget": self._forget,
+        }
 
-    # -- start, messages and stop
+    def _sources(self) -> list[Source[HeldTask]]:
+        served = self._config.tiers_in(self._tiers)
+        return [
+            Source(
+                self._routes.of(priority, tier.name).queue,
+                tier.name,
+                priority,
+                self._capacity.need(tier),
+                precedence=index,
+                is_own=tier is served[-1],
+            )
+            for priority in self._routes.priorities
+            for index, tier in enumerate(served)
+        ]
+
+    # -- lifecycle
 
     async def on_start(self) -> None:
-        config, now, emit = self._config, self.ctx.now, self.ctx.emit
-        routes = config.routes or TaskRoutes(self._tiers.names)
+        config, emit, state = self._config, self.ctx.emit, self._state
         self._steps = StepClient(self._store, config.step_ttl_s, config.result_inline_bytes, config.timings)
-        current_store.set(self._steps)  # before `Jobs` copies the context
+        current_store.set(self._steps)  # This must precede `Jobs`, which copies the context.
         self._jobs = Jobs(self.ctx.mailbox.put_system)
         self._limits = TimeLimits()
         self._pool = self._create_pool()
@@ -165,68 +188,30 @@ class TierExecutor(Actor[Any]):
             rng=self.ctx.system.rng,
             limits=self._limits,
         )
-        self._intake = Intake(
-            self._bus,
-            self._tiers,
-            config.tier,
-            prefetch=config.prefetch(self._tiers),
-            deliver=self._deliver,
-            post=self._post,
-            wanted=lambda: self._bus.is_open and self._intake_block_reason is None,
-            routes=routes,
-            clock=now,
-        )
-        self._intake.paused = self._pause_state.queues
-        self._queue.expected_s = self._intake.expected_s
-        self._settler = Settler(
-            self._bus,
-            GuardedStore(
-                self._store,
-                worker=config.worker,
-                emit=emit,
-                now=config.now,
-                result_ttl_s=config.result_ttl_s,
-                timings=config.timings,
-            ),
-            worker=config.worker,
-            emit=emit,
-            now=config.now,
-            publish_timeout_s=config.publish_timeout_s,
-            retry_routing_key=routes.retry_routing_key,
-            feed=config.feed,
-            history=self._history,
-        )
-        self._limiter = Limiter(self._store, config, emit=emit, wake=self._wake, stop=self._on_permit_lost)
+        self._guarded = guarded = GuardedStore(self._store, config, emit)
+        self._crashes = CrashCounter(guarded, config.worker)
+        self._settler = Settler(self._bus, guarded, self._crashes, config, self._routes, emit, self._history)
+        self._limiter = Limiter(self._store, config, emit=emit, wake=self._on_permit_free, stop=self._on_permit_lost)
         advancer = Advancer(
             self._bus, self._store, config.now, config.result_ttl_s, config.worker, emit, self._history, config.timings
         )
-        self._flows = FlowSteps(advancer, self._settler.store, self._jobs)
-        self._watchdog = Watchdog(
-            self._bus,
-            self._intake,
-            config.watchdog_s,
-            clock=now,
-            replace=self._replace,
-            emit=emit,
-            worker=config.worker,
+        self._flows = FlowSteps(advancer, guarded, self._jobs)
+        self._preparer = Preparer(config, guarded, self._flows, self._limiter, self._crashes)
+        self._reporter = Reporter(state, config, self._tiers, guarded, self._settler.passed_on, self.ctx.now)
+        self._intake = Intake(
+            self._bus, state, config, self._routes.topology, deliver=self._admit, changed=self._schedule_step, emit=emit
         )
+        self._watchdog = Watchdog(self._bus, state.sources, config, replace=self._on_stalled, emit=emit)
+        state.pause_queues(self._pause_state.queues)
+        if self._pause_state.paused:
+            state.block(PAUSED)
 
     async def run(self) -> None:
         end: Exception | None = None
         async with anyio.create_task_group() as tasks:
-            self._tasks = tasks
             try:
-                # Not in on_start: the executor must be up before its first delivery arrives.
-                tasks.start_soon(self._cancelled.run)
-                tasks.start_soon(self._paused_queues.run)
-                tasks.start_soon(self._start_consuming)
-                tasks.start_soon(self._watchdog.run)
-                tasks.start_soon(self._limiter.listen)
-                if self._history is not None:
-                    tasks.start_soon(self._history.run)
-                tick_s = self._config.timings.executor_tick_s
-                tick_s = min(tick_s, max(self._config.help_after_s, 0.05)) if self._intake.can_help else tick_s
-                self.ctx.send_every(tick_s, _TICK)
+                self._start_services(tasks)
+                self.ctx.send_every(self._config.timings.executor_tick_s, _TICK)
                 await super().run()
             except Exception as error:
                 end = error
@@ -235,603 +220,358 @@ class TierExecutor(Actor[Any]):
             finally:
                 self._limits.close()
                 self._threads.close()
+                if self._timer is not None:
+                    self._timer.cancel()
                 with anyio.CancelScope(shield=True):
                     await self._jobs.close(KILL_S)
             tasks.cancel_scope.cancel()
         if end is not None:
             raise end
 
+    def _start_services(self, tasks: TaskGroup) -> None:
+        tasks.start_soon(self._cancelled.run)
+        tasks.start_soon(self._paused_queues.run)
+        tasks.start_soon(self._follow_connection)
+        tasks.start_soon(self._watchdog.run)
+        tasks.start_soon(self._limiter.listen)
+        if self._history is not None:
+            tasks.start_soon(self._history.run)
+
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
-        # At the same time, so that a slow broker does not keep the processes alive.
+        # Clean up concurrently, so that a slow broker does not keep the child processes alive.
         with anyio.move_on_after(KILL_S, shield=True):
-            async with anyio.create_task_group() as deadline:
-                deadline.start_soon(self._pool.close)
-                deadline.start_soon(self._limiter.close)
+            async with anyio.create_task_group() as cleanup:
+                cleanup.start_soon(self._pool.close)
+                cleanup.start_soon(self._limiter.close)
                 if self._history is not None:
-                    deadline.start_soon(self._history.close)
-                if exit.kind != "killed":  # a killed executor may hang in one of its tasks, so their starts count
-                    with suppress(Exception):  # an error here must not keep the processes alive
-                        await self._settler.release_starts()
-                # Only now: closing the channels gives the tasks to other executors.
-                deadline.start_soon(self._intake.close)
-        if self._memory is not None:
-            self._memory.close()
+                    cleanup.start_soon(self._history.close)
+                if exit.kind != "killed":  # A task may be the reason for the kill, so that counts as a crash.
+                    with suppress(Exception):
+                        await self._crashes.release_all()
+                cleanup.start_soon(self._intake.close)  # This comes last, because it hands the tasks to other workers.
+        self._state.close()
 
     async def handle(self, message: Any) -> Load | Inspection | HeldTaskStatus | None:
         match message:
             case GetLoad():
-                return self._load()
+                return self._reporter.load()
             case Inspect():
-                worker = self._config.worker
-                running = self._queue.longest_running(MAX_REPORTED_RUNNING, worker, self._config.now(), self.ctx.now())
-                return Inspection(worker, self._load(), self._intake_block_reason, running, machine())
-            case GetStatus(task_id) | Cancel(task_id):
-                now = self.ctx.now()
-                where = self._queue.where(task_id, self._config.worker, self._config.now(), now)
-                where = where or self._unknown.where(task_id, now)
-                if isinstance(message, Cancel):
-                    self._cancelled.add(task_id)
-                    self._jobs.start(self._cancelled.look_up(task_id))
-                    self._flows.forget(task_id)
-                    self._cancel(lambda task: task_id in (task.id, flow_of(task)))
-                return where
+                return self._reporter.inspect()
+            case GetStatus(task_id):
+                return self._reporter.status_of(task_id)
+            case Cancel(task_id):
+                status = self._reporter.status_of(task_id)
+                self._cancelled.add(task_id)
+                self._jobs.start(self._cancelled.look_up(task_id))
+                self._flows.forget(task_id)
+                self._cancel(lambda task: task_id in (task.id, flow_of(task)))
+                return status
             case Refresh():
                 self._cancelled.refresh()
                 self._paused_queues.refresh()
-            case Pause():
-                await self._pause()
-            case Resume():
-                await self._resume()
-            case SubscriptionLost(subscription, _):
-                await self._reopen(subscription)
-            case SubscribeFailed(source, error):
-                at, worker = self._config.now(), self._config.worker
-                self.ctx.emit(
-                    QueueUnavailable(
-                        at=at, worker=worker, queue_tier=source.tier, priority=source.priority, error=str(error)
-                    )
-                )
-            case Exception():  # a job of the executor failed, which is a bug
+            case Pause() | Resume():
+                self._pause_state.paused = isinstance(message, Pause)
+                (self._state.block if self._pause_state.paused else self._state.unblock)(PAUSED)
+                self._step()
+            case Exception():  # One of the executor's jobs failed, which indicates a bug in fogactors.
                 raise message
             case _ if message is _TICK:
-                await self._start_or_stop_helping()
-                self._requeue_overdue()
-                self._adjust_prefetch()
-                self._settler.record_running(self._queue.running)
-                self._jobs.start(self._settler.store.check_recovery())
+                self._housekeeping()
             case _:
                 pass
-        self._schedule_dispatch()
         return None
 
-    def _load(self) -> Load:
-        unknown = self._unknown.delayed_names(self.ctx.now())
-        return self._queue.load(
-            helping=self._intake.helping, unrecorded=self._settler.store.unrecorded, unknown=unknown
-        )
+    def _housekeeping(self) -> None:
+        now = self.ctx.now()
+        for held in tuple(self._state.tasks):
+            if held.stage in WAITING and now - held.since > self._config.max_wait_s(held.limit_s):
+                self._state.stop(held, Returned("it would exceed the broker's consumer timeout"), now)
+        self._settler.record_running(self._state.tasks)
+        self._flush_crashes()
+        if self._guarded.is_unavailable:
+            self._jobs.start(self._guarded.check_recovery())
+        self._schedule_step()
 
-    async def _start_consuming(self) -> None:
-        await self._settler.store.read_clock()
-        with anyio.move_on_after(self._config.timings.store_timeout_s):
-            await self._cancelled.wait_loaded()
-            await self._paused_queues.wait_loaded()
-        if self._intake_block_reason is None and not self._intake.generation:
-            self._intake.open_own(self._tasks)
+    async def _follow_connection(self) -> None:
+        """Tell the state machine whenever the broker connection is opened or lost."""
+        await self._guarded.read_clock()
+        while True:
+            await self._bus.wait_open()
+            # Commands may have been missed during the outage, so read the store before taking any tasks.
+            with anyio.move_on_after(self._config.timings.store_timeout_s):
+                async with anyio.create_task_group() as loading:
+                    loading.start_soon(self._cancelled.reload)
+                    loading.start_soon(self._paused_queues.reload)
+            self._state.connected(self.ctx.now())
+            self._schedule_step()
+            await self._bus.wait_lost()
+            self._state.disconnected(self.ctx.now())
+            self._schedule_step()
 
-    @property
-    def _intake_block_reason(self) -> str | None:
-        """The reason why the executor accepts no tasks; `None` while it accepts them."""
-        if self._suspect is not None:
-            return "another task must run alone"
-        return "draining" if self._draining else "paused" if self._pause_state.paused else None
+    # -- the state machine's instructions
 
-    def _requeue_reason(self, held: HeldTask) -> str | None:
-        """Return why a task that was out of the run queue for a moment must not go there."""
-        return "its queue is paused" if held.subscription.queue in self._intake.paused else self._intake_block_reason
+    def _schedule_step(self) -> None:
+        """Run one step for all the events in this iteration of the event loop."""
+        if not self._is_step_scheduled:
+            self._is_step_scheduled = True
+            self._jobs.call_soon(self._step)
 
-    def _post(self, message: object) -> None:
-        # Not through a ref, which could reach the next incarnation.
-        with suppress(ActorError):
-            self.ctx.mailbox.put_nowait(message)
-
-    # -- the way of a task: delivered, admitted, started, run, recorded, settled
-
-    def _deliver(self, subscription: QueueSubscription, delivery: Delivery) -> None:
-        self._delivered.append((subscription, delivery))
-        self._schedule_dispatch()
-
-    def _schedule_dispatch(self) -> None:
-        """Admit and start tasks, once for all changes of this turn of the event loop."""
-        if not self._dispatch_scheduled:
-            self._dispatch_scheduled = True
-            self._jobs.call_soon(self._dispatch)
-
-    def _dispatch(self) -> None:
-        self._dispatch_scheduled = False
-        if self._delivered:
-            at, since = self._config.now(), self.ctx.now()
-            delivered, self._delivered = self._delivered, []
-            for subscription, delivery in delivered:  # all of them first: the last may be the most urgent
-                self._admit(subscription, delivery, at, since)
-        self._start_tasks()
-
-    def _admit(self, subscription: QueueSubscription, delivery: Delivery, at: datetime, since: float) -> None:
-        """Put a task into the run queue, unless something else must happen first."""
-        held = self._admission.read(subscription, delivery, at=at, since=since)
-        if isinstance(held, Rejection):
-            self._jobs.start(self._reject(held))
-        elif held.task in self._cancelled:
-            self._jobs.start(self._settle(held, Cancelled()))
-        elif may_have_run(held) or is_delayed(held.task) or is_unknown(held):
-            self._jobs.start(self._look_up(held))
-        elif self._intake_block_reason is not None:
-            self._jobs.start(self._settle(held, NotRun(self._intake_block_reason)))
-        else:
-            self._queue.put(held)
-
-    def _start_tasks(self) -> None:
-        """Start every task that fits now."""
-        suspect = self._suspect
-        if suspect is not None and suspect in self._queue.running:
-            return  # the suspect runs, and it runs alone
-        if not self._queue.resume_suspended():
-            return
-        # Suspended tasks do not count: the tasks that they wait for may come only after the suspect.
-        if suspect is not None and self._intake.unsettled - self._queue.suspended > 1:
-            return
-        while (held := self._queue.start()) is not None:
-            limit = held.definition.limit
-            if FLOW in held.task.id:
-                run = self._run_step(held, limit)
+    def _step(self) -> None:
+        self._is_step_scheduled = False
+        state, now, actions = self._state, self.ctx.now(), self._actions
+        for instruction in state.step(now):
+            if isinstance(instruction, tuple):
+                actions[instruction[0]](instruction[1])
             else:
-                run = self._run(held) if limit is None else self._run_limited(held, limit)
-            held.job = self._jobs.start(run, f"task {held.task.name} {held.task.id}")
-        if self._queue.deferred_s and not (self._start_timer and self._start_timer.pending):
-            self._start_timer = self.ctx.send_after(self._queue.deferred_s, None)
-        if not self._queue.has_capacity:
-            self._free_since = None
-        elif self._free_since is None:
-            self._free_since = self.ctx.now()
+                self._jobs.start(self._intake.carry_out(instruction))
+        if state.wake_at < self._timer_at:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer_at = state.wake_at
+            self._timer = self._jobs.loop.call_later(max(state.wake_at - now, MIN_SLEEP_S), self._on_timer)
+        if self._drained is not None and state.is_idle:
+            self._drained.set()
+
+    def _on_timer(self) -> None:
+        self._timer_at = math.inf
+        self._schedule_step()
+
+    # -- the path of a task: admit, prepare, run, settle and forget
+
+    def _admit(self, subscription: Subscription[HeldTask], delivery: Delivery) -> None:
+        now = self.ctx.now()
+        held = self._admission.read(subscription, delivery, now)
+        if isinstance(held, Rejection):
+            self._state.rejecting(subscription, now)
+            if not self._jobs.is_closed:
+                self._jobs.start(self._reject(held))
+            return
+        if self._cancelled.should_stop(held.task):
+            held.outcome = Cancelled()
+        elif delivery.redelivered and (delivery.delivery_count or 0) >= RECYCLE_AFTER:
+            held.outcome = held.outcome or Recycled()
+            if (attempt := self._state.attempt_of(held.key)) is not None:
+                held.crashes = attempt.crashes or attempt.task.crashes  # This process has evidently survived it.
+        self._state.delivered(held, now)
+        self._schedule_step()
+
+    async def _reject(self, rejection: Rejection) -> None:
+        self.ctx.emit(rejection.event(self._config.worker))
+        await self._settler.reject(rejection.delivery, rejection.dead_letter, rejection.task)
+        self._state.rejected(rejection.subscription, self.ctx.now())
+        self._schedule_step()
+        if rejection.task is not None:
+            self._flows.on_settled(rejection.task)
+
+    def _start_preparing(self, held: HeldTask) -> None:
+        self._jobs.start(self._prepare(held))
+
+    async def _prepare(self, held: HeldTask) -> None:
+        prepare = self._preparer.prepare_isolated if held is self._state.suspect else self._preparer.prepare
+        try:
+            verdict = await prepare(held)
+        except Exception as error:  # A bug in fogactors must fail only this task.
+            verdict = FailedPermanently("failed", error_info(error))
+        self._state.prepared(held, verdict, self.ctx.now())
+        self._schedule_step()
+        if held.stage == "limited":
+            self._limiter.wait(held)
+        elif held.stage == "isolated":
+            crashes = held.delivery.delivery_count or 0 if held.crashes is None else held.crashes
+            self.ctx.emit(TaskIsolated(**held.event_fields(self._config.worker, self._config.now()), crashes=crashes))
+            self._flush_crashes()
+
+    def _start_running(self, held: HeldTask) -> None:
+        held.job = self._jobs.start(self._run(held), f"task {held.task.name} {held.task.id}")
 
     async def _run(self, held: HeldTask) -> None:
-        """Run one attempt, release its share of the tier, and settle its outcome."""
-        task_slot = TaskSlot(held, self._suspend, self._unsuspend, self._jobs.loop)
-        current.set(task_slot)
-        outcome = await self._execute(held, task_slot)
-        self._finished += 1
+        slot = TaskSlot(held, self._suspend, self._request_resume, self._jobs.loop)
+        current.set(slot)
+        outcome = held.outcome or await self._execute(held, slot)
         if not held.is_abandoned:
-            self._release(held, task_slot)
-        if self._jobs.is_closed:
-            return  # the executor has ended, and so the broker delivers the task again
-        if held.looked_up or not isinstance(outcome, Succeeded):
-            # In a job of its own: the task may have left a cancellation behind in this one.
-            self._jobs.start(self._settle(held, outcome))
-            return
-        self._succeeded.append((held, outcome))
-        if not self._is_recording:
-            self._is_recording = True
-            self._jobs.start(self._record_results())
+            self._release(held, slot)
+        if not self._jobs.is_closed:  # Otherwise the executor is exiting, and the broker will redeliver the task.
+            self._state.finished(held, outcome, self.ctx.now(), is_stuck=held.is_abandoned)
+            self._schedule_step()
 
-    async def _execute(self, held: HeldTask, task_slot: TaskSlot) -> Outcome:
-        """Run one attempt until it ends or is stopped, and return its outcome."""
-        job, task, config, now = cast("Job", held.job), held.task, self._config, self._config.now()
-        unrun = held.stopped or expired_outcome(task, now, self._store.clock)
-        if unrun is not None:
-            return unrun
-        held.started = now
+    async def _execute(self, held: HeldTask, slot: TaskSlot) -> Outcome:
+        """Run one attempt until it finishes or is interrupted, and return its outcome."""
+        task, source, config = held.task, held.subscription.source, self._config
+        held.started = now = config.now()
         self.ctx.emit(
             TaskStarted(
                 at=now,
                 worker=config.worker,
                 task_id=task.id,
                 name=task.name,
-                queue_tier=held.source.tier,
-                priority=held.source.priority,
+                queue_tier=source.tier,
+                priority=source.priority,
                 attempt=task.attempt,
                 traceparent=task.traceparent,
                 wait_s=waited_s(task, now),
             )
         )
-        # A task that states no need shares the tier, so it may not take more than all of it.
-        memory_mb = min(task.memory_mb or self._tier.memory_mb, config.memory_mb)
-        on_abandoned = partial(self._on_abandoned, held, task_slot)
+        on_abandoned = partial(self._on_abandoned, held, slot)
         try:
-            span = handling(task, held.subscription.queue)
-            attempt = self._attempt.run(job, task, held.definition, on_abandoned, memory_mb=memory_mb)
+            span = handling(task, source.queue)
+            # A task that declares no memory requirement may use up to the worker's whole capacity.
+            memory_mb = task.memory_mb or self._capacity.size.memory_mb
+            attempt = self._attempt.run(cast("Job", held.job), task, held.definition, on_abandoned, memory_mb=memory_mb)
             outcome = await (attempt if span is NO_SPAN else _in_span(span, attempt, held))
         except asyncio.CancelledError:
-            if held.stopped is None:  # the executor itself ends
+            if held.outcome is None:  # The executor itself is exiting.
                 raise
-            return held.stopped
-        except Exception as error:  # a bug in fogactors: an exception of the task itself is an outcome
+            return held.outcome
+        except Exception as error:  # This is a bug in fogactors. The task's own exceptions are returned as outcomes.
             outcome = FailedPermanently("failed", error_info(error))
         finally:
-            held.job = None  # nobody may cancel the rest
+            held.job = None
             held.finished = config.now()
-        # A stopped attempt may have failed because of the cancellation.
-        return outcome if held.stopped is None or isinstance(outcome, Succeeded) else held.stopped
+        # An interrupted attempt may have failed only because of the interruption.
+        return outcome if held.outcome is None or isinstance(outcome, Succeeded) else held.outcome
 
-    def _on_abandoned(self, held: HeldTask, task_slot: TaskSlot) -> Callable[[], None]:
-        """Note that a thread runs on after its time limit. Return what to call at its end."""
-        held.is_abandoned = True
-        self.ctx.emit(ThreadAbandoned(**event_fields(held, self._config.worker, self._config.now())))
-        return partial(self._release, held, task_slot)
-
-    def _release(self, held: HeldTask, task_slot: TaskSlot) -> None:
-        """Give the share of a task that has ended to the next one."""
-        task_slot.is_over = True
+    def _release(self, held: HeldTask, slot: TaskSlot) -> None:
+        slot.is_over = True
         if held.definition.limit is not None:
             self._limiter.release(held)
-        self._intake.finished(held.subscription)
-        self._clear_suspended(held)
-        self._queue.release(held)
-        self._schedule_dispatch()
+
+    def _start_settling(self, held: HeldTask) -> None:
+        outcome = held.outcome
+        if not isinstance(outcome, Succeeded) or held.needs_preparation or held.result is not None:
+            self._jobs.start(self._settle(held))
+            return
+        self._succeeded.append((held, outcome))
+        if not self._is_recording:
+            self._is_recording = True
+            self._jobs.start(self._record_results())
 
     async def _record_results(self) -> None:
-        """Store results in one request, and all that came meanwhile in the next one."""
-        many = self._throughput > BUSY_PER_S
+        """Record successes in batches. Those that arrive during one request form the next batch."""
+        state, is_busy = self._state, self._state.rate > BUSY_PER_S
         while self._succeeded:
-            if many:
+            if is_busy:
                 await asyncio.sleep(COLLECT_S)
-            finished, self._succeeded = self._succeeded[:RESULT_BATCH], self._succeeded[RESULT_BATCH:]
-            with suppress(Exception):  # caused by one of them, which must not affect the others
-                await self._settler.succeeded_all(finished)
-            for held, outcome in finished:
-                if held.is_settled:
-                    self._settled(held)
+            batch, self._succeeded = self._succeeded[:RESULT_BATCH], self._succeeded[RESULT_BATCH:]
+            settled: set[HeldTask] = set()
+            with suppress(Exception):  # One task caused this error, and it must not affect the others.
+                await self._settler.settle_successes(batch, settled.add)
+            now = self.ctx.now()
+            for held, _ in batch:
+                if held in settled:
+                    state.settled(held, now)
                 else:
-                    self._jobs.start(self._settle(held, outcome))
-            many = True  # if others have ended meanwhile
+                    self._jobs.start(self._settle(held))
+            self._schedule_step()
+            is_busy = True
         self._is_recording = False
 
-    async def _settle(self, held: HeldTask, outcome: Outcome) -> None:
-        if isinstance(outcome, Mismatch):
-            held.mismatch = outcome.reason
-            step = partial(self._republish_unknown, held)
-        else:
-            step = partial(self._settler.settle, held, outcome)
-        await self._settler.retry_until_published(held.delivery, step)
-        if held.definition.limit is not None and held.started is None and not isinstance(outcome, NotRun):
-            self._jobs.start(self._limiter.withdraw(held, held.definition.limit))
-        self._settled(held)
+    async def _settle(self, held: HeldTask) -> None:
+        outcome, limit = cast("Outcome", held.outcome), held.definition.limit
+        if limit is not None:
+            self._limiter.forget(held)
+        is_recorded = await self._settler.settle(held, outcome)
+        if limit is not None and held.started is None and isinstance(outcome, NEVER_RUNS):
+            self._jobs.start(self._limiter.withdraw(held, limit))
+        if FLOW in held.task.id and not isinstance(outcome, Returned):
+            self._flows.on_settled(held.task)
+        self._state.settled(held, self.ctx.now(), is_recorded=is_recorded)
+        self._schedule_step()
 
-    def _settled(self, held: HeldTask) -> None:
+    def _forget(self, held: HeldTask) -> None:
+        if held.needs_preparation or held.subscription.is_closed or held.task.hops:
+            (self._detach if held.subscription.is_closed else self._crashes.forget)(held)
+            self._limiter.forget(held)
         if held.task.id in self._steps.users:
             self._steps.users.remove(held.task.id)
             if held.result is not None:
                 self._jobs.start(self._steps.expire(held.task.id, self._config.result_ttl_s))
-        if held.definition.limit is not None:
-            self._limiter.forget(held)
-        if FLOW in held.task.id:
-            self._flows.on_settled(held.task)
-        self._queue.finished(held)
-        self._count_settled(held.subscription)
-        self._on_task_released(held)
 
-    def _count_settled(self, subscription: QueueSubscription) -> None:
-        if self._intake.settled(subscription):
-            self._jobs.start(self._intake.close_channel(subscription))
+    # -- lost deliveries
 
-    # -- tasks that leave this way
+    def _detach(self, held: HeldTask) -> None:
+        self._crashes.release(held)
+        self._jobs.call_soon(self._flush_crashes)
 
-    async def _reject(self, rejection: Rejection) -> None:
-        self.ctx.emit(rejection.event(self._config.worker))
-        delivery, dead_letter = rejection.delivery, rejection.dead_letter
-        await self._settler.retry_until_published(
-            delivery, lambda: self._settler.reject(delivery, dead_letter, rejection.task)
-        )
-        self._count_settled(rejection.subscription)
-        if rejection.task is not None:
-            self._flows.on_settled(rejection.task)
+    def _rejoin(self, held: HeldTask) -> None:
+        self._jobs.start(self._crashes.register_again(held))
 
-    async def _look_up(self, held: HeldTask) -> None:
-        """Queue a task that may have run before or may be early, unless it is settled without a run."""
-        held.looked_up = True
-        if (
-            await self._settler.retry_until_published(held.delivery, lambda: self._settle_without_running(held))
-            is False
-        ):
-            if is_suspect(held) and held.definition.limit is None:
-                self._isolate(held)
-            self._queue.put(held)
-            self._schedule_dispatch()
-        else:
-            self._settled(held)
+    def _flush_crashes(self) -> None:
+        if self._crashes.needs_flush:
+            self._jobs.start(self._crashes.flush())
 
-    async def _settle_without_running(self, held: HeldTask) -> bool:
-        """Settle a task that must not run here and now. Return whether that was so. Raises `BusError`."""
-        rest_s = early_by(held, self._config.now(), self._store.clock)
-        # Only by the store's time: a wrong local clock would reject every task.
-        if self._store.clock.is_shared and (problem := delay_error(rest_s)) is not None:
-            await self._settler.fail_permanently(
-                held, FailedPermanently("rejected", error_info(TaskDefinitionError(problem)))
-            )
-        elif rest_s > 0:
-            await self._settler.delay(held, rest_s)
-        elif is_unknown(held) and not may_have_run(held):
-            await self._republish_unknown(held)  # before the store is asked, because asking counts a start
-        elif not is_checked_later(held) and await self._settler.settle_if_finished(held):
-            return True
-        elif held.task in self._cancelled:  # cancelled during the look-up
-            await self._settler.cancelled(held)
-        elif reason := self._requeue_reason(held):
-            await self._settler.requeue(held, reason)
-        elif is_unknown(held):
-            await self._republish_unknown(held)
-        else:
-            return False
-        return True
+    def _on_stalled(self, source: Source[HeldTask]) -> None:
+        self._state.stalled(source, self.ctx.now())
+        self._schedule_step()
 
-    async def _republish_unknown(self, held: HeldTask) -> None:
-        """Republish a task that another executor may know, until it has waited too long. Raises `BusError`."""
-        at, timeout_s = self._config.now(), self._config.unknown_for_s
-        if expired := expired_outcome(held.task, at, self._store.clock):
-            await self._settler.fail_permanently(held, expired)
-            return
-        rest_s = timeout_s - held.task.unknown_s
-        if rest_s <= 0:  # For an unknown name, admission has checked this already.
-            error = TaskArgumentError(unmatched(held.mismatch, held.task.unknown_s))
-            await self._settler.fail_permanently(held, FailedPermanently("bad_arguments", error_info(error)))
-            return
-        if self._unknown.is_new_name(held.task.name):
-            fields = event_fields(held, self._config.worker, at)
-            self.ctx.emit(TaskUnknown(**fields, timeout_s=timeout_s, mismatch=held.mismatch))
-        await self._settler.republish_unknown(held, min(rest_s, next_delay_s(held.task.unknown_s)))
-        self._unknown.add(held, at, self.ctx.now())
+    # -- stopping tasks
 
     def _cancel(self, which: Callable[[TaskMessage], bool]) -> None:
-        for held in self._queue.running:
-            if which(held.task):
-                self._stop_attempt(held, Cancelled())
-        for held in self._queue.pull(lambda held: which(held.task)):
-            self._jobs.start(self._settle(held, Cancelled()))
+        for held in [held for held in self._state.tasks if which(held.task)]:
+            self._stop(held, Cancelled())
 
-    def _stop_attempt(self, held: HeldTask, outcome: Cancelled | Crashed | NotRun) -> None:
-        if held.job is None:
-            return  # its function has ended
-        is_first = held.stopped is None
-        if is_first or isinstance(outcome, Cancelled):
-            held.stopped = outcome
-        # Once: the next cancellation would meet its clean-up. And a job that has not begun would end without a word.
-        if is_first and held.started is not None:
+    def _stop(self, held: HeldTask, outcome: Outcome) -> None:
+        self._state.stop(held, outcome, self.ctx.now())
+        self._schedule_step()
+
+    def _interrupt(self, held: HeldTask) -> None:
+        # A job that has not started yet sees the outcome and skips the function.
+        if held.job is not None and held.started is not None:
             self._limits.cancel(held.job)
 
-    def _requeue_overdue(self) -> None:
-        """Hand back tasks that have waited so long that the broker might redeliver them while they run."""
-        now = self.ctx.now()
-        reason = "it would exceed the broker's consumer timeout"
-        self._requeue_all(reason, lambda held: now - held.since > self._config.max_wait_s(held.limit_s))
+    def _on_abandoned(self, held: HeldTask, slot: TaskSlot) -> Callable[[], None]:
+        """Record that a task's thread cannot be stopped. Return the function to call when the thread exits."""
 
-    def _adjust_prefetch(self) -> None:
-        """Hold more tasks in reserve while they are short, and fewer while they are long."""
-        config, now = self._config, self.ctx.now()
-        passed_s = now - self._counted_since
-        if not config.adaptive_prefetch or passed_s < self._config.timings.executor_tick_s / 2:
-            return
-        self._throughput = max(self._finished / passed_s, self._throughput / 2)  # a short break changes little
-        self._counted_since, self._finished = now, 0
-        own = self._tier.slots + reserve(self._throughput, config.look_ahead)
-        for subscription in self._intake.resize(own, reserve(self._throughput, 1)):
-            self._replace(subscription)
-        max_count = max(self._tier.slots + config.look_ahead, int(self._throughput)) + self._queue.limited
-        for held in self._queue.pull_beyond(max_count):
-            self._jobs.start(self._settle(held, NotRun("it would wait more than a second in this worker")))
+        def on_exit() -> None:
+            held.is_abandoned = False
+            self._release(held, slot)
+            self._state.thread_exited(held)
+            self._schedule_step()
 
-    async def _reopen(self, subscription: QueueSubscription) -> None:
-        """Subscribe again after the broker cancelled a consumer."""
-        if self._bus.is_open:  # otherwise the link ends next, and the supervisor restarts this executor
-            # The channel is closed, so the broker redelivers its queued tasks. Running tasks may finish.
-            gone = self._queue.pull(lambda held: held.subscription is subscription)
-            self._jobs.start(self._settler.release_starts(gone))
-            for held in gone:
-                self._limiter.forget(held)
-                self._on_task_released(held)
-            if await self._intake.drop(subscription) and not subscription.helps:
-                self._tasks.start_soon(self._intake.open_with_retry, subscription.source)
+        held.is_abandoned = True
+        self.ctx.emit(ThreadAbandoned(**held.event_fields(self._config.worker, self._config.now())))
+        return on_exit
 
-    # -- steps of flows
+    # -- limits
 
-    async def _run_step(self, held: HeldTask, limit: Limit | None) -> None:
-        """Run a step of a flow. Its input is read first, because the key of its limit may be in it."""
-        prepared = await self._flows.prepare(held.task, held.definition)
-        if isinstance(prepared, TaskMessage):
-            held.task = prepared
-            if reason := held.definition.mismatch(prepared.args):
-                held.stopped = held.stopped or Mismatch(reason)
-        else:
-            held.stopped = held.stopped or prepared
-        await (self._run(held) if limit is None else self._run_limited(held, limit))
-
-    # -- tasks with a limit
-
-    async def _run_limited(self, held: HeldTask, limit: Limit) -> None:
-        """Run a task if it gets a permit. Otherwise release its share of the tier, and let it wait."""
-        if held is self._suspect or held.stopped or expired_outcome(held.task, self._config.now(), self._store.clock):
-            return await self._run(held)  # a suspect has its permit, and the others end without a run
-        try:
-            delay_s = await self._limiter.acquire(held, limit)
-        except TaskArgumentError as error:
-            self._release_unstarted(held)
-            if is_json(held.task.args, dict):  # The submitter's version of the task may have another `per`.
-                return await self._settle(held, Mismatch(str(error)))
-            return await self._settle(held, FailedPermanently("bad_arguments", error_info(error)))
-        if delay_s is not None:
-            return await self._wait_for_permit(held, delay_s)
-        return await self._run_permitted(held)
-
-    async def _run_permitted(self, held: HeldTask) -> None:
-        """Run a task that has its permit, after the checks that other tasks get at their delivery."""
-        if held.looked_up and not self._settler.has_start(held):
-            look_up = partial(self._settler.settle_if_finished, held)
-            if await self._settler.retry_until_published(held.delivery, look_up) is not False:
-                self._release_unstarted(held)
-                return self._settled(held)
-        if not is_suspect(held) or held.stopped:
-            return await self._run(held)
-        # Isolated only now, or it would stop an executor each time that it asks.
-        held.job = None
-        self._release_unstarted(held)
-        self._queue.finished(held)
-        if self._intake_block_reason is not None:
-            return await self._settle(held, NotRun(self._intake_block_reason))
-        self._isolate(held)
-        return self._queue.put(held)
-
-    async def _wait_for_permit(self, held: HeldTask, delay_s: float) -> None:
-        """Let a task wait in a delay queue, or here if `delay_s` is 0."""
-        self._release_unstarted(held)
-        if self._settler.has_start(held):
-            await self._settler.release_starts([held])  # it cannot be the cause of a crash while it waits
-        held.job = None
-        if held.stopped is not None:
-            await self._settle(held, held.stopped)
-        elif delay_s or self._requeue_reason(held):
-            self._limiter.forget(held)
-            self._queue.finished(held)
-            postpone = partial(self._settler.postpone, held, delay_s or MIN_STEP_S)
-            await self._settler.retry_until_published(held.delivery, postpone)
-            self._settled(held)
-        else:
-            self._queue.set_aside(held)
-            self._limiter.wait(held)
-            if self._intake.is_crowded(held.subscription):
-                self._replace(held.subscription)
+    def _on_permit_free(self, held: HeldTask) -> None:
+        self._state.permit_may_be_free(held, self.ctx.now())
+        self._schedule_step()
 
     def _on_permit_lost(self, held: HeldTask) -> None:
-        # As a crash, which is counted: a task that blocks the loop loses its permit each time, and would run for ever.
-        self._stop_attempt(held, Crashed("its permit expired"))
-        self._requeue_all("its permit expired", lambda each: each is held)  # a suspect waits with its permit
+        # This counts as a crash. A task that blocks the event loop loses its permit every time, and would run forever.
+        self._stop(held, Returned(LOST_PERMIT) if held.started is None else Crashed(LOST_PERMIT))
 
-    def _release_unstarted(self, held: HeldTask) -> None:
-        self._queue.release(held)
-        self._schedule_dispatch()
-
-    def _wake(self, held: HeldTask) -> None:
-        held.woken = self.ctx.now()
-        self._queue.wake(held)
-        self._schedule_dispatch()
-
-    # -- tasks that wait for other tasks
+    # -- tasks that wait for something else
 
     def _suspend(self, held: HeldTask) -> None:
-        """Release the share of a running task that waits for another task, which may need it."""
-        self._queue.release(held)
-        self._schedule_dispatch()
-        if held is self._suspect:  # the other task cannot run while the suspect is isolated
-            self._on_task_released(held)
-        held.is_suspended = True
-        subscription = held.subscription
-        subscription.suspended += 1
-        if subscription.suspended + subscription.limited >= subscription.prefetch:  # the broker sends no more
-            self._replace(subscription)
+        self._resume(held)  # This withdraws any pending request.
+        self._state.suspend(held)
+        self._schedule_step()
 
-    def _unsuspend(self, held: HeldTask) -> anyio.Event:
-        """Ask for the share of a suspended task. The event is set when the task has it."""
-        self._clear_suspended(held)
-        ready = anyio.Event()
-        self._queue.resume(held, ready.set)
-        self._schedule_dispatch()
-        return ready
+    def _request_resume(self, held: HeldTask) -> anyio.Event:
+        """Request capacity for a suspended task. The event is set when the request is granted or withdrawn."""
+        held.resumed = resumed = held.resumed or anyio.Event()
+        self._state.resume(held)
+        self._schedule_step()
+        return resumed
 
-    def _replace(self, subscription: QueueSubscription) -> None:
-        self._jobs.start(self._intake.replace(subscription))
+    def _resume(self, held: HeldTask) -> None:
+        if held.resumed is not None:
+            held.resumed.set()
+            held.resumed = None
 
-    def _clear_suspended(self, held: HeldTask) -> None:
-        if held.is_suspended:
-            held.is_suspended = False
-            held.subscription.suspended -= 1
-
-    def _requeue_all(self, reason: str, which: Callable[[HeldTask], bool] = lambda _: True) -> None:
-        for held in self._queue.pull(which):
-            self._jobs.start(self._settle(held, NotRun(reason)))
-
-    # -- isolating a suspect
-
-    def _isolate(self, suspect: HeldTask) -> None:
-        """Run a task alone that may be crashing its executors, because a crash counts for every task they hold."""
-        self._suspect = suspect
-        fields = event_fields(suspect, self._config.worker, self._config.now())
-        self.ctx.emit(TaskIsolated(**fields, crashes=suspect.crashes))
-        self._jobs.start(self._requeue_others(suspect))
-
-    async def _requeue_others(self, suspect: HeldTask) -> None:
-        await self._intake.cancel_all()
-        self._requeue_all("another task must run alone", lambda held: held is not suspect)
-
-    def _on_task_released(self, held: HeldTask) -> None:
-        """Resume consuming once the isolated task is settled or suspended."""
-        if self._suspect is None:
-            return
-        if held is self._suspect:
-            self._suspect = None
-            if self._intake_block_reason is None:
-                self._intake.open_own(self._tasks)
-        self._schedule_dispatch()
-
-    # -- pausing
-
-    async def _pause(self) -> None:
-        self._pause_state.paused = True
-        await self._intake.cancel_all()
-        self._requeue_all("paused")
-
-    async def _resume(self) -> None:
-        if self._pause_state.paused:
-            self._pause_state.paused = False
-            if self._intake_block_reason is None:
-                self._intake.open_own(self._tasks)
+    # -- pausing and draining
 
     async def _load_paused_queues(self) -> None:
-        """Stop taking tasks from the queues that the store names, and go on with all others."""
-        paused = await self._store.members(PAUSED_QUEUES)
-        is_resumed = bool(self._intake.paused - paused)
-        self._intake.paused = self._pause_state.queues = paused
-        await self._intake.cancel_paused()
-        self._requeue_all("its queue is paused", lambda held: held.subscription.queue in paused)
-        if is_resumed and self._intake_block_reason is None and self._intake.generation:
-            self._intake.open_own(self._tasks)
-            if self._intake.helping:
-                with suppress(BusError):  # it subscribes when it begins to help the next time
-                    await self._intake.open_helping()
-
-    # -- helping smaller tiers
-
-    async def _start_or_stop_helping(self) -> None:
-        if self._intake_block_reason is not None:
-            return
-        config, helping = self._config, self._intake.helping
-        wanted = should_help(
-            self.ctx.now(),
-            helping,
-            self._free_since,
-            self._queue.helped_since,
-            config.help_after_s,
-            config.help_grace_s,
-        )
-        if wanted and not helping and self._bus.is_open:
-            try:
-                await self._intake.open_helping()
-                opened = (
-                    self._intake_block_reason is None
-                )  # a pause or an isolation meanwhile has not cancelled all of them
-            except BusError:  # one of the queues is unavailable: try again at the next tick
-                opened = False
-            if not opened:
-                await self._intake.cancel_helping()
-        elif helping and not wanted:
-            await self._intake.cancel_helping()
-            # In the background: a publish may wait for its connection, and a stop must not wait for the publish.
-            self._requeue_all("the helper from a larger tier has no free slot", self._queue.is_helped)
-
-    # -- draining
+        self._pause_state.queues = await self._store.members(PAUSED_QUEUES)
+        self._state.pause_queues(self._pause_state.queues)
+        self._schedule_step()
 
     async def _drain(self) -> Exception | None:
-        """Finish or hand back all tasks, within `drain_s` and `KILL_S`. Return the error that ended the drain early.
+        """Finish or requeue all tasks within `drain_s` plus `KILL_S`. Return any error that ended the drain early.
 
-        A lost connection ends the drain at once, because the broker then redelivers everything. The executor handles
-        messages meanwhile: operators query and cancel tasks during a drain, and late deliveries must be handed back.
+        The executor keeps handling messages, because operators can inspect and cancel tasks during a drain.
         """
-        self._draining = True
         failure: Exception | None = None
         async with anyio.create_task_group() as drain:
 
@@ -839,12 +579,12 @@ class TierExecutor(Actor[Any]):
                 nonlocal failure
                 try:
                     await end()
-                except Exception as error:  # the task group would wrap it in an ExceptionGroup
+                except Exception as error:  # The task group would wrap it in an `ExceptionGroup`.
                     failure = error
                 drain.cancel_scope.cancel()
 
-            for end in (self._bus.wait_lost, self._handle_messages, self._finish_tasks):
-                drain.start_soon(until, end)
+            drain.start_soon(until, self._handle_messages)
+            drain.start_soon(until, self._finish_tasks)
         return failure
 
     async def _handle_messages(self) -> None:
@@ -853,18 +593,23 @@ class TierExecutor(Actor[Any]):
                 await super().run()
 
     async def _finish_tasks(self) -> None:
-        await self._intake.cancel_all()
-        self._requeue_all("draining")
-        await self._jobs.wait_idle(self._config.drain_s)
-        for held in self._queue.running:
-            self._stop_attempt(held, NotRun("it did not finish before the drain timeout"))
-        await self._jobs.wait_idle(KILL_S)
+        self._drained = anyio.Event()
+        self._state.block(DRAINING)
+        self._step()
+        with anyio.move_on_after(self._config.drain_s):
+            await self._drained.wait()
+        for held in tuple(self._state.tasks):
+            self._stop(held, NotRun("it did not finish before the drain timeout"))
+        with anyio.move_on_after(KILL_S):
+            await self._drained.wait()
+            if self._bus.is_open:  # Let the remaining jobs advance their flows.
+                await self._jobs.wait_idle(KILL_S)
 
 
-async def _in_span(span: Span, attempt: Awaitable[Outcome], held: HeldTask) -> Outcome:
-    """Run an attempt in the span of its trace, and record its failure there."""
+async def _in_span(span: Span, attempt: Awaitable[AttemptOutcome], held: HeldTask) -> AttemptOutcome:
+    """Run an attempt in its tracing span, and record any failure there."""
     with span as record_error:
         outcome = await attempt
-        if not isinstance(outcome, (Succeeded, Cancelled)) and held.stopped is None:
+        if not isinstance(outcome, (Succeeded, Cancelled)) and held.outcome is None:
             record_error(error_of(outcome))
         return outcome

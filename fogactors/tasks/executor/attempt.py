@@ -1,6 +1,6 @@
 """One attempt to run a task: in the event loop, in a thread or in a worker process, within its time limit.
 
-Whatever the task does (raise, hang, exit), `Attempt.run` returns an `Outcome`. A cancellation by the executor is either
+Whatever the task does (raise, hang, exit), `Attempt.run` returns an outcome. A cancellation by the executor is either
 raised or one of these outcomes, depending on where it meets the task.
 """
 
@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 import anyio
-from msgspec import Raw, Struct
+from msgspec import Raw
 from msgspec.structs import replace
 
 from fogactors.calls import error_info, release_locals
@@ -28,6 +28,15 @@ from fogactors.errors import (
 from fogactors.messages import ErrorInfo, Reason, TaskMessage
 from fogactors.tasks.context import AttemptInfo
 from fogactors.tasks.executor.jobs import Job, TimeLimits
+from fogactors.tasks.executor.outcomes import (
+    AttemptOutcome,
+    Crashed,
+    FailedPermanently,
+    Mismatch,
+    NotRun,
+    RetryLater,
+    Succeeded,
+)
 from fogactors.tasks.process.frames import Done, Failed, Mismatched
 from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, next_delay
@@ -36,52 +45,6 @@ from fogactors.tasks.threads import ThreadCall, ThreadPool
 from fogactors.tasks.tracing import join
 
 _NULL: Final = Raw(b"null")
-
-
-class Succeeded(Struct, frozen=True):
-    """The attempt succeeded. `note` says why there is no value, if the returned one cannot be stored."""
-
-    value: Raw
-    note: str | None = None
-
-
-class RetryLater(Struct, frozen=True):
-    """The attempt failed, and the retry policy allows another one in `delay_s` seconds."""
-
-    error: ErrorInfo
-    delay_s: float
-
-
-class FailedPermanently(Struct, frozen=True):
-    """The task failed, and no attempt is left."""
-
-    reason: Reason
-    error: ErrorInfo
-
-
-class Crashed(Struct, frozen=True):
-    """The worker process died, or the permit was lost. The task is delivered again, and the store counts a crash."""
-
-    error: str
-
-
-class NotRun(Struct, frozen=True):
-    """The task did not run to its end, for a reason outside of it. No attempt is counted."""
-
-    reason: str
-
-
-class Mismatch(Struct, frozen=True):
-    """The task does not match this worker's code, but may match another worker's. No attempt is counted."""
-
-    reason: str
-
-
-class Cancelled(Struct, frozen=True):
-    """The task was cancelled while this executor had it."""
-
-
-Outcome = Cancelled | Succeeded | RetryLater | FailedPermanently | Crashed | NotRun | Mismatch
 
 
 def error_of(outcome: RetryLater | FailedPermanently | Crashed | NotRun | Mismatch) -> ErrorInfo:
@@ -143,7 +106,7 @@ class Attempt:
         on_abandoned: Callable[[], Callable[[], None]],
         *,
         memory_mb: float | None = None,
-    ) -> Outcome:
+    ) -> AttemptOutcome:
         """Run a task once and return how that ended.
 
         Args:
@@ -195,7 +158,7 @@ class Attempt:
         limit = f"{self._inline_bytes} ([store] result_inline_bytes)"
         return Succeeded(_NULL, f"the result is {size} bytes, more than {limit}; return a reference to the data")
 
-    def _raised(self, task: TaskMessage, policy: RetryPolicy, error: BaseException) -> Outcome:
+    def _raised(self, task: TaskMessage, policy: RetryPolicy, error: BaseException) -> AttemptOutcome:
         requested_s = error.delay if isinstance(error, Retry) else None
         return self._failed(task, policy, error_info(error), policy.retries(error), requested_s)
 
@@ -207,7 +170,7 @@ class Attempt:
         retryable: bool,
         requested_s: float | None,
         reason: Reason = "failed",
-    ) -> Outcome:
+    ) -> AttemptOutcome:
         # The submitter sets the number of attempts; the definition sets the delays and the errors to retry.
         allowed = replace(policy, attempts=max(1, task.max_attempts))
         delay_s = next_delay(allowed, task.attempt, self._rng, retryable=retryable, requested_s=requested_s)

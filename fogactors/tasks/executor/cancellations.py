@@ -15,6 +15,7 @@ import anyio
 from fogactors.errors import StoreError, WireError
 from fogactors.messages import TaskMessage
 from fogactors.store import Store
+from fogactors.store.flows import FLOW
 from fogactors.tasks.executor.flows import flow_of
 from fogactors.timings import Timings
 
@@ -23,7 +24,7 @@ MAX_NOTIFIED: Final = 100_000
 
 
 class Loader:
-    """A loop that calls `load` at its start and after each `refresh`, and repeats it while the store is unavailable."""
+    """A loop that calls `load` after each `refresh`, and retries it while the store is unavailable."""
 
     def __init__(self, load: Callable[[], Awaitable[None]], timings: Timings) -> None:
         self._timings = timings
@@ -34,21 +35,23 @@ class Loader:
     async def run(self) -> None:
         """Load until this is cancelled."""
         while True:
-            self._stale = anyio.Event()  # before the call, so that a refresh during it is not missed
+            await self._stale.wait()
+            self._stale = anyio.Event()  # Replace it before the call, so that a refresh during the call is not missed.
             try:
                 with anyio.fail_after(self._timings.store_load_s):
                     await self._call()
             except (StoreError, TimeoutError):
-                await anyio.sleep(self._timings.retry_s)
+                with anyio.move_on_after(self._timings.retry_s):
+                    await self._stale.wait()
+                self.refresh()
                 continue
             self._loaded.set()
-            await self._stale.wait()
 
-    async def wait_loaded(self) -> None:
-        """Wait until the store has answered, at most for `Timings.store_timeout_s`."""
-        if not self._loaded.is_set():
-            with anyio.move_on_after(self._timings.store_timeout_s):
-                await self._loaded.wait()
+    async def reload(self) -> None:
+        """Load again, and wait until the store has replied. The caller must apply a timeout."""
+        self._loaded = anyio.Event()
+        self.refresh()
+        await self._loaded.wait()
 
     def refresh(self) -> None:
         """Load again soon."""
@@ -70,7 +73,10 @@ class Cancellations(Loader):
 
     def should_stop(self, task: TaskMessage) -> bool:
         """Return whether a task is cancelled, or its flow. The replay of a step runs without its flow."""
-        return task in self or (not task.generation and flow_of(task) in self._recorded)
+        if task in self:
+            return True
+        flow_id = flow_of(task) if FLOW in task.id and not task.generation else None
+        return flow_id in self._recorded or flow_id in self._notified
 
     async def _load(self) -> None:
         self._recorded = await self._store.cancelled()

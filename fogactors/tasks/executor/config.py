@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
@@ -11,9 +10,10 @@ from typing import Final
 from fogactors.bus.base import MAX_BODY, PUBLISH_TIMEOUT_S
 from fogactors.store import RESULT_TTL_S
 from fogactors.store.steps import STEP_TTL_S
+from fogactors.tasks.capacity import Capacity
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.task import LEASE_S
-from fogactors.tasks.tiers import Tiers
+from fogactors.tasks.tiers import Tier, Tiers
 from fogactors.tasks.times import DRAIN_S, SETTLE_MARGIN_S, TIME_LIMIT_S, UNKNOWN_FOR_S, utc_now
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.topology import CONSUMER_TIMEOUT_S
@@ -30,25 +30,18 @@ class ExecutorConfig:
     """
 
     node: str
-    tier: str
-    look_ahead: int = 1
-    """The number of deliveries to prefetch from each queue, in addition to those that can run concurrently."""
-    adaptive_prefetch: bool = True
-    """Whether to prefetch more deliveries while tasks are short. See `policy.reserve`."""
-    guarantee_every: int = 10
-    """Each queue with waiting tasks is guaranteed at least one out of this many task starts."""
-    help_after_s: float = 0.25
-    """How long the executor must be idle before it takes tasks from smaller tiers."""
-    help_grace_s: float = 1.0
-    """How long a task from a smaller tier may wait in this executor before it stops taking tasks from those tiers."""
+    tier: str = ""
+    """The tier whose size the worker has. If it is empty, the worker serves every tier that suits `capacity`."""
+    capacity: Capacity | None = None
+    """The worker's CPU and memory. Defaults to the size of `tier`."""
+    lookahead: int | None = None
+    """A fixed number of tasks to prefetch from each queue beyond those that can run. By default, the number adapts."""
     drain_s: float = DRAIN_S
     """How long running tasks have to finish during shutdown."""
     watchdog_s: float = 10.0
     """How long to go without a delivery before asking the broker whether a queue has messages."""
     time_limit_s: float = TIME_LIMIT_S
     """The default time limit for tasks that do not specify one."""
-    memory_mb: float = math.inf
-    """The node's memory for tasks, in MiB. No task may use more, regardless of its tier."""
     unknown_for_s: float = UNKNOWN_FOR_S
     """How long a task with an unknown name is offered to other executors before it is dead-lettered."""
     limit_lease_s: float = LEASE_S
@@ -73,16 +66,20 @@ class ExecutorConfig:
 
     @property
     def worker(self) -> str:
-        """The name of the executor in results and log events, as `node/tier`."""
-        return f"{self.node}/{self.tier}"
+        """The name of the executor in results and log events, as `node` or `node/tier`."""
+        return f"{self.node}/{self.tier}" if self.tier else self.node
 
     def max_wait_s(self, limit_s: float) -> float:
-        """Return how long a task with this time limit may stay in the run queue.
+        """Return how long a task with this time limit may wait in the executor.
 
         A task that waits longer could not finish before the broker redelivers it.
         """
         return self.consumer_timeout_s - SETTLE_MARGIN_S / 2 - limit_s
 
-    def prefetch(self, tiers: Tiers) -> int:
-        """Return the maximum number of unacknowledged deliveries from each queue of the executor's own tier."""
-        return tiers.get(self.tier).slots + self.look_ahead
+    def capacity_in(self, tiers: Tiers) -> Capacity:
+        """Return the worker's capacity. Raises `NoTierFits` if its tier does not exist."""
+        return self.capacity or Capacity(tiers.get(self.tier).size)
+
+    def tiers_in(self, tiers: Tiers) -> tuple[Tier, ...]:
+        """Return the tiers that the worker serves, smallest first. Raises `NoTierFits` if its tier does not exist."""
+        return tiers.up_to(self.tier) if self.tier else tiers.served_by(self.capacity_in(tiers).size)

@@ -15,8 +15,8 @@ from fogactors.calls import BAD_VALUE, error_info, from_json, to_json
 from fogactors.errors import StoreError, StoreUnavailable, TaskResultError, WireError
 from fogactors.messages import TaskMessage
 from fogactors.store.flows import ResultPage, node_of
-from fogactors.tasks.executor.attempt import Cancelled, FailedPermanently, NotRun
 from fogactors.tasks.executor.jobs import Jobs
+from fogactors.tasks.executor.outcomes import Cancelled, FailedPermanently, NotRun
 from fogactors.tasks.executor.store import GuardedStore
 from fogactors.tasks.flows.advance import WINDOW, Advancer
 from fogactors.tasks.flows.results import current_results, paged_type, read_items, read_value

@@ -6,6 +6,9 @@ With them the console needs none of an application's code.
 from __future__ import annotations
 
 import inspect
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from datetime import timedelta
 from typing import Any, Final, Literal
 
 import msgspec.inspect as types
@@ -13,12 +16,56 @@ import psutil
 from msgspec import Struct, field
 
 from fogactors.messages import AttemptCount, Count, Number, Priority, Seconds, Text
-from fogactors.tasks.executor.run_queue import Load
+from fogactors.tasks.context import progress_of
+from fogactors.tasks.executor.config import ExecutorConfig
+from fogactors.tasks.executor.held import HeldTask
+from fogactors.tasks.executor.passed_on import PassedOn
+from fogactors.tasks.executor.state import WAITING, WorkerState
+from fogactors.tasks.executor.store import GuardedStore
 from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.tasks.task import TaskDef
+from fogactors.tasks.tiers import Amount, Tiers
 
 MAX_REPORTED_RUNNING: Final = 100
 """Running tasks that an executor names."""
+
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    """The load of one executor.
+
+    Attributes:
+        tier: The largest tier that it serves.
+        size: Its capacity.
+        free: The capacity that no task has reserved.
+        running: The number of tasks that have started and are not yet settled.
+        waiting: The number of delivered tasks that have not started.
+        helping: Whether it also serves smaller tiers.
+        unrecorded: The number of results that it has sent to `results.pending` because the store was unavailable.
+        limited: The number of waiting tasks that are waiting for a permit rather than for capacity.
+        unknown: The names of the tasks that it has delayed because it does not know their name or signature.
+    """
+
+    tier: str
+    size: Amount
+    free: Amount
+    running: Count
+    waiting: Count
+    helping: bool
+    unrecorded: int = 0
+    limited: Count = 0
+    unknown: tuple[str, ...] = ()
+
+    def combined_with(self, other: Load) -> Load:
+        """Return the total load of two executors that share their capacity."""
+        return replace(
+            self,
+            running=self.running + other.running,
+            waiting=self.waiting + other.waiting,
+            unrecorded=self.unrecorded + other.unrecorded,
+            limited=self.limited + other.limited,
+            unknown=self.unknown + other.unknown,
+        )
 
 
 class Machine(Struct, frozen=True):
@@ -50,6 +97,69 @@ def machine() -> Machine:
     memory = psutil.virtual_memory()
     used_mb, total_mb = (memory.total - memory.available) >> 20, memory.total >> 20
     return Machine(psutil.cpu_count() or 1, psutil.getloadavg()[0], used_mb, total_mb)
+
+
+class Reporter:
+    """The part of an executor that replies to requests about its load and its tasks."""
+
+    def __init__(
+        self,
+        state: WorkerState[HeldTask],
+        config: ExecutorConfig,
+        tiers: Tiers,
+        store: GuardedStore,
+        passed_on: PassedOn,
+        clock: Callable[[], float],
+    ) -> None:
+        self._state = state
+        self._config = config
+        self._served = config.tiers_in(tiers)
+        self._store = store
+        self._passed_on = passed_on
+        self._clock = clock
+
+    def load(self) -> Load:
+        state = self._state
+        return Load(
+            tier=self._served[-1].name,
+            size=state.budget.size,
+            free=state.budget.free,
+            running=sum(map(_is_running, state.tasks)),
+            waiting=sum(held.stage in WAITING or held.stage == "preparing" for held in state.tasks),
+            helping=len(self._served) > 1,
+            unrecorded=self._store.unrecorded,
+            limited=sum(held.stage == "limited" for held in state.tasks),
+            unknown=self._passed_on.unknown_names(self._clock()),
+        )
+
+    def inspect(self) -> Inspection:
+        now = self._config.now()
+        oldest = sorted(filter(_is_running, self._state.tasks), key=lambda held: held.started or now)
+        running = {held.task.id: self._status(held) for held in oldest[:MAX_REPORTED_RUNNING]}
+        return Inspection(self._config.worker, self.load(), self._state.block_reason, running, machine())
+
+    def status_of(self, task_id: str) -> HeldTaskStatus | None:
+        """Return the status of a task, or `None` if it is not here. A running copy takes precedence over others."""
+        copies = [held for held in self._state.tasks if held.task.id == task_id]
+        held = next(filter(_is_running, copies), None) or next((each for each in copies if not each.outcome), None)
+        return self._passed_on.status_of(task_id, self._clock()) if held is None else self._status(held)
+
+    def _status(self, held: HeldTask) -> HeldTaskStatus:
+        progress, note = (None, "waiting for a limit permit") if held.stage == "limited" else progress_of(held.task.id)
+        return HeldTaskStatus(
+            state="running" if _is_running(held) else "waiting",
+            name=held.task.name,
+            attempt=held.task.attempt,
+            since=held.started or self._config.now() - timedelta(seconds=self._clock() - held.since),
+            mode=held.definition.mode,
+            worker=self._config.worker,
+            progress=progress,
+            note=note,
+        )
+
+
+def _is_running(held: HeldTask) -> bool:
+    return held.stage == "running" or (held.started is not None and held.stage != "orphaned")
 
 
 Kind = Literal["text", "integer", "number", "boolean", "json"]

@@ -29,8 +29,8 @@ from fogactors.store.breaker import CircuitBreaker, within
 from fogactors.store.limits import SKIP_NEXT_S, SMOOTHING, Permit, PermitWait
 from fogactors.tasks.events import LimitsUnavailable, PermitLost
 from fogactors.tasks.executor.config import ExecutorConfig
-from fogactors.tasks.executor.settle import HeldTask, event_fields
-from fogactors.tasks.retry import MIN_STEP_S
+from fogactors.tasks.executor.held import HeldTask
+from fogactors.tasks.retry import MIN_STEP_S, backoff_for_hops
 from fogactors.tasks.task import Limit
 
 AHEAD_S: Final = 4.0
@@ -41,8 +41,6 @@ MAX_WAITING: Final = 1000
 """Tasks that may wait in one executor."""
 STORE_TIMEOUT_S: Final = 2.0
 """The deadline of one call to the store."""
-OUTAGE_DELAY_S: Final = 16.0
-"""The delay of tasks beyond `MAX_WAITING` while the store is unavailable."""
 
 MIN_INTERVAL_S: Final = 0.004
 MAX_INTERVAL_S: Final = 0.5
@@ -142,7 +140,7 @@ class Limiter:
         try:
             wait = await self._breaker.call(self._store.limits.acquire, permit)
         except StoreError:
-            return OUTAGE_DELAY_S if len(self._requests) > MAX_WAITING else 0.0
+            return backoff_for_hops(held.task.hops)  # Another worker may be able to reach the store.
         if wait is None:
             self.forget(held)
             if permit.at_once:
@@ -261,7 +259,7 @@ class Limiter:
                 is_lost, still_running = True, held.definition.mode == "thread" and held.started is not None
                 self._emit(
                     PermitLost(
-                        **event_fields(held, self._config.worker, self._config.now()), still_running=still_running
+                        **held.event_fields(self._config.worker, self._config.now()), still_running=still_running
                     )
                 )
                 if not still_running:  # a thread that is delivered again would run beside itself

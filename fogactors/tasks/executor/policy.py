@@ -1,145 +1,93 @@
-"""The decision which task an executor starts next, as pure functions, so that a simulation can run the same code.
+"""The rules for selecting the next task to start. This module does no I/O.
 
-The own tier comes before the smaller tiers that the executor helps; within those high comes before normal and low. Two
-rules change that order:
+Queues are served by priority. Within a priority, larger tasks come first, because fewer workers can run them. Three
+rules refine that order:
 
-* **No queue starves.** A queue that waits and had no start among the last `guarantee_every - 1` gets the next one. Of
-  several such queues the one that was skipped most often comes first.
-* **Large tasks are not blocked for ever.** A task that does not fit now may be passed by others, but only `PASSES`
-  times. Then nothing else starts until it fits. That always happens, because a task that is larger than the executor is
-  refused at its delivery.
+* **No queue starves.** A priority that has been skipped `GUARANTEE_EVERY - 1` times in a row gets the next start. The
+  same applies to the queues within a priority.
+* **Priority holds for large tasks.** While a task does not fit, lower priorities start only their guaranteed share.
+* **Large tasks do not wait forever.** Other tasks may pass a task that does not fit only `PASSES` times. After that,
+  nothing else starts until it fits.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
-from types import MappingProxyType
-from typing import Final, NamedTuple
+from collections.abc import Sequence
+from typing import Any, Final, TypeVar
 
-from fogactors.messages import PRIORITIES, Priority
-from fogactors.tasks.tiers import Amount, Tiers
+from fogactors.messages import PRIORITIES
+from fogactors.tasks.executor.sources import Source
+from fogactors.tasks.tiers import Amount
 
+T = TypeVar("T")
+
+GUARANTEE_EVERY: Final = 10
+"""Each priority with waiting tasks is guaranteed one out of about this many starts."""
 PASSES: Final = 10
-"""How often other tasks may pass one that does not fit."""
+"""How many tasks may start ahead of a task that does not fit."""
+
+ROUND_TRIP_S: Final = 0.05
+"""The time allowed for recording a result, acknowledging the task and receiving the next one, in seconds."""
+MAX_LOOKAHEAD: Final = 300
+"""The maximum number of tasks to prefetch from a queue in addition to those that can run."""
 
 
-RESERVE_S: Final = 0.05
-MAX_RESERVE: Final = 300
-"""See `reserve`."""
+def lookahead_for(rate: float, slots: int) -> int:
+    """Return how many extra tasks to prefetch from a queue that starts `rate` tasks per second in `slots` slots.
 
-
-class Source(NamedTuple):
-    """The queue of one tier and priority, as a source of tasks for an executor."""
-
-    tier: str
-    priority: Priority
-
-
-def sources(tiers: Tiers, own: str) -> tuple[Source, ...]:
-    """Return the sources of an executor of tier `own`, the preferred ones first."""
-    mine = tuple(Source(own, priority) for priority in PRIORITIES)
-    helped = tuple(Source(tier.name, priority) for priority in PRIORITIES for tier in tiers.smaller_than(own))
-    return mine + helped
-
-
-def _nothing() -> Mapping[Source, int]:
-    return MappingProxyType({})
-
-
-@dataclass(frozen=True, slots=True)
-class FairnessState:
-    """The state that `choose` carries from one start to the next.
-
-    Attributes:
-        skipped: for how many starts in a row each source has waited.
-        passed: how often others have passed the first task of each source because it did not fit.
+    This is the number of tasks that start during one round trip. It is 0 if tasks take much longer than a round trip.
     """
-
-    skipped: Mapping[Source, int] = field(default_factory=_nothing)
-    passed: Mapping[Source, int] = field(default_factory=_nothing)
-
-
-_ALONE: Final = FairnessState()
+    per_round_trip = int(rate * ROUND_TRIP_S)
+    return 0 if per_round_trip < max(2, slots / 4) else min(per_round_trip, MAX_LOOKAHEAD)
 
 
-def choose(
-    free: Amount, heads: Mapping[Source, Amount], order: tuple[Source, ...], turn: FairnessState, guarantee_every: int
-) -> tuple[Source | None, FairnessState]:
-    """Return the source whose first task starts now, if any, and the state for the next choice.
+class Policy:
+    """The selection rules, with the counters that they need."""
 
-    Args:
-        free: what no task uses.
-        heads: what the first task of each source needs; only sources where a task waits.
-        order: the result of `sources`.
-        turn: the state from the last choice.
-        guarantee_every: a waiting source gets at least one start in this many, among the own or the helped sources.
-    """
-    if len(heads) == 1:  # the usual case: the rules below would come to the same
-        [(only, need)] = heads.items()
-        return (only, _ALONE) if free.fits(need) else (None, turn)
-    own = order[0].tier
-    waiting = [source for source in order if source in heads]
-    due = {source: times for source, times in turn.skipped.items() if times >= guarantee_every - 1}
+    def __init__(self) -> None:
+        self._skipped = [0] * len(PRIORITIES)
 
-    def rank(source: Source) -> tuple[bool, bool, int]:
-        return source.tier != own, turn.passed.get(source, 0) < PASSES, -due.get(source, 0)
+    def is_due(self, source: Source[Any]) -> bool:
+        """Return whether a queue is entitled to the next start because it has been skipped too often."""
+        return max(self._skipped[source.level], source.skipped) >= GUARANTEE_EVERY - 1
 
-    for source in sorted(waiting, key=rank):  # a stable sort: among equals the preferred source comes first
-        if free.fits(heads[source]):
-            blocked = {each for each in waiting if not free.fits(heads[each])}
-            return source, _after(source, blocked, waiting, turn, own)
-        if turn.passed.get(source, 0) >= PASSES:
-            break
-    return None, turn
+    def choose(self, sources: Sequence[Source[T]], free: Amount) -> tuple[Source[T] | None, list[Source[T]]]:
+        """Select the queue whose next task should start.
 
+        Args:
+            sources: The queues that have a delivered or presumed task.
+            free: The capacity that is available.
 
-def _after(
-    started: Source, blocked: set[Source], waiting: list[Source], turn: FairnessState, own: str
-) -> FairnessState:
-    skipped: dict[Source, int] = {}
-    passed: dict[Source, int] = {}
-    for source in waiting:
-        if source == started:
-            continue
-        same_kind = (source.tier == own) == (started.tier == own)
-        skipped[source] = turn.skipped.get(source, 0) + same_kind
-        # The own tier always comes before helped ones, so a start there does not count as passing a helped task.
-        passed[source] = turn.passed.get(source, 0) + (source in blocked and (same_kind or source.tier == own))
-    return FairnessState(skipped, passed)
+        Returns:
+            The selected queue, or `None` if no task may start. If a task fits but must not pass larger tasks, the
+            second item lists the queues of those larger tasks.
+        """
+        too_large: list[Source[T]] = []
+        for source in sorted(sources, key=self._rank) if len(sources) > 1 else sources:
+            if not free.fits(source.need):
+                too_large.append(source)
+            elif blockers := [each for each in too_large if each.level < source.level or each.passed >= PASSES]:
+                return None, blockers
+            else:
+                return source, []
+        return None, []
 
+    def record_start(self, started: Source[T], sources: Sequence[Source[T]], free: Amount) -> None:
+        """Update the counters for a start. `sources` and `free` describe the situation just before it."""
+        skipped = [0] * len(PRIORITIES)
+        started.skipped = started.passed = 0
+        for source in sources:
+            if source.level != started.level:
+                skipped[source.level] = self._skipped[source.level] + 1
+            elif source is not started:
+                source.skipped += 1
+            if not free.fits(source.need):
+                source.passed += 1
+        self._skipped = skipped
 
-def should_help(
-    now: float, helping: bool, free_since: float | None, held_since: float | None, after_s: float, grace_s: float
-) -> bool:
-    """Return whether an executor should take tasks of smaller tiers.
-
-    It starts to help after a time without own tasks, and stops when a task that it took cannot start. The conditions
-    differ on purpose: opening and closing consumers costs the broker more than a short wait costs a task, and a busy
-    helper may go on while its tasks keep starting.
-
-    Args:
-        now: the event loop's clock.
-        helping: whether it helps already.
-        free_since: since when it has had room and no own task that waits.
-        held_since: when the oldest waiting task of a smaller tier arrived.
-        after_s: how long it must have had room before it helps.
-        grace_s: how long a task of a smaller tier may wait before it stops.
-    """
-    if helping:
-        return held_since is None or now - held_since < grace_s
-    return free_since is not None and now - free_since >= after_s
+    def _rank(self, source: Source[Any]) -> tuple[int, int, int, float]:
+        return -_overdue(self._skipped[source.level]), source.level, -_overdue(source.skipped), -source.precedence
 
 
-def reserve(per_s: float, least: int) -> int:
-    """Return how many tasks an executor should hold of each queue beyond those that run.
-
-    With few, an executor of short tasks waits for the next deliveries, and each of them costs more, because deliveries,
-    results and acks travel together. With many, tasks wait here although another executor may be free. So it is as many
-    as end in `RESERVE_S`.
-
-    Args:
-        per_s: tasks that the executor ends in a second.
-        least: the configured number.
-    """
-    return max(least, min(int(per_s * RESERVE_S), MAX_RESERVE))
+def _overdue(skipped: int) -> int:
+    return skipped if skipped >= GUARANTEE_EVERY - 1 else 0

@@ -1,313 +1,244 @@
-"""The steps after an attempt: store the result, publish a retry or a dead letter, and only then acknowledge.
+"""The steps after an attempt: store the result or publish a retry or dead letter, and only then acknowledge.
 
-The order is the guarantee. After a crash between two steps the broker delivers the task again: it may run twice, but it
-is never lost, and it has one result.
+This order is what makes tasks durable. After a crash between two steps, the broker redelivers the task. The task may
+then run twice, but it is never lost, and only one result is recorded.
 
-| outcome of the attempt | steps |
+| Outcome | Steps |
 |---|---|
-| succeeded | store the result, send it to the feed, ack |
-| failed, another attempt follows | publish to `retry.<seconds>`, ack |
-| failed for good, expired, refused | publish to `dlx`, store the result, send it to the feed, ack |
-| the worker process crashed | requeue; the store keeps the start of the attempt and so counts the crash |
-| handed back | publish to `retry.1`, ack; no attempt is counted |
+| `Succeeded`, `Cancelled` | Store the result, publish it to the feed, acknowledge |
+| `RetryLater` | Publish the next attempt to `retry.<seconds>`, acknowledge |
+| `FailedPermanently` | Publish to `dlx`, store the result, publish it to the feed, acknowledge |
+| `Crashed` | Requeue, leaving the attempt registered so that it counts as a crash |
+| `Returned` | Requeue without counting a delivery; before RabbitMQ 4.3, publish a copy and acknowledge |
+| `Duplicate`, `Recorded` | Acknowledge |
+| Any other | Publish a copy, acknowledge |
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from datetime import datetime, timedelta
+from contextlib import suppress
+from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, assert_never
 
 import anyio
-from msgspec import Struct
 
-from fogactors.bus.base import Bus, Delivery, Message, fits_property
+from fogactors.bus.base import UNCOUNTED_REQUEUE, Bus, Delivery, Message, fits_property
 from fogactors.bus.consuming import retry_publish
 from fogactors.calls import brief, error_info
-from fogactors.errors import BusError, WorkerLost
+from fogactors.errors import BusError, QueueFull, TaskArgumentError
 from fogactors.messages import DeadLetter, ErrorInfo, TaskMessage, TaskResult, TaskState
-from fogactors.store import UNCOUNTED, AttemptStart, Recorded
-from fogactors.tasks.deadletter import DIED, from_task, publish_dead_letter, result_of, unhandled
+from fogactors.store import Recorded as RecordReply
+from fogactors.tasks.deadletter import from_task, publish_dead_letter, result_of, unhandled
 from fogactors.tasks.events import (
     DuplicateResult,
     TaskDeadLettered,
     TaskFinished,
     TaskRequeued,
     TaskRetried,
+    TaskUnknown,
     WorkerCrashed,
 )
-from fogactors.tasks.executor.attempt import (
+from fogactors.tasks.executor.admission import expired_outcome
+from fogactors.tasks.executor.config import ExecutorConfig
+from fogactors.tasks.executor.crashes import CrashCounter
+from fogactors.tasks.executor.held import HeldTask
+from fogactors.tasks.executor.outcomes import (
     Cancelled,
     Crashed,
+    Duplicate,
+    Early,
     FailedPermanently,
     Mismatch,
     NotRun,
+    Outcome,
+    Postponed,
+    Recorded,
+    Recycled,
     RetryLater,
+    Returned,
     Succeeded,
+    TooLarge,
 )
-from fogactors.tasks.executor.jobs import Job
-from fogactors.tasks.executor.policy import Source
+from fogactors.tasks.executor.passed_on import PassedOn
 from fogactors.tasks.executor.store import GuardedStore
 from fogactors.tasks.history import HistoryWriter, State
-from fogactors.tasks.retry import MAX_DELAY_S, retry_traceback, step_for
-from fogactors.tasks.tiers import Amount
+from fogactors.tasks.retry import MAX_DELAY_S, MIN_STEP_S, backoff_for_hops, retry_traceback, step_for
+from fogactors.tasks.routes import TaskRoutes
+from fogactors.tasks.unknown import next_delay_s, unmatched
 from fogactors.wire.codec import amend, encode
-from fogactors.wire.topology import DLX, REPLIES, RESULTS, RESULTS_PENDING, RETRY_STEPS_S, due_queue, retry_exchange
-
-if TYPE_CHECKING:
-    from fogactors.tasks.executor.intake import QueueSubscription
-    from fogactors.tasks.task import TaskDef
-
-
-CRASHES_ALLOWED: Final = 3
-"""How often an attempt may crash its process. After one more crash the task is given up."""
-
-RECHECK_CRASHES_S: Final = 1.0
-"""The wait before the crashes are counted again and the task is given up for them."""
+from fogactors.wire.topology import DLX, REPLIES, RESULTS, RESULTS_PENDING, RETRY_STEPS_S, retry_exchange
 
 STEP_ARGS_BYTES: Final = 128 * 1024
-"""The largest arguments that are copied into the dead letter of a flow's step. A gather may exceed any message."""
-
-T = TypeVar("T")
-
-
-class HeldTask(Struct, eq=False):
-    """A task that an executor holds: delivered, and not settled yet.
-
-    Attributes:
-        source: the queue that it came from.
-        amount: what it uses of the tier while it runs.
-        since: when it was delivered, on the event loop's clock.
-        woken: when it was last woken to ask for a permit, on the same clock.
-        limit_s: its time limit, in seconds.
-        started: when this attempt started; `None` while it waits.
-        job: the asyncio task that runs its function; `None` before and after that.
-        finished: when it ended.
-        is_abandoned: whether its thread runs on after its time limit, and keeps its share.
-        stopped: the outcome if the executor ends the attempt.
-        mismatch: why its arguments do not match this worker's signature; empty if they do.
-        looked_up: whether the store was asked about it, which registers the start of its attempt there.
-        is_suspended: whether it runs, but has released its share to wait for another task.
-        result: the result of its success, once it was offered to the store.
-        is_in_history: whether the history says that it runs.
-        is_settled: whether it was settled together with others.
-        starts: the number that `Store.start_attempt` returned; `None` for a first delivery or an unavailable store.
-    """
-
-    task: TaskMessage
-    definition: TaskDef[..., Any]
-    delivery: Delivery
-    subscription: QueueSubscription
-    source: Source
-    amount: Amount
-    since: float
-    limit_s: float
-    started: datetime | None = None
-    finished: datetime | None = None
-    is_abandoned: bool = False
-    job: Job | None = None
-    stopped: Cancelled | Crashed | FailedPermanently | NotRun | Mismatch | None = None
-    mismatch: str = ""
-    looked_up: bool = False
-    is_suspended: bool = False
-    result: TaskResult | None = None
-    is_in_history: bool = False
-    is_settled: bool = False
-    starts: int | None = None
-    woken: float | None = None
-
-    @property
-    def crashes(self) -> int:
-        """The number of processes that crashed during this attempt, as far as is known.
-
-        The store knows which starts were released by a process that survived. If it does not answer, each failed
-        delivery counts as a crash, but never enough of them to give the task up: the broker cannot tell a crash from a
-        lost connection. Without a store the broker's count is all there is.
-        """
-        if self.starts == UNCOUNTED:
-            return failed_deliveries(self.task, self.delivery)
-        if not self.starts:
-            return min(failed_deliveries(self.task, self.delivery), CRASHES_ALLOWED)
-        # The first delivery was fresh, so its start was not counted in the store.
-        uncounted = self.task.attempt == 1 and self.task.hops == 0 and not is_delayed(self.task)
-        return self.task.crashes + uncounted + self.starts - 1
-
-
-def is_delayed(task: TaskMessage) -> bool:
-    """Return whether a task has a start time, so that it may have arrived early."""
-    return task.not_before is not None or bool(task.wait_s)
-
-
-def failed_deliveries(task: TaskMessage, delivery: Delivery) -> int:
-    """Return the crashes known when a task was published, plus the failed deliveries that the broker counts since.
-
-    The broker also counts deliveries that ended with a lost connection. RabbitMQ 4.0 counts every delivery that was not
-    acknowledged.
-    """
-    return task.crashes + (delivery.delivery_count or 0)
+"""The largest arguments to copy into a flow step's dead letter. A gather's results may not fit in a message."""
 
 
 class Settler:
-    """The part of an executor that settles deliveries.
+    """The part of an executor that carries out `settle` instructions.
 
-    Args:
-        bus: publishes retries, dead letters and results.
-        store: keeps results and counts starts.
-        worker: the executor's name in results and events.
-        emit: takes log events.
-        now: returns the time of day, in UTC.
-        publish_timeout_s: seconds for one publish.
-        retry_routing_key: returns the key with which a delayed message gets back to a queue.
-        feed: whether results are also published to the feed.
-        history: gets a record of each attempt; `None`: there is no history.
+    Attributes:
+        passed_on: The tasks that were republished for other workers.
     """
 
     def __init__(
         self,
         bus: Bus,
         store: GuardedStore,
-        *,
-        worker: str,
+        crashes: CrashCounter,
+        config: ExecutorConfig,
+        routes: TaskRoutes,
         emit: Callable[[object], None],
-        now: Callable[[], datetime],
-        publish_timeout_s: float,
-        retry_routing_key: Callable[[str], str] = due_queue,
-        feed: bool = True,
         history: HistoryWriter | None = None,
     ) -> None:
+        self.passed_on = PassedOn(config.worker)
         self._bus = bus
-        self.store = store
-        self._worker = worker
+        self._store = store
+        self._crashes = crashes
+        self._routes = routes
         self._emit = emit
-        self._now = now
-        self._publish_timeout_s = publish_timeout_s
-        self._retry_routing_key = retry_routing_key
-        self._feed = feed
         self._history = history
-        self._started: dict[HeldTask, AttemptStart] = {}
-        """The starts in the store of the tasks that this executor holds."""
+        self._worker = config.worker
+        self._now = config.now
+        self._feed = config.feed
+        self._publish_timeout_s = config.publish_timeout_s
+        self._unknown_for_s = config.unknown_for_s
 
-    async def retry_until_published(self, delivery: Delivery, step: Callable[[], Awaitable[T]]) -> T | None:
-        """Run a step that settles a delivery, and repeat it while the broker refuses its publish.
+    async def settle(self, held: HeldTask, outcome: Outcome) -> bool:
+        """Carry out an outcome. Return false if the broker did not accept a message that the outcome requires."""
+        return await self._persist(held.delivery, partial(self._settle, held, outcome))
 
-        After `publish_timeout_s` the delivery is requeued, which counts as a failed one, and the result is `None`.
-        Requeued at once, a task would meet the same refusal again and be given up within a tenth of a second.
-
-        If the step raises anything else than a `BusError`, it would do so at the next executor too. Then the message
-        becomes a dead letter.
-        """
-        try:
-            try:
-                return await retry_publish(self._bus, step, self._publish_timeout_s)
-            except BusError:
-                raise
-            except Exception as error:
-                self._keep_start(delivery)
-                reject = partial(self.reject, delivery, unhandled(delivery, error, self._now()), None)
-            await retry_publish(self._bus, reject, self._publish_timeout_s)
-        except BusError:
-            # Without a connection, the requeue does nothing and the broker redelivers the task. With one, the start
-            # stays in the store, so that a task that can never be settled does not run forever.
-            if self._bus.is_open:
-                self._keep_start(delivery)
-            await delivery.requeue()
-        except Exception:
-            await delivery.reject()  # The broker dead-letters it, but without the reason.
-        return None
-
-    def _keep_start(self, delivery: Delivery) -> None:
-        """Leave the start of a delivery in the store, where it counts as a crash."""
-        self._started = {held: its for held, its in self._started.items() if held.delivery is not delivery}
-
-    async def settle(
-        self, held: HeldTask, outcome: Succeeded | Cancelled | RetryLater | FailedPermanently | Crashed | NotRun
+    async def settle_successes(
+        self, batch: Sequence[tuple[HeldTask, Succeeded]], on_settled: Callable[[HeldTask], None]
     ) -> None:
-        """Take the steps that follow an outcome. Raises `BusError`: then nothing is settled."""
-        match outcome:
-            case Succeeded():
-                await self.succeeded(held, outcome)
-            case Cancelled():
-                await self.cancelled(held)
-            case RetryLater():
-                await self.retry_later(held, outcome)
-            case FailedPermanently():
-                await self.fail_permanently(held, outcome)
-            case Crashed():
-                await self.crashed(held, outcome)
-            case NotRun(reason):
-                await self.requeue(held, reason)
+        """Store the results of first deliveries in one request, and acknowledge them.
 
-    async def succeeded(self, held: HeldTask, outcome: Succeeded) -> None:
-        """Store the result of a task. Raises `BusError`."""
-        # The same as in `succeeded_all`: the store may have taken it then, and only its answer was late.
-        held.result = held.result or self._result(held, "succeeded", outcome)
-        await self._record(held, held.result)
-        await self._ack(held)
-
-    async def succeeded_all(self, finished: Sequence[tuple[HeldTask, Succeeded]]) -> None:
-        """Store the results of several tasks in one request, and acknowledge them.
-
-        Of those that are not settled then the store has a result already, or did not take this one: they are to be
-        settled alone. None of them may have been looked up.
+        `on_settled` is not called for a task if the store rejected its result or already had one. Pass such a task to
+        `settle`.
         """
         results: list[TaskResult] = []
-        for held, outcome in finished:
+        for held, outcome in batch:
             held.result = self._result(held, "succeeded", outcome)
             results.append(held.result)
-        others = await self.store.record_new(results)
-        for at, (held, _) in enumerate(finished):
+        others = await self._store.record_new(results)
+        for at, (held, _) in enumerate(batch):
             if at not in others:
                 self._announce_result(held, results[at])
                 await held.delivery.ack()
-                held.is_settled = True
+                on_settled(held)
 
-    async def cancelled(self, held: HeldTask) -> None:
-        """End a task as cancelled, unless it has another result. Raises `BusError`."""
+    async def reject(self, delivery: Delivery, dead_letter: DeadLetter, task: TaskMessage | None) -> None:
+        """Dead-letter a message that no worker could run."""
+        await self._persist(delivery, partial(self._reject, delivery, dead_letter, task))
+
+    def record_running(self, held_tasks: Iterable[HeldTask]) -> None:
+        """Add a `running` record to the history for each new running task. Short tasks never get such a record."""
+        for held in held_tasks:
+            if held.started is not None and held.finished is None and not held.is_in_history:
+                held.is_in_history = True
+                self._add_history(held, "running")
+
+    async def _persist(self, delivery: Delivery, step: Callable[[], Awaitable[None]]) -> bool:
+        """Run a step that settles a delivery, retrying while the broker rejects its publish.
+
+        After `publish_timeout_s`, the delivery is requeued and the result is false. This counts as a crash, so that a
+        task that can never be settled does not run forever. Any error other than a `BusError` would recur on the next
+        worker, so the message becomes a dead letter.
+        """
+        try:
+            try:
+                await retry_publish(self._bus, step, self._publish_timeout_s)
+            except BusError:
+                raise
+            except Exception as error:
+                reject = partial(self._reject, delivery, unhandled(delivery, error, self._now()), None)
+                await retry_publish(self._bus, reject, self._publish_timeout_s)
+        except BusError:
+            await delivery.requeue()
+            return False
+        except Exception:
+            await delivery.reject()  # The broker dead-letters the message, but without the reason.
+        return True
+
+    # -- outcomes
+
+    async def _settle(self, held: HeldTask, outcome: Outcome) -> None:
+        match outcome:
+            case Succeeded():
+                # Reuse the result of an earlier request, which the store may have saved without replying.
+                held.result = held.result or self._result(held, "succeeded", outcome)
+                await self._record(held, held.result)
+            case RetryLater():
+                await self._retry_later(held, outcome)
+            case FailedPermanently():
+                await self._fail_permanently(held, outcome)
+            case Cancelled():
+                await self._cancel(held)
+            case Duplicate():
+                self._emit(DuplicateResult(**self._event_fields(held)))
+            case Recorded():
+                pass
+            case Crashed(error):
+                self._emit(WorkerCrashed(**self._event_fields(held), error=error))
+                self._add_history(held, "crashed", ErrorInfo(type="WorkerCrashed", message=error))
+                return await held.delivery.requeue()
+            case Returned(reason):
+                return await self._return(held, reason)
+            case NotRun(reason):
+                await self._requeue_copy(held, MIN_STEP_S)
+                self._requeued(held, reason)
+            case Postponed(delay_s):
+                await self._requeue_copy(held, delay_s, unknown_s=0)
+            case Early(rest_s):
+                await self._delay(held, rest_s)
+            case Recycled():
+                # Without the store, assume one crash, so that a task that kills its workers still fails eventually.
+                crashes = await self._crashes.count(held)
+                await self._requeue_copy(held, 0, crashes=held.task.crashes + 1 if crashes is None else crashes)
+            case Mismatch() | TooLarge():
+                if (instead := await self._pass_on(held, outcome)) is not None:
+                    return await self._settle(held, instead)
+            case _:
+                assert_never(outcome)
+        return await held.delivery.ack()
+
+    async def _cancel(self, held: HeldTask) -> None:
         result = self._result(held, "cancelled")
-        if await self._write(result) == "duplicate":
-            known = await self.store.result(held.task)
-            if known is None or known.state != "cancelled":
-                return await self.duplicate(held)
-        # The result was stored by the cancel itself, but nobody has published the end yet.
-        self._announce_result(held, result)
-        return await self._ack(held)
+        if await self._write(result) == "duplicate" and await self._store.earlier_outcome(held.task) != Cancelled():
+            self._emit(DuplicateResult(**self._event_fields(held)))
+        else:  # The caller of `cancel` may have stored the result, but it has not been published.
+            self._announce_result(held, result)
 
-    async def retry_later(self, held: HeldTask, outcome: RetryLater) -> None:
-        """Publish the next attempt of a task into a delay queue. Raises `BusError`."""
+    async def _retry_later(self, held: HeldTask, outcome: RetryLater) -> None:
         due = self._now() + timedelta(seconds=outcome.delay_s)
         changes = {
             "attempt": held.task.attempt + 1,
             "crashes": 0,
             "unknown_s": 0,
             "hops": held.task.hops + 1,
-            "not_before": due if self.store.clock.is_shared else None,
+            "not_before": due if self._store.clock.is_shared else None,
             "wait_s": outcome.delay_s,
         }
-        await self._republish(held, changes, outcome.delay_s)
+        await self._publish_delayed(held, changes, outcome.delay_s)
         trace = retry_traceback(outcome.error, held.task.attempt)
         fields = self._event_fields(held)
         self._emit(TaskRetried(**fields, error=brief(outcome.error), delay_s=outcome.delay_s, traceback=trace))
         self._add_history(held, "retrying", outcome.error)
-        await self._ack(held)
 
-    async def fail_permanently(self, held: HeldTask, outcome: FailedPermanently) -> None:
-        """Publish a dead letter of a task, and store its failure. Raises `BusError`."""
+    async def _fail_permanently(self, held: HeldTask, outcome: FailedPermanently) -> None:
         dead_letter = from_task(
-            held.task, held.delivery, outcome.reason, outcome.error, attempts=_attempts(held), at=self._now()
+            held.task, held.delivery, outcome.reason, outcome.error, attempts=held.attempts, at=self._now()
         )
         if held.task.parameter is not None and len(held.task.args) <= STEP_ARGS_BYTES:
-            # The letter of a step outlasts its flow, so a replay needs the result before it among the arguments.
+            # A step's dead letter outlives its flow, so a replay needs the previous result among its arguments.
             dead_letter.body = amend(dead_letter.body, {"args": held.task.args}, dead_letter.content_type)
         await self._dead_letter(dead_letter)
         result = result_of(dead_letter)
         if result is not None:
             result.started = held.started
             await self._record(held, result)
-        await self._ack(held)
 
-    async def reject(self, delivery: Delivery, dead_letter: DeadLetter, task: TaskMessage | None) -> None:
-        """Dead-letter a message that cannot be run. Raises `BusError`."""
+    async def _reject(self, delivery: Delivery, dead_letter: DeadLetter, task: TaskMessage | None) -> None:
         await self._dead_letter(dead_letter)
         result = result_of(dead_letter)
         if result is not None and await self._write(result) == "recorded":
@@ -316,100 +247,60 @@ class Settler:
                 self._history.add(task, delivery.queue, result.state, result.finished, error=result.error)
         await delivery.ack()
 
-    async def crashed(self, held: HeldTask, outcome: Crashed) -> None:
-        """Requeue a task whose worker process crashed."""
-        self._emit(WorkerCrashed(**self._event_fields(held), error=outcome.error))
-        self._add_history(held, "crashed", ErrorInfo(type="WorkerCrashed", message=outcome.error))
-        self._started.pop(held, None)  # the start stays in the store, where it counts as a crash
-        await held.delivery.requeue()
+    async def _return(self, held: HeldTask, reason: str) -> None:
+        self._crashes.release(held)
+        if self._bus.version >= UNCOUNTED_REQUEUE:
+            await held.delivery.release()
+        elif not held.subscription.is_closed:
+            await self._requeue_copy(held, 0)
+            await held.delivery.ack()
+        if reason:
+            self._requeued(held, reason)
 
-    async def requeue(self, held: HeldTask, reason: str) -> None:
-        """Hand a task back to the broker, without counting an attempt. Raises `BusError`."""
-        await self._requeue_copy(held, float(RETRY_STEPS_S[0]))
+    def _requeued(self, held: HeldTask, reason: str) -> None:
         self._emit(TaskRequeued(**self._event_fields(held), reason=reason))
         if held.started is not None:
             self._add_history(held, "handed_back", ErrorInfo(type="HandedBack", message=reason))
-        await self._ack(held)
 
-    async def delay(self, held: HeldTask, rest_s: float) -> None:
-        """Put a task that arrived early back into a delay queue. Raises `BusError`."""
+    async def _delay(self, held: HeldTask, rest_s: float) -> None:
         due: dict[str, Any] = {"wait_s": min(rest_s, MAX_DELAY_S)}
-        if held.task.not_before is None and self.store.clock.is_shared:  # a full queue then delays it no further
+        if held.task.not_before is None and self._store.clock.is_shared:  # A full queue then cannot extend the delay.
             due["not_before"] = self._now() + timedelta(seconds=rest_s)
         await self._requeue_copy(held, rest_s, **due)
-        await self._ack(held)
 
-    async def postpone(self, held: HeldTask, wait_s: float) -> None:
-        """Put a task that waits for a permit into a delay queue of at most `wait_s` seconds. Raises `BusError`."""
-        await self._requeue_copy(held, wait_s, unknown_s=0)
-        await self._ack(held)
+    async def _pass_on(self, held: HeldTask, outcome: Mismatch | TooLarge) -> Outcome | None:
+        """Republish a task for a worker that can run it. If the task should stop waiting, return its outcome instead.
 
-    async def republish_unknown(self, held: HeldTask, wait_s: float) -> None:
-        """Republish a task with an unknown name or signature, for an executor that knows it. Raises `BusError`."""
-        await self._requeue_copy(held, wait_s, unknown_s=held.task.unknown_s + wait_s)
-        await self._ack(held)
-
-    async def settle_if_finished(self, held: HeldTask) -> bool:
-        """Settle a task that must not run again, and return whether that was so. Raises `BusError`.
-
-        It must not run if it has a result, if another delivery of it has come as far or further, or if it has crashed
-        too many processes.
+        A mismatched task waits for at most `unknown_for_s`. Its message carries the sum of its delays so far.
         """
-        record = await self.store.result(held.task)
-        if record is not None:
-            await (self.cancelled if record.state == "cancelled" else self.duplicate)(held)
-            return True
-        start = self._started.setdefault(held, self.store.start_of(held.task))
-        held.starts = await self.store.start_attempt(start, held.limit_s)
-        if held.starts != 0 and held.crashes > CRASHES_ALLOWED:
-            # An executor that has only lost its connection may be about to release its start.
-            await anyio.sleep(RECHECK_CRASHES_S)
-            held.starts = await self.store.start_attempt(start, held.limit_s)
-        if held.starts == 0:
-            await self.duplicate(held)
-        elif held.crashes > CRASHES_ALLOWED:
-            await self.fail_permanently(held, FailedPermanently("worker_lost", error_info(WorkerLost(DIED))))
+        task, at = held.task, self._now()
+        if held.may_have_run and (earlier := await self._store.earlier_outcome(task)):
+            return earlier
+        expired = expired_outcome(task, at, self._store.clock)
+        if expired is not None and not await self._crashes.has_started_before(held):
+            return expired
+        if isinstance(outcome, TooLarge):
+            reason, delay_s = outcome.reason, backoff_for_hops(task.hops)
+            await self._requeue_copy(held, delay_s)
+        elif (rest_s := self._unknown_for_s - task.unknown_s) <= 0:
+            error = TaskArgumentError(unmatched(outcome.reason, task.unknown_s))
+            return FailedPermanently("bad_arguments", error_info(error))
         else:
-            return False
-        return True
-
-    def has_start(self, held: HeldTask) -> bool:
-        """Return whether a crash of this process would count for a task that was looked up."""
-        return held in self._started
-
-    async def release_starts(self, held_tasks: Iterable[HeldTask] | None = None) -> None:
-        """Release the starts of unsettled tasks, by default of all, so that they do not count as crashes."""
-        async with anyio.create_task_group() as group:
-            for held in list(self._started if held_tasks is None else held_tasks):
-                if (start := self._started.get(held)) is not None:
-                    group.start_soon(self._release_start, held, start)
-
-    async def _release_start(self, held: HeldTask, start: AttemptStart) -> None:
-        await self.store.release_start(start)
-        self._started.pop(held, None)  # only now, so that a cancelled release is tried again
-
-    async def duplicate(self, held: HeldTask) -> None:
-        """Acknowledge a delivery of a task that has already ended."""
-        self._emit(DuplicateResult(**self._event_fields(held)))
-        await self._ack(held)
-
-    def record_running(self, held_tasks: Iterable[HeldTask]) -> None:
-        """Write to the history that these tasks run, once for each. Short tasks have only the record of their end."""
-        for held in held_tasks:
-            if held.started is not None and held.finished is None and not held.is_in_history:
-                held.is_in_history = True
-                self._add_history(held, "running")
+            if self.passed_on.is_new_name(task.name):
+                fields = self._event_fields(held)
+                self._emit(TaskUnknown(**fields, timeout_s=self._unknown_for_s, mismatch=outcome.reason))
+            detail = f" with these arguments ({outcome.reason})" if outcome.reason else ""
+            reason, delay_s = f"it does not recognize this task{detail}", next_delay_s(task.unknown_s)
+            await self._requeue_copy(held, min(rest_s, delay_s), unknown_s=task.unknown_s + min(rest_s, delay_s))
+        self.passed_on.add(held, reason, delay_s, at, anyio.current_time(), is_unknown=isinstance(outcome, Mismatch))
+        return None
 
     # -- the steps
 
     def _add_history(self, held: HeldTask, state: State, error: ErrorInfo | None = None) -> None:
         if self._history is not None:
             at = held.finished or self._now()
-            self._history.add(held.task, held.subscription.queue, state, at, held.started, error=error)
-
-    async def _ack(self, held: HeldTask) -> None:
-        self._started.pop(held, None)
-        await held.delivery.ack()
+            self._history.add(held.task, held.delivery.queue, state, at, held.started, error=error)
 
     async def _record(self, held: HeldTask, result: TaskResult) -> None:
         if await self._write(result) == "duplicate":
@@ -417,23 +308,23 @@ class Settler:
         else:
             self._announce_result(held, result)
 
-    async def _write(self, result: TaskResult) -> Recorded:
-        recorded = await self.store.record(result)
+    async def _write(self, result: TaskResult) -> RecordReply:
+        recorded = await self._store.record(result)
         if recorded is None:
             await self._publish(RESULTS, RESULTS_PENDING, Message(encode(result), type="result"))
-            self.store.unrecorded += 1
+            self._store.unrecorded += 1
         return recorded or "recorded"
 
     def _announce_result(self, held: HeldTask, result: TaskResult) -> None:
-        task = held.task
+        task, source = held.task, held.subscription.source
         self._emit(
             TaskFinished(
                 at=result.finished,
                 worker=self._worker,
                 task_id=task.id,
                 name=task.name,
-                queue_tier=held.source.tier,
-                priority=held.source.priority,
+                queue_tier=source.tier,
+                priority=source.priority,
                 attempt=task.attempt,
                 traceparent=task.traceparent,
                 state=result.state,
@@ -441,7 +332,7 @@ class Settler:
             )
         )
         if self._history is not None:
-            queue = held.subscription.queue
+            queue = held.delivery.queue
             self._history.add(task, queue, result.state, result.finished, held.started, result.value, result.error)
         if self._feed or task.reply_to:
             announce(self._bus, result, task.reply_to, feed=self._feed)
@@ -452,23 +343,24 @@ class Settler:
         self._emit(dead_lettered(dead_letter, self._worker))
 
     async def _requeue_copy(self, held: HeldTask, delay_s: float, **changes: Any) -> None:
-        # The broker and the store count anew after a publish. Without the known crashes in the message, a task that
-        # crashes its workers could be handed back for ever.
-        known = held.crashes if held.starts else held.task.crashes
-        await self._republish(held, {"hops": held.task.hops + 1, "crashes": known, **changes}, delay_s)
+        """Publish a copy of the same attempt. Without a delay, the copy goes to the back of the task's queue."""
+        # The broker and the store both start counting again for a copy, so the copy must carry the known crashes.
+        changes = {
+            "hops": held.task.hops + 1,
+            "crashes": await self._crashes.count(held) or held.task.crashes,
+        } | changes
+        if held.started is not None and held.task.deadline is not None:
+            changes["deadline"] = None  # The task has met its deadline.
+        if not delay_s and not self._routes.declared:  # A worker may lack permission to publish to a custom exchange.
+            with suppress(QueueFull):
+                message = _copy(held, {"wait_s": None} | changes, held.delivery.priority)
+                return await self._publish(*self._routes.to_queue(held.delivery.queue), message)
+        return await self._publish_delayed(held, changes, delay_s)
 
-    async def _republish(self, held: HeldTask, changes: dict[str, Any], wait_s: float) -> None:
-        delivery = held.delivery
-        step = step_for(wait_s, RETRY_STEPS_S)
-        # By default it may start as soon as it leaves the delay queue.
-        body = amend(delivery.body, {"wait_s": step, **changes}, delivery.content_type)
-        message = Message(
-            body,
-            type="task",
-            content_type=delivery.content_type,
-            correlation_id=held.task.correlation_id,
-        )
-        await self._publish(retry_exchange(step), self._retry_routing_key(delivery.queue), message)
+    async def _publish_delayed(self, held: HeldTask, changes: dict[str, Any], delay_s: float) -> None:
+        step = step_for(delay_s, RETRY_STEPS_S)
+        message = _copy(held, {"wait_s": step} | changes)  # By default, it may start when it leaves the delay queue.
+        await self._publish(retry_exchange(step), self._routes.retry_routing_key(held.delivery.queue), message)
 
     async def _publish(self, exchange: str, key: str, message: Message) -> None:
         await self._bus.publish(exchange, key, message, mandatory=True, timeout=self._publish_timeout_s)
@@ -484,7 +376,7 @@ class Settler:
             generation=task.generation,
             value=None if done is None or done.note else done.value,
             note=done and done.note,
-            attempts=_attempts(held),
+            attempts=held.attempts,
             worker=self._worker,
             created=task.created,
             started=held.started,
@@ -494,21 +386,18 @@ class Settler:
         )
 
     def _event_fields(self, held: HeldTask) -> dict[str, Any]:
-        return event_fields(held, self._worker, self._now())
+        return held.event_fields(self._worker, self._now())
 
 
-def event_fields(held: HeldTask, worker: str, at: datetime) -> dict[str, Any]:
-    """Return the fields that every `TaskEvent` has."""
-    return {
-        "at": at,
-        "worker": worker,
-        "task_id": held.task.id,
-        "name": held.task.name,
-        "queue_tier": held.source.tier,
-        "priority": held.source.priority,
-        "attempt": held.task.attempt,
-        "traceparent": held.task.traceparent,
-    }
+def _copy(held: HeldTask, changes: dict[str, Any], level: int | None = None) -> Message:
+    delivery = held.delivery
+    return Message(
+        amend(delivery.body, changes, delivery.content_type),
+        type="task",
+        content_type=delivery.content_type,
+        correlation_id=held.task.correlation_id,
+        priority=level,
+    )
 
 
 def dead_lettered(dead_letter: DeadLetter, worker: str) -> TaskDeadLettered:
@@ -524,13 +413,6 @@ def dead_lettered(dead_letter: DeadLetter, worker: str) -> TaskDeadLettered:
         error=brief(dead_letter.error),
         traceback=dead_letter.error and dead_letter.error.traceback,
     )
-
-
-def _attempts(held: HeldTask) -> int:
-    """Return how often a task has run: the attempts in its message, this one included, and the crashed ones."""
-    if held.started and not held.looked_up:  # a fresh delivery
-        return held.task.attempt
-    return held.task.attempt - (not held.started) + held.crashes
 
 
 def announce(bus: Bus, result: TaskResult, reply_to: str | None, *, feed: bool = True) -> None:

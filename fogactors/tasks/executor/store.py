@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from datetime import datetime
 from typing import Final, TypeVar
-from uuid import uuid4
 
 import anyio
 
 from fogactors.errors import StoreError
 from fogactors.messages import TaskMessage, TaskResult
 from fogactors.store import AttemptStart, Recorded, Store
+from fogactors.store.attempts import Starts
 from fogactors.store.breaker import CircuitBreaker
 from fogactors.store.clock import Clock
 from fogactors.tasks.events import ResultStoreRecovered, ResultStoreUnavailable
-from fogactors.timings import Timings
+from fogactors.tasks.executor.config import ExecutorConfig
+from fogactors.tasks.executor.outcomes import Cancelled, Duplicate
 
 _PROBE: Final = AttemptStart("", 0, 0, "", 0)
 """A start of no task. Writing it shows that results can be written."""
@@ -33,22 +33,13 @@ class GuardedStore:
         unrecorded: results that were published to `results.pending` instead. The `Settler` counts them.
     """
 
-    def __init__(
-        self,
-        store: Store,
-        *,
-        worker: str,
-        emit: Callable[[object], None],
-        now: Callable[[], datetime],
-        result_ttl_s: float,
-        timings: Timings,
-    ) -> None:
+    def __init__(self, store: Store, config: ExecutorConfig, emit: Callable[[object], None]) -> None:
         self._store = store
-        self._worker = worker
+        self._worker = config.worker
         self._emit = emit
-        self._now = now
-        self._result_ttl_s = result_ttl_s
-        self._breaker = CircuitBreaker(timings.store_timeout_s, timings.retry_s, self._report)
+        self._now = config.now
+        self._result_ttl_s = config.result_ttl_s
+        self._breaker = CircuitBreaker(config.timings.store_timeout_s, config.timings.retry_s, self._report)
         self.unrecorded = 0
 
     @property
@@ -78,24 +69,20 @@ class GuardedStore:
         others = await self._breaker.try_call(lambda: self._store.record_new(results, ttl_s=self._result_ttl_s))
         return list(range(len(results))) if others is None else others
 
-    async def result(self, task: TaskMessage) -> TaskResult | None:
-        """Return the result of this generation of a task, or of a newer one.
+    async def earlier_outcome(self, task: TaskMessage) -> Cancelled | Duplicate | None:
+        """Return how to settle a task that already has a result, for its own generation or a newer one.
 
-        Return `None` if there is none, or if the store does not answer. Then the task may run twice, but it has one
-        result.
+        Return `None` if there is no result, or if the store does not reply. The task may then run twice, but only one
+        result is recorded.
         """
-        result = await self._breaker.try_call(lambda: self._store.result(task.id), can_close=False)
-        return result if result is not None and result.generation >= task.generation else None
+        result = await self.read(lambda: self._store.result(task.id))
+        if result is None or result.generation < task.generation:
+            return None
+        return Cancelled() if result.state == "cancelled" else Duplicate()
 
-    def start_of(self, task: TaskMessage) -> AttemptStart:
-        """Return the start of a task that has just been delivered.
-
-        Its `not_before` distinguishes two publishes of the same retry: each has its own, and republishing keeps it.
-        """
-        mark = task.not_before.isoformat() if task.not_before is not None else ""
-        return AttemptStart(
-            task.id, task.generation, task.attempt, mark, task.hops, f"{self._worker}:{uuid4().hex[:12]}"
-        )
+    async def count_starts(self, start: AttemptStart) -> Starts | None:
+        """Look up the earlier starts of a task. Return `None` if the store does not reply."""
+        return await self.read(lambda: self._store.count_starts(start))
 
     async def start_attempt(self, start: AttemptStart, limit_s: float) -> int | None:
         """Count the start of an attempt that takes at most `limit_s` seconds, as `Store.start_attempt` does.
@@ -106,13 +93,15 @@ class GuardedStore:
             lambda: self._store.start_attempt(start, ttl_s=self._result_ttl_s + limit_s)
         )
 
-    async def release_start(self, start: AttemptStart) -> None:
-        """Release a start, so that it does not count as a crash.
+    async def release_start(self, start: AttemptStart) -> bool:
+        """Release a start, so that it does not count as a crash. Return whether the store replied.
 
         This call is made even while the store is considered unavailable, because an unreleased start counts as a crash.
         """
         with anyio.move_on_after(self._breaker.timeout_s), suppress(StoreError):
             await self._store.release_start(start)
+            return True
+        return False
 
     async def check_recovery(self) -> None:
         """Ask an unavailable store whether it has recovered, so that this is noticed without any task."""

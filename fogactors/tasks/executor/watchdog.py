@@ -7,9 +7,8 @@ queue. If messages wait twice in a row, the consumer is replaced.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from datetime import UTC, datetime
-from typing import Final
+from collections.abc import Callable, Sequence
+from typing import Any, Final
 
 import anyio
 from msgspec import Struct
@@ -18,7 +17,8 @@ from msgspec.structs import replace
 from fogactors.bus.base import Bus
 from fogactors.errors import BusError
 from fogactors.tasks.events import ConsumerStalled
-from fogactors.tasks.executor.intake import Intake, QueueSubscription
+from fogactors.tasks.executor.config import ExecutorConfig
+from fogactors.tasks.executor.sources import Source
 
 CHECKS: Final = 5
 """Checks during `watchdog_s`. A stall is noticed after `watchdog_s` and two more checks, at the latest."""
@@ -58,53 +58,53 @@ def check_depth(now: float, ready: int, seen: Silence) -> tuple[Silence, bool]:
 
 
 class Watchdog:
-    """The watchdog of one executor. It calls `replace` with a stalled subscription; that must not block."""
+    """The watchdog of one executor. It calls `replace` for each stalled queue, and that function must not block."""
 
     def __init__(
         self,
         bus: Bus,
-        intake: Intake,
-        limit_s: float,
+        sources: Sequence[Source[Any]],
+        config: ExecutorConfig,
         *,
-        clock: Callable[[], float],
-        replace: Callable[[QueueSubscription], None],
+        replace: Callable[[Source[Any]], None],
         emit: Callable[[object], None],
-        worker: str,
     ) -> None:
         self._bus = bus
-        self._intake = intake
-        self._limit_s = limit_s
-        self._clock = clock
+        self._sources = sources
+        self._config = config
         self._replace = replace
         self._emit = emit
-        self._worker = worker
-        self._seen: dict[QueueSubscription, Silence] = {}
+        self._seen: dict[Source[Any], Silence] = {}
 
     async def run(self) -> None:
-        """Check all subscriptions until cancelled."""
+        """Check all queues until cancelled."""
         while True:
-            await anyio.sleep(self._limit_s / CHECKS)
-            self._seen = {each: quiet for each, quiet in self._seen.items() if each in self._intake.active}
-            for subscription in self._intake.active:
-                await self._check(subscription)
+            await anyio.sleep(self._config.watchdog_s / CHECKS)
+            for source in tuple(self._sources):
+                await self._check(source)
 
-    async def _check(self, subscription: QueueSubscription) -> None:
-        received, now = subscription.received, self._clock()
-        has_capacity = subscription.unsettled < subscription.prefetch
-        seen, ask = check_silence(now, received, has_capacity, self._seen.get(subscription), self._limit_s)
-        self._seen[subscription] = seen
+    async def _check(self, source: Source[Any]) -> None:
+        received, config = source.received, self._config
+        has_capacity = source.credit > 0 and all(each.is_confirmed for each in source.active)
+        seen, ask = check_silence(
+            anyio.current_time(), received, has_capacity, self._seen.get(source), config.watchdog_s
+        )
+        self._seen[source] = seen
         if not ask:
             return
         try:
-            ready = (await self._bus.inspect(subscription.queue)).ready
+            ready = (await self._bus.inspect(source.queue)).ready
         except BusError:
-            return  # the queue or the connection is unavailable, which says nothing about the consumer
-        if subscription.received != received or subscription not in self._intake.active:
+            return  # An unavailable queue or connection says nothing about the consumer.
+        if source.received != received or source.credit <= 0:
             return
-        self._seen[subscription], stalled = check_depth(self._clock(), ready, seen)
-        if stalled:
-            silent_s, at = self._clock() - seen.since, datetime.now(UTC)
+        now = anyio.current_time()
+        self._seen[source], is_stalled = check_depth(now, ready, seen)
+        if is_stalled:
+            del self._seen[source]
             self._emit(
-                ConsumerStalled(at=at, worker=self._worker, queue=subscription.queue, ready=ready, silent_s=silent_s)
+                ConsumerStalled(
+                    at=config.now(), worker=config.worker, queue=source.queue, ready=ready, silent_s=now - seen.since
+                )
             )
-            self._replace(subscription)
+            self._replace(source)

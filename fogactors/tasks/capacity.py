@@ -1,0 +1,104 @@
+"""The capacity of a worker, and the part of it that each task reserves."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from fogactors.errors import NoTierFits
+from fogactors.tasks.tiers import Amount, Tier
+
+
+@dataclass(frozen=True, slots=True)
+class Capacity:
+    """The CPU and memory that a worker divides among its tasks.
+
+    Attributes:
+        size: The total for all running tasks.
+        concurrency: The number of concurrent tasks that declare no requirements. If it is 0, each such task reserves
+            one slot of its tier.
+        process_cpu: The minimum number of cores to reserve for a process task that does not declare `cpu`. It is
+            ignored if `concurrency` is set.
+    """
+
+    size: Amount
+    concurrency: int = 0
+    process_cpu: float = 0.0
+
+    def need(
+        self, tier: Tier, cpu: float | None = None, memory_mb: float | None = None, *, is_process: bool = False
+    ) -> Amount:
+        """Return the amount to reserve for a task. The result exceeds `size` if this worker cannot run the task.
+
+        Args:
+            tier: The tier that the task was routed to.
+            cpu: The number of cores that the task declares, if any.
+            memory_mb: The memory that the task declares in MiB, if any.
+            is_process: Whether the task runs in a child process.
+
+        Raises:
+            NoTierFits: A requirement is negative.
+        """
+        size, share = self.size, tier.share
+        if (cpu or 0) < 0 or (memory_mb or 0) < 0:
+            raise NoTierFits(f"{cpu or 0:g} cores and {memory_mb or 0:g} MiB: requirements cannot be negative")
+        if cpu is None and memory_mb is None and self.concurrency:
+            return Amount(size.cpu / self.concurrency, size.memory_mb / self.concurrency)
+        default_cpu = min(size.cpu, max(share.cpu, self.process_cpu if is_process and not self.concurrency else 0.0))
+        default_mb = min(size.memory_mb, share.memory_mb)
+        if cpu is not None:
+            # On a machine with little memory per core, a default that the task never asked for must not idle cores.
+            default_mb = min(default_mb, size.memory_mb * max(cpu, share.cpu) / size.cpu)
+        return Amount(default_cpu if cpu is None else cpu, default_mb if memory_mb is None else memory_mb)
+
+
+class Budget:
+    """The unreserved part of a process's capacity.
+
+    A process normally has one executor. `fogactors up` has one per service, and they share a budget. Executors with
+    waiting tasks then take turns, so that a service with many small tasks cannot starve a service with a large task.
+
+    Attributes:
+        size: The total capacity.
+        free: The part that no task has reserved.
+    """
+
+    def __init__(self, size: Amount) -> None:
+        self.size = size
+        self.free = size
+        self._reservations = 0
+        self._line: dict[object, Callable[[], None]] = {}
+
+    def reserve(self, amount: Amount) -> None:
+        self._reservations += 1
+        self.free -= amount
+
+    def release(self, amount: Amount) -> None:
+        self._reservations -= 1
+        # Sums of fractions accumulate rounding errors, so restore the exact size whenever possible.
+        self.free = self.free + amount if self._reservations else self.size
+        self._wake_first()
+
+    def is_turn_of(self, executor: object) -> bool:
+        """Return whether an executor may start a task, because no other executor has been waiting longer."""
+        return next(iter(self._line), executor) is executor
+
+    def is_wanted_by_others(self, executor: object) -> bool:
+        """Return whether a different executor is waiting for its turn."""
+        return len(self._line) > (executor in self._line)
+
+    def join_line(self, executor: object, wake: Callable[[], None]) -> None:
+        """Wait for a turn. `wake` is called when the executor may be able to start a task."""
+        if executor not in self._line:
+            self._line[executor] = wake
+            if len(self._line) > 1:
+                self._wake_first()  # The first executor may be holding its place for a task that no longer exists.
+
+    def leave_line(self, executor: object) -> None:
+        """Stop waiting, and pass the turn to the next executor."""
+        if self._line.pop(executor, None) is not None:
+            self._wake_first()
+
+    def _wake_first(self) -> None:
+        if self._line:
+            next(iter(self._line.values()))()

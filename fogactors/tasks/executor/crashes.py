@@ -1,0 +1,141 @@
+"""Count how often a task has killed its process.
+
+The broker's delivery count is only an upper bound, because it includes lost connections. Executors therefore register
+each attempt in the store just before it starts. A process that survives releases its registration, so each one that is
+left behind is a crash.
+
+For speed, an ordinary first delivery is not registered. If that delivery fails, it is assumed to have been a crash.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+from uuid import uuid4
+
+import anyio
+
+from fogactors.messages import TaskMessage
+from fogactors.store import UNCOUNTED, AttemptStart
+from fogactors.tasks.executor.held import HeldTask
+from fogactors.tasks.executor.store import GuardedStore
+from fogactors.wire.topology import TASK_DELIVERY_LIMIT
+
+CRASHES_ALLOWED: Final = 3
+"""How many times an attempt may crash its process. The task fails permanently after one more crash."""
+SUSPECT_AFTER: Final = 2
+"""The number of crashes after which a task runs alone."""
+RECYCLE_AFTER: Final = TASK_DELIVERY_LIMIT // 2
+"""The delivery count at which a message is replaced by a copy, so that the broker does not dead-letter it."""
+RECHECK_S: Final = 1.0
+"""How long to wait before counting again when a task seems to have crashed too often, in seconds."""
+
+
+def is_always_registered(task: TaskMessage) -> bool:
+    """Return whether even the first delivery of this message is registered."""
+    return task.attempt > 1 or task.hops > 0 or bool(task.not_before or task.wait_s or task.deadline)
+
+
+def is_suspect(held: HeldTask) -> bool:
+    """Return whether a task may be killing its workers, and with them the other tasks that are running there."""
+    # Without a reply from the store, every failed delivery might have been a crash.
+    crashes = held.task.crashes + _failed_deliveries(held) if held.crashes is None else held.crashes
+    return crashes >= SUSPECT_AFTER and held.definition.mode != "process"
+
+
+def _failed_deliveries(held: HeldTask) -> int:
+    return held.delivery.delivery_count or 0
+
+
+def _crashes(held: HeldTask, unreleased: int) -> int:
+    failed = _failed_deliveries(held)
+    if unreleased != UNCOUNTED:
+        failed = min(failed, unreleased + (not is_always_registered(held.task)))
+    return held.task.crashes + failed
+
+
+class CrashCounter:
+    """The registrations of one executor's attempts."""
+
+    def __init__(self, store: GuardedStore, worker: str) -> None:
+        self._store = store
+        self._worker = worker
+        self._registered: dict[HeldTask, AttemptStart] = {}
+        self._to_release: dict[AttemptStart, None] = {}
+        self._is_flushing = False
+
+    async def register(self, held: HeldTask) -> bool:
+        """Register an attempt that is about to start, and update `held.crashes` if the store replies.
+
+        Returns:
+            False if the attempt must not run, because a later attempt or a newer copy of the message has started.
+        """
+        start = self._registered.setdefault(held, self._start_of(held))
+        starts = await self._store.start_attempt(start, held.limit_s)
+        if starts is not None and starts > 1 and _crashes(held, starts - 1) > CRASHES_ALLOWED:
+            await anyio.sleep(RECHECK_S)  # A worker that has only lost its connection may be about to release a start.
+            starts = await self._store.start_attempt(start, held.limit_s)
+        if starts:
+            held.crashes = _crashes(held, starts if starts == UNCOUNTED else starts - 1)
+        return starts != 0
+
+    async def register_again(self, held: HeldTask) -> None:
+        """Register a running attempt that has been joined by a redelivery."""
+        # An unregistered first delivery is already assumed to have been a crash.
+        if held.finished is None and (held.crashes is not None or held.task.hops):
+            await self._store.start_attempt(self._registered.setdefault(held, self._start_of(held)), held.limit_s)
+
+    async def count(self, held: HeldTask) -> int | None:
+        """Return the crashes of a task without registering it, or `None` if the store does not reply."""
+        if held.crashes is not None:
+            return held.crashes
+        if held.started is not None or not _failed_deliveries(held):
+            return held.task.crashes
+        starts = await self._store.count_starts(self._start_of(held))
+        return None if starts is None else _crashes(held, starts.unreleased)
+
+    async def has_started_before(self, held: HeldTask) -> bool:
+        """Return whether any worker has started a task that `is_always_registered`."""
+        starts = await self._store.count_starts(self._start_of(held)) if held.may_have_run else None
+        return _failed_deliveries(held) > 0 if starts is None else starts.has_started
+
+    def release(self, held: HeldTask) -> None:
+        """Schedule the removal of a task's registration, because the process has survived. Call `flush` afterward."""
+        if (start := self._registered.pop(held, None)) is not None:
+            self._to_release[start] = None
+
+    def forget(self, held: HeldTask) -> None:
+        """Leave a task's registration in the store. It counts as a crash if the same message is redelivered."""
+        self._registered.pop(held, None)
+
+    @property
+    def needs_flush(self) -> bool:
+        return bool(self._to_release) and not self._is_flushing
+
+    async def flush(self) -> None:
+        """Remove the released registrations from the store. Those that cannot be removed remain for the next call."""
+
+        async def remove(start: AttemptStart) -> None:
+            if await self._store.release_start(start):
+                self._to_release.pop(start, None)
+
+        self._is_flushing = True
+        try:
+            async with anyio.create_task_group() as group:
+                for start in self._to_release:
+                    group.start_soon(remove, start)
+        finally:
+            self._is_flushing = False
+
+    async def release_all(self) -> None:
+        """Remove all registrations when the executor stops."""
+        for held in tuple(self._registered):
+            self.release(held)
+        await self.flush()
+
+    def _start_of(self, held: HeldTask) -> AttemptStart:
+        # `not_before` distinguishes two publishes of the same retry. Republishing a message does not change it.
+        task = held.task
+        mark = task.not_before.isoformat() if task.not_before is not None else ""
+        return AttemptStart(
+            task.id, task.generation, task.attempt, mark, task.hops, f"{self._worker}:{uuid4().hex[:12]}"
+        )

@@ -1,0 +1,83 @@
+"""The executor's record of a delivered task."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, Self
+
+from msgspec.structs import replace
+
+from fogactors.bus.base import Delivery
+from fogactors.messages import TaskMessage, TaskResult
+from fogactors.tasks.executor.jobs import Job
+from fogactors.tasks.executor.state import Entry
+
+if TYPE_CHECKING:
+    import anyio
+
+    from fogactors.tasks.task import TaskDef
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
+class HeldTask(Entry):
+    """A task that has been delivered to an executor. The state machine owns the inherited fields.
+
+    Attributes:
+        task: The decoded message.
+        definition: The task's function and options.
+        delivery: The most recent delivery of the message.
+        since: When the task was delivered, on the event loop's clock.
+        limit_s: The time limit, in seconds.
+        crashes: How many processes are known to have died during this attempt. It is `None` until the store has been
+            asked.
+        job: The asyncio task that runs the function, while it is running.
+        started: When the attempt started, or `None` if it has not.
+        finished: When the attempt finished, or `None` if it has not.
+        result: The result of a successful attempt, once it has been sent to the store.
+        resumed: The event that a suspended function is waiting for.
+        is_abandoned: Whether the function's thread is still running although the attempt has ended.
+        is_in_history: Whether the history shows the task as running.
+    """
+
+    task: TaskMessage
+    definition: TaskDef[..., Any]
+    delivery: Delivery
+    since: float
+    limit_s: float
+    crashes: int | None = None
+    job: Job | None = None
+    started: datetime | None = None
+    finished: datetime | None = None
+    result: TaskResult | None = None
+    resumed: anyio.Event | None = None
+    is_abandoned: bool = False
+    is_in_history: bool = False
+
+    @property
+    def may_have_run(self) -> bool:
+        """Whether the task may already have a result. A first delivery needs no lookup in the store."""
+        return self.delivery.redelivered or self.task.attempt > 1 or self.task.hops > 0
+
+    @property
+    def attempts(self) -> int:
+        """The number of times that the task has run, including this attempt and those that crashed."""
+        return self.task.attempt - (not self.started) + (self.task.crashes if self.crashes is None else self.crashes)
+
+    def adopt(self, redelivery: Self) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
+        self.subscription, self.delivery, self.since = redelivery.subscription, redelivery.delivery, redelivery.since
+        self.task = replace(self.task, hops=redelivery.task.hops)
+
+    def event_fields(self, worker: str, at: datetime) -> dict[str, Any]:
+        """Return the fields that every `TaskEvent` has."""
+        task, source = self.task, self.subscription.source
+        return {
+            "at": at,
+            "worker": worker,
+            "task_id": task.id,
+            "name": task.name,
+            "queue_tier": source.tier,
+            "priority": source.priority,
+            "attempt": task.attempt,
+            "traceparent": task.traceparent,
+        }

@@ -1,0 +1,101 @@
+"""The ways in which an executor can finish with a delivery. `Settler` implements each of them."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Raw, Struct
+
+from fogactors.messages import ErrorInfo, Reason
+
+
+class Succeeded(Struct, frozen=True):
+    """The attempt succeeded. If its return value cannot be stored, `note` explains why."""
+
+    value: Raw
+    note: str | None = None
+
+
+class RetryLater(Struct, frozen=True):
+    """The attempt failed, and the retry policy allows another one in `delay_s` seconds."""
+
+    error: ErrorInfo
+    delay_s: float
+
+
+class FailedPermanently(Struct, frozen=True):
+    """The task failed, and will not be retried."""
+
+    reason: Reason
+    error: ErrorInfo
+
+
+class Cancelled(Struct, frozen=True):
+    """The task was cancelled."""
+
+
+class Duplicate(Struct, frozen=True):
+    """The task already has a result, or another copy of its message has taken over."""
+
+
+class Recorded(Struct, frozen=True):
+    """This worker recorded the attempt's outcome while it was disconnected. Only the acknowledgment is missing."""
+
+
+class Crashed(Struct, frozen=True):
+    """The task's process died or its permit expired. The task is redelivered, and this counts as a crash."""
+
+    error: str
+
+
+class Returned(Struct, frozen=True):
+    """The task has not started, and goes back to its queue so that another worker can take it immediately.
+
+    `reason` is empty if this worker is simply full, which is too common to log.
+    """
+
+    reason: str = ""
+
+
+class NotRun(Struct, frozen=True):
+    """The task could not run to completion here, and is requeued after a short delay. This uses no attempt."""
+
+    reason: str
+
+
+class Postponed(Struct, frozen=True):
+    """The task cannot run yet, and waits in a delay queue for at most `delay_s` seconds."""
+
+    delay_s: float
+
+
+class Early(Struct, frozen=True):
+    """The task was delivered `rest_s` seconds before its start time."""
+
+    rest_s: float
+
+
+class Mismatch(Struct, frozen=True):
+    """The task does not match this worker's code, but may match another worker's.
+
+    `reason` describes the mismatched arguments. It is empty if the task's name is unknown.
+    """
+
+    reason: str
+
+
+class TooLarge(Struct, frozen=True):
+    """The task needs more CPU or memory than this worker has, so it waits for a larger worker."""
+
+    reason: str
+
+
+class Recycled(Struct, frozen=True):
+    """The message is close to the broker's delivery limit, so it is replaced by a copy with a delivery count of 0."""
+
+
+AttemptOutcome = Succeeded | RetryLater | FailedPermanently | Cancelled | Crashed | NotRun | Mismatch
+Outcome = AttemptOutcome | Duplicate | Recorded | Returned | Postponed | Early | TooLarge | Recycled
+
+CONCLUSIVE: Final = (Succeeded, RetryLater, FailedPermanently, Cancelled, Recorded)
+"""The outcomes that conclude an attempt. After any other outcome, the same attempt still has to run."""

@@ -1,0 +1,67 @@
+"""The tasks that an executor cannot run and has passed on to other workers.
+
+Another worker may be larger, or may have newer code during a rolling deploy. Such tasks circulate through the delay
+queues until a suitable worker receives them. Meanwhile, the executor reports why it could not run them.
+"""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Final, NamedTuple
+
+from fogactors.tasks.executor.held import HeldTask
+from fogactors.tasks.requests import HeldTaskStatus
+
+MAX_REMEMBERED: Final = 10_000
+"""The maximum number of names and tasks to remember. They come from outside, so their number must be bounded."""
+REPORTED_NAMES: Final = 5
+"""The maximum number of unknown names to include in a heartbeat."""
+
+
+class _Delayed(NamedTuple):
+    until: float
+    status: HeldTaskStatus
+    is_unknown: bool
+
+
+class PassedOn:
+    """The tasks that one executor has put into a delay queue. `now` is always a time on the event loop's clock."""
+
+    def __init__(self, worker: str) -> None:
+        self._worker = worker
+        self._names: set[str] = set()
+        self._delayed: dict[str, _Delayed] = {}
+
+    def is_new_name(self, name: str) -> bool:
+        """Return whether this is the first call with a name, so that each unknown name is logged only once."""
+        if name in self._names:
+            return False
+        if len(self._names) >= MAX_REMEMBERED:
+            self._names.clear()
+        self._names.add(name)
+        return True
+
+    def add(self, held: HeldTask, reason: str, delay_s: float, at: datetime, now: float, *, is_unknown: bool) -> None:
+        """Remember a task that has entered a delay queue at the time of day `at`."""
+        while len(self._delayed) >= MAX_REMEMBERED:
+            del self._delayed[next(iter(self._delayed))]
+        status = HeldTaskStatus(
+            state="waiting",
+            name=held.task.name,
+            attempt=held.task.attempt,
+            since=at,
+            mode=held.definition.mode,
+            worker=self._worker,
+            note=f"{reason}; the task will be requeued in {delay_s:g} s",
+        )
+        self._delayed[held.task.id] = _Delayed(now + delay_s, status, is_unknown)
+
+    def unknown_names(self, now: float) -> tuple[str, ...]:
+        """Return up to `REPORTED_NAMES` names of unknown tasks that are still in a delay queue."""
+        names = {each.status.name for each in self._delayed.values() if each.is_unknown and each.until > now}
+        return tuple(sorted(names)[:REPORTED_NAMES])
+
+    def status_of(self, task_id: str, now: float) -> HeldTaskStatus | None:
+        """Return the status of a task that is still in its delay queue, or `None` for any other task."""
+        delayed = self._delayed.get(task_id)
+        return delayed.status if delayed is not None and delayed.until > now else None

@@ -1,0 +1,93 @@
+"""The checks between a task's selection and its start. An ordinary first delivery needs none of them."""
+
+from __future__ import annotations
+
+from fogactors.calls import error_info, is_json
+from fogactors.errors import TaskArgumentError, WorkerLost
+from fogactors.messages import TaskMessage
+from fogactors.tasks.deadletter import DIED
+from fogactors.tasks.executor.admission import expired_outcome
+from fogactors.tasks.executor.config import ExecutorConfig
+from fogactors.tasks.executor.crashes import CRASHES_ALLOWED, CrashCounter, is_always_registered, is_suspect
+from fogactors.tasks.executor.flows import FlowSteps
+from fogactors.tasks.executor.held import HeldTask
+from fogactors.tasks.executor.limiter import Limiter
+from fogactors.tasks.executor.outcomes import Duplicate, FailedPermanently, Mismatch, Outcome, Postponed
+from fogactors.tasks.executor.state import Verdict
+from fogactors.tasks.executor.store import GuardedStore
+from fogactors.tasks.task import Limit
+
+
+class Preparer:
+    """The part of an executor that carries out `prepare` instructions."""
+
+    def __init__(
+        self, config: ExecutorConfig, store: GuardedStore, flows: FlowSteps, limiter: Limiter, crashes: CrashCounter
+    ) -> None:
+        self._now = config.now
+        self._store = store
+        self._flows = flows
+        self._limiter = limiter
+        self._crashes = crashes
+
+    async def prepare(self, held: HeldTask) -> Verdict | Outcome:
+        """Return what should happen to a task next, or its outcome if it must not run."""
+        limit = held.definition.limit
+        # A limited task may pass through a delay queue many times, so look up its result only once it has a permit.
+        if (limit is None or held.delivery.redelivered or not held.task.hops) and (done := await self._finished(held)):
+            return done
+        if outcome := await self._read_input(held) or await self._check_deadline(held):
+            return outcome
+        if limit is not None and (verdict := await self._acquire_permit(held, limit) or await self._finished(held)):
+            return verdict
+        if not _needs_lookup(held):
+            return "start"
+        if outcome := await self._register(held):
+            return outcome
+        if is_suspect(held):
+            self._crashes.release(held)  # The tasks that it has to wait for may crash the worker first.
+            return "isolate"
+        return "start"
+
+    async def prepare_isolated(self, held: HeldTask) -> Verdict | Outcome:
+        """Finish preparing a suspect, now that no other task is running."""
+        return await self._check_deadline(held) or await self._register(held) or "start"
+
+    async def _finished(self, held: HeldTask) -> Outcome | None:
+        return await self._store.earlier_outcome(held.task) if _needs_lookup(held) else None
+
+    async def _read_input(self, held: HeldTask) -> Outcome | None:
+        """Add the previous step's result to a flow step's arguments. A limit's key may depend on that result."""
+        prepared = await self._flows.prepare(held.task, held.definition)
+        if not isinstance(prepared, TaskMessage):
+            return prepared
+        held.task = prepared
+        reason = held.definition.mismatch(prepared.args)
+        return Mismatch(reason) if reason else None
+
+    async def _check_deadline(self, held: HeldTask) -> Outcome | None:
+        """Return the outcome of a task that did not start in time. The deadline applies only to the first start."""
+        expired = expired_outcome(held.task, self._now(), self._store.clock)
+        return None if expired is None or await self._crashes.has_started_before(held) else expired
+
+    async def _acquire_permit(self, held: HeldTask, limit: Limit) -> Verdict | Outcome | None:
+        try:
+            delay_s = await self._limiter.acquire(held, limit)
+        except TaskArgumentError as error:
+            if is_json(held.task.args, dict):  # The submitter's version of the task may have a different `per`.
+                return Mismatch(str(error))
+            return FailedPermanently("bad_arguments", error_info(error))
+        if delay_s is None:
+            return None
+        return Postponed(delay_s) if delay_s else "await permit"
+
+    async def _register(self, held: HeldTask) -> Outcome | None:
+        if not await self._crashes.register(held):
+            return Duplicate()
+        if (held.crashes or 0) > CRASHES_ALLOWED:
+            return FailedPermanently("worker_lost", error_info(WorkerLost(DIED)))
+        return None
+
+
+def _needs_lookup(held: HeldTask) -> bool:
+    return held.delivery.redelivered or is_always_registered(held.task)

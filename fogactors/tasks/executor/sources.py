@@ -1,0 +1,260 @@
+"""The queues that an executor consumes from, and its subscriptions to them. This module does no I/O.
+
+A waiting task belongs in the broker, where any worker can take it. AMQP makes that difficult for a worker with several
+queues, because prefetch is per consumer and cannot be changed: each queue may deliver enough tasks to fill the whole
+worker. The executor therefore tracks each queue's *credit*, the number of additional tasks that the broker may deliver.
+
+* If a task cannot start soon, the executor cancels the queue's consumers and returns the waiting tasks to the broker.
+* A queue without credit may hold tasks that the executor cannot see. The executor assumes that it holds one more task
+  like the last one, and that presumed task competes with the delivered ones. When it is selected, the executor adds a
+  consumer with just enough prefetch for the free capacity, and briefly keeps that capacity for the delivery.
+
+With a single busy queue, each acknowledgment restores one credit, so none of this costs any extra broker traffic.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from dataclasses import dataclass, field
+from typing import Final, Generic, TypeVar
+
+from fogactors.messages import PRIORITIES, Priority
+from fogactors.tasks.tiers import Amount
+
+T = TypeVar("T")
+
+SUBSCRIBE_S: Final = 0.5
+"""How long capacity is kept for a queue while the broker has not confirmed its new consumer, in seconds."""
+FIRST_DELIVERY_S: Final = 0.01
+"""How long capacity is kept for a queue after the broker has confirmed its new consumer, in seconds."""
+REFILL_S: Final = 0.03
+"""How long capacity is kept for a queue's next delivery after one of its tasks has finished, in seconds."""
+FIRST_RETRY_S: Final = 0.1
+MAX_RETRY_S: Final = 1.6
+"""The range of the exponential backoff after a failure to subscribe, in seconds."""
+MAX_PREFETCH: Final = 20_000
+"""The maximum prefetch of a consumer. AMQP allows at most 65,535."""
+
+
+@dataclass(slots=True, eq=False)
+class Subscription(Generic[T]):
+    """A consumer and its channel. The channel stays open until all of its deliveries are settled.
+
+    Attributes:
+        source: The queue that it consumes from.
+        prefetch: The maximum number of unsettled deliveries.
+        replaces: The subscriptions to cancel once this one is confirmed.
+        unsettled: The number of unsettled deliveries.
+        settling: The number of unsettled deliveries whose tasks have finished.
+        is_confirmed: Whether the broker has confirmed the consumer.
+        is_active: Whether the executor still wants deliveries from it.
+        is_cancelled: Whether the broker has confirmed that no more deliveries will arrive.
+        is_closed: Whether the channel is closed. The broker redelivers any messages that were unsettled.
+    """
+
+    source: Source[T]
+    prefetch: int
+    replaces: tuple[Subscription[T], ...] = ()
+    unsettled: int = 0
+    settling: int = 0
+    is_confirmed: bool = False
+    is_active: bool = True
+    is_cancelled: bool = False
+    is_closed: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Subscribe(Generic[T]):
+    """An instruction to start a consumer. Report back with `subscribed` or `subscription_lost`."""
+
+    subscription: Subscription[T]
+
+
+@dataclass(frozen=True, slots=True)
+class Unsubscribe(Generic[T]):
+    """An instruction to cancel a consumer. Report back with `unsubscribed` or `subscription_lost`."""
+
+    subscription: Subscription[T]
+
+
+@dataclass(frozen=True, slots=True)
+class CloseChannel(Generic[T]):
+    """An instruction to close a consumer's channel."""
+
+    subscription: Subscription[T]
+
+
+ConsumerInstruction = Subscribe[T] | Unsubscribe[T] | CloseChannel[T]
+
+
+@dataclass(slots=True, eq=False)
+class Source(Generic[T]):
+    """One queue, as seen by one executor. Methods that affect consumers return the instructions to carry out.
+
+    Attributes:
+        queue: The name of the queue.
+        tier: The tier of the queue's tasks.
+        priority: The priority of the queue's tasks.
+        need: The amount that the next task presumably needs, based on the most recent task.
+        precedence: Among queues of the same priority, those with a higher value are served first.
+        is_own: Whether the broker should prefer this worker to workers of larger tiers.
+        level: The index of `priority`, where 0 is the highest priority.
+        least: The smallest CPU and memory requirements seen so far.
+        waiting: The delivered tasks that are waiting for capacity, in order.
+        subscriptions: The subscriptions whose channels are open.
+        credit: The number of additional tasks that the broker may deliver.
+        settling: The number of credits that will be restored when pending acknowledgments are sent.
+        received: The total number of deliveries.
+        is_paused: Whether an operator has paused the queue.
+        refusal: The reason why the executor accepts no tasks from the queue, or `None` if it accepts them.
+        must_subscribe: Whether to subscribe even if the worker is full, as it must after a reconnect.
+        is_returning: Whether the waiting tasks will be returned as soon as the consumers are cancelled.
+        expected_until: The time until which a delivery may be on its way.
+        returned_at: When tasks were last returned, which proves that the queue was not empty.
+        started_at: When a task from this queue last started.
+        starts: The number of tasks started since `rate` was last updated.
+        rate: The recent number of task starts per second.
+        lookahead: The part of the prefetch that hides the round trip to the broker.
+        skipped: How many other tasks of the same priority have started while this queue was waiting.
+        passed: How many other tasks have started while this queue's next task did not fit.
+        failures: The number of consecutive failures to subscribe.
+        retry_at: When to subscribe again after a failure.
+    """
+
+    queue: str
+    tier: str
+    priority: Priority
+    need: Amount
+    precedence: float = 0.0
+    is_own: bool = True
+    level: int = field(init=False)
+    least: Amount = field(init=False)
+    waiting: deque[T] = field(default_factory=lambda: deque[T]())
+    subscriptions: list[Subscription[T]] = field(default_factory=lambda: list[Subscription[T]]())
+    credit: int = 0
+    settling: int = 0
+    received: int = 0
+    is_paused: bool = False
+    refusal: str | None = None
+    must_subscribe: bool = True
+    is_returning: bool = False
+    expected_until: float = -math.inf
+    returned_at: float = -math.inf
+    started_at: float = -math.inf
+    starts: int = 0
+    rate: float = 0.0
+    lookahead: int = 0
+    skipped: int = 0
+    passed: int = 0
+    failures: int = 0
+    retry_at: float = -math.inf
+
+    def __post_init__(self) -> None:
+        self.level = PRIORITIES.index(self.priority)
+        self.least = self.need
+
+    @property
+    def active(self) -> tuple[Subscription[T], ...]:
+        """The subscriptions from which the executor wants deliveries."""
+        return tuple(each for each in self.subscriptions if each.is_active)
+
+    @property
+    def is_cancelling(self) -> bool:
+        """Whether deliveries may still arrive from a consumer that is being cancelled."""
+        return any(not each.is_active and not each.is_cancelled for each in self.subscriptions)
+
+    def can_subscribe(self, now: float) -> bool:
+        return not self.is_returning and now >= self.retry_at
+
+    # -- consumers
+
+    def subscribe(self, prefetch: int, now: float, *, replace: bool = False) -> Subscribe[T]:
+        """Add a consumer. With `replace`, the existing consumers are cancelled once the new one is confirmed."""
+        subscription = Subscription(self, min(prefetch, MAX_PREFETCH), self.active if replace else ())
+        self.subscriptions.append(subscription)
+        self.credit += subscription.prefetch
+        self.must_subscribe = False
+        if not replace:
+            self.expected_until = now + SUBSCRIBE_S
+        return Subscribe(subscription)
+
+    def subscribed(self, subscription: Subscription[T], now: float) -> list[ConsumerInstruction[T]]:
+        """Record that the broker has confirmed a consumer."""
+        subscription.is_confirmed = True
+        self.failures = 0
+        if subscription.is_closed:
+            return [CloseChannel(subscription)]
+        if not subscription.is_active:
+            return [Unsubscribe(subscription)]
+        replaced, subscription.replaces = subscription.replaces, ()
+        if not replaced and self.credit > 0:
+            self.expected_until = now + FIRST_DELIVERY_S
+        return self.unsubscribe(replaced)
+
+    def unsubscribe(self, subscriptions: tuple[Subscription[T], ...]) -> list[ConsumerInstruction[T]]:
+        """Cancel consumers. An unconfirmed consumer is cancelled as soon as it is confirmed."""
+        cancelled = [each for each in subscriptions if self._deactivate(each)]
+        return [Unsubscribe(each) for each in cancelled if each.is_confirmed]
+
+    def unsubscribed(self, subscription: Subscription[T]) -> list[ConsumerInstruction[T]]:
+        """Record that the broker has cancelled a consumer on request."""
+        subscription.is_cancelled = True
+        return [] if subscription.unsettled else self._close(subscription)
+
+    def lost(self, subscription: Subscription[T], now: float) -> list[ConsumerInstruction[T]]:
+        """Record that a consumer could not be started, or that its channel can no longer be used."""
+        if self._deactivate(subscription) and not self.active:
+            self.must_subscribe, self.expected_until = True, -math.inf
+        if not subscription.is_confirmed and not subscription.is_closed:
+            self.retry_at = now + min(FIRST_RETRY_S * 2 ** min(self.failures, 10), MAX_RETRY_S)
+            self.failures += 1
+            self.expected_until = -math.inf
+        return self._close(subscription)
+
+    def _deactivate(self, subscription: Subscription[T]) -> bool:
+        if not subscription.is_active:
+            return False
+        subscription.is_active = False
+        self.credit -= subscription.prefetch - subscription.unsettled
+        self.settling -= subscription.settling
+        return True
+
+    def _close(self, subscription: Subscription[T]) -> list[ConsumerInstruction[T]]:
+        if subscription.is_closed:
+            return []
+        subscription.is_closed = True
+        self.subscriptions.remove(subscription)
+        return [CloseChannel(subscription)] if subscription.is_confirmed else []
+
+    # -- deliveries
+
+    def delivered(self, subscription: Subscription[T]) -> None:
+        """Count a delivery."""
+        self.received += 1
+        subscription.unsettled += 1
+        if subscription.is_active:
+            self.credit -= 1
+            if self.credit + self.settling <= 0:
+                self.expected_until = -math.inf
+
+    def finished(self, subscription: Subscription[T], now: float) -> None:
+        """Record that a delivery is about to be settled."""
+        subscription.settling += 1
+        if subscription.is_active:
+            self.settling += 1
+            if self.credit <= 0:
+                self.expected_until = now + REFILL_S
+
+    def settled(self, subscription: Subscription[T], now: float) -> list[ConsumerInstruction[T]] | None:
+        """Record that a finished delivery has been settled."""
+        subscription.settling -= 1
+        subscription.unsettled -= 1
+        if subscription.is_active:
+            if self.credit <= 0:
+                self.expected_until = now + REFILL_S
+            self.settling -= 1
+            self.credit += 1
+        elif subscription.is_cancelled and not subscription.unsettled:
+            return self._close(subscription)
+        return None

@@ -1,0 +1,687 @@
+"""The state machine of a worker. It makes every scheduling decision, and does no I/O.
+
+The executor reports each event by calling a method of `WorkerState`. It then calls `step`, which returns instructions.
+`TRANSITIONS` lists every state of a task and every way to leave it. The design follows `worker_state_machine.py` in
+Dask's `distributed` package, except that events are method calls and one `step` can cover many of them, for speed.
+
+An attempt belongs to the process, not to the connection. If its delivery is lost, the attempt continues. When the
+broker redelivers the task to this worker, the new delivery joins the attempt.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any, Final, Generic, Literal, Self, TypeVar
+
+from fogactors.tasks.capacity import Budget
+from fogactors.tasks.executor.outcomes import CONCLUSIVE, Cancelled, Outcome, Postponed, Recorded, Recycled, Returned
+from fogactors.tasks.executor.policy import Policy, lookahead_for
+from fogactors.tasks.executor.sources import ConsumerInstruction, Source, Subscription
+from fogactors.tasks.tiers import Amount
+
+Stage = Literal[
+    "received",
+    "queued",
+    "preparing",
+    "limited",
+    "isolated",
+    "running",
+    "suspended",
+    "resuming",
+    "settling",
+    "orphaned",
+    "done",
+]
+"""The state of a task within a worker. Only `preparing` and `running` tasks hold capacity.
+
+* `received`: The task has just been delivered.
+* `queued`: The task is waiting for capacity.
+* `preparing`: The executor is reading a flow step's input, acquiring a permit or checking for earlier runs.
+* `limited`: The task is waiting for a permit.
+* `isolated`: The task is suspected of crashing workers, and is waiting until it can run alone.
+* `running`: The task's function is running.
+* `suspended`: The function is waiting for another task or for the store.
+* `resuming`: The function is waiting for capacity so that it can continue.
+* `settling`: The executor is recording the outcome and acknowledging the delivery.
+* `orphaned`: The attempt finished after its delivery was lost. The outcome is kept in case the task is redelivered.
+* `done`: The executor has forgotten the task.
+"""
+
+_WAITING: Final[dict[str, Stage]] = {"stop": "settling", "lose delivery": "done"}
+
+
+def _started(stage: Stage) -> dict[str, Stage]:
+    return {"finish": "settling", "abandon": "done", "stop": stage, "lose delivery": stage, "join": stage}
+
+
+TRANSITIONS: Final[Mapping[Stage, Mapping[str, Stage]]] = {
+    "received": {"admit": "queued", "stop": "settling", "join": "done"},
+    "queued": {"start": "running", "prepare": "preparing", **_WAITING},
+    "preparing": {
+        "start": "running",
+        "await permit": "limited",
+        "isolate": "isolated",
+        "finish": "settling",
+        "abandon": "done",
+        "stop": "preparing",
+        "lose delivery": "preparing",
+    },
+    "limited": {"wake": "queued", **_WAITING},
+    "isolated": {"prepare": "preparing", **_WAITING},
+    "running": {"suspend": "suspended", **_started("running")},
+    "suspended": {"resume": "resuming", **_started("suspended")},
+    "resuming": {"start": "running", "suspend": "suspended", **_started("resuming")},
+    "settling": {"acknowledge": "done", "orphan": "orphaned", "lose delivery": "settling", "join": "settling"},
+    "orphaned": {"join": "settling", "retry": "settling", "expire": "done"},
+    "done": {},
+}
+"""The transition table. `TRANSITIONS[stage][trigger]` is the next stage. Any other transition is a bug."""
+
+WAITING: Final = ("queued", "limited", "isolated")
+STARTED: Final = ("running", "suspended", "resuming")
+
+HOLD_S: Final = 0.02
+BUSY_HOLD_S: Final = 0.1
+"""How long a queue's tasks may wait without any of them starting before they are returned to the broker, in seconds.
+
+The longer time applies if the worker's recent throughput suggests that capacity will become free within that time.
+"""
+MAX_HOLD_S: Final = 1.0
+"""How long a task may wait for capacity even while the tasks ahead of it are starting, in seconds."""
+RECHECK_S: Final = 0.5
+"""How long a returned task is presumed to remain in its queue before the executor checks again, in seconds."""
+RATE_WINDOW_S: Final = 0.25
+"""The minimum interval between throughput measurements, in seconds."""
+ORPHAN_RETRY_S: Final = 1.0
+"""The delay between attempts to record an outcome whose delivery was lost, in seconds."""
+ORPHAN_S: Final = 300.0
+"""How long such an outcome is kept while the worker is connected, in seconds.
+
+This exceeds the time that the broker needs to detect a dead connection and to redeliver its messages.
+"""
+DUPLICATE_DELAY_S: Final = 4.0
+"""How long to postpone a second copy of a task that is running, in seconds."""
+
+ISOLATING: Final = "another task must run alone"
+_NOTHING: Final = Amount(-1.0, -1.0)
+
+
+@dataclass(slots=True, eq=False)
+class Entry:
+    """The state machine's record of a task. The executor's `HeldTask` adds the message and the definition.
+
+    Attributes:
+        key: The identity of the attempt. Deliveries with equal keys are copies of the same attempt.
+        subscription: The subscription that delivered the task most recently.
+        amount: The CPU and memory to reserve.
+        needs_preparation: Whether the task must pass through `preparing`.
+        stage: The current state.
+        outcome: The outcome. It is set before the attempt finishes if the executor stops the attempt.
+        queued_at: When the task last entered `queued`.
+        orphaned_at: When the task first entered `orphaned`.
+        retry_at: When to try again to record an orphaned task's outcome.
+        has_capacity: Whether `amount` is reserved.
+        redelivery: A delivery that arrived during `settling`, and that joins the task afterward.
+    """
+
+    key: Hashable
+    subscription: Subscription[Any]
+    amount: Amount
+    needs_preparation: bool = False
+    stage: Stage = "received"
+    outcome: Outcome | None = None
+    queued_at: float = 0.0
+    orphaned_at: float = math.inf
+    retry_at: float = math.inf
+    has_capacity: bool = False
+    redelivery: Self | None = None
+
+    def adopt(self, redelivery: Self) -> None:
+        """Take over a new delivery of the same attempt."""
+        self.subscription = redelivery.subscription
+
+
+T = TypeVar("T", bound=Entry)
+
+Action = Literal["prepare", "run", "interrupt", "resume", "detach", "rejoin", "settle", "forget"]
+"""An instruction about one task.
+
+* `prepare`: Do the checks that precede the attempt, and report back with `prepared`.
+* `run`: Run the attempt, and report back with `finished`.
+* `interrupt`: Cancel the running function.
+* `resume`: Let a suspended function continue.
+* `detach`: The delivery was lost, but this process is alive. Ensure that this does not count as a crash.
+* `rejoin`: A new delivery has joined the attempt. A crash must count again.
+* `settle`: Carry out the task's `outcome`, and report back with `settled`.
+* `forget`: Release everything that is still held for the task.
+"""
+
+Instruction = tuple[Action, T] | ConsumerInstruction[T]
+
+Verdict = Literal["start", "await permit", "isolate"]
+"""The result of preparing a task that has no outcome yet."""
+
+
+class WorkerState(Generic[T]):
+    """The tasks, consumers and capacity of one executor. Times are in seconds on a monotonic clock.
+
+    Args:
+        budget: The worker's capacity.
+        sources: The queues to consume from.
+        wake: Called when `step` should run because of a change in a budget that is shared with other executors.
+        fixed_lookahead: The number of tasks per queue that may wait in this worker indefinitely. By default there are
+            none, and the prefetch adapts to the throughput.
+
+    Attributes:
+        tasks: The tasks that are not `done`, as an ordered set.
+        stuck: The tasks whose threads kept running after the attempt ended. They still hold capacity.
+        suspect: The task that must run alone, if any.
+        rate: The recent number of task starts per second.
+        wake_at: The time at which `step` must run again if no event occurs first.
+    """
+
+    def __init__(
+        self,
+        budget: Budget,
+        sources: Iterable[Source[T]],
+        wake: Callable[[], None] = lambda: None,
+        fixed_lookahead: int | None = None,
+    ) -> None:
+        self.budget = budget
+        self.sources = list(sources)
+        self.tasks: dict[T, None] = {}
+        self.stuck: dict[T, None] = {}
+        self.suspect: T | None = None
+        self.is_connected = False
+        self.rate = 0.0
+        self.wake_at = math.inf
+        self._wake = wake
+        self._fixed_lookahead = fixed_lookahead
+        self._policy = Policy()
+        self._blocks: list[str] = []
+        self._attempts: dict[Hashable, T] = {}
+        self._resuming: dict[T, None] = {}
+        self._orphans: dict[T, None] = {}
+        self._connected_at = 0.0
+        self._measured_at = 0.0
+        self._instructions: list[Instruction[T]] = []
+
+    @property
+    def block_reason(self) -> str | None:
+        """The reason why the worker accepts no tasks, or `None` if it accepts them."""
+        return self._blocks[-1] if self._blocks else None
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether all tasks have been settled and all consumers have been closed."""
+        return len(self.tasks) == len(self._orphans) and not any(each.subscriptions for each in self.sources)
+
+    def attempt_of(self, key: Hashable) -> T | None:
+        """Return the running or orphaned task that a delivery with this key belongs to, if any."""
+        return self._attempts.get(key)
+
+    # -- events about the worker
+
+    def connected(self, now: float) -> None:
+        """Start consuming. A full worker subscribes too, because redeliveries must be able to join its attempts."""
+        self.is_connected, self._connected_at = True, now
+        for source in self.sources:
+            source.must_subscribe, source.retry_at, source.failures = True, -math.inf, 0
+
+    def disconnected(self, now: float) -> None:
+        """Record that the connection, and with it every delivery, has been lost."""
+        self.is_connected = False
+        for source in self.sources:
+            for subscription in tuple(source.subscriptions):
+                self.subscription_lost(subscription, now)
+
+    def block(self, reason: str) -> None:
+        """Stop accepting tasks and return the waiting ones, until `unblock` is called with the same reason."""
+        if reason not in self._blocks:
+            self._blocks.append(reason)
+
+    def unblock(self, reason: str) -> None:
+        if reason in self._blocks:
+            self._blocks.remove(reason)
+
+    def pause_queues(self, queues: Collection[str]) -> None:
+        """Stop consuming from the given queues, and resume all other queues."""
+        for source in self.sources:
+            source.is_paused = source.queue in queues
+
+    def close(self) -> None:
+        """Release all capacity, because other executors may share the budget."""
+        for task in (*self.tasks, *self.stuck):
+            self._release(task)
+        self.budget.leave_line(self)
+
+    # -- events about consumers
+
+    def subscribed(self, subscription: Subscription[T], now: float) -> None:
+        self._instructions += subscription.source.subscribed(subscription, now)
+
+    def unsubscribed(self, subscription: Subscription[T]) -> None:
+        self._instructions += subscription.source.unsubscribed(subscription)
+
+    def subscription_lost(self, subscription: Subscription[T], now: float) -> None:
+        """Record that a consumer failed to start or was lost. The broker will redeliver its unsettled tasks."""
+        if subscription.is_closed:
+            return
+        self._instructions += subscription.source.lost(subscription, now)
+        for task in tuple(self.tasks) if subscription.unsettled else ():
+            if task.redelivery is not None and task.redelivery.subscription is subscription:
+                task.redelivery = None
+            if task.subscription is subscription:
+                self._dequeue(task)
+                self._move(task, "lose delivery")
+                self._instructions.append(("detach", task))
+                if task.stage == "done":
+                    self._forget(task)
+
+    def stalled(self, source: Source[T], now: float) -> None:
+        """Replace the consumers of a queue that has messages but does not deliver them."""
+        if source.credit > 0:
+            self._instructions.append(source.subscribe(source.credit, now, replace=True))
+
+    def rejecting(self, subscription: Subscription[T], now: float) -> None:
+        """Count a delivery that is not a valid task. Call `rejected` once it has been settled."""
+        subscription.source.delivered(subscription)
+        subscription.source.finished(subscription, now)
+
+    def rejected(self, subscription: Subscription[T], now: float) -> None:
+        self._instructions += subscription.source.settled(subscription, now) or ()
+
+    # -- events about tasks
+
+    def delivered(self, task: T, now: float) -> None:
+        """Accept a delivery. If its `outcome` is already set, it is settled without running."""
+        source = task.subscription.source
+        source.delivered(task.subscription)
+        if (attempt := self._attempts.get(task.key)) is not None and not isinstance(task.outcome, Recycled):
+            if attempt.subscription.is_closed and attempt.redelivery is None:
+                self._move(task, "join")
+                return self._join(attempt, task, now)
+            # Do not just acknowledge this copy. It may be the same message, if a lost channel has not been noticed yet.
+            task.outcome = Postponed(DUPLICATE_DELAY_S)
+        self.tasks[task] = None
+        if task.outcome is not None:
+            return self._settle(task, "stop", task.outcome, now)
+        self._move(task, "admit")
+        task.queued_at = now
+        source.waiting.append(task)
+        return None
+
+    def prepared(self, task: T, verdict: Verdict | Outcome, now: float) -> None:
+        """Continue with a task whose `prepare` instruction is complete."""
+        reason = self._refusal(task.subscription.source)
+        if reason == ISOLATING and task is self.suspect:
+            reason = None
+        if not isinstance(verdict, str):
+            self.finished(task, verdict, now)
+        elif task.outcome is not None:
+            self.finished(task, task.outcome, now)
+        elif reason or task.subscription.is_closed:
+            self.finished(task, Returned(reason or ""), now)
+        elif verdict == "start":
+            self._run(task)
+        else:
+            self._release(task)
+            self._move(task, verdict)
+            if verdict == "isolate":
+                self.suspect = task
+                self.block(ISOLATING)
+            else:
+                self._end_isolation(task)
+
+    def permit_may_be_free(self, task: T, now: float) -> None:
+        """Let a `limited` task ask for its permit again, ahead of the other tasks from its queue."""
+        if task.stage == "limited":
+            self._move(task, "wake")
+            task.queued_at = now
+            task.subscription.source.waiting.appendleft(task)
+
+    def suspend(self, task: T) -> None:
+        """Release the capacity of a running task that is waiting for something else."""
+        if task.stage in ("running", "resuming"):
+            self._resuming.pop(task, None)
+            self._move(task, "suspend")
+            self._release(task)
+            self._end_isolation(task)  # Otherwise, the task that it is waiting for could not run.
+
+    def resume(self, task: T) -> None:
+        """Request capacity for a suspended task. A `resume` instruction follows."""
+        if task.stage == "suspended":
+            self._move(task, "resume")
+            self._resuming[task] = None
+        elif task.stage != "resuming":
+            self._instructions.append(("resume", task))
+
+    def stop(self, task: T, outcome: Outcome, now: float) -> None:
+        """Settle a task without running it, or interrupt its attempt. A task that has finished is not affected."""
+        if task.stage in WAITING:
+            self._dequeue(task)
+            self._settle(task, "stop", outcome, now)
+        elif task.stage == "preparing" or task.stage in STARTED:
+            self._move(task, "stop")
+            if task.outcome is None and task.stage in STARTED:  # A second interruption would abort the task's cleanup.
+                self._instructions.append(("interrupt", task))
+            if task.outcome is None or isinstance(outcome, Cancelled):
+                task.outcome = outcome
+
+    def finished(self, task: T, outcome: Outcome, now: float, *, is_stuck: bool = False) -> None:
+        """Record the end of an attempt. With `is_stuck`, the task keeps its capacity until `thread_exited`."""
+        if self._resuming:
+            self._stop_resuming(task)
+        if is_stuck:
+            self.stuck[task] = None
+        else:
+            self._release(task)
+        is_conclusive = task.stage != "preparing" and isinstance(outcome, CONCLUSIVE)
+        if not is_conclusive:
+            self._unlist(task)  # Another delivery of this task must run, so it must not join.
+        if is_conclusive or not task.subscription.is_closed:
+            self._settle(task, "finish", outcome, now)
+        else:
+            self._move(task, "abandon")  # The broker has already requeued the task.
+            self._forget(task)
+
+    def thread_exited(self, task: T) -> None:
+        """Release the capacity of a stuck task."""
+        if task in self.stuck:
+            del self.stuck[task]
+            self._release(task)
+
+    def settled(self, task: T, now: float, *, is_recorded: bool = True) -> None:
+        """Record that a `settle` instruction is complete. `is_recorded` is false if the outcome could not be saved."""
+        subscription = task.subscription
+        if not subscription.is_closed:
+            self._instructions += subscription.source.settled(subscription, now) or ()
+        elif self._attempts.get(task.key) is task:
+            self._move(task, "orphan")
+            self._end_isolation(task)
+            self._orphans[task] = None
+            task.orphaned_at = min(task.orphaned_at, now)
+            task.retry_at = math.inf if is_recorded else now + ORPHAN_RETRY_S
+            if is_recorded:
+                task.outcome = Recorded()
+            if (redelivery := task.redelivery) is not None:
+                task.redelivery = None
+                self._join(task, redelivery, now)
+            return
+        self._move(task, "acknowledge")
+        self._forget(task)
+
+    # -- decisions
+
+    def step(self, now: float) -> list[Instruction[T]]:
+        """Decide what to do after the events since the last step, and return the instructions in order."""
+        self.wake_at = math.inf
+        if now - self._measured_at >= RATE_WINDOW_S:
+            self._adjust_prefetch(now)
+        if self._orphans:
+            self._review_orphans(now)
+        self._start_tasks(self._find_contenders(now), now)
+        for source in self.sources:
+            if source.waiting or source.is_returning:
+                self._return_if_overdue(source, now)
+        instructions, self._instructions = self._instructions, []
+        return instructions
+
+    def _find_contenders(self, now: float) -> list[Source[T]]:
+        """Open and close consumers as required, and return the queues that have a delivered or presumed task."""
+        contenders: list[Source[T]] = []
+        for source in self.sources:
+            refusal = self._refusal(source) if self._blocks or source.is_paused else None
+            if refusal != source.refusal:
+                source.refusal, source.must_subscribe = refusal, True
+                if refusal is not None:
+                    self._start_returning(source)
+            if refusal is not None or not self.is_connected:
+                continue
+            can_subscribe = source.can_subscribe(now)
+            if source.must_subscribe and can_subscribe:
+                detached = sum(task.subscription.source is source for task in self.tasks)
+                prefetch = max(self.budget.size.count(source.need) + (self._fixed_lookahead or 0), detached)
+                self._instructions.append(source.subscribe(prefetch, now))
+            elif now < source.retry_at:
+                self._wake_by(source.retry_at)
+            if source.waiting or now < source.expected_until or (source.credit <= 0 and can_subscribe):
+                contenders.append(source)
+            else:
+                source.skipped = source.passed = 0
+        return contenders
+
+    def _start_tasks(self, contenders: list[Source[T]], now: float) -> None:
+        """Divide the free capacity: first among suspended tasks, and then among the queues in the policy's order."""
+        budget, policy = self.budget, self._policy
+        if not self._resume_tasks() or not self._start_suspect():
+            return budget.join_line(self, self._wake)
+        free = budget.free if budget.is_turn_of(self) else _NOTHING
+        undecided = contenders.copy()
+        for source in undecided:
+            if source.waiting:
+                source.need = source.waiting[0].amount
+        while undecided:
+            source, blockers = policy.choose(undecided, free)
+            if source is None:
+                self._recheck(undecided, blockers, free, now)
+                break
+            if not source.waiting:
+                free = self._request(source, free, now)
+                undecided.remove(source)
+                continue
+            policy.record_start(source, contenders, free)
+            free -= source.need
+            self._start_next(source, now)
+            if source.waiting:
+                source.need = source.waiting[0].amount
+            elif source.credit > 0 and now >= source.expected_until:
+                undecided.remove(source)
+                contenders.remove(source)
+            if budget.is_wanted_by_others(self):
+                budget.leave_line(self)
+                break
+        return budget.join_line(self, self._wake) if contenders else budget.leave_line(self)
+
+    def _start_next(self, source: Source[T], now: float) -> None:
+        task = source.waiting.popleft()
+        source.starts += 1
+        source.started_at, source.returned_at = now, -math.inf
+        self._reserve(task)
+        if task.needs_preparation:
+            self._move(task, "prepare")
+            self._instructions.append(("prepare", task))
+        else:
+            self._run(task)
+
+    def _request(self, source: Source[T], free: Amount, now: float) -> Amount:
+        """Ask the broker for a queue's presumed tasks. Return the capacity that is left for other queues meanwhile."""
+        room = 1 if self._policy.is_due(source) else free.count(source.need)
+        if source.credit <= 0 and room > source.settling and source.can_subscribe(now):
+            # Grow geometrically, so that thousands of suspended tasks do not need thousands of channels.
+            growth = sum(each.unsettled for each in source.subscriptions) // 16
+            lookahead = 0 if source.active else self._fixed_lookahead or 0
+            self._instructions.append(source.subscribe(max(room - source.settling, growth) + lookahead, now))
+        if now >= source.expected_until:
+            return free
+        self._wake_by(source.expected_until)
+        return free - source.need * min(room, source.credit + source.settling)
+
+    def _recheck(self, sources: list[Source[T]], blockers: list[Source[T]], free: Amount, now: float) -> None:
+        """Fetch one task from each queue whose presumed task does not fit and is keeping capacity idle.
+
+        Another worker may have taken that task, and the queue may now be empty or start with a smaller task.
+        """
+        is_blocking_others = free is not _NOTHING and self.budget.is_wanted_by_others(self)
+        for source in sources:
+            if now < source.expected_until:
+                self._wake_by(source.expected_until)
+            elif source.waiting or source.is_returning or source.settling or free.fits(source.need):
+                continue
+            elif is_blocking_others or source in blockers or free.fits(source.least):
+                if now >= source.returned_at + RECHECK_S:
+                    self._instructions.append(source.subscribe(1, now))
+                self._wake_by(max(source.returned_at + RECHECK_S, source.expected_until))
+
+    def _resume_tasks(self) -> bool:
+        """Give capacity to suspended tasks, in order. Return whether none is left waiting."""
+        if self.suspect is not None and self.suspect.stage != "isolated":
+            return True
+        while self._resuming:
+            task = next(iter(self._resuming))
+            if not self.budget.free.fits(task.amount):
+                return False
+            self._stop_resuming(task)
+            self._reserve(task)
+            self._move(task, "start")
+        return True
+
+    def _start_suspect(self) -> bool:
+        """Start the isolated task if it is alone. Return false if it is waiting only for capacity."""
+        suspect = self.suspect
+        if suspect is None or suspect.stage != "isolated":
+            return True
+        # Suspended tasks may be waiting for the suspect, so it cannot wait for them.
+        if all(task is suspect or task.stage in ("suspended", "orphaned") for task in self.tasks):
+            if not self.budget.free.fits(suspect.amount):
+                return False
+            self._reserve(suspect)
+            self._move(suspect, "prepare")
+            self._instructions.append(("prepare", suspect))
+        return True
+
+    def _return_if_overdue(self, source: Source[T], now: float) -> None:
+        """Return a queue's waiting tasks to the broker if they will not start soon."""
+        if not source.is_returning and len(source.waiting) > (self._fixed_lookahead or 0):
+            since = source.waiting[0].queued_at
+            hold_s = BUSY_HOLD_S if self.rate * BUSY_HOLD_S >= 2 else HOLD_S
+            if now < (due := min(max(since, source.started_at) + hold_s, since + MAX_HOLD_S)):
+                return self._wake_by(due)
+            self._start_returning(source)
+        # Wait for the cancellations, because the broker would otherwise deliver the tasks straight back.
+        if source.is_returning and not source.is_cancelling:
+            source.is_returning = False
+            self._return_tasks(source, now)
+            self._wake_by(now)
+        return None
+
+    def _start_returning(self, source: Source[T]) -> None:
+        self._instructions += source.unsubscribe(source.active)
+        source.is_returning, source.expected_until = True, -math.inf
+        # Start again with a minimal prefetch. Fetching the same backlog again would change the order of the tasks.
+        source.rate = source.starts = source.lookahead = 0
+
+    def _return_tasks(self, source: Source[T], now: float) -> None:
+        reason = self._refusal(source)
+        if source.waiting:
+            source.returned_at = now
+            amounts = [source.least, *(task.amount for task in source.waiting)]
+            source.least = Amount(min(each.cpu for each in amounts), min(each.memory_mb for each in amounts))
+        while source.waiting:
+            self._settle(source.waiting.popleft(), "stop", Returned(reason or ""), now)
+        for task in tuple(self.tasks) if reason else ():
+            is_unwanted = task.stage == "limited" or (task.stage == "isolated" and reason != ISOLATING)
+            if is_unwanted and task.subscription.source is source:
+                self._settle(task, "stop", Returned(reason or ""), now)
+
+    def _adjust_prefetch(self, now: float) -> None:
+        """Measure each queue's throughput, and replace its consumers if their prefetch no longer matches."""
+        elapsed_s, self._measured_at = now - self._measured_at, now
+        for source in self.sources:
+            source.rate, source.starts = max(source.starts / elapsed_s, source.rate / 2), 0
+            slots = self.budget.size.count(source.need)
+            wanted = lookahead_for(source.rate, slots)
+            differs = wanted != source.lookahead and not source.lookahead / 2 < wanted < 2 * source.lookahead
+            if differs and self._fixed_lookahead is None and source.active and now >= source.retry_at:
+                source.lookahead = wanted
+                self._instructions.append(source.subscribe(slots + wanted, now, replace=True))
+        self.rate = sum(source.rate for source in self.sources)
+
+    def _review_orphans(self, now: float) -> None:
+        for task in tuple(self._orphans):
+            expires_at = max(task.orphaned_at, self._connected_at) + ORPHAN_S if self.is_connected else math.inf
+            if now < min(expires_at, task.retry_at):
+                self._wake_by(min(expires_at, task.retry_at))
+                continue
+            del self._orphans[task]
+            self._move(task, "expire" if now >= expires_at else "retry")
+            if task.stage == "done":
+                self._forget(task)
+            else:
+                self._instructions.append(("settle", task))
+
+    # -- transitions
+
+    def _move(self, task: T, trigger: str) -> None:
+        try:
+            task.stage = TRANSITIONS[task.stage][trigger]
+        except KeyError:
+            raise RuntimeError(f"invalid transition: {trigger!r} in the state {task.stage!r}") from None
+
+    def _run(self, task: T) -> None:
+        self._move(task, "start")
+        self._attempts.setdefault(task.key, task)
+        self._instructions.append(("run", task))
+
+    def _settle(self, task: T, trigger: str, outcome: Outcome, now: float) -> None:
+        self._move(task, trigger)
+        task.outcome = outcome
+        task.subscription.source.finished(task.subscription, now)
+        self._instructions.append(("settle", task))
+
+    def _join(self, attempt: T, redelivery: T, now: float) -> None:
+        if attempt.stage == "settling":
+            self._move(attempt, "join")
+            attempt.redelivery = redelivery
+            return
+        attempt.adopt(redelivery)
+        if attempt.stage == "orphaned" and attempt.outcome is not None:
+            del self._orphans[attempt]
+            self._settle(attempt, "join", attempt.outcome, now)
+        else:
+            self._move(attempt, "join")
+            self._instructions.append(("rejoin", attempt))
+
+    def _forget(self, task: T) -> None:
+        del self.tasks[task]
+        self._unlist(task)
+        self._end_isolation(task)
+        self._instructions.append(("forget", task))
+
+    def _unlist(self, task: T) -> None:
+        if self._attempts.get(task.key) is task:
+            del self._attempts[task.key]
+
+    def _dequeue(self, task: T) -> None:
+        if task.stage == "queued":
+            task.subscription.source.waiting.remove(task)
+
+    def _reserve(self, task: T) -> None:
+        task.has_capacity = True
+        self.budget.reserve(task.amount)
+
+    def _release(self, task: T) -> None:
+        if task.has_capacity:
+            task.has_capacity = False
+            self.budget.release(task.amount)
+
+    def _stop_resuming(self, task: T) -> None:
+        if task in self._resuming:
+            del self._resuming[task]
+            self._instructions.append(("resume", task))
+
+    def _end_isolation(self, task: T) -> None:
+        if task is self.suspect:
+            self.suspect = None
+            self.unblock(ISOLATING)
+
+    def _refusal(self, source: Source[T]) -> str | None:
+        """Return why the worker accepts no tasks from a queue, or `None` if it accepts them."""
+        if source.is_paused:
+            return "its queue is paused"
+        return next((reason for reason in self._blocks if reason != ISOLATING), self.block_reason)
+
+    def _wake_by(self, time: float) -> None:
+        self.wake_at = min(self.wake_at, time)
