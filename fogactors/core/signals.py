@@ -11,7 +11,7 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Callable, Generator
+from collections.abc import AsyncIterator, Callable, Generator
 from contextlib import contextmanager, suppress
 from functools import partial
 from types import FrameType
@@ -37,6 +37,9 @@ class _Handlers:
 
     def __init__(self) -> None:
         self.stops: dict[object, Stop] = {}
+        self.is_loop_receiving = False
+        self.masks: dict[int, set[int]] = {}
+        """The original signal mask of each thread that is forking, by thread ID."""
         self._before: dict[int, Any] = {}
         self._in_main = 0
         self._signaled: float | None = None
@@ -75,6 +78,17 @@ class _Handlers:
 _handlers = _Handlers()
 
 
+def _block_before_fork() -> None:
+    """Block our signals in the forking thread, so that the child cannot receive one before its handlers are reset."""
+    if _handlers.stops or _handlers.is_loop_receiving:
+        _handlers.masks[threading.get_ident()] = {*signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)}
+
+
+def _unblock_after_fork() -> None:
+    if (mask := _handlers.masks.pop(threading.get_ident(), None)) is not None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
 def _reset_in_child() -> None:
     """Restore the original handlers after a fork.
 
@@ -83,11 +97,29 @@ def _reset_in_child() -> None:
     """
     global _handlers
     _handlers.restore()
+    if _handlers.is_loop_receiving:
+        # The child shares the event loop's wakeup socket, so the parent would receive the child's signals.
+        signal.set_wakeup_fd(-1)
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    _unblock_after_fork()
     _handlers = _Handlers()
 
 
 if hasattr(os, "register_at_fork"):  # Windows has no fork.
-    os.register_at_fork(after_in_child=_reset_in_child)
+    os.register_at_fork(before=_block_before_fork, after_in_parent=_unblock_after_fork, after_in_child=_reset_in_child)
+
+
+@contextmanager
+def receiving_signals() -> Generator[AsyncIterator[int]]:
+    """Receive SIGINT and SIGTERM in the event loop. Forked children start with Python's default handlers."""
+    handlers = _handlers
+    with anyio.open_signal_receiver(*SIGNALS) as signals:
+        handlers.is_loop_receiving = True
+        try:
+            yield signals
+        finally:
+            handlers.is_loop_receiving = False
 
 
 @contextmanager

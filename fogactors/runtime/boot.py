@@ -29,7 +29,7 @@ from typing import Any, Final, TypeVar
 import anyio
 
 from fogactors.core import ChildStuck, Events
-from fogactors.core.signals import REPEAT_S, SIGNALS
+from fogactors.core.signals import REPEAT_S, receiving_signals
 from fogactors.errors import FogError, exit_code, leaves
 from fogactors.text import printable
 
@@ -58,7 +58,7 @@ class Stopping:
 
         After an immediate exit, the broker redelivers unfinished tasks. Run this method in a task group.
         """
-        with anyio.open_signal_receiver(*SIGNALS) as signals:
+        with receiving_signals() as signals:
             async for number in signals:
                 if self.event.is_set():
                     if anyio.current_time() - self._requested_at < REPEAT_S:
