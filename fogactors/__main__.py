@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import sys
 
+from fogactors.runtime.process import fork_from_init
+
 __all__ = ["main"]
 
 
@@ -15,6 +17,7 @@ def main() -> None:
         code = probe.main(sys.argv[2:])
         if code is not None:
             sys.exit(code)
+    fork_from_init()
     from fogactors import cli
 
     cli.main()

@@ -31,13 +31,13 @@ import anyio
 from fogactors.core import ChildStuck, Events
 from fogactors.core.signals import REPEAT_S, receiving_signals
 from fogactors.errors import FogError, exit_code, leaves
+from fogactors.runtime.process import hide_memory
 from fogactors.text import printable
 
 T = TypeVar("T")
 
 EXIT_STUCK: Final = 5
 EXIT_PIPE: Final = 141
-_PR_SET_DUMPABLE: Final = 4
 GC_AFTER: Final = 20_000
 """The number of new objects that triggers a garbage collection."""
 
@@ -101,7 +101,7 @@ def run(main: Callable[[], Awaitable[int]], *, debug: bool = False) -> int:
 
 def run_loop(main: Callable[[], Awaitable[T]]) -> T:
     """Run `main` and return its result. The event loop is uvloop if that package is installed."""
-    _hide_memory()
+    hide_memory()
     # Messages create many small, short-lived objects. At Python's default threshold of 700, garbage collection takes a
     # tenth of the run time. `tasks.garbage` limits the memory that reference cycles can hold between collections.
     gc.set_threshold(GC_AFTER)
@@ -119,18 +119,6 @@ def notify_ready() -> None:
     if address := os.environ.get("NOTIFY_SOCKET"):
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd, suppress(OSError):
             systemd.sendto(b"READY=1", address.replace("@", "\0", 1) if address.startswith("@") else address)
-
-
-def _hide_memory() -> None:
-    """Protect the passwords in this process's memory from other processes of the same user, such as task processes.
-
-    This also hides the environment variables, and disables debugging and core dumps. The protection works only on
-    Linux, and does not apply to root.
-    """
-    if sys.platform == "linux":
-        import ctypes
-
-        ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, 0, 0, 0, 0)
 
 
 def _on_stray_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:

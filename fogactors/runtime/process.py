@@ -1,0 +1,47 @@
+"""Process setup that is specific to Linux. This module is imported before the CLI, so it must stay small."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from typing import Final
+
+_PR_SET_DUMPABLE: Final = 4
+
+
+def hide_memory() -> None:
+    """Protect the passwords in this process's memory from other processes of the same user, such as task processes.
+
+    This also hides the environment variables, and disables debugging and core dumps. The protection works only on
+    Linux, and does not apply to root.
+    """
+    if sys.platform == "linux":
+        import ctypes
+
+        ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, 0, 0, 0, 0)
+
+
+def fork_from_init() -> None:
+    """If this process is PID 1 of a container, continue in a child process. Call this before starting any threads.
+
+    PID 1 adopts every orphaned process, such as one that a task's shell script leaves behind, and must reap it. A
+    worker cannot do that itself, because it would also consume the exit codes that `subprocess` is waiting for. Like
+    tini, the parent therefore only reaps processes and forwards signals, and it exits with the child's exit code.
+    """
+    if sys.platform != "linux" or os.getpid() != 1:
+        return
+    handled = {signal.SIGCHLD, signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2}
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, handled)
+    if (child := os.fork()) == 0:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        return
+    hide_memory()
+    while True:
+        received = signal.sigwaitinfo(handled)
+        # A positive code means that the kernel sent the signal. For example, Ctrl-C has already reached the child.
+        if received.si_signo != signal.SIGCHLD and received.si_code <= 0:
+            os.kill(child, received.si_signo)
+        while (exited := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG)) is not None:
+            if exited.si_pid == child:
+                os._exit(exited.si_status if exited.si_code == os.CLD_EXITED else 128 + exited.si_status)

@@ -1,0 +1,34 @@
+"""The `fogactors` command as PID 1 of a container."""
+
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+CONTAINER = ["unshare", "--map-root-user", "--pid", "--fork", "--kill-child"]
+
+PROGRAM = """
+import os, signal, subprocess, sys, time, types
+import fogactors.__main__
+
+def command():
+    orphan = int(subprocess.check_output("sleep 0.1 & echo $!", shell=True))
+    try:
+        while True:
+            os.kill(orphan, 0)  # This succeeds for a zombie.
+            time.sleep(0.01)
+    except ProcessLookupError:
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
+        os.kill(1, signal.SIGTERM)
+        time.sleep(60)
+
+fogactors.cli = types.SimpleNamespace(main=command)
+fogactors.__main__.main()
+"""
+
+
+def test_pid_1_reaps_orphans_and_forwards_signals_and_exit_code():
+    if not shutil.which("unshare") or subprocess.run([*CONTAINER, "true"], capture_output=True).returncode:
+        pytest.skip("PID namespaces are unavailable")
+    assert subprocess.run([*CONTAINER, sys.executable, "-c", PROGRAM], timeout=20).returncode == 7
