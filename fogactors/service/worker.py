@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from functools import partial
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Any
 
+import anyio
+import anyio.from_thread
+
+from fogactors.calls import Function
 from fogactors.messaging import EventBus, RPCServer, Session
-from fogactors.tasks.resources import Use, with_resources
+from fogactors.tasks.resources import MAX_RETRY_S, Use, with_resources
 
 if TYPE_CHECKING:
     from fogactors.config.settings import Settings
@@ -69,4 +73,19 @@ async def serve_messages(
 
 
 def _inject(fn: Callable[..., Any], uses: dict[str, Use]) -> Callable[..., Any]:
-    return partial(fn, **with_resources(uses)) if uses else fn
+    """Return a handler that receives the current value of each resource, which changes when it is reopened."""
+
+    async def resources() -> dict[str, Any]:
+        with anyio.move_on_after(MAX_RETRY_S):
+            for each in uses.values():
+                await each.resource.wait_until_reopened()
+        return with_resources(uses)
+
+    async def call(*args: Any, **kwargs: Any) -> Any:
+        return await fn(*args, **kwargs | await resources())
+
+    def call_in_thread(*args: Any, **kwargs: Any) -> Any:
+        return fn(*args, **kwargs | anyio.from_thread.run(resources))
+
+    # The partial hides the resource parameters from callers.
+    return partial(wraps(fn)(call if Function(fn).is_async else call_in_thread), **uses) if uses else fn

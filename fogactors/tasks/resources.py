@@ -7,25 +7,26 @@ from __future__ import annotations
 
 import inspect
 import logging
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, overload
 from weakref import WeakKeyDictionary
 
 from fogactors.calls import read_signature
-from fogactors.errors import ConfigError, StoppedAtBoot
+from fogactors.errors import ConfigError, StartFailed, StoppedAtBoot
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
     from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, Iterator, Mapping, Sequence
 
     import anyio
+    from anyio.abc import TaskStatus
 
 
 MIN_RETRY_S: Final = 1.0
 MAX_RETRY_S: Final = 30.0
 """The minimum and maximum delay between attempts to open a resource, in seconds."""
 CLOSE_S: Final = 10.0
-"""The timeout in seconds for closing all resources."""
+"""The timeout in seconds for closing a resource."""
 
 T = TypeVar("T")
 
@@ -58,17 +59,27 @@ class Resource(Generic[T]):
         self._function = function
         # Keep one value per event loop, because most network clients are bound to a single loop.
         self._values: WeakKeyDictionary[AbstractEventLoop, T] = WeakKeyDictionary()
+        self._reopened: dict[AbstractEventLoop, anyio.Event] = {}
+        """For each event loop in which the resource has failed, an event that is set when it is open again."""
 
     def __repr__(self) -> str:
         return f"<resource {self.name}>"
 
     @property
     def value(self) -> T:
-        """The resource's value for the running event loop. Raises `ConfigError` if no worker has opened it."""
+        """The resource's value for the running event loop.
+
+        Raises:
+            ConfigError: No worker has opened the resource.
+            StartFailed: The resource has failed and is not open again yet. An executor requeues the task.
+        """
         import asyncio
 
+        loop = asyncio.get_running_loop()
+        if loop in self._reopened:
+            raise StartFailed(f"resource {self.name} has failed and is being reopened; see the worker's log")
         try:
-            return self._values[asyncio.get_running_loop()]
+            return self._values[loop]
         except KeyError:
             raise ConfigError(f"resource {self.name} is not open; it is only available in a worker") from None
 
@@ -85,9 +96,76 @@ class Resource(Generic[T]):
             try:
                 await held.__aexit__(None, None, None)
             except Exception:  # Only log the error, so that the remaining resources are still closed.
-                _log.exception("cannot close resource %s", self.name)
+                _log.exception(
+                    "resource %s failed" if loop in self._reopened else "cannot close resource %s", self.name
+                )
 
         stack.push_async_callback(close)
+
+    async def wait_until_reopened(self) -> None:
+        """If the resource has failed, wait until it is open again."""
+        import asyncio
+
+        if (reopened := self._reopened.get(asyncio.get_running_loop())) is not None:
+            await reopened.wait()
+
+    @asynccontextmanager
+    async def kept_open(self, *, retry_open: bool) -> AsyncGenerator[None]:
+        """Keep the resource open until the block exits, and reopen it whenever it fails. See `opened`."""
+        import asyncio
+
+        import anyio
+
+        from fogactors.core.owner import OwnedTaskGroup
+
+        close, closed = anyio.Event(), anyio.Event()
+
+        async def hold(*, task_status: TaskStatus[None]) -> None:
+            # This runs in a dedicated asyncio task, because a resource may hold a cancel scope, which must be entered
+            # and exited by the same task.
+            try:
+                async with AsyncExitStack() as stack:
+                    await (_open_with_retry(self, stack) if retry_open else self.open(stack))
+                    task_status.started()
+                    await self._reopen_until(close, stack)
+            finally:
+                closed.set()
+
+        async with OwnedTaskGroup(f"resource {self.name}") as tasks:
+            await tasks.start(hold)
+            try:
+                yield
+            finally:
+                close.set()
+                if asyncio.get_running_loop() not in self._reopened:
+                    with anyio.move_on_after(CLOSE_S, shield=True):
+                        await closed.wait()
+
+    async def _reopen_until(self, close: anyio.Event, stack: AsyncExitStack) -> None:
+        import asyncio
+
+        import anyio
+
+        loop, wait_s = asyncio.get_running_loop(), 0.0
+        while True:
+            opened_at = loop.time()
+            # If a task group inside the generator fails, it cancels this task. A cancellation from outside is raised
+            # again by the sleep below.
+            with suppress(asyncio.CancelledError):
+                return await close.wait()
+            reopened = self._reopened[loop] = anyio.Event()
+            try:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(CLOSE_S):
+                        await stack.aclose()
+                is_repeated = loop.time() - opened_at < MAX_RETRY_S
+                wait_s = min(max(2 * wait_s, MIN_RETRY_S), MAX_RETRY_S) if is_repeated else MIN_RETRY_S
+                await anyio.sleep(wait_s)
+                await _open_with_retry(self, stack)
+                _log.warning("resource %s was reopened after a failure", self.name)
+            finally:
+                del self._reopened[loop]
+                reopened.set()
 
 
 class Use:
@@ -141,42 +219,26 @@ async def opened(
 ) -> AsyncGenerator[None]:
     """Open resources in the order in which they were defined, and close them in reverse order on exit.
 
+    A resource that fails while it is open is closed and reopened. The other resources stay open.
+
     Args:
         resources: The resources to open.
         retry_open: Whether to log a failure and retry, instead of raising the error.
         stop: If this event is set while the resources are being opened, `StoppedAtBoot` is raised.
     """
     import anyio
-    from anyio.abc import TaskStatus
 
-    from fogactors.core.owner import OwnedTaskGroup
     from fogactors.core.scopes import move_on_when
 
-    close, closed = anyio.Event(), anyio.Event()
-
-    async def hold(*, task_status: TaskStatus[None]) -> None:
-        # This function runs in a dedicated asyncio task. A resource may hold a cancel scope, and a cancel scope must
-        # be entered and exited by the same task.
-        try:
-            async with AsyncExitStack() as stack:
-                for resource in resources:
-                    await (_open_with_retry(resource, stack) if retry_open else resource.open(stack))
-                task_status.started()
-                await close.wait()
-        finally:
-            closed.set()
-
-    async with OwnedTaskGroup("resources") as tasks:
+    async with AsyncExitStack() as stack:
+        is_open = False
         async with move_on_when(stop.wait if stop else anyio.sleep_forever):
-            await tasks.start(hold)
-        if closed.is_set():
+            for resource in resources:
+                await stack.enter_async_context(resource.kept_open(retry_open=retry_open))
+            is_open = True
+        if not is_open:
             raise StoppedAtBoot("stopped while waiting for resources to open")
-        try:
-            yield
-        finally:
-            close.set()
-            with anyio.move_on_after(CLOSE_S, shield=True):
-                await closed.wait()
+        yield
 
 
 async def _open_with_retry(resource: Resource[Any], stack: AsyncExitStack) -> None:
@@ -187,7 +249,7 @@ async def _open_with_retry(resource: Resource[Any], stack: AsyncExitStack) -> No
         try:
             return await resource.open(stack)
         except Exception as error:
-            text = "cannot open resource %s: %s: %s; this worker accepts no tasks until it opens; retrying in %g s"
+            text = "cannot open resource %s: %s: %s; tasks that use it cannot start; retrying in %g s"
             # Log a traceback only for the first failure, because later failures usually have the same traceback.
             trace = error if wait_s == MIN_RETRY_S else None
             _log.warning(text, resource.name, type(error).__name__, error, wait_s, exc_info=trace)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
@@ -15,10 +16,13 @@ from fogactors.errors import (
     NoSuchService,
     PartiallySubmitted,
     RemoteError,
+    StartFailed,
     StoppedAtBoot,
     TaskDefinitionError,
     WireError,
 )
+from fogactors.tasks import resources
+from fogactors.tasks.events import TaskRequeued
 from fogactors.tasks.resources import opened
 from fogactors.testing import eventually
 from tests.support.errors import Mentions, raises
@@ -171,6 +175,57 @@ async def test_worker_waiting_for_resource_can_be_stopped():
     with pytest.raises(StoppedAtBoot):
         async with opened([db], retry_open=True, stop=stop):
             pass
+
+
+@pytest.mark.parametrize("task_group", [asyncio.TaskGroup, anyio.create_task_group])
+async def test_failed_resource_is_reopened_for_tasks_and_handlers(task_group, monkeypatch, caplog):
+    monkeypatch.setattr(resources, "MIN_RETRY_S", 0.01)
+    service, unplugged, plugged_in = Service("cameras"), anyio.Event(), anyio.Event()
+
+    async def read() -> None:
+        await unplugged.wait()
+        raise OSError("unplugged")
+
+    @service.resource
+    async def camera() -> AsyncIterator[str]:
+        if unplugged.is_set():
+            await plugged_in.wait()
+            yield "new"
+            return
+        async with task_group() as group:
+            _ = group.create_task(read()) if task_group is asyncio.TaskGroup else group.start_soon(read)
+            yield "old"
+
+    @service.task
+    async def look(value: str = use(camera)) -> str:
+        return value
+
+    @service.rpc
+    def peek(value: str = use(camera)) -> str:
+        return value
+
+    async with service.testing() as fog:
+        assert await peek.call() == "old"
+        unplugged.set()
+        await eventually(lambda: "OSError: unplugged" in caplog.text, "the logged failure")
+        handle, call = await look.submit(), asyncio.ensure_future(peek.call())
+        await fog.recorder.wait_for(TaskRequeued)
+        plugged_in.set()
+        assert (await handle.result(timeout=10), await call) == ("new", "new")
+
+
+async def test_resource_that_is_being_reopened_does_not_delay_shutdown():
+    @Service("cameras").resource
+    async def camera() -> AsyncIterator[None]:
+        with anyio.fail_after(0.01):
+            yield
+
+    started = anyio.current_time()
+    async with opened([camera]):
+        await anyio.sleep(0.05)
+        with raises(StartFailed, "camera"):
+            _ = camera.value
+    assert anyio.current_time() - started < resources.CLOSE_S / 2
 
 
 async def test_invalid_definitions_are_rejected():
