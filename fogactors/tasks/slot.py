@@ -1,4 +1,4 @@
-"""Executor slots. A running task occupies one slot, and releases it while waiting for another task's result.
+"""Executor slots. A running task occupies one slot, and releases it while waiting for another task or for the store.
 
 If waiting tasks kept their slots, they could occupy every slot in a tier. The tasks they are waiting for could then
 never start, causing a deadlock. The slot is kept in a context variable, so threads and asyncio tasks inherit it.
@@ -94,7 +94,7 @@ def _call(function: Callable[[], object]) -> object:
 
 
 async def waiting(wait: Callable[[], Awaitable[T]]) -> T:
-    """Wait for another task. If the caller is itself a task, release its slot during the wait.
+    """Wait for another task or for the store. If the caller is itself a task, release its slot during the wait.
 
     Raises:
         TaskError: The caller is a worker process, which cannot release its slot. The error is raised immediately.

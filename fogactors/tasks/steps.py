@@ -21,6 +21,7 @@ from fogactors.bridge import LoopCall, in_event_loop
 from fogactors.calls import BAD_VALUE, Decoder, Function, reason, to_json
 from fogactors.errors import StoreError, StoreUnavailable, TaskDefinitionError, TaskResultError
 from fogactors.store import Store
+from fogactors.tasks import slot
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.process import is_worker_process
 from fogactors.tasks.threads import ThreadScope
@@ -53,7 +54,7 @@ class StepClient:
     """
 
     def __init__(self, store: Store, ttl_s: float, max_bytes: int, timings: Timings) -> None:
-        self._wait_s = timings.step_wait_s
+        self._timings = timings
         self._store = store
         self._ttl_s = ttl_s
         self._loop = asyncio.get_running_loop()
@@ -62,10 +63,10 @@ class StepClient:
 
     async def get(self, task_id: str, name: str) -> str | None:
         self.users.add(task_id)
-        return await _with_retry(name, self._wait_s, partial(self._store.steps.get, task_id, name))
+        return await _with_retry(name, self._timings, partial(self._store.steps.get, task_id, name))
 
     async def put(self, task_id: str, name: str, value: str) -> str:
-        return await _with_retry(name, self._wait_s, partial(self._store.steps.put, task_id, name, value, self._ttl_s))
+        return await _with_retry(name, self._timings, partial(self._store.steps.put, task_id, name, value, self._ttl_s))
 
     async def expire(self, task_id: str, ttl_s: float) -> None:
         """Set the stored steps of a successful task to expire in `ttl_s` seconds."""
@@ -75,11 +76,19 @@ class StepClient:
     def from_thread(self, method: Callable[..., Awaitable[T]], *args: str) -> T:
         """Run an async method of this client in the executor's event loop, and wait for its result."""
         # Avoid `anyio.from_thread`, which rejects calls from a thread that has exceeded its time limit. The result of
-        # that thread's step must still be stored.
-        return LoopCall(self._loop, method, *args).result(2 * self._wait_s)
+        # that thread's step must still be stored. The call waits at most `step_wait_s` for the store, and then at most
+        # until the task's time limit for a slot.
+        return LoopCall(self._loop, method, *args).result()
 
 
-async def _with_retry(name: str, wait_s: float, call: Callable[[], Awaitable[T]]) -> T:
+async def _with_retry(name: str, timings: Timings, call: Callable[[], Awaitable[T]]) -> T:
+    """Call the store. If it is unavailable or slow, release the task's slot and retry."""
+    with anyio.move_on_after(timings.store_timeout_s), suppress(StoreUnavailable):
+        return await call()
+    return await slot.waiting(partial(_retry, name, timings.step_wait_s, call))
+
+
+async def _retry(name: str, wait_s: float, call: Callable[[], Awaitable[T]]) -> T:
     reason = "no reply"
     with anyio.move_on_after(wait_s):
         while True:

@@ -137,6 +137,32 @@ async def test_step_waits_for_store_without_rerunning():
     assert charged == [7]
 
 
+@pytest.mark.parametrize("in_thread", [False, True])
+async def test_step_releases_its_slot_while_it_waits_for_store(in_thread):
+    service, ran = Service("other"), anyio.Event()
+
+    @service.task
+    async def in_loop(ctx: Context = Context()) -> int:
+        return (await ctx.step("charge", charge, 7)).cents
+
+    @service.task
+    def blocking(ctx: Context = Context()) -> int:
+        return ctx.blocking_step("charge", charge, 7).cents
+
+    @service.task
+    async def plain() -> None:
+        ran.set()
+
+    async with service.testing(timings=fast()) as fog:
+        fog.store.unavailable = True
+        handles = [await (blocking if in_thread else in_loop).submit() for _ in range(40)]
+        await plain.submit()
+        await eventually(ran.is_set, "the task without steps")
+        assert not charged
+        fog.store.unavailable = False
+        assert [await handle.result(timeout=10) for handle in handles] == [7] * 40
+
+
 async def test_store_outage_fails_attempt_before_step_runs():
     async with shop.testing(timings=fast(step_wait_s=0.05)) as fog:
         fog.store.unavailable = True
