@@ -8,6 +8,7 @@ schedule in the meantime (compare-and-swap). The scheduling rules are in `fogact
 | `fog:schedule:state:<service>/<name>` | hash | `revision`, and the JSON of a `Schedule` in `body` |
 | `fog:schedule:wake:<service>` | sorted set | The IDs of the service's schedules, scored by `Schedule.wake` |
 | `fog:schedule:ids` | sorted set | All schedule IDs, in alphabetical order |
+| `fog:attempt:threads:<task id>` | set | The stuck threads of a run, which keep it unfinished even if it has a result |
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import Final, Literal
 from msgspec import Raw, Struct
 
 from fogactors.messages import UTC, Priority, TaskState
-from fogactors.store.transport import LuaScript, Operations
+from fogactors.store.transport import LuaScript, Operations, ttl_ms
 from fogactors.wire.codec import decode, encode
 
 Missed = Literal["once", "all", "skip"]
@@ -123,6 +124,7 @@ def service_of(schedule_id: str) -> str:
 _STATE: Final = "fog:schedule:state:"
 _WAKE: Final = "fog:schedule:wake:"
 _IDS: Final = "fog:schedule:ids"
+_THREADS: Final = "fog:attempt:threads:"
 
 _GET: Final = LuaScript("return redis.call('HGET', KEYS[1], 'body')")
 
@@ -147,6 +149,12 @@ else
   redis.call('ZADD', KEYS[3], 0, ARGV[1])
 end
 return 1
+""")
+
+_KEEP_THREAD: Final = LuaScript("""
+-- KEYS: threads. ARGV: thread, ttl in ms.
+redis.call('SADD', KEYS[1], ARGV[1])
+redis.call('PEXPIRE', KEYS[1], ARGV[2])
 """)
 
 
@@ -175,3 +183,15 @@ class ScheduleStore(Operations):
     async def ids(self, after: str, limit: int) -> list[str]:
         """Return up to `limit` schedule IDs that follow `after`, in alphabetical order."""
         return [each.decode() for each in await self.transport.run("list the schedules", _PAGE, [_IDS], [after, limit])]
+
+    async def keep_thread(self, task_id: str, thread: str, ttl_s: float) -> None:
+        """Record that a run has a stuck thread. The record expires `ttl_s` seconds after the last call for that run."""
+        await self.transport.run("record a stuck thread", _KEEP_THREAD, [_THREADS + task_id], [thread, ttl_ms(ttl_s)])
+
+    async def remove_thread(self, task_id: str, thread: str) -> None:
+        """Record that a stuck thread has exited."""
+        await self.transport.command("remove a stuck thread", "SREM", _THREADS + task_id, thread)
+
+    async def has_thread(self, task_id: str) -> bool:
+        """Return whether a run has a stuck thread."""
+        return bool(await self.transport.command("count stuck threads", "SCARD", _THREADS + task_id))

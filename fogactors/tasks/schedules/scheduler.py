@@ -211,7 +211,12 @@ class Scheduler:
         if (run := rules.unfinished(schedule)) is None:
             return
         waited_s = (now - max(run.submitted, since)).total_seconds()
-        if (result := await self.store.result(run.task_id)) is not None:
+        # Read the result first, because a worker records a stuck thread before it records the result.
+        result = await self.store.result(run.task_id)
+        must_wait = schedule.definition.timing.overlap in ("skip", "queue")
+        if must_wait and await self.store.schedules.has_thread(run.task_id):
+            return
+        if result is not None:
             rules.finish_run(schedule, run, result.state)
         elif not schedule.outbox and waited_s > ON_TIME_S and await self._is_queue_paused(schedule.definition.task):
             # Restart the timeout. Otherwise, runs would accumulate in the paused queue and all start when it resumes.
