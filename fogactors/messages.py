@@ -267,6 +267,7 @@ class Heartbeat(Struct, kw_only=True, omit_defaults=True):
         cpu_used, memory_used_mb: The resources reserved by running tasks.
         unknown: The names of tasks that this worker could not run because it did not recognize the name or signature.
             These tasks are left for other workers.
+        stuck: The number of tasks whose threads are still running although their attempts have ended, by task name.
     """
 
     schema: str = _schema("beat/1")
@@ -282,6 +283,7 @@ class Heartbeat(Struct, kw_only=True, omit_defaults=True):
     memory_used_mb: Count | None = None
     running: Count | None = None
     unknown: tuple[Text, ...] = ()
+    stuck: dict[Text, Count] = {}
 
 
 ClusterCondition = Literal[

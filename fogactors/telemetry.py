@@ -24,6 +24,7 @@ from fogactors.tasks.events import (
     ThreadAbandoned,
     WorkerCrashed,
     WorkerEvent,
+    WorkerStuck,
 )
 from fogactors.tasks.logs import JsonFormatter, TextFormatter, add_ids
 
@@ -56,4 +57,5 @@ __all__ = [
     "ThreadAbandoned",
     "WorkerCrashed",
     "WorkerEvent",
+    "WorkerStuck",
 ]

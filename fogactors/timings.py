@@ -28,6 +28,8 @@ class Timings:
     """How often the first task that is waiting on a limit polls the store, in case a wake-up notification was lost."""
     step_wait_s: float = 60.0
     """How long `ctx.step` waits for the store to become available before the attempt fails."""
+    stuck_grace_s: float = 15.0
+    """How long a thread may run past its time limit before it counts toward `WorkerStuck`."""
 
     process_exit_s: float = 2.0
     """How long a child process is given to exit on its own. The wait allows its `atexit` functions to run."""

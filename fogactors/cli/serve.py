@@ -53,6 +53,7 @@ from fogactors.service.service import Service
 from fogactors.service.worker import serve
 from fogactors.store.connect import embedded_store
 from fogactors.store.schedules import service_of
+from fogactors.tasks.events import WorkerStuck
 from fogactors.tasks.resources import opened
 from fogactors.tasks.task import default_registry
 from fogactors.tasks.tiers import MAX_SLOTS, Tiers
@@ -313,6 +314,8 @@ async def _serve(
     # only an operator should stop a broker.
     budget_s = settings.cluster.stop_budget_s if broker else _stop_budget_s(settings, [service, *others])
     stopping = Stopping(budget_s, None if broker else events)
+    if at is None:  # Other processes depend on the broker and store in `up`, so it keeps running.
+        events.subscribe(stopping.on_stuck_threads, lambda kind: kind is WorkerStuck)
     async with background(stopping.watch_signals):
         with probing(settings.probe.host, settings.probe.port, dead_s=settings.heartbeat.loop_dead_s) as health:
             async with (
@@ -342,7 +345,7 @@ async def _serve(
                     workers.start_soon(_work, program, each, stopping.event)
                 _announce(settings, name)
                 await stopping.event.wait()
-    return stopping.code
+    return stopping.finish()
 
 
 def _stop_budget_s(settings: Settings, services: Sequence[Service | None]) -> float:

@@ -40,7 +40,7 @@ class Problem(Struct, frozen=True):
 
 def problems_of(snapshot: SystemStatus) -> list[Problem]:
     """Return all problems in order of urgency."""
-    checks = (_check_broker, _check_store, _check_workers, _check_queues, _check_reaper, _check_clocks)
+    checks = (_check_broker, _check_store, _check_workers, _check_threads, _check_queues, _check_reaper, _check_clocks)
     return [problem for check in checks for problem in check(snapshot)]
 
 
@@ -144,6 +144,19 @@ def _check_workers(snapshot: SystemStatus) -> Iterator[Problem]:
             "The tasks are dead-lettered after [tasks] unknown_for_s.",
             "finish the deploy, or search the workers' logs for TaskUnknown",
         )
+
+
+def _check_threads(snapshot: SystemStatus) -> Iterator[Problem]:
+    for beat in snapshot.processes or ():
+        if beat.stuck:
+            yield Problem(
+                "stuck_threads",
+                f"{beat.role} on {beat.node} has {count_of(sum(beat.stuck.values()), 'stuck thread')}: "
+                f"{', '.join(sorted(beat.stuck))}",
+                "These tasks timed out or were cancelled, but their threads cannot be stopped. They keep their slots "
+                "and permits, and their schedules start no new runs.",
+                "restart the process; add timeouts to the tasks' blocking calls, or define them with process=True",
+            )
 
 
 def _check_queues(snapshot: SystemStatus) -> Iterator[Problem]:

@@ -13,6 +13,7 @@ import sys
 import threading
 import time
 import traceback
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
@@ -160,6 +161,7 @@ class _HeartbeatThread:
             beat.memory_used_mb = beat.memory_mb - int(sum(load.free.memory_mb for load in loads))
             beat.running = sum(load.running for load in loads)
             beat.unknown = tuple(sorted({name for load in loads for name in load.unknown}))
+            beat.stuck = dict(Counter(name for load in loads for name in load.stuck))
         error = ""
         try:
             self._writer.read_clock()

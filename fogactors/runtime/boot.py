@@ -7,7 +7,7 @@
 | 2 | The configuration or arguments are invalid, or the broker denied access. |
 | 3 | The broker was unreachable at startup. |
 | 4 | The restart intensity was exceeded. |
-| 5 | The shutdown timed out, or an actor did not stop. |
+| 5 | The shutdown timed out, an actor did not stop, or too many threads are stuck. |
 | 130, 143 | A second SIGINT or SIGTERM was received. |
 """
 
@@ -50,6 +50,7 @@ class Stopping:
         self.code = 0
         self._requested_at = 0.0
         self._budget_s = budget_s
+        self._has_stuck_threads = False
         if events is not None:
             events.subscribe(self._on_stuck, lambda kind: issubclass(kind, ChildStuck))
 
@@ -74,6 +75,17 @@ class Stopping:
             self._requested_at = anyio.current_time()
             self._start_deadline()
             self.event.set()
+
+    def on_stuck_threads(self, _: object) -> None:
+        """Request a shutdown, because only a new process can recover the capacity that stuck threads hold."""
+        self._has_stuck_threads = True
+        self.request(EXIT_STUCK)
+
+    def finish(self) -> int:
+        """Return the exit code after the shutdown. If threads are stuck, exit now, because Python would join them."""
+        if self._has_stuck_threads:
+            _exit_now(EXIT_STUCK, "too many tasks are stuck in threads; add timeouts to them, or set process=True")
+        return self.code
 
     def _on_stuck(self, _: object) -> None:
         # An actor that ignores cancellation can be replaced only by restarting the process.

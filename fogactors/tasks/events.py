@@ -84,12 +84,25 @@ class DuplicateResult(TaskEvent, frozen=True, kw_only=True):
 
 
 class ThreadAbandoned(TaskEvent, frozen=True, kw_only=True):
-    """A task running in a thread exceeded its time limit.
+    """A task or step that runs in a thread was cancelled or exceeded its time limit.
 
     The thread cannot be killed, so it occupies its slot until it exits.
     """
 
     level = "warning"
+
+
+class WorkerStuck(WorkerEvent, frozen=True, kw_only=True):
+    """Threads that are well past their time limits hold more than half of the worker's capacity.
+
+    `threads` is their number, and `names` lists their tasks. A worker process drains and exits with code 5, unless it
+    also runs the broker.
+    """
+
+    threads: int
+    names: str
+
+    level = "error"
 
 
 class WorkerCrashed(TaskEvent, frozen=True, kw_only=True):

@@ -35,24 +35,27 @@ class TaskSlot:
         leave: A callback that releases the slot or withdraws a pending request. It runs in the executor's event loop.
         take: A callback that requests a slot. It runs in the executor's event loop, and returns an event that is set
             when the slot is granted or the request is withdrawn.
+        abandon: A callback that implements `abandon_thread`.
         loop: The executor's event loop.
 
     Attributes:
         is_over: Whether the task has finished. Background work that outlives the task has no slot to release.
     """
 
-    __slots__ = ("_held", "_leave", "_loop", "_take", "_waits", "is_over")
+    __slots__ = ("_abandon", "_held", "_leave", "_loop", "_take", "_waits", "is_over")
 
     def __init__(
         self,
         held: HeldTask,
         leave: Callable[[HeldTask], None],
         take: Callable[[HeldTask], anyio.Event],
+        abandon: Callable[[HeldTask, TaskSlot], Callable[[], None]],
         loop: asyncio.AbstractEventLoop,
     ) -> None:
         self._held = held
         self._leave = leave
         self._take = take
+        self._abandon = abandon
         self._loop = loop
         self._waits = 0
         self.is_over = False
@@ -74,6 +77,12 @@ class TaskSlot:
             raise
         await (self._reacquire() if is_here else LoopCall(self._loop, self._reacquire).wait())
         return found
+
+    def abandon_thread(self) -> Callable[[], None]:
+        """Keep the slot for an interrupted thread, even after the task ends. Return the callback for its exit."""
+        if self.is_over or asyncio.get_running_loop() is not self._loop:
+            return lambda: None
+        return self._abandon(self._held, self)
 
     def _enter_wait(self) -> None:
         self._waits += 1

@@ -24,7 +24,7 @@ from fogactors.store import Store
 from fogactors.tasks import slot
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.process import is_worker_process
-from fogactors.tasks.threads import ThreadScope
+from fogactors.tasks.threads import ThreadCall, ThreadScope
 from fogactors.timings import Timings
 
 T = TypeVar("T")
@@ -141,12 +141,15 @@ class Step:
             return self._decode(value)
 
     async def _call_in_thread(self) -> Any:
-        scope = ThreadScope()
+        scope, thread = ThreadScope(), ThreadCall(self._call)
         try:
-            return await scope.run_sync(self._call, anyio.to_thread.current_default_thread_limiter())
+            await scope.run_sync(thread.run, anyio.to_thread.current_default_thread_limiter())
         except asyncio.CancelledError:
             scope.cancel()
+            if (task_slot := slot.current.get()) is not None:
+                thread.abandon(task_slot.abandon_thread)
             raise
+        return thread.result()
 
     def run_blocking(self) -> Any:
         """Run the step like `run`, but synchronously in the task's thread."""

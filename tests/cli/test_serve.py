@@ -1,8 +1,9 @@
-"""Test how `fogactors run` handles an actor that cannot be stopped."""
+"""Test how `fogactors run` handles an actor or a thread that cannot be stopped."""
 
 from __future__ import annotations
 
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
+from datetime import UTC, datetime
 from types import SimpleNamespace
 
 import pytest
@@ -10,7 +11,9 @@ import pytest
 from fogactors.cli import serve
 from fogactors.config.settings import Settings
 from fogactors.core import ChildStuck
+from fogactors.runtime import boot
 from fogactors.runtime.boot import EXIT_STUCK
+from fogactors.tasks.events import WorkerStuck
 
 pytestmark = pytest.mark.asyncio
 
@@ -32,3 +35,22 @@ async def test_stuck_actor_stops_process_unless_process_hosts_broker(monkeypatch
 
     assert code == (EXIT_STUCK if ends else 0)
     assert "fogactors/it" in caplog.text
+
+
+@pytest.mark.parametrize("hosts_broker", [False, True])
+async def test_stuck_threads_stop_process_unless_process_hosts_broker(monkeypatch, hosts_broker):
+    @asynccontextmanager
+    async def start(settings, roles, *, events, stop, request_stop, **_):
+        events.emit(WorkerStuck(at=datetime.now(UTC), worker="a", threads=3, names="shop.poll"))
+        assert stop.is_set() is not hosts_broker
+        request_stop()
+        yield None
+
+    exits = []
+    monkeypatch.setattr(serve.Program, "start", start)
+    monkeypatch.setattr(serve, "_share_servers", lambda *_: nullcontext())
+    monkeypatch.setattr(serve.Stopping, "_start_deadline", lambda self: None)
+    monkeypatch.setattr(boot, "_exit_now", lambda code, reason: exits.append(code))
+    await serve._serve(Settings(), ("heartbeat",), None, "worker", at=object() if hosts_broker else None)
+
+    assert exits == ([] if hosts_broker else [EXIT_STUCK])

@@ -120,6 +120,11 @@ def test_tasks_without_a_matching_worker_are_reported():
     assert line == Mentions("no_matching_worker", "shop.mail")
 
 
+def test_stuck_threads_are_reported():
+    [line] = told(processes=(replace(executor("worker-shop", "light"), stuck={"shop.poll": 2}),))
+    assert line == Mentions("stuck_threads", "2 stuck threads", "shop.poll")
+
+
 def test_result_feed_without_consumer_is_not_reported_as_a_problem():
     assert with_queue("results.success", 50_000, max_length=50_000, drops_oldest=True) == []
 

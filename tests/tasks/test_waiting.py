@@ -155,7 +155,7 @@ async def test_slot_stays_released_until_last_wait_finishes():
         ready.set()
         return ready
 
-    place = TaskSlot(None, lambda _: told.append("left"), take, asyncio.get_running_loop())
+    place = TaskSlot(None, lambda _: told.append("left"), take, None, asyncio.get_running_loop())
     first, last = anyio.Event(), anyio.Event()
 
     def elsewhere() -> None:

@@ -11,7 +11,6 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final, cast
 
 import anyio
@@ -54,6 +53,7 @@ from fogactors.tasks.executor.settle import Settler
 from fogactors.tasks.executor.sources import Source, Subscription
 from fogactors.tasks.executor.state import WAITING, Action, WorkerState
 from fogactors.tasks.executor.store import GuardedStore
+from fogactors.tasks.executor.stuck import StuckThreads
 from fogactors.tasks.executor.watchdog import Watchdog
 from fogactors.tasks.flows.advance import Advancer
 from fogactors.tasks.history import HistoryWriter
@@ -201,6 +201,7 @@ class TierExecutor(Actor[Any]):
         self._intake = Intake(
             self._bus, state, config, self._routes.topology, deliver=self._admit, changed=self._schedule_step, emit=emit
         )
+        self._stuck = StuckThreads(state, self._store, config, self._jobs, emit)
         self._watchdog = Watchdog(self._bus, state.sources, config, replace=self._on_stalled, emit=emit)
         state.pause_queues(self._pause_state.queues)
         if self._pause_state.paused:
@@ -287,6 +288,7 @@ class TierExecutor(Actor[Any]):
             if held.stage in WAITING and now - held.since > self._config.max_wait_s(held.limit_s):
                 self._state.stop(held, Returned("it would exceed the broker's consumer timeout"), now)
         self._settler.record_running(self._state.tasks)
+        self._stuck.check()
         self._flush_crashes()
         if self._guarded.is_unavailable:
             self._jobs.start(self._guarded.check_recovery())
@@ -385,13 +387,15 @@ class TierExecutor(Actor[Any]):
         held.job = self._jobs.start(self._run(held), f"task {held.task.name} {held.task.id}")
 
     async def _run(self, held: HeldTask) -> None:
-        slot = TaskSlot(held, self._suspend, self._request_resume, self._jobs.loop)
+        slot = TaskSlot(held, self._suspend, self._request_resume, self._on_abandoned, self._jobs.loop)
         current.set(slot)
         outcome = held.outcome or await self._execute(held, slot)
-        if not held.is_abandoned:
+        if held.stuck_threads:
+            await self._stuck.add(held)
+        else:
             self._release(held, slot)
         if not self._jobs.is_closed:  # Otherwise the executor is exiting, and the broker will redeliver the task.
-            self._state.finished(held, outcome, self.ctx.now(), is_stuck=held.is_abandoned)
+            self._state.finished(held, outcome, self.ctx.now(), is_stuck=held.stuck_threads > 0)
             self._schedule_step()
 
     async def _execute(self, held: HeldTask, slot: TaskSlot) -> Outcome:
@@ -411,12 +415,13 @@ class TierExecutor(Actor[Any]):
                 wait_s=waited_s(task, now),
             )
         )
-        on_abandoned = partial(self._on_abandoned, held, slot)
         try:
             span = handling(task, source.queue)
             # A task that declares no memory requirement may use up to the worker's whole capacity.
             memory_mb = task.memory_mb or self._capacity.size.memory_mb
-            attempt = self._attempt.run(cast("Job", held.job), task, held.definition, on_abandoned, memory_mb=memory_mb)
+            attempt = self._attempt.run(
+                cast("Job", held.job), task, held.definition, slot.abandon_thread, memory_mb=memory_mb
+            )
             outcome = await (attempt if span is NO_SPAN else _in_span(span, attempt, held))
         except asyncio.CancelledError:
             if held.outcome is None:  # The executor itself is exiting.
@@ -522,12 +527,14 @@ class TierExecutor(Actor[Any]):
         """Record that a task's thread cannot be stopped. Return the function to call when the thread exits."""
 
         def on_exit() -> None:
-            held.is_abandoned = False
-            self._release(held, slot)
-            self._state.thread_exited(held)
-            self._schedule_step()
+            held.stuck_threads -= 1
+            if not held.stuck_threads and held.finished is not None:  # A task can continue after abandoning a step.
+                self._release(held, slot)
+                self._stuck.remove(held)
+                self._state.thread_exited(held)
+                self._schedule_step()
 
-        held.is_abandoned = True
+        held.stuck_threads += 1
         self.ctx.emit(ThreadAbandoned(**held.event_fields(self._config.worker, self._config.now())))
         return on_exit
 

@@ -36,7 +36,7 @@ class HeldTask(Entry):
         finished: When the attempt finished, or `None` if it has not.
         result: The result of a successful attempt, once it has been sent to the store.
         resumed: The event that a suspended function is waiting for.
-        is_abandoned: Whether the function's thread is still running although the attempt has ended.
+        stuck_threads: The number of the attempt's threads that are still running although they were interrupted.
         is_in_history: Whether the history shows the task as running.
     """
 
@@ -51,7 +51,7 @@ class HeldTask(Entry):
     finished: datetime | None = None
     result: TaskResult | None = None
     resumed: anyio.Event | None = None
-    is_abandoned: bool = False
+    stuck_threads: int = 0
     is_in_history: bool = False
 
     @property

@@ -38,12 +38,13 @@ class Load:
         tier: The largest tier that it serves.
         size: Its capacity.
         free: The capacity that no task has reserved.
-        running: The number of tasks that have started and are not yet settled.
+        running: The number of tasks that have started and are not yet settled, or that have a stuck thread.
         waiting: The number of delivered tasks that have not started.
         helping: Whether it also serves smaller tiers.
         unrecorded: The number of results that it has sent to `results.pending` because the store was unavailable.
         limited: The number of waiting tasks that are waiting for a permit rather than for capacity.
         unknown: The names of the tasks that it has delayed because it does not know their name or signature.
+        stuck: The name of each task whose thread is still running although its attempt has ended.
     """
 
     tier: str
@@ -55,6 +56,7 @@ class Load:
     unrecorded: int = 0
     limited: Count = 0
     unknown: tuple[str, ...] = ()
+    stuck: tuple[str, ...] = ()
 
     def combined_with(self, other: Load) -> Load:
         """Return the total load of two executors that share their capacity."""
@@ -124,23 +126,26 @@ class Reporter:
             tier=self._served[-1].name,
             size=state.budget.size,
             free=state.budget.free,
-            running=sum(map(_is_running, state.tasks)),
+            running=sum(map(_is_running, state.tasks | state.stuck)),
             waiting=sum(held.stage in WAITING or held.stage == "preparing" for held in state.tasks),
             helping=len(self._served) > 1,
             unrecorded=self._store.unrecorded,
             limited=sum(held.stage == "limited" for held in state.tasks),
             unknown=self._passed_on.unknown_names(self._clock()),
+            stuck=tuple(held.task.name for held in state.stuck),
         )
 
     def inspect(self) -> Inspection:
         now = self._config.now()
-        oldest = sorted(filter(_is_running, self._state.tasks), key=lambda held: held.started or now)
+        oldest = sorted(
+            filter(_is_running, self._state.tasks | self._state.stuck), key=lambda held: held.started or now
+        )
         running = {held.task.id: self._status(held) for held in oldest[:MAX_REPORTED_RUNNING]}
         return Inspection(self._config.worker, self.load(), self._state.block_reason, running, machine())
 
     def status_of(self, task_id: str) -> HeldTaskStatus | None:
         """Return the status of a task, or `None` if it is not here. A running copy takes precedence over others."""
-        copies = [held for held in self._state.tasks if held.task.id == task_id]
+        copies = [held for held in self._state.tasks | self._state.stuck if held.task.id == task_id]
         held = next(filter(_is_running, copies), None) or next((each for each in copies if not each.outcome), None)
         return self._passed_on.status_of(task_id, self._clock()) if held is None else self._status(held)
 
@@ -159,7 +164,7 @@ class Reporter:
 
 
 def _is_running(held: HeldTask) -> bool:
-    return held.stage == "running" or (held.started is not None and held.stage != "orphaned")
+    return held.stage == "running" or held.stuck_threads > 0 or (held.started is not None and held.stage != "orphaned")
 
 
 Kind = Literal["text", "integer", "number", "boolean", "json"]

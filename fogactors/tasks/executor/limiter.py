@@ -243,7 +243,7 @@ class Limiter:
         """Drop all requests, and release all permits except those of threads that run on."""
         for held in list(self._requests):
             self.forget(held)
-        over = {held: keeper for held, keeper in self._keepers.items() if not held.is_abandoned}
+        over = {held: keeper for held, keeper in self._keepers.items() if not held.stuck_threads}
         for held in over:
             self.release(held)
         if over:

@@ -137,7 +137,7 @@ async def test_timed_out_thread_holds_capacity_until_it_exits():
             await (await system.submit(tasks.hang_thread, "t")).result(5)
         await system.recorder.wait_for(ThreadAbandoned, name=tasks.hang_thread.name)
         load = await system.load()
-        assert load.running == 0
+        assert (load.running, load.stuck) == (1, (tasks.hang_thread.name,))
         assert load.free == load.size - system.tiers.lightest.share
         tasks.lock("t").set()
         await system.wait_idle()

@@ -1,0 +1,78 @@
+"""Stuck threads, which keep running after their attempt has ended because a thread cannot be killed.
+
+The state machine keeps their capacity reserved, and the limiter keeps their permits. This module covers the rest: it
+keeps their schedules from starting another run, and reports when only a new process can recover the capacity.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from uuid import uuid4
+
+from fogactors.errors import StoreError
+from fogactors.store import Store
+from fogactors.store.breaker import within
+from fogactors.tasks.events import WorkerStuck
+from fogactors.tasks.executor.config import ExecutorConfig
+from fogactors.tasks.executor.held import HeldTask
+from fogactors.tasks.executor.jobs import Jobs
+from fogactors.tasks.executor.state import WorkerState
+from fogactors.tasks.tiers import Amount
+
+
+class StuckThreads:
+    """The part of an executor that monitors the tasks in `WorkerState.stuck`."""
+
+    def __init__(
+        self,
+        state: WorkerState[HeldTask],
+        store: Store,
+        config: ExecutorConfig,
+        jobs: Jobs,
+        emit: Callable[[object], None],
+    ) -> None:
+        self._state = state
+        self._schedules = store.schedules
+        self._config = config
+        self._jobs = jobs
+        self._emit = emit
+        self._runs: dict[HeldTask, str] = {}
+        """The scheduled runs that are stuck, and the name under which each is recorded in the store."""
+        self._is_reported = False
+
+    async def add(self, held: HeldTask) -> None:
+        """Record a stuck task. Call this before settling it, because its result would let the next run start."""
+        if held.task.due is not None:
+            self._runs[held] = uuid4().hex
+            await self._renew(held)
+
+    def remove(self, held: HeldTask) -> None:
+        """Record that a task's threads have exited."""
+        if (name := self._runs.pop(held, None)) is not None and not self._jobs.is_closed:
+            self._jobs.start(self._write(self._schedules.remove_thread(held.task.id, name)))
+
+    def check(self) -> None:
+        """Renew the records in the store, and emit `WorkerStuck` if hung threads hold most of the capacity."""
+        for held in self._runs:
+            self._jobs.start(self._renew(held))
+        # A thread that was cancelled, or that has only just exceeded its time limit, may still finish.
+        config, now = self._config, self._config.now()
+        hung = [
+            held
+            for held in self._state.stuck
+            if held.started and (now - held.started).total_seconds() > held.limit_s + config.timings.stuck_grace_s
+        ]
+        is_stuck = not self._state.budget.size.fits(sum((held.amount for held in hung), Amount(0, 0)) * 2)
+        if is_stuck and not self._is_reported:
+            names = ", ".join(sorted({held.task.name for held in hung}))
+            self._emit(WorkerStuck(at=now, worker=config.worker, threads=len(hung), names=names))
+        self._is_reported = is_stuck
+
+    async def _renew(self, held: HeldTask) -> None:
+        if (name := self._runs.get(held)) is not None:
+            await self._write(self._schedules.keep_thread(held.task.id, name, self._config.limit_lease_s))
+
+    async def _write(self, call: Awaitable[None]) -> None:
+        with suppress(StoreError):  # The next check repeats a renewal, and a record that is not removed expires.
+            await within(self._config.timings.store_timeout_s, call)

@@ -1,0 +1,68 @@
+"""Threads that keep running after their attempt has ended."""
+
+import threading
+
+import anyio
+import pytest
+
+from fogactors import Context, Service
+from fogactors.tasks.events import TaskDeadLettered, ThreadAbandoned, WorkerStuck
+from fogactors.tasks.schedules.rules import RunSubmitted
+from fogactors.testing import eventually
+from tests.support.timings import fast
+
+pytestmark = pytest.mark.asyncio
+
+
+@pytest.fixture
+def release():
+    event = threading.Event()
+    yield event
+    event.set()
+
+
+@pytest.mark.parametrize("in_step", [False, True])
+async def test_schedule_skips_runs_until_stuck_thread_exits(in_step, release):
+    shop = Service("shop")
+
+    def blocking() -> None:
+        release.wait(30)
+
+    async def with_step(ctx: Context = Context()) -> None:
+        await ctx.step("wait", blocking)
+
+    shop.every(seconds=60)(shop.task(time_limit=0.3)(with_step if in_step else blocking))
+
+    async with shop.testing(limit_lease_s=0.5, timings=fast()) as fog:
+
+        async def runs_after_next_due_time() -> int:
+            fog.advance(60)
+            await fog.scheduler.tick()
+            return len(fog.recorder.of(RunSubmitted))
+
+        assert await runs_after_next_due_time() == 1
+        await fog.recorder.wait_for(TaskDeadLettered)
+        await anyio.sleep(0.7)  # The record of the thread expires by then unless it is renewed.
+        assert await runs_after_next_due_time() == 1
+        assert (await fog.load()).running == 1
+        release.set()
+        await eventually(lambda: not fog.store.keys("fog:attempt:threads:*"), "the removal of the record")
+        assert await runs_after_next_due_time() == 2
+
+
+async def test_worker_is_stuck_once_hung_threads_hold_most_capacity(release):
+    shop = Service("shop")
+
+    @shop.task(time_limit=0.2)
+    def hang() -> None:
+        release.wait(30)
+
+    async with shop.testing(serve=("light",), timings=fast(stuck_grace_s=0.0)) as fog:
+        half = (await fog.load()).size.count(fog.tiers.lightest.share) // 2
+        await shop.submit_many(hang.call() for _ in range(half))
+        await eventually(lambda: len(fog.recorder.of(ThreadAbandoned)) == half, "the time limits")
+        await anyio.sleep(0.25)
+        assert not fog.recorder.of(WorkerStuck)
+        await hang.submit()
+        event = await fog.recorder.wait_for(WorkerStuck)
+        assert (event.threads, event.names) == (half + 1, hang.name)
