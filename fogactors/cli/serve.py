@@ -273,7 +273,7 @@ def _with_capacity(settings: Settings, cpu: float | None, memory_mb: int | None,
 
 
 def _largest(settings: Settings, wanted: list[str] | None) -> str:
-    """Return the largest of the given tiers, whose worker also serves the others, or an empty string if none is given."""
+    """Return the largest of the given tiers, which also serves the others, or an empty string if there are none."""
     names = [tier.name for tier in settings.tiers]
     unknown = next((name for name in wanted or () if name not in names), None)
     if unknown is not None:

@@ -14,6 +14,7 @@ from anyio.lowlevel import RunVar
 
 from fogactors.bridge import LoopCall
 from fogactors.errors import ConfigError
+from fogactors.tasks.process import is_worker_process
 from fogactors.tasks.tracing import correlation_id, traced
 from fogactors.timings import DEFAULT_TIMINGS
 
@@ -166,6 +167,8 @@ class ServiceConnection:
         if state.link is None and (host := current_host.get()) is not None:
             await self.acquire()
             host.stack.push_async_callback(self.release)
+        if state.link is None and is_worker_process():
+            await self.acquire()  # This link holds no connections, so it is never released.
         if state.link is None:
             raise ConfigError(
                 f"service {self._name} is not connected; use it in an `async with` block, or use its `blocking` API"

@@ -14,7 +14,7 @@ import anyio
 from fogactors.bus.base import CONNECT_TIMEOUT_S
 from fogactors.config.settings import Settings, load, with_urls
 from fogactors.core import Events
-from fogactors.errors import BusError, ConfigError, StoreUnavailable
+from fogactors.errors import BusError, StoreUnavailable
 from fogactors.messaging.events import EventBus
 from fogactors.messaging.rpc_client import RPCClient
 from fogactors.messaging.session import Connected, Session
@@ -27,7 +27,6 @@ from fogactors.service.in_process import Fallback, report_unfinished
 from fogactors.service.worker import open_session, serve, serve_messages
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.event_log import Log
-from fogactors.tasks.process import is_worker_process
 from fogactors.tasks.resources import opened
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.schedules.manage import ScheduleClient
@@ -110,10 +109,6 @@ async def discover(service: Service, settings: Settings) -> Settings:
 @asynccontextmanager
 async def open_link(service: Service) -> AsyncGenerator[Link]:
     """Connect a service. If no broker is configured, run an embedded broker and the workers in this process."""
-    if is_worker_process():  # Child processes do not inherit the `FOGACTORS_*` variables, which may contain passwords.
-        raise ConfigError(
-            f"a task in a worker process cannot submit tasks of service {service.name}; define it without process=True"
-        )
     settings, host = await settings_of(service), current_host.get()
     is_hosted = host is not None and settings is host.settings
     opener = _open_in_process if settings.bus.is_embedded and not is_hosted else _open_clients

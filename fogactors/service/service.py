@@ -28,9 +28,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from inspect import currentframe
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, Self, TypeVar, Unpack, cast, overload
@@ -42,6 +42,7 @@ from fogactors.errors import ConfigError, ScheduleError, TaskDefinitionError
 from fogactors.service.connection import ServiceConnection
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.context import step_decoder
+from fogactors.tasks.process import is_worker_process, relay
 from fogactors.tasks.resources import Resource, Use, opened
 from fogactors.tasks.slot import waiting
 from fogactors.tasks.task import AsyncTaskDef, Registry, SyncTaskDef, TaskCall, TaskDecorator, TaskDef
@@ -59,6 +60,7 @@ if TYPE_CHECKING:
     from fogactors.tasks.flows.define import Flow
     from fogactors.tasks.flows.handle import FlowHandle
     from fogactors.tasks.flows.submit import Submission
+    from fogactors.tasks.process.frames import ServiceOperation
     from fogactors.tasks.retry import RetryPolicy
     from fogactors.tasks.schedules.timing import TimingOptions
     from fogactors.testing import Fog
@@ -174,9 +176,10 @@ class Service:
         self.task = TaskDecorator(self.registry, self)
         self.event_handlers: list[ServiceSubscription] = []
         self.functions: dict[str, RemoteFunction[..., Any, Any]] = {}
-        self.resources: list[Resource[Any]] = []
+        self._resources: list[Resource[Any]] = []
         self.connection = ServiceConnection(name, self._open_link)
         self.origin = _caller_directory()
+        relay.services[name] = self
 
     def __repr__(self) -> str:
         return f"<Service {self.name}>"
@@ -202,6 +205,8 @@ class Service:
             @shop.task
             async def charge(order: str, pool: Pool = use(db)) -> None: ...
 
+        For tasks with `process=True`, each worker process opens the resource when it first runs such a task.
+
         Args:
             function: A synchronous or asynchronous generator function without parameters. It opens the resource, yields
                 it once and then closes it.
@@ -213,8 +218,18 @@ class Service:
             ConfigError: The function is not a generator function, or it has parameters.
         """
         resource = Resource[Any](function)
-        self.resources.append(resource)
+        self._resources.append(resource)
         return resource
+
+    @property
+    def resources(self) -> list[Resource[Any]]:
+        """The resources that a worker opens. This excludes those that only tasks with `process=True` use."""
+        handlers = (*self.event_handlers, *self.functions.values())
+        in_worker = {each.resource for handler in handlers for each in handler.uses.values()}
+        in_processes: set[Resource[Any]] = set()
+        for task in self.registry.definitions():
+            (in_processes if task.mode == "process" else in_worker).update(task.resources.values())
+        return [each for each in self._resources if each in in_worker or each not in in_processes]
 
     def every(
         self,
@@ -490,9 +505,26 @@ class Service:
         return await settings_of(self)
 
     def _open_link(self) -> AbstractAsyncContextManager[Link]:
+        if is_worker_process():
+            from fogactors.service.process import ProcessLink
+
+            return nullcontext(cast("Link", ProcessLink(self.name)))
         from fogactors.service.link import open_link
 
         return open_link(self)
+
+    async def perform(self, operation: ServiceOperation) -> object:
+        """Perform an operation for a task in a worker process. Workers use this method internally.
+
+        Args:
+            operation: The operation that the task requested.
+
+        Returns:
+            The result to send to the task.
+        """
+        from fogactors.service.process import perform
+
+        return await self._send(partial(perform, operation))
 
     def _send(self, function: Callable[[Link], Awaitable[T]]) -> Awaitable[T]:
         return self.connection.run(function, creates_work=True)

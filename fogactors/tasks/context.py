@@ -169,7 +169,7 @@ class Context(ProgressReporter):
             method, the result is the handle of the submitted task.
 
         Raises:
-            TaskDefinitionError: The name is invalid or already in use, or the task runs in a worker process.
+            TaskDefinitionError: The name is invalid or already in use.
             TaskResultError: The result cannot be encoded as JSON, is too large, or does not match the annotation.
             StoreError: The store rejected the request or was unavailable for a minute.
         """
@@ -188,8 +188,7 @@ class Context(ProgressReporter):
             The step's result, decoded from JSON according to the return annotation of `fn`.
 
         Raises:
-            TaskDefinitionError: The name is invalid or already in use, `fn` or the task is `async`, or the task runs
-                in a worker process.
+            TaskDefinitionError: The name is invalid or already in use, or `fn` or the task is `async`.
             TaskResultError: The result cannot be encoded as JSON, is too large, or does not match the annotation.
             StoreError: The store rejected the request or was unavailable for a minute.
         """

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import inspect
 import logging
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, overload
 from weakref import WeakKeyDictionary
 
@@ -166,6 +166,29 @@ class Resource(Generic[T]):
             finally:
                 del self._reopened[loop]
                 reopened.set()
+
+
+class ProcessResources:
+    """The resources of a worker process. Each one is opened on first use, and closed when `stack` exits."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        self._stack = stack
+        self._values: dict[Resource[Any], Any] = {}
+
+    def get(self, resource: Resource[T]) -> T:
+        """Return a resource's value, opening it if necessary. Exceptions from the generator propagate."""
+        if resource not in self._values:
+            function = resource._function  # pyright: ignore[reportPrivateUsage]
+            if inspect.isasyncgenfunction(function):
+                from anyio.from_thread import start_blocking_portal
+
+                portal = self._stack.enter_context(start_blocking_portal())
+                held = portal.wrap_async_context_manager(asynccontextmanager(function)())
+            else:
+                held = contextmanager(function)()
+            self._values[resource] = held.__enter__()
+            self._stack.callback(held.__exit__, None, None, None)
+        return self._values[resource]
 
 
 class Use:

@@ -102,6 +102,14 @@ def _call(function: Callable[[], object]) -> object:
     return function()
 
 
+def cannot_wait() -> TaskError:
+    """Return the error for a wait in a worker process, which would keep its memory while other tasks use its slot."""
+    return TaskError(
+        "a worker process cannot wait for a task, because both may need the same slot; define the waiting task "
+        "without process=True, and put a script's top-level code under `if __name__ == '__main__'`"
+    )
+
+
 async def waiting(wait: Callable[[], Awaitable[T]]) -> T:
     """Wait for another task or for the store. If the caller is itself a task, release its slot during the wait.
 
@@ -109,9 +117,6 @@ async def waiting(wait: Callable[[], Awaitable[T]]) -> T:
         TaskError: The caller is a worker process, which cannot release its slot. The error is raised immediately.
     """
     if is_worker_process():
-        raise TaskError(
-            "a worker process cannot wait for a task, because both may need the same slot; define the waiting task "
-            "without process=True, and put a script's top-level code under `if __name__ == '__main__'`"
-        )
+        raise cannot_wait()
     slot = current.get()
     return await (wait() if slot is None else slot.released_during(wait))

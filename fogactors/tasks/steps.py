@@ -8,24 +8,28 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, TypeVar, get_args, get_origin
+from typing import TYPE_CHECKING, Any, Final, TypeVar, get_args, get_origin
 
 import anyio
 import anyio.to_thread
 
 from fogactors.bridge import LoopCall, in_event_loop
-from fogactors.calls import BAD_VALUE, Decoder, Function, reason, to_json
+from fogactors.calls import BAD_VALUE, Decoder, Function, from_json, reason, to_json
 from fogactors.errors import StoreError, StoreUnavailable, TaskDefinitionError, TaskResultError
-from fogactors.store import Store
 from fogactors.tasks import slot
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.process import is_worker_process
+from fogactors.tasks.process.channel import channel
+from fogactors.tasks.process.frames import MAX_FRAME, GetStep, PutStep
 from fogactors.tasks.threads import ThreadCall, ThreadScope
 from fogactors.timings import Timings
+
+if TYPE_CHECKING:  # Importing the store would slow down the first step in each worker process.
+    from fogactors.store import Store
 
 T = TypeVar("T")
 
@@ -100,6 +104,22 @@ async def _retry(name: str, wait_s: float, call: Callable[[], Awaitable[T]]) -> 
     raise StoreUnavailable(f"step {name!r}: the store was unavailable for {wait_s:g} s: {reason}")
 
 
+class _RelayedSteps:
+    """The replacement for `StepClient` in a worker process, which asks the worker to access the store."""
+
+    def __init__(self) -> None:
+        self.max_bytes = channel.job.step_bytes if channel.job else MAX_FRAME
+
+    async def get(self, task_id: str, name: str) -> str | None:
+        return from_json(await asyncio.to_thread(channel.request, GetStep(task_id, name)))
+
+    async def put(self, task_id: str, name: str, value: str) -> str:
+        return from_json(await asyncio.to_thread(channel.request, PutStep(task_id, name, value)))
+
+    def from_thread(self, method: Callable[..., Coroutine[Any, Any, T]], *args: str) -> T:
+        return asyncio.run(method(*args))
+
+
 class Step:
     """A single call to `Context.step`. See that method for the exceptions that can be raised.
 
@@ -117,15 +137,11 @@ class Step:
         self._taken = taken if task_id else set[str]()  # All direct calls share the default context.
         self._name = name
         self._call = call
-        self._store = current_store.get() if task_id else None
+        self._store = (_RelayedSteps() if is_worker_process() else current_store.get()) if task_id else None
         # A built-in function may have no signature.
         function = Function(
             (lambda: None) if inspect.isbuiltin(call.func) else call.func, f"step {name!r}", TaskDefinitionError
         )
-        if task_id and is_worker_process():
-            raise function.definition_error(
-                "steps cannot access the store from a worker process; define the task without process=True"
-            )
         self._function = function
         self._encode_result, self._decode_result = _codec_for(function, call)
 

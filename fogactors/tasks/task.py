@@ -49,7 +49,8 @@ from fogactors.errors import (
 )
 from fogactors.messages import PRIORITIES
 from fogactors.tasks.context import AttemptInfo, Context, step_decoder
-from fogactors.tasks.resources import Use, with_resources
+from fogactors.tasks.process.relay import RelayTarget
+from fogactors.tasks.resources import Resource, Use, with_resources
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
 
 if TYPE_CHECKING:
@@ -224,7 +225,7 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
         }
 
 
-class SubmitsTasks(Protocol):
+class SubmitsTasks(RelayTarget, Protocol):
     """The interface that a service must provide so that tasks and flows can be submitted to it."""
 
     @overload
@@ -273,8 +274,6 @@ class TaskDef(Generic[P, R]):
         self.settings = settings
         self._contexts = tuple(function.pop_injected(Context))
         self._uses = function.pop_injected(Use)
-        if self._uses and mode == "process":
-            raise function.definition_error("a worker process cannot use resources; open them in the function instead")
         self._arguments = Arguments(function)
         self._result = Decoder(function, lambda: function.typed("the result", function.hint(function.returns)))
         # Like functools.update_wrapper, this lets help() and inspect.signature() describe the wrapped function.
@@ -441,6 +440,11 @@ class TaskDef(Generic[P, R]):
         return self._arguments.parameters
 
     @property
+    def resources(self) -> dict[str, Resource[Any]]:
+        """The resources that the task uses, by parameter name."""
+        return {name: each.resource for name, each in self._uses.items()}
+
+    @property
     def returns(self) -> Any:
         """The type of the task's result."""
         return self._result.ready()
@@ -502,11 +506,13 @@ class TaskDef(Generic[P, R]):
         kwargs.update(with_resources(self._uses))
         return args, kwargs
 
-    def fill(self, raw: Raw | bytes, about: AttemptInfo) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Return `(args, kwargs)` like `bind`, but omit resources, because they are unavailable in a worker process."""
+    def fill(
+        self, raw: Raw | bytes, about: AttemptInfo, context: type[Context] = Context
+    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Return `(args, kwargs)` like `bind`, but omit resources, because a worker process opens its own."""
         args, kwargs = self.decode_args(raw)
         if self._contexts:
-            kwargs.update(dict.fromkeys(self._contexts, Context.of(about, self.name)))
+            kwargs.update(dict.fromkeys(self._contexts, context.of(about, self.name)))
         return args, kwargs
 
     def encode_result(self, value: object) -> Raw:

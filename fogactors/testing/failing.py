@@ -7,7 +7,6 @@ import functools
 from collections import deque
 from typing import Any
 
-from fogactors.tasks.context import AttemptInfo
 from fogactors.tasks.process.pool import Outcome, ProcessPool
 from fogactors.tasks.task import Registry, TaskDef
 from fogactors.timings import Timings
@@ -78,15 +77,6 @@ class FailingPool(ProcessPool):
         super().__init__(size, timings=timings)
         self._failures = failures
 
-    async def run(
-        self,
-        module: str,
-        name: str,
-        args: bytes,
-        *,
-        timeout: float | None,
-        memory_mb: float | None = None,
-        about: AttemptInfo = AttemptInfo(),
-    ) -> Outcome:
+    async def run(self, module: str, name: str, args: bytes, **options: Any) -> Outcome:
         self._failures.raise_next(name)
-        return await super().run(module, name, args, timeout=timeout, memory_mb=memory_mb, about=about)
+        return await super().run(module, name, args, **options)

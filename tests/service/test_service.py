@@ -13,7 +13,7 @@ import anyio.to_thread
 import pytest
 
 from fogactors import Context, Service
-from fogactors.errors import ConfigError, TaskDefinitionError, TaskFailed
+from fogactors.errors import ConfigError, TaskDefinitionError
 from fogactors.tasks.task import task
 from fogactors.testing import eventually
 from fogactors.timings import Timings
@@ -47,11 +47,6 @@ def inside(ctx: Context = Context()) -> tuple[str, str]:
     return ctx.id, ctx.correlation_id
 
 
-@shop.task(process=True)
-def submits_inside() -> None:
-    shop.blocking.submit(shout, "fog")
-
-
 @shop.task
 async def order_all(orders: list[str]) -> list[dict[str, int]]:
     handles = [await charge.submit(order) for order in orders]
@@ -68,13 +63,6 @@ async def test_task_in_worker_process_can_read_its_id():
     async with shop:
         handle = await inside.submit()
         assert await handle.result(timeout=20) == (handle.id, handle.id)
-
-
-async def test_submitting_from_worker_process_raises_clear_error():
-    async with shop:
-        handle = await submits_inside.submit()
-        with raises(TaskFailed, "shop", "process=True"):
-            await handle.result(timeout=20)
 
 
 async def test_task_exception_is_logged_with_traceback(caplog):

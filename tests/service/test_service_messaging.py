@@ -18,7 +18,6 @@ from fogactors.errors import (
     RemoteError,
     StartFailed,
     StoppedAtBoot,
-    TaskDefinitionError,
     WireError,
 )
 from fogactors.tasks import resources
@@ -64,9 +63,6 @@ def mail(event: Event[Print]) -> None:
 @shop.rpc
 async def estimate(grams: float, material: str = "pla", table: dict[str, float] = use(prices)) -> float:
     return grams * table[material]
-
-
-def weigh(table: dict[str, float] = use(prices)) -> None: ...
 
 
 @shop.rpc(name="version")
@@ -237,8 +233,6 @@ async def test_invalid_definitions_are_rejected():
         use(audit)  # pyright: ignore[reportArgumentType]
     with raises(ConfigError, "audit", "generator"):
         shop.resource(audit)  # pyright: ignore[reportArgumentType, reportCallIssue]
-    with raises(TaskDefinitionError, "weigh", "process"):
-        shop.task(process=True)(weigh)
 
 
 async def test_submit_many_preserves_order():

@@ -36,6 +36,14 @@ def leave(mb: int) -> int:
 
 
 @task(registry=registry, process=True)
+def cache(mb: int, hold_s: float = 0.0) -> int:
+    """Add to the retained memory until it reaches `mb`."""
+    kept.append(take(mb - (sum(map(len, kept)) >> 20)))
+    time.sleep(hold_s)
+    return os.getpid()
+
+
+@task(registry=registry, process=True)
 def pid() -> int:
     return os.getpid()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import multiprocessing
 import os
 import signal
 import subprocess
@@ -121,14 +122,27 @@ def die(how: str) -> None:
 
 
 @task(process=True)
-def stay(note: Path, program: bool = False) -> None:
+def stay(note: Path, program: bool = False, own_session: bool = False) -> None:
     """Write the IDs of this process and of a subprocess, then hang."""
     pids = [os.getpid()]
     if program:
-        pids.append(subprocess.Popen(["sleep", "60"]).pid)
+        pids.append(subprocess.Popen(["sleep", "60"], start_new_session=own_session).pid)
     note.with_suffix(".part").write_text(" ".join(map(str, pids)))
     note.with_suffix(".part").rename(note)
     time.sleep(60)
+
+
+@task(process=True)
+def terminate_everything() -> list[int | None]:
+    """Send SIGTERM to this process, a program and a fork, and return the exit codes of the last two."""
+    os.kill(os.getpid(), signal.SIGTERM)
+    program = subprocess.Popen(["sleep", "60"])
+    program.terminate()
+    fork = multiprocessing.get_context("fork").Process(target=time.sleep, args=(60,))
+    fork.start()
+    fork.terminate()
+    fork.join()
+    return [program.wait(), fork.exitcode]
 
 
 @task(process=True)

@@ -10,10 +10,9 @@ import anyio.to_thread
 import pytest
 
 from fogactors import Context, Handle, Service, gather
-from fogactors.errors import TaskFailed
 from fogactors.tasks.events import TaskDeadLettered, TaskFinished
 from fogactors.testing import eventually
-from tests.support.errors import Mentions, raises
+from tests.support.errors import Mentions
 from tests.support.timings import fast
 from tests.tasks.harness import message, publish
 
@@ -56,11 +55,6 @@ def pay_blocking(good_attempt: int, ctx: Context = Context()) -> int:
     ctx.blocking_step("without a result", charged.append, 0)
     assert ctx.attempt >= good_attempt
     return receipt.cents
-
-
-@shop.task(process=True)
-def in_process(ctx: Context = Context()) -> None:
-    ctx.blocking_step("now", time.time)
 
 
 async def outcome_of(body):
@@ -183,12 +177,6 @@ async def test_step_result_is_stored_even_if_thread_finishes_after_time_limit():
         assert (await (await slow.submit()).outcome(10)).state == "failed"
         go.set()
         await eventually(lambda: fog.store.keys("fog:steps:*"), "the stored step")
-
-
-async def test_steps_are_unavailable_in_worker_process():
-    async with shop.testing():
-        with raises(TaskFailed, "process=True"):
-            await (await in_process.submit()).result(timeout=30)
 
 
 async def submit_all() -> list[Handle[int]]:

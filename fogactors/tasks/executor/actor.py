@@ -57,6 +57,7 @@ from fogactors.tasks.executor.stuck import StuckThreads
 from fogactors.tasks.executor.watchdog import Watchdog
 from fogactors.tasks.flows.advance import Advancer
 from fogactors.tasks.history import HistoryWriter
+from fogactors.tasks.process.lifetime import current_deadline
 from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.requests import (
     Cancel,
@@ -389,6 +390,8 @@ class TierExecutor(Actor[Any]):
     async def _run(self, held: HeldTask) -> None:
         slot = TaskSlot(held, self._suspend, self._request_resume, self._on_abandoned, self._jobs.loop)
         current.set(slot)
+        if held.permit_deadline is not None:
+            current_deadline.set(held.permit_deadline)
         outcome = held.outcome or await self._execute(held, slot)
         if held.stuck_threads:
             await self._stuck.add(held)

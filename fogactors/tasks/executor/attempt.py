@@ -240,6 +240,8 @@ class Attempt:
             timeout=limit_s,
             memory_mb=memory_mb,
             about=AttemptInfo.of(task),
+            resources=[each.name for each in definition.resources.values()],
+            service=definition.service,
         )
         match outcome:
             case Done(value, note):

@@ -16,6 +16,7 @@ from fogactors.tasks.executor.state import Entry
 if TYPE_CHECKING:
     import anyio
 
+    from fogactors.tasks.process.lifetime import PermitDeadline
     from fogactors.tasks.task import TaskDef
 
 
@@ -35,6 +36,7 @@ class HeldTask(Entry):
         started: When the attempt started, or `None` if it has not.
         finished: When the attempt finished, or `None` if it has not.
         result: The result of a successful attempt, once it has been sent to the store.
+        permit_deadline: When the task's process must be killed because its permit has expired.
         resumed: The event that a suspended function is waiting for.
         stuck_threads: The number of the attempt's threads that are still running although they were interrupted.
         is_in_history: Whether the history shows the task as running.
@@ -50,6 +52,7 @@ class HeldTask(Entry):
     started: datetime | None = None
     finished: datetime | None = None
     result: TaskResult | None = None
+    permit_deadline: PermitDeadline | None = None
     resumed: anyio.Event | None = None
     stuck_threads: int = 0
     is_in_history: bool = False

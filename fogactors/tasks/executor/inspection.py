@@ -67,6 +67,7 @@ class Load:
             unrecorded=self.unrecorded + other.unrecorded,
             limited=self.limited + other.limited,
             unknown=self.unknown + other.unknown,
+            stuck=self.stuck + other.stuck,
         )
 
 

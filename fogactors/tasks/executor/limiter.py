@@ -30,6 +30,7 @@ from fogactors.store.limits import SKIP_NEXT_S, SMOOTHING, Permit, PermitWait
 from fogactors.tasks.events import LimitsUnavailable, PermitLost
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.held import HeldTask
+from fogactors.tasks.process.lifetime import PermitDeadline
 from fogactors.tasks.retry import MIN_STEP_S, backoff_for_hops
 from fogactors.tasks.task import Limit
 
@@ -54,6 +55,8 @@ MAX_DELAY_S: Final = 1024.0
 RENEW_AFTER: Final = 0.2
 STOP_AFTER: Final = 0.8
 """Parts of a lease. Without a renewal a task is stopped early enough to end before another one gets its permit."""
+KILL_AFTER: Final = 0.9
+"""The part of a lease after which the guard process kills a task's process, in case this event loop is blocked."""
 
 
 def delay_for(permit: Permit, wait: PermitWait) -> float:
@@ -144,6 +147,8 @@ class Limiter:
         if wait is None:
             self.forget(held)
             if permit.at_once:
+                if held.definition.mode == "process":
+                    held.permit_deadline = PermitDeadline(self._until_kill_s(permit, asked))
                 finished = self._finished[held] = anyio.Event()
                 # Not a job of the executor: a thread outlives an executor that restarts, and so must its permit.
                 self._keepers[held] = self._loop.create_task(
@@ -249,6 +254,9 @@ class Limiter:
         if over:
             await asyncio.wait(over.values(), timeout=STORE_TIMEOUT_S)
 
+    def _until_kill_s(self, permit: Permit, asked: float) -> float:
+        return asked + permit.lease_s * KILL_AFTER - self._loop.time()
+
     async def _keep(self, held: HeldTask, permit: Permit, since: float, finished: anyio.Event) -> None:
         """Renew a permit until its task has ended, then release it. `since`: when it was asked for."""
         sure_s, is_lost = permit.lease_s * STOP_AFTER, False
@@ -271,6 +279,8 @@ class Limiter:
                 asked = self._loop.time()
                 with suppress(StoreError):
                     is_held = await within(STORE_TIMEOUT_S, self._store.limits.renew(permit))
+                    if is_held and held.permit_deadline is not None:
+                        held.permit_deadline.extend(self._until_kill_s(permit, asked))
                     expiry.cancel()
                     expiry = self._loop.call_at(asked + (sure_s if is_held else 0.0), lose)
             run_s = self._loop.time() - since if held.started else 0.0

@@ -1,4 +1,4 @@
-"""The worker process, which `ProcessPool` starts as `python -m fogactors.tasks.process.child <parent PID>`.
+"""The worker process, which `ProcessPool` starts as `python -m fogactors.tasks.process.child`.
 
 It runs tasks one at a time until its standard input is closed. To keep startup fast, it has few imports. In particular,
 it does not import anyio or a broker client.
@@ -10,16 +10,18 @@ import inspect
 import os
 import signal
 import sys
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, cast
 
 from fogactors.calls import error_info, release_locals
 from fogactors.errors import TaskArgumentError, TaskResultError, UnknownTask
+from fogactors.tasks.context import Context
 from fogactors.tasks.logs import configure_logging
+from fogactors.tasks.process.channel import channel
 from fogactors.tasks.process.frames import (
-    HEADER,
     ChildReady,
     Command,
     Done,
@@ -27,12 +29,14 @@ from fogactors.tasks.process.frames import (
     ImportModule,
     Initialize,
     Mismatched,
+    OpenResource,
     Outcome,
     Reply,
+    Response,
     RunTask,
-    decode_command,
     encode,
 )
+from fogactors.tasks.resources import ProcessResources
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip
 from fogactors.tasks.task import TaskDef
 from fogactors.tasks.tracing import correlated, traced
@@ -41,7 +45,6 @@ if TYPE_CHECKING:
     import io
     from types import FrameType
 
-_PR_SET_PDEATHSIG: Final = 1
 _DESCRIPTORS: Final = 65_536
 """The upper bound of the file descriptors that are closed at startup.
 
@@ -51,37 +54,26 @@ The process's descriptor limit is not used as the bound, because it may be a tho
 
 def main() -> None:
     """Run tasks until the parent closes the pipe."""
-    _exit_with_parent(int(sys.argv[1]))
     _raise_oom_score()
-    # Use a handler instead of SIG_IGN, because a task's subprocesses would inherit SIG_IGN.
-    signal.signal(signal.SIGINT, _ignore)
-    pipe_in, pipe_out = _take_pipes()
-    while len(header := pipe_in.read(HEADER.size)) == HEADER.size:
-        (size,) = HEADER.unpack(header)
-        reply = _handle(decode_command(pipe_in.read(size)))
-        try:
-            frame = encode(reply)
-        except (ValueError, MemoryError) as error:  # The task succeeded, but its result is too large.
-            frame = encode(Done(note=error_info(error).message))
-        pipe_out.write(frame)
-        pipe_out.flush()
+    _ignore_stop_signals()
+    channel.open(*_take_pipes())
+    pid = os.getpid()
+    with ExitStack() as stack:
+        resources = ProcessResources(stack)
+        while (command := channel.receive()) is not None:
+            if isinstance(command, Response):  # A signal handler interrupted the request.
+                continue
+            reply = _handle(command, resources)
+            if os.getpid() != pid:  # The task forked and returned twice. Only the original may close the resources.
+                os._exit(0)
+            try:
+                frame = encode(reply)
+            except (ValueError, MemoryError) as error:  # The task succeeded, but its result is too large.
+                frame = encode(Done(note=error_info(error).message))
+            channel.send(frame)
 
 
 # -- Process setup
-
-
-def _exit_with_parent(parent: int) -> None:
-    """Ask the kernel to kill this process when its parent exits.
-
-    The kernel actually watches the thread that started this process, which is the parent's event loop thread. This
-    feature is available only on Linux. On other systems, this process exits after it finishes its current task.
-    """
-    if sys.platform == "linux":
-        import ctypes
-
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL), 0, 0, 0)
-    if os.getppid() != parent:  # The parent exited before the `prctl` call.
-        os._exit(1)
 
 
 def _raise_oom_score() -> None:
@@ -95,8 +87,28 @@ def _raise_oom_score() -> None:
             Path("/proc/self/oom_score_adj").write_text("1000")
 
 
+def _ignore_stop_signals() -> None:
+    """Ignore SIGINT and SIGTERM, which systemd and Heroku send to every process. The parent drains and then stops us.
+
+    The task's own subprocesses must still respond to `terminate()`. A program resets a handler when it starts, whereas
+    it would inherit `SIG_IGN`. A fork resets the handler explicitly, and SIGTERM is blocked until it has done so.
+    """
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, _ignore)
+        signal.siginterrupt(number, False)  # C libraries may not retry an interrupted system call.
+    unblock = partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, [signal.SIGTERM])
+
+    def reset() -> None:
+        if signal.getsignal(signal.SIGTERM) is _ignore:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        unblock()
+
+    block = partial(signal.pthread_sigmask, signal.SIG_BLOCK, [signal.SIGTERM])
+    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=reset)
+
+
 def _ignore(_signal: int, _frame: FrameType | None) -> None:
-    """Ignore Ctrl-C. The parent also receives the signal and decides how to handle it."""
+    pass
 
 
 def _take_pipes() -> tuple[BinaryIO, BinaryIO]:
@@ -126,10 +138,23 @@ def _take_pipes() -> tuple[BinaryIO, BinaryIO]:
 # -- Running tasks
 
 
-def _handle(command: Command) -> Reply:
+class _RelayedContext(Context):
+    """A context that sends its progress to the parent."""
+
+    __slots__ = ()
+
+    def progress(self, value: float, note: str = "") -> None:
+        super().progress(value, note)
+        channel.report(self.id, float(value), self.note)
+
+
+def _handle(command: Command, resources: ProcessResources) -> Reply:
     match command:
         case RunTask():
-            return _run(command)
+            with channel.running(command):
+                return _run(command, resources)
+        case OpenResource():
+            return _open(command, resources)
         case ImportModule():
             return _load(command.module)
         case Initialize():
@@ -151,17 +176,30 @@ def _load(module: str) -> ChildReady | Failed:
     return ChildReady()
 
 
-def _run(job: RunTask) -> Outcome:
+def _open(command: OpenResource, resources: ProcessResources) -> ChildReady | Failed:
+    try:
+        for resource in _find(command.module, command.name).resources.values():
+            if resource.name == command.resource:
+                resources.get(resource)
+    except UnknownTask:  # Running the task reports this error.
+        pass
+    except BaseException as error:
+        return _failed(error, RetryPolicy())
+    return ChildReady()
+
+
+def _run(job: RunTask, resources: ProcessResources) -> Outcome:
     policy = RetryPolicy()
     try:
         definition = _find(job.module, job.name)
         policy = definition.settings.retry
         try:
-            args, kwargs = definition.fill(job.args, job.about)
+            args, kwargs = definition.fill(job.args, job.about, _RelayedContext)
         except TaskArgumentError:
             if (reason := definition.mismatch(job.args)) is None:
                 raise
             return Mismatched(reason)
+        kwargs.update({name: resources.get(each) for name, each in definition.resources.items()})
         with correlated(job.about.correlation_id, job.about.id), traced(job.traceparent):
             returned = definition.fn(*args, **kwargs)
             if inspect.iscoroutine(returned):  # A synchronous decorator can wrap an async function.

@@ -1,5 +1,7 @@
 """The protocol between a worker process and its parent. Each frame is a 4-byte big-endian length and MessagePack data.
 
+The parent sends a command, and the child replies. While a task runs, the child may also send progress and requests.
+
 The protocol needs a separate module because the child runs as `__main__`. Any struct in the child's module would be
 defined twice: once in `__main__` and once on import.
 """
@@ -7,11 +9,13 @@ defined twice: once in `__main__` and once on import.
 from __future__ import annotations
 
 import struct
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from msgspec import Struct
 
+from fogactors import errors
+from fogactors.calls import error_info
 from fogactors.messages import ErrorInfo
 from fogactors.tasks.context import AttemptInfo
 from fogactors.tasks.logs import LogStyle
@@ -47,12 +51,21 @@ class ImportModule(Struct, frozen=True, array_like=True, tag="load"):
     module: str
 
 
+class OpenResource(Struct, frozen=True, array_like=True, tag="open"):
+    """The command to open a resource that the task `name` uses. The resource stays open until the child exits."""
+
+    module: str
+    name: str
+    resource: str
+
+
 class RunTask(Struct, frozen=True, array_like=True, tag="run"):
     """The command to run a task.
 
     Attributes:
         args: The arguments as JSON, in the format of `TaskMessage.args`.
         traceparent: The trace context of the attempt.
+        step_bytes: The maximum size of a step's result.
     """
 
     module: str
@@ -60,10 +73,11 @@ class RunTask(Struct, frozen=True, array_like=True, tag="run"):
     args: bytes
     about: AttemptInfo = AttemptInfo()
     traceparent: str | None = None
+    step_bytes: int = MAX_FRAME
 
 
 class ChildReady(Struct, frozen=True, array_like=True, tag="ready"):
-    """The reply to a successful `Initialize` or `ImportModule`."""
+    """The reply to a successful `Initialize`, `ImportModule` or `OpenResource`."""
 
 
 class Done(Struct, frozen=True, array_like=True, tag="done"):
@@ -94,16 +108,117 @@ class Failed(Struct, frozen=True, array_like=True, tag="failed"):
     retry_after_s: float | None = None
 
 
-Command = Initialize | ImportModule | RunTask
+class Progress(Struct, frozen=True, array_like=True, tag="progress"):
+    """The progress of the running task. The parent does not respond."""
+
+    value: float
+    note: str
+
+
+class GetStep(Struct, frozen=True, array_like=True, tag="get step"):
+    """The operation that reads a step's stored result."""
+
+    task_id: str
+    name: str
+
+
+class PutStep(Struct, frozen=True, array_like=True, tag="put step"):
+    """The operation that stores a step's result."""
+
+    task_id: str
+    name: str
+    value: str
+
+
+class RelayedCall(Struct, frozen=True, array_like=True):
+    """A task to submit, as the arguments of `Submitter.submit_raw`."""
+
+    name: str
+    args: bytes
+    options: dict[str, Any]
+
+
+class SubmitTasks(Struct, frozen=True, array_like=True, tag="submit"):
+    """The operation that submits tasks. Its result has an ID or a `RelayedError` for each call."""
+
+    service: str
+    calls: list[RelayedCall]
+
+
+class PublishEvent(Struct, frozen=True, array_like=True, tag="publish"):
+    """The operation that publishes an event. `data` is JSON."""
+
+    service: str
+    event_type: str
+    data: bytes
+
+
+class CancelTask(Struct, frozen=True, array_like=True, tag="cancel"):
+    """The operation that cancels a task."""
+
+    service: str
+    task_id: str
+    name: str
+
+
+class GetTaskStatus(Struct, frozen=True, array_like=True, tag="status"):
+    """The operation that looks up a task's status."""
+
+    service: str
+    task_id: str
+
+
+ServiceOperation = SubmitTasks | PublishEvent | CancelTask | GetTaskStatus
+Operation = GetStep | PutStep | ServiceOperation
+
+
+class Request(Struct, frozen=True, array_like=True, tag="request"):
+    """An operation that the running task asks the parent to perform. The response repeats `number`."""
+
+    number: int
+    operation: Operation
+    traceparent: str | None
+
+
+class RelayedError(Struct, frozen=True, array_like=True):
+    """The error of an operation. `sent` is the attribute of `BusUnavailable`."""
+
+    type: str
+    message: str
+    sent: bool
+
+    @classmethod
+    def of(cls, error: Exception) -> RelayedError:
+        """Describe an exception."""
+        sent = isinstance(error, errors.BusUnavailable) and error.sent
+        return cls(type(error).__name__, error_info(error).message, sent)
+
+    def exception(self) -> errors.FogError:
+        """Recreate a fogactors error with its original class, and any other exception as a `RemoteError`."""
+        kind = vars(errors).get(self.type)
+        if not isinstance(kind, type) or not issubclass(kind, errors.FogError) or issubclass(kind, errors.RemoteError):
+            return errors.RemoteError(self.type, self.message)
+        return kind(self.message, sent=self.sent) if issubclass(kind, errors.BusUnavailable) else kind(self.message)
+
+
+class Response(Struct, frozen=True, array_like=True, tag="response"):
+    """The result of a request as JSON, or its error."""
+
+    number: int
+    value: bytes = b"null"
+    error: RelayedError | None = None
+
+
+Command = Initialize | ImportModule | OpenResource | RunTask
 Outcome = Done | Mismatched | Failed
 Reply = ChildReady | Outcome
 
 _encoder: Final = msgspec.msgpack.Encoder()
-decode_command: Final = msgspec.msgpack.Decoder(Command).decode
-decode_reply: Final = msgspec.msgpack.Decoder(Reply).decode
+decode_command: Final = msgspec.msgpack.Decoder(Command | Response).decode
+decode_reply: Final = msgspec.msgpack.Decoder(Reply | Request | Progress).decode
 
 
-def encode(frame: Command | Reply) -> bytes:
+def encode(frame: Command | Reply | Request | Response | Progress) -> bytes:
     """Encode a frame with its length prefix. Raises `ValueError` if the frame is larger than `MAX_FRAME`."""
     buffer = bytearray(HEADER.size)
     _encoder.encode_into(frame, buffer, HEADER.size)

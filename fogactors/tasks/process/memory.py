@@ -76,15 +76,6 @@ class ProcessTree:
         """Return the total proportional set size, which counts shared memory only once. Blocks for 10 ms per GiB."""
         return sum(map(_proportional, self._members.values())) / _MIB
 
-    def kill(self) -> None:
-        """Kill every process in the tree.
-
-        This includes processes that started a new session, which a signal to the process group would not reach.
-        """
-        for member in self._members.values():
-            with suppress(psutil.Error):
-                member.kill()  # psutil checks that the PID has not been reused.
-
 
 class MemoryWatch:
     """A monitor that enforces a running task's memory limit. The limit is in MiB and covers the whole process tree."""
@@ -95,21 +86,20 @@ class MemoryWatch:
         self._name = name
         self._limit_mb = limit_mb
         self._before_mb = tree.resident_mb()
-        self.pause_s = self._pause_s(self._before_mb)
-        """How long to wait for the task to finish before checking its memory usage again, in seconds."""
+        self.check_at = anyio.current_time() + self._pause_s(self._before_mb)
+        """When to check the memory usage again, on the event loop's clock."""
 
     async def check(self) -> None:
-        """Kill the process tree and raise `MemoryLimitExceeded` if the tree exceeds the limit."""
+        """Raise `MemoryLimitExceeded` if the process tree exceeds the limit."""
         self._tree.search()
         resident_mb = self._tree.resident_mb()
-        self.pause_s = self._pause_s(resident_mb)
+        self.check_at = anyio.current_time() + self._pause_s(resident_mb)
         if resident_mb <= self._limit_mb:
             return
         started_at = time.perf_counter()
         used_mb = await anyio.to_thread.run_sync(self._tree.proportional_mb, abandon_on_cancel=True)
-        self.pause_s = max(self._min_s, (time.perf_counter() - started_at) / _DIVIDE_SHARE)
+        self.check_at = anyio.current_time() + max(self._min_s, (time.perf_counter() - started_at) / _DIVIDE_SHARE)
         if used_mb > self._limit_mb:
-            self._tree.kill()
             raise MemoryLimitExceeded(self._text(used_mb))
 
     def _pause_s(self, resident_mb: float) -> float:

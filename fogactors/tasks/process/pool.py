@@ -2,7 +2,7 @@
 
 Each child is reused for many tasks. Children are spawned rather than forked, because forking a multithreaded process
 copies locks that are never released. The pool has no background task: each child runs one job at a time, and the caller
-that awaits the reply also handles crashes, limits and cancellation.
+that awaits the reply also handles the task's requests, crashes, limits and cancellation.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from __future__ import annotations
 import os
 import signal
 import sys
-from contextlib import suppress
 from math import inf
 from subprocess import PIPE
 from typing import TYPE_CHECKING, Final, cast
@@ -19,27 +18,37 @@ import anyio
 from anyio import BrokenResourceError, CancelScope, ClosedResourceError, IncompleteRead
 from anyio.streams.buffered import BufferedByteReceiveStream
 
-from fogactors.errors import ChildCrashed, StartFailed, TaskError, TimeLimitExceeded
+from fogactors.errors import ChildCrashed, MemoryLimitExceeded, StartFailed, TaskError, TimeLimitExceeded
 from fogactors.tasks.context import AttemptInfo
 from fogactors.tasks.logs import log_style
 from fogactors.tasks.process import RECYCLE_AFTER, START_TIMEOUT_S, is_worker_process
 from fogactors.tasks.process.frames import (
     HEADER,
+    MAX_FRAME,
     Command,
     Failed,
     ImportModule,
     Initialize,
+    OpenResource,
     Outcome,
+    Progress,
     Reply,
+    Request,
     RunTask,
     decode_reply,
     encode,
 )
+from fogactors.tasks.process.guard import ProcessGroup
+from fogactors.tasks.process.lifetime import Guard
 from fogactors.tasks.process.memory import MemoryWatch, ProcessTree
+from fogactors.tasks.process.relay import Relay, RelayTarget
+from fogactors.tasks.resources import CLOSE_S
+from fogactors.tasks.steps import current_store
 from fogactors.tasks.tracing import traceparent
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 
 if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
     from types import TracebackType
     from typing import Self
 
@@ -59,16 +68,21 @@ class _Child:
     def __init__(self, process: Process, timings: Timings) -> None:
         self.timings = timings
         self.process = process
+        self.group = ProcessGroup(process.pid)
         self.tree = ProcessTree(process.pid)
         self.loaded: set[str] = set()
         self.jobs = 0
         self.fresh_mb = 0.0
         """The process's memory usage in MiB after startup and imports."""
+        self.resource_mb: dict[str, float] = {}
+        """The memory that each open resource added, by resource name."""
+        self.cache_mb: dict[str, float] = {}
+        """The memory that each task retained after its first run, such as a model in a global variable."""
         self._stdin = cast("ByteSendStream", process.stdin)
         self._stdout = BufferedByteReceiveStream(cast("ByteReceiveStream", process.stdout))
 
-    async def ask(self, command: Command, watch: MemoryWatch | None = None) -> Reply:
-        """Send a command and return the reply.
+    async def ask(self, command: Command, watch: MemoryWatch | None = None, relay: Relay | None = None) -> Reply:
+        """Send a command and return the reply. Until then, `relay` handles the task's progress and requests.
 
         Raises:
             ChildCrashed: The process exited or closed its pipe.
@@ -77,9 +91,16 @@ class _Child:
         frame = encode(command)
         try:
             await self._stdin.send(frame)
-            header = await self._header(watch)
-            (size,) = cast("tuple[int]", HEADER.unpack(header))
-            return decode_reply(await self._stdout.receive_exactly(size))
+            while True:
+                (size,) = cast("tuple[int]", HEADER.unpack(await self._header(watch)))
+                received = decode_reply(await self._stdout.receive_exactly(size))
+                if not isinstance(received, Progress | Request):
+                    return received
+                relay = cast("Relay", relay)  # The child sends these frames only while it runs a task.
+                if isinstance(received, Progress):
+                    relay.report(received)
+                else:
+                    await self._stdin.send(encode(await relay.respond(received)))
         except (BrokenResourceError, ClosedResourceError, IncompleteRead, OSError) as error:
             # The pipe closes before the exit code is available, and the error message needs that code.
             with anyio.move_on_after(self.timings.process_exit_s, shield=True):
@@ -88,9 +109,10 @@ class _Child:
 
     async def _header(self, watch: MemoryWatch | None) -> bytes:
         while watch is not None:
-            # If the wait is cancelled, the bytes received so far stay in the stream's buffer.
-            with anyio.move_on_after(watch.pause_s):
-                return await self._stdout.receive_exactly(HEADER.size)
+            if anyio.current_time() < watch.check_at:
+                # If the wait is cancelled, the bytes received so far stay in the stream's buffer.
+                with CancelScope(deadline=watch.check_at):
+                    return await self._stdout.receive_exactly(HEADER.size)
             await watch.check()
         return await self._stdout.receive_exactly(HEADER.size)
 
@@ -99,14 +121,18 @@ class _Child:
         self.tree.search()
         return self.tree.resident_mb()
 
-    def should_recycle(self, memory_mb: float) -> bool:
+    def lacks_memory(self, memory_mb: float | None, resources: Collection[str], caches: Collection[str]) -> bool:
         """Return whether the process retains too much memory from earlier tasks to run the next one.
 
-        `memory_mb` is the next task's memory limit. The headroom is the difference between that limit and the memory
-        usage of a fresh process. The process is recycled if its retained memory exceeds half of the headroom.
+        The headroom is the part of the next task's limit, `memory_mb`, that is not used by the imports or by the given
+        resources and caches. The process lacks memory if everything else that it retains exceeds half of the headroom.
         """
-        headroom_mb = memory_mb - self.fresh_mb
-        return 0 < headroom_mb < 2 * (self.tree.resident_mb() - self.fresh_mb)
+        if memory_mb is None:
+            return False
+        needed_mb = self.fresh_mb + sum(self.resource_mb.get(name, 0.0) for name in resources)
+        needed_mb += sum(self.cache_mb.get(name, 0.0) for name in caches)
+        # If the imports alone exceed the limit, a new process would not help.
+        return self.fresh_mb < memory_mb and memory_mb - needed_mb < 2 * (self.tree.resident_mb() - needed_mb)
 
     def _describe_exit(self) -> str:
         code = self.process.returncode
@@ -121,26 +147,20 @@ class _Child:
         except ValueError:
             return f"was killed by signal {-code}"
 
-    def kill(self) -> None:
-        """Kill the process group, which includes any subprocesses that the task has started."""
-        # macOS raises PermissionError if the group contains only zombie processes.
-        with suppress(ProcessLookupError, PermissionError):
-            os.killpg(self.process.pid, signal.SIGKILL)
-
     async def close_stdin(self) -> None:
-        """Ask the process to exit by closing its standard input, and wait briefly for it to do so."""
+        """Ask the process to exit by closing its standard input, and wait for it to close its resources."""
         await self._stdin.aclose()
-        with anyio.move_on_after(self.timings.process_exit_s):
+        with anyio.move_on_after(CLOSE_S if self.resource_mb else self.timings.process_exit_s):
             await self.process.wait()
 
 
 class ProcessPool:
     """A pool of worker processes that each run one task at a time. Use it as an async context manager.
 
-    A task's subprocesses are killed with the worker process, unless they start a new session. If the parent is killed
-    with SIGKILL, only the worker processes are killed, because their subprocesses do not inherit the parent-death
-    signal. A task's standard output and standard error go to the parent's standard error. Processes inherit all
-    environment variables except `FOGACTORS_*`, which may contain passwords.
+    A task's subprocesses are killed with the worker process, unless they have daemonized. A guard process kills both
+    if the parent dies or fails to renew the task's permit. A task's standard output and standard error go to the
+    parent's standard error. Processes inherit all environment variables except `FOGACTORS_*`, which may contain
+    passwords.
 
     Args:
         size: The maximum number of processes.
@@ -157,6 +177,7 @@ class ProcessPool:
         start_s: float = START_TIMEOUT_S,
         timings: Timings = DEFAULT_TIMINGS,
     ) -> None:
+        self._size = size
         self._timings = timings
         self._recycle_after = recycle_after
         self._start_s = start_s
@@ -164,6 +185,9 @@ class ProcessPool:
         self._children: set[_Child] = set()
         # Reuse the most recently used child first. Its caches are warm, and the other children can stay swapped out.
         self._idle: list[_Child] = []
+        self._leaking: set[str] = set()
+        """The tasks whose retained memory has turned out to be a leak rather than a cache."""
+        self._guard = Guard()
         self._closed = False
 
     async def __aenter__(self) -> Self:
@@ -187,6 +211,8 @@ class ProcessPool:
         timeout: float | None,
         memory_mb: float | None = None,
         about: AttemptInfo = AttemptInfo(),
+        resources: Sequence[str] = (),
+        service: RelayTarget | None = None,
     ) -> Outcome:
         """Run a task in a worker process, waiting for a free process if necessary.
 
@@ -200,17 +226,27 @@ class ProcessPool:
             memory_mb: The memory limit in MiB for the process and its subprocesses. It includes the interpreter and
                 imported modules, which use at least 30 MiB.
             about: Information about the attempt.
+            resources: The names of the resources to open before the time limit starts.
+            service: The task's service.
 
         Raises:
             TimeLimitExceeded, MemoryLimitExceeded: The task exceeded a limit and was killed.
             ChildCrashed: The process exited unexpectedly.
-            StartFailed: A process could not be started, so the task did not run.
+            StartFailed: A process or resource could not be started, or memory that earlier runs retained caused the
+                task to exceed its limit. The task is not at fault.
             TaskError: The pool is closed.
         """
+        steps = current_store.get()
+        job = RunTask(module, name, args, about, traceparent(), steps.max_bytes if steps else MAX_FRAME)
         async with self._slots:
-            child = await self._lease(memory_mb)
+            child = await self._lease(name, resources, memory_mb)
             try:
-                outcome = await self._job(child, RunTask(module, name, args, about, traceparent()), timeout, memory_mb)
+                self._start_guard()
+                with self._guard.enforcing_permit(child.process.pid):
+                    outcome = await self._load(child, job, memory_mb)
+                    if outcome is None:
+                        await self._open(child, job, resources, timeout, memory_mb)
+                        outcome = await self._job(child, job, Relay(about, service, steps), timeout, memory_mb)
             except BaseException:
                 await self._destroy(child)
                 raise
@@ -224,44 +260,64 @@ class ProcessPool:
     async def close(self) -> None:
         """Stop all processes. Running tasks are killed after a short grace period. This method is idempotent."""
         self._closed = True
+        if not self._children:  # Otherwise, the guard stops after the last child.
+            self._guard.stop()
         async with anyio.create_task_group() as group:
             for child in tuple(self._children):
                 group.start_soon(self._retire, child)
 
     # -- Child lifecycle
 
-    async def _lease(self, memory_mb: float | None) -> _Child:
-        while self._idle:
-            child = self._idle.pop()
+    async def _lease(self, name: str, resources: Sequence[str], memory_mb: float | None) -> _Child:
+        """Return an idle process that has enough memory for a task, or start a new one."""
+        caches = () if name in self._leaking else (name,)
+
+        def rank(child: _Child) -> tuple[int, bool]:
+            return sum(each in child.resource_mb for each in resources), name in child.cache_mb
+
+        for child in sorted(self._idle, key=rank)[::-1]:
+            if child not in self._idle:  # Another task took it while this one waited for a process to exit.
+                continue
             if self._closed or not child.tree.is_alive():
+                self._idle.remove(child)
                 await self._destroy(child)  # The child was killed while idle, possibly by the OOM killer.
-            elif memory_mb is not None and child.should_recycle(memory_mb):
-                await self._retire(child)
-            else:
+            elif not child.lacks_memory(memory_mb, resources, caches):
+                self._idle.remove(child)
                 return child
+            elif child.lacks_memory(memory_mb, child.resource_mb, child.cache_mb.keys() - self._leaking):
+                self._idle.remove(child)
+                await self._retire(child)
+        # The remaining idle processes hold memory for other tasks, so keep them unless the pool is full.
+        if self._idle and len(self._idle) > self._slots.value:
+            await self._retire(self._idle.pop(0))
         return await self._start()
+
+    def _start_guard(self) -> None:
+        try:
+            if not self._guard.is_running:
+                self._guard.start(_environment())
+        except OSError as error:
+            raise StartFailed(f"the guard of the worker processes could not be started: {error}") from error
 
     async def _start(self) -> _Child:
         if is_worker_process():  # A script that runs tasks at import time would otherwise spawn processes endlessly.
             raise StartFailed("worker processes cannot be nested; submit tasks under `if __name__ == '__main__'`")
-        path = _import_path()
-        env = {name: value for name, value in os.environ.items() if not name.startswith("FOGACTORS_")}
-        pythonpath = env.get("PYTHONPATH")
-        env["PYTHONPATH"] = os.pathsep.join(path)
-        command = [sys.executable, "-P", "-m", "fogactors.tasks.process.child", str(os.getpid())]
+        command = [sys.executable, "-P", "-m", "fogactors.tasks.process.child"]
         try:
             # Shield process startup from cancellation, which would leak the process.
             with anyio.fail_after(self._start_s, shield=True):
                 process = await anyio.open_process(
-                    command, stdin=PIPE, stdout=PIPE, stderr=None, env=env, start_new_session=True
+                    command, stdin=PIPE, stdout=PIPE, stderr=None, env=_environment(), start_new_session=True
                 )
         except (OSError, TimeoutError) as error:
             raise StartFailed(f"a worker process could not be started: {error}") from error
         child = _Child(process, self._timings)
         self._children.add(child)
+        self._guard.watch(process.pid)
         try:
+            self._start_guard()
             with anyio.fail_after(self._start_s):
-                await child.ask(Initialize(path, pythonpath, log_style()))
+                await child.ask(Initialize(_import_path(), os.environ.get("PYTHONPATH"), log_style()))
             child.fresh_mb = child.measure()
             if self._closed:
                 raise TaskError("the process pool is closed")
@@ -276,19 +332,53 @@ class ProcessPool:
             raise
         return child
 
-    async def _job(self, child: _Child, job: RunTask, timeout: float | None, memory_mb: float | None) -> Outcome:
-        if job.module not in child.loaded:
-            before_mb = child.measure()
-            with anyio.move_on_after(self._start_s) as loading:
-                reply = await child.ask(ImportModule(job.module), _watch(child, job, memory_mb))
-                if isinstance(reply, Failed):
-                    return reply
-                child.loaded.add(job.module)
-                child.fresh_mb += child.measure() - before_mb
-            if loading.cancelled_caught:
-                raise TimeLimitExceeded(f"importing {job.module} took longer than {self._start_s:g} s")
-        with anyio.move_on_after(inf if timeout is None else timeout):
-            return cast("Outcome", await child.ask(job, _watch(child, job, memory_mb)))
+    async def _load(self, child: _Child, job: RunTask, memory_mb: float | None) -> Failed | None:
+        if job.module in child.loaded:
+            return None
+        before_mb = child.measure()
+        with anyio.move_on_after(self._start_s):
+            reply = await child.ask(ImportModule(job.module), _watch(child, job, memory_mb))
+            if isinstance(reply, Failed):
+                return reply
+            child.loaded.add(job.module)
+            child.fresh_mb += child.measure() - before_mb
+            return None
+        raise TimeLimitExceeded(f"importing {job.module} took longer than {self._start_s:g} s")
+
+    async def _open(
+        self, child: _Child, job: RunTask, resources: Sequence[str], timeout: float | None, memory_mb: float | None
+    ) -> None:
+        limit_s = max(self._start_s, timeout or 0.0)  # A large model can take much longer to load than a module.
+        for name in resources:
+            if name in child.resource_mb:
+                continue
+            before_mb, reply = child.measure(), None
+            with anyio.move_on_after(limit_s):
+                reply = await child.ask(OpenResource(job.module, job.name, name), _watch(child, job, memory_mb))
+            if reply is None:
+                raise StartFailed(f"resource {name} did not open within {limit_s:g} s; raise the task's time_limit")
+            if isinstance(reply, Failed):
+                raise StartFailed(f"cannot open resource {name}: {reply.error.type}: {reply.error.message}")
+            child.resource_mb[name] = max(0.0, child.measure() - before_mb)
+
+    async def _job(
+        self, child: _Child, job: RunTask, relay: Relay, timeout: float | None, memory_mb: float | None
+    ) -> Outcome:
+        is_first = job.name not in child.cache_mb
+        before_mb = child.measure() if is_first else 0.0
+        has_large_cache = not is_first and child.lacks_memory(memory_mb, child.resource_mb, ())
+        try:
+            with anyio.move_on_after(inf if timeout is None else timeout):
+                outcome = cast("Outcome", await child.ask(job, _watch(child, job, memory_mb), relay))
+                if is_first:
+                    child.cache_mb[job.name] = max(0.0, child.measure() - before_mb)
+                return outcome
+        except MemoryLimitExceeded as error:
+            if not has_large_cache:
+                raise
+            # From now on, this task gets a new process instead, so this happens only once.
+            self._leaking.add(job.name)
+            raise StartFailed(f"task {job.name} needs a new process, because {error}") from error
         raise TimeLimitExceeded(f"task {job.name} ran longer than its limit of {timeout:g} s")
 
     async def _retire(self, child: _Child) -> None:
@@ -297,7 +387,8 @@ class ProcessPool:
             await self._destroy(child)
 
     async def _destroy(self, child: _Child) -> None:
-        child.kill()
+        child.group.kill()
+        self._guard.forget(child.process.pid)
         try:
             with anyio.move_on_after(_REAP_S, shield=True):
                 await child.process.wait()
@@ -306,10 +397,17 @@ class ProcessPool:
                     await child.process.aclose()
         finally:
             self._children.discard(child)
+            if self._closed and not self._children:
+                self._guard.stop()
 
 
 def _watch(child: _Child, job: RunTask, memory_mb: float | None) -> MemoryWatch | None:
     return None if memory_mb is None else MemoryWatch(child.tree, job.name, memory_mb, child.timings)
+
+
+def _environment() -> dict[str, str]:
+    env = {name: value for name, value in os.environ.items() if not name.startswith("FOGACTORS_")}
+    return {**env, "PYTHONPATH": os.pathsep.join(_import_path())}
 
 
 def _import_path() -> list[str]:

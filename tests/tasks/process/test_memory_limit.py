@@ -13,7 +13,7 @@ import anyio
 import msgspec
 import pytest
 
-from fogactors.errors import MemoryLimitExceeded
+from fogactors.errors import MemoryLimitExceeded, StartFailed
 from fogactors.messages import TaskMessage
 from fogactors.tasks.executor.attempt import Attempt, FailedPermanently, Outcome, RetryLater
 from fogactors.tasks.executor.jobs import Job, TimeLimits
@@ -104,6 +104,24 @@ async def test_process_retaining_too_much_memory_is_replaced() -> None:
         assert await run(pool, tasks.pid, memory_mb=None) == used
         assert await run(pool, tasks.eat, memory_mb=100 + BASE_MB, mb=80, hold_s=0.3) == 80
         assert dead(used)
+
+
+async def test_task_keeps_its_cache_between_runs() -> None:
+    limit = 100 + BASE_MB
+    async with ProcessPool(2) as pool:
+        first = await run(pool, tasks.cache, memory_mb=limit, mb=100)
+        assert await run(pool, tasks.pid, memory_mb=limit) != first
+        assert await run(pool, tasks.cache, memory_mb=limit, mb=100) == first
+
+
+async def test_leak_mistaken_for_cache_requeues_task_only_once() -> None:
+    limit = 100 + BASE_MB
+    async with ProcessPool(1) as pool:
+        await run(pool, tasks.cache, memory_mb=limit, mb=100)
+        with raises(StartFailed, "new process"):
+            await run(pool, tasks.cache, memory_mb=limit, mb=200, hold_s=10)
+        first = await run(pool, tasks.cache, memory_mb=limit, mb=100)
+        assert await run(pool, tasks.cache, memory_mb=limit, mb=100) != first
 
 
 async def test_memory_used_by_imports_does_not_cause_process_to_be_replaced(
@@ -198,5 +216,4 @@ async def test_exited_process_uses_no_memory() -> None:
     await process.aclose()
     for _ in range(2):
         assert (family.resident_mb(), family.proportional_mb()) == (0, 0)
-        family.kill()
         family.search()

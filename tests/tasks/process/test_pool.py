@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ import pytest
 
 from fogactors.errors import ChildCrashed, StartFailed, TaskError, TimeLimitExceeded
 from fogactors.tasks.process.frames import Done, Failed, Outcome
+from fogactors.tasks.process.lifetime import PermitDeadline, current_deadline
 from fogactors.tasks.process.pool import ProcessPool
 from fogactors.timings import Timings
 from tests.support.errors import Mentions, raises
@@ -271,10 +273,45 @@ async def test_cancel_kills_task_and_subprocesses(tmp_path: Path) -> None:
         assert pool.pids() == ()
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="the parent-death signal is Linux's")
-async def test_children_exit_when_parent_is_killed(tmp_path: Path) -> None:
+async def test_sigterm_is_ignored_by_task_but_not_its_subprocesses() -> None:
+    async with ProcessPool(1) as pool:
+        assert await value(pool, "terminate_everything") == [-signal.SIGTERM, -signal.SIGTERM]
+
+
+async def test_expired_permit_kills_task_while_event_loop_is_blocked(tmp_path: Path) -> None:
     note = tmp_path / "note"
-    args = msgspec.json.encode({"note": note.as_posix()})
+    deadline = PermitDeadline(60)
+    async with ProcessPool(1) as pool, anyio.create_task_group() as group:
+
+        async def stay() -> None:
+            current_deadline.set(deadline)
+            with raises(ChildCrashed, "permit"):
+                await run(pool, "stay", note=note.as_posix(), program=True)
+
+        group.start_soon(stay)
+        await eventually(note.exists, timeout=20)
+        pids = list(map(int, note.read_text().split()))
+        deadline.extend(0.2)
+        while not all(map(dead, pids)):
+            assert time.monotonic() < deadline.at + 10
+            time.sleep(0.02)  # noqa: ASYNC251
+        assert time.monotonic() >= deadline.at
+
+
+async def test_permit_of_finished_task_does_not_kill_its_process() -> None:
+    async with ProcessPool(1) as pool:
+        before = await value(pool, "pid")
+        token = current_deadline.set(PermitDeadline(0.5))
+        await value(pool, "pid")
+        current_deadline.reset(token)
+        await anyio.sleep(0.7)
+        assert await value(pool, "pid") == before
+
+
+@pytest.mark.parametrize("own_session", [False, True])
+async def test_children_exit_when_parent_is_killed(tmp_path: Path, own_session: bool) -> None:
+    note = tmp_path / "note"
+    args = msgspec.json.encode({"note": note.as_posix(), "program": True, "own_session": own_session})
     script = (
         "import anyio\nfrom fogactors.tasks.process.pool import ProcessPool\n"
         f"anyio.run(lambda: ProcessPool(1).run({SAMPLES!r}, '{SAMPLES}.stay', {args!r}, timeout=None))"
@@ -282,12 +319,12 @@ async def test_children_exit_when_parent_is_killed(tmp_path: Path) -> None:
     parent = subprocess.Popen([sys.executable, "-c", script], cwd=ROOT)  # noqa: ASYNC220
     try:
         await eventually(note.exists, timeout=20)
-        child = int(note.read_text())
-        assert not dead(child)
+        started = [each.pid for each in psutil.Process(parent.pid).children(recursive=True)]
+        assert set(map(int, note.read_text().split())) <= set(started)
     finally:
         parent.kill()
         parent.wait()
-    await eventually(lambda: dead(child), timeout=5)
+    await eventually(lambda: all(map(dead, started)), timeout=5)
 
 
 @both_loops

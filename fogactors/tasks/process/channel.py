@@ -1,0 +1,129 @@
+"""A worker process's end of the pipes, over which a running task sends requests to the worker.
+
+A worker process has no connections and no credentials. The worker stores its steps and submits its tasks.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import threading
+import time
+from collections.abc import Generator
+from contextlib import contextmanager
+from typing import BinaryIO, Final
+
+from fogactors.errors import ConfigError, MessageTooLarge
+from fogactors.tasks.process.frames import (
+    HEADER,
+    Command,
+    Operation,
+    Progress,
+    Request,
+    Response,
+    RunTask,
+    decode_command,
+    encode,
+)
+from fogactors.tasks.tracing import traceparent
+
+PROGRESS_S: Final = 0.1
+"""The minimum interval between progress frames, in seconds."""
+
+
+class Channel:
+    """The pipes to the worker. Any thread can send requests, which the worker handles one at a time.
+
+    Attributes:
+        job: The running task, or `None` between tasks.
+    """
+
+    def __init__(self) -> None:
+        self.job: RunTask | None = None
+        self._pid: int | None = None
+        self._numbers = itertools.count()
+        self._requesting = threading.Lock()
+        self._writing = threading.RLock()
+        self._progress: Progress | None = None
+        """The progress that is waiting for the end of the interval."""
+        self._progress_at = 0.0
+
+    def open(self, pipe_in: BinaryIO, pipe_out: BinaryIO) -> None:
+        """Start using a pair of pipes."""
+        self._in, self._out, self._pid = pipe_in, pipe_out, os.getpid()
+
+    def receive(self) -> Command | Response | None:
+        """Return the next frame, or `None` if the worker has closed the pipe."""
+        if len(header := self._in.read(HEADER.size)) < HEADER.size:
+            return None
+        return decode_command(self._in.read(HEADER.unpack(header)[0]))
+
+    def send(self, frame: bytes) -> None:
+        """Send an encoded frame."""
+        with self._writing:
+            self._out.write(frame)
+            self._out.flush()
+
+    @contextmanager
+    def running(self, job: RunTask) -> Generator[None]:
+        """Allow requests during the block. The worker reads the pipe only while a task is running."""
+        self.job, self._progress_at = job, 0.0
+        try:
+            yield
+        finally:
+            if os.getpid() == self._pid:  # In a fork, the locks may be held by threads that no longer exist.
+                with self._requesting, self._writing:
+                    self.job = self._progress = None
+
+    def request(self, operation: Operation) -> bytes:
+        """Ask the worker to perform an operation, and return the result as JSON. Raises the operation's error.
+
+        The task's time limit bounds the wait.
+        """
+        if os.getpid() != self._pid:
+            raise ConfigError("a process forked by a task cannot reach the worker; make this call in the task itself")
+        with self._requesting:
+            if self.job is None:
+                raise ConfigError(
+                    "a worker process can use a service only while it runs a task; "
+                    "put a script's top-level code under `if __name__ == '__main__'`"
+                )
+            number = next(self._numbers)
+            try:
+                frame = encode(Request(number, operation, traceparent()))
+            except ValueError as error:
+                raise MessageTooLarge(f"{error}; send a reference to the data instead") from None
+            self.send(frame)
+            while isinstance(response := self.receive(), Response):
+                if response.number != number:  # A signal handler interrupted an earlier request.
+                    continue
+                if response.error is not None:
+                    raise response.error.exception()
+                return response.value
+        raise ConfigError("the worker has stopped")
+
+    def report(self, task_id: str, value: float, note: str) -> None:
+        """Send a task's progress. Of several reports within `PROGRESS_S`, only the first and the last are sent."""
+        if os.getpid() != self._pid:
+            return
+        with self._writing:
+            if self.job is None or self.job.about.id != task_id:
+                return
+            is_scheduled = self._progress is not None
+            self._progress = Progress(value, note.encode(errors="replace").decode())
+            if is_scheduled:
+                return
+            if (wait_s := self._progress_at + PROGRESS_S - time.monotonic()) > 0:
+                threading.Timer(wait_s, self._send_progress).start()
+            else:
+                self._send_progress()
+
+    def _send_progress(self) -> None:
+        with self._writing:
+            if self._progress is not None:
+                self.send(encode(self._progress))
+                self._progress, self._progress_at = None, time.monotonic()
+
+
+channel: Final = Channel()
+"""The channel of this process. It is open only in a worker process."""

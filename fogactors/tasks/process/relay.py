@@ -1,0 +1,77 @@
+"""The worker's handling of the requests that a task sends from a worker process."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, Protocol
+from weakref import WeakValueDictionary
+
+from fogactors.calls import to_json
+from fogactors.errors import ConfigError, TaskDefinitionError
+from fogactors.tasks.context import AttemptInfo, ProgressReporter, keep
+from fogactors.tasks.process.frames import (
+    GetStep,
+    Operation,
+    Progress,
+    PutStep,
+    RelayedError,
+    Request,
+    Response,
+    ServiceOperation,
+)
+from fogactors.tasks.tracing import correlated, traced
+
+if TYPE_CHECKING:
+    from fogactors.tasks.steps import StepClient
+
+
+class RelayTarget(Protocol):
+    """The interface that the relay requires from a service."""
+
+    name: str
+
+    async def perform(self, operation: ServiceOperation) -> object: ...
+
+
+services: Final[WeakValueDictionary[str, RelayTarget]] = WeakValueDictionary()
+"""The services that are defined in this process, by name."""
+
+
+class Relay:
+    """The handler of one attempt's requests.
+
+    Args:
+        about: The details of the attempt.
+        service: The task's service, which takes precedence over another service with the same name.
+        steps: The executor's step client.
+    """
+
+    def __init__(self, about: AttemptInfo, service: RelayTarget | None, steps: StepClient | None) -> None:
+        self._about = about
+        self._service = service
+        self._steps = steps
+        self._reporter = ProgressReporter()
+
+    def report(self, progress: Progress) -> None:
+        """Make the task's progress available to status queries."""
+        self._reporter.progress(progress.value, progress.note)
+        keep(self._about.id, self._reporter)
+
+    async def respond(self, request: Request) -> Response:
+        """Perform a request in the task's trace. An error is returned, so that it is raised in the task."""
+        try:
+            with correlated(self._about.correlation_id, self._about.id), traced(request.traceparent):
+                return Response(request.number, to_json(await self._perform(request.operation)))
+        except Exception as error:
+            return Response(request.number, error=RelayedError.of(error))
+
+    async def _perform(self, operation: Operation) -> object:
+        if isinstance(operation, GetStep | PutStep):
+            if self._steps is None or operation.task_id != self._about.id:
+                raise TaskDefinitionError(f"step {operation.name!r}: its task is no longer running on a worker")
+            if isinstance(operation, GetStep):
+                return await self._steps.get(operation.task_id, operation.name)
+            return await self._steps.put(operation.task_id, operation.name, operation.value)
+        name, own = operation.service, self._service
+        if (service := own if own is not None and own.name == name else services.get(name)) is None:
+            raise ConfigError(f"the worker has not imported service {name}; import it at the top of the task's module")
+        return await service.perform(operation)

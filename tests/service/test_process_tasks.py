@@ -1,0 +1,161 @@
+"""Resources, progress, steps and submissions in tasks with `process=True`."""
+
+import asyncio
+import os
+import time
+from collections.abc import AsyncIterator, Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+
+import anyio
+import pytest
+
+from fogactors import Context, Event, Service, chain, use
+from fogactors.errors import FogError, PartiallySubmitted
+from fogactors.tasks.events import TaskRequeued
+from fogactors.testing import eventually
+from tests.support.errors import Mentions
+
+pytestmark = pytest.mark.asyncio
+
+lab = Service("lab")
+events: list[Event[int]] = []
+
+
+@pytest.fixture
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setenv("LAB_FOLDER", str(tmp_path))
+    return tmp_path
+
+
+def record(text: str) -> None:
+    with Path(os.environ["LAB_FOLDER"], "log").open("a") as log:
+        print(text, file=log)
+
+
+@lab.resource
+def model() -> Iterator[int]:
+    if (broken := Path(os.environ["LAB_FOLDER"], "broken")).exists():
+        broken.unlink()
+        raise OSError("no weights")
+    record("open model")
+    yield os.getpid()
+    record("close model")
+
+
+@lab.resource
+async def labels() -> AsyncIterator[int]:
+    async with anyio.create_task_group():
+        record("open labels")
+        yield os.getpid()
+        record("close labels")
+
+
+@lab.task(process=True)
+def detect(first: int = use(model), second: int = use(labels)) -> bool:
+    return first == second == os.getpid()
+
+
+@lab.task(process=True)
+def report(folder: Path, ctx: Context = Context()) -> None:
+    for done in range(1001):
+        ctx.progress(done / 2000, f"{done} done")
+    while not (folder / "finish").exists():
+        time.sleep(0.01)
+
+
+@lab.task
+async def echo(number: int, ctx: Context = Context()) -> tuple[int, str]:
+    return number, ctx.correlation_id
+
+
+@lab.on("lab.done")
+async def on_done(event: Event[int]) -> None:
+    events.append(event)
+
+
+@lab.task(process=True, retry=1)
+def in_steps(ctx: Context = Context()) -> str:
+    ctx.blocking_step("record", record, "step")
+    handle = ctx.blocking_step("submit", lab.blocking.submit, echo, 7)
+    record(handle.id)
+    assert ctx.attempt == 2
+    return handle.id
+
+
+@lab.task(process=True)
+def fan_out() -> list[str]:
+    once = echo.options(idempotency_key="once", not_before=datetime.now(UTC))
+    first = asyncio.run(once.submit(0))
+    assert lab.blocking.submit(once, 0) == first
+    late = lab.blocking.submit(echo.options(delay_s=3600), 0)
+    assert late.cancel().state == late.status().state == "cancelled"
+    assert lab.blocking.publish("lab.done", 5).data == 5
+    return [first, *lab.blocking.submit_many(echo.call(number) for number in range(1, 120))]
+
+
+@lab.task(process=True)
+def misuse() -> list[str]:
+    nowhere = echo.options(tier="nowhere")
+    seen: list[str] = []
+    for call in (
+        lambda: lab.blocking.submit(nowhere, 1),
+        lambda: lab.blocking.submit_many([echo.call(1), nowhere.call(1)]),
+        lambda: lab.blocking.submit(echo, 1).result(timeout=1),
+        lambda: lab.blocking.submit(chain(echo.call(1))),
+    ):
+        try:
+            call()
+        except PartiallySubmitted as error:
+            seen.append(f"{len(error.handles)} before {type(error.__cause__).__name__}")
+        except FogError as error:
+            seen.append(type(error).__name__)
+    return seen
+
+
+async def test_resources_are_opened_once_and_only_in_worker_process(folder: Path):
+    async with lab.testing():
+        for _ in range(3):
+            assert await (await detect.submit()).result(timeout=30)
+    assert (folder / "log").read_text().splitlines() == ["open model", "open labels", "close labels", "close model"]
+
+
+async def test_resource_that_fails_to_open_uses_no_attempt(folder: Path):
+    (folder / "broken").touch()
+    async with lab.testing() as fog:
+        outcome = await (await detect.submit()).outcome(timeout=30)
+        (requeued,) = fog.recorder.of(TaskRequeued)
+    assert (outcome.state, outcome.attempts) == ("succeeded", 1)
+    assert requeued.reason == Mentions("model", "no weights")
+
+
+async def test_status_shows_latest_progress_of_worker_process(folder: Path):
+    async with lab.testing():
+        handle = await report.submit(folder)
+        with anyio.fail_after(30):
+            while (status := await handle.status()).progress != 0.5:  # noqa: ASYNC110
+                await anyio.sleep(0.05)
+        assert status.note == "1000 done"
+        (folder / "finish").touch()
+        await handle.result(timeout=10)
+
+
+async def test_retry_in_worker_process_skips_completed_steps(folder: Path):
+    async with lab.testing():
+        submitted = await (await in_steps.submit()).result(timeout=30)
+    assert (folder / "log").read_text().splitlines() == ["step", submitted, submitted]
+
+
+async def test_worker_process_submits_tasks_and_publishes_events():
+    async with lab.testing(skip_delays=False):
+        parent = await fan_out.submit()
+        results = [await lab.handle(each).result(timeout=10) for each in await parent.result(timeout=30)]
+        await eventually(lambda: events, "the event")
+    assert results == [[number, parent.id] for number in range(120)]
+    assert [(each.data, each.causation_id) for each in events] == [(5, parent.id)]
+
+
+async def test_errors_keep_their_class_in_worker_process():
+    async with lab.testing():
+        seen = await (await misuse.submit()).result(timeout=30)
+    assert seen == ["NoTierFits", "1 before NoTierFits", "TaskError", "ConfigError"]
