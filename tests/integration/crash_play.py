@@ -23,7 +23,7 @@ from fogactors.bus import Bus, Message
 from fogactors.messages import DeadLetter, TaskResult
 from fogactors.store import Store, done_channel
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE
-from fogactors.tasks.executor.settle import CRASHES_ALLOWED
+from fogactors.tasks.executor.crashes import CRASHES_ALLOWED
 from fogactors.tasks.times import utc_now
 from fogactors.wire import decode, fog_topology
 from fogactors.wire.topology import DLQ_STREAM, TASKS, Queue, Topology

@@ -21,7 +21,7 @@ from fogactors.messages import DeadLetter, TaskMessage, TaskResult
 from fogactors.store.connect import create_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.events import TaskStarted
-from fogactors.tasks.executor.settle import CRASHES_ALLOWED
+from fogactors.tasks.executor.crashes import CRASHES_ALLOWED
 from fogactors.tasks.task import default_registry
 from fogactors.wire import decode
 from fogactors.wire.topology import DLQ

@@ -16,7 +16,7 @@ import pytest
 from msgspec import Raw
 
 from fogactors.tasks.client.submitter import Handle, Submitter
-from fogactors.tasks.executor.settle import CRASHES_ALLOWED
+from fogactors.tasks.executor.crashes import CRASHES_ALLOWED
 from fogactors.wire.topology import DLQ
 from tests.integration.fog import Command, Fog, apply_topology, connected, own_vhost, submitting
 from tests.support.polling import eventually

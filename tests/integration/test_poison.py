@@ -7,7 +7,7 @@ import pytest
 from msgspec import Raw
 
 from fogactors.errors import WorkerLost
-from fogactors.tasks.executor.settle import CRASHES_ALLOWED
+from fogactors.tasks.executor.crashes import CRASHES_ALLOWED
 from tests.integration.fog import connected, open_store, parked, submitting
 from tests.support.polling import eventually
 

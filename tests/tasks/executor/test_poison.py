@@ -6,7 +6,7 @@ from fogactors.errors import WorkerLost
 from fogactors.messages import DeadLetter, TaskMessage
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE
 from fogactors.tasks.events import TaskIsolated, TaskRequeued, TaskStarted
-from fogactors.tasks.executor.settle import CRASHES_ALLOWED
+from fogactors.tasks.executor.crashes import CRASHES_ALLOWED
 from fogactors.testing.kit import eventually
 from fogactors.wire import decode
 from fogactors.wire.topology import DLQ_STREAM, TASK_DELIVERY_LIMIT
