@@ -1,6 +1,6 @@
 # A RabbitMQ node with the sentinel that starts it, joins it to the cluster, repairs it and stops it. The sentinel needs
 # Python, which the official image lacks. images/build assembles the build context.
-ARG BASE=rabbitmq:4.1.6-management
+ARG BASE=rabbitmq:4.3.6-management
 FROM ${BASE}
 
 USER root
