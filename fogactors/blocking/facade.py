@@ -40,7 +40,7 @@ _within: contextvars.ContextVar[object] = contextvars.ContextVar("fogactors bloc
 
 
 def options_of(kind: type[T], given: T) -> dict[str, Any]:
-    """Return the values of the fields that the dataclass `kind` defines, read from `given`, as keyword arguments."""
+    """Return keyword arguments that copy each field of the dataclass `kind` from `given`."""
     return {each.name: getattr(given, each.name) for each in fields(cast("Any", kind))}
 
 

@@ -88,7 +88,7 @@ def write_inetrc(config: ClusterConfig) -> None:
 def _address_in(network: IPv4Network) -> IPv4Address:
     """Return this host's own address in a network. Raises `ConfigError`."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        with suppress(OSError):  # There may be no route to the network.
+        with suppress(OSError):  # If there is no route to the network, the check below raises an error.
             probe.connect((str(next(iter(network.hosts()))), 9))  # This selects a source address but sends nothing.
         address = IPv4Address(probe.getsockname()[0])
     if address not in network:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable
+from contextvars import Context, copy_context
 from dataclasses import dataclass
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal
@@ -106,11 +107,12 @@ class ActorSystem:
             exc.add_note(f"the actor system also failed: {self._failure}")
         return swallowed
 
-    async def start(self, spec: ChildSpec | SupervisorSpec) -> Ref[Any]:
+    async def start(self, spec: ChildSpec | SupervisorSpec, *, context: Context | None = None) -> Ref[Any]:
         """Validate and start a tree, and wait until all its actors are running.
 
         Args:
             spec: The root of the tree.
+            context: The context variables that the actors inherit. Defaults to those of the caller.
 
         Returns:
             The ref of the root actor.
@@ -127,7 +129,8 @@ class ActorSystem:
             raise StartFailed(f"{spec.id} is already running", code="duplicate")
         root = next_incarnation(spec, ref, self)
         self._roots.append(root)
-        self._tasks.start_soon(root.run, self._on_root_exit, name=spec.id)
+        context = copy_context() if context is None else context
+        context.run(self._tasks.start_soon, root.run, self._on_root_exit, name=spec.id)
         try:
             with anyio.move_on_after(spec.start_s):
                 await root.start_finished.wait()

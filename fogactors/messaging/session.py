@@ -17,7 +17,8 @@ from __future__ import annotations
 import random
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import dataclass
+from contextvars import Context, copy_context
+from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Any, Final, Self
 
@@ -79,6 +80,7 @@ class Session:
     actors: ActorSystem
     max_body: int = MAX_BODY
     timings: Timings = DEFAULT_TIMINGS
+    _context: Context = field(default_factory=copy_context, init=False)
 
     @property
     def events(self) -> Events:
@@ -247,7 +249,8 @@ class Session:
         Raises:
             StartFailed: The ID is already in use, or the actor failed to start.
         """
-        await self.actors.start(_recovering(f"{self._root.path}-{child.id}", child))
+        # Like the session's other actors, it inherits the context variables of the session, not those of the caller.
+        await self.actors.start(_recovering(f"{self._root.path}-{child.id}", child), context=self._context)
 
     def independent_ref(self, id: str) -> Ref[Any]:  # noqa: A002
         """Look up an actor that `start_independent` starts. The actor does not need to be running yet.

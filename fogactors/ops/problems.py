@@ -122,7 +122,7 @@ def _check_workers(snapshot: SystemStatus) -> Iterator[Problem]:
     # Queues without a consumer are grouped by the command that starts one.
     found: dict[str, list[QueueState]] = {}
     for queue in _application_queues(snapshot):
-        if queue.ready and not queue.consumers and not queue.is_paused and not _is_helped(queue, snapshot):
+        if queue.ready and not queue.consumers and not queue.is_paused and not _has_full_worker(queue, snapshot):
             found.setdefault(_worker_command(queue, snapshot.tiers), []).append(queue)
     for command, queues in found.items():
         waiting = sum(queue.ready for queue in queues)
@@ -278,22 +278,30 @@ def _worker_command(queue: QueueState, tiers: tuple[str, ...]) -> str:
     return shlex.join(["fogactors", "worker", f"MODULE:{service}", *option])  # Queue names are untrusted.
 
 
-def _is_helped(queue: QueueState, snapshot: SystemStatus) -> bool:
-    """Return whether an executor of a larger tier can run this queue's tasks.
+def _has_full_worker(queue: QueueState, snapshot: SystemStatus) -> bool:
+    """Return whether a queue lacks consumers only because its workers are full.
 
-    Such an executor consumes the queue only while it has free slots, so the queue may appear to have no consumer.
+    A full worker cancels its consumer for a queue whose tasks it cannot start. It is still running other tasks, and
+    usually still consumes its other queues. The latter is visible at once, whereas heartbeats lag by a few seconds.
     """
     target = _service_and_tier(queue.name, snapshot.tiers)
     if target is None:
         return False
     service, tier = target
-    larger = snapshot.tiers[snapshot.tiers.index(tier) + 1 :]
-    served: set[str] = set()
-    for beat in snapshot.processes or ():
-        if beat.role == f"{WORKER}{service}" if service else beat.role.startswith("tier-executor"):
-            served.update((beat.tier or "").split(","))
-    # If the tier's own executor is running but is not consuming the queue, that executor is probably paused.
-    return tier not in served and not served.isdisjoint(larger)
+    suitable = snapshot.tiers[snapshot.tiers.index(tier) :]
+    consumed = {
+        _service_and_tier(each.name, snapshot.tiers) for each in _application_queues(snapshot) if each.consumers
+    }
+    if any((service, each) in consumed for each in suitable):
+        return True
+    roles = {
+        f"{WORKER}{service}",
+        *("-".join(filter(None, ("tier-executor", each, service))) for each in ("", *suitable)),
+    }
+    return any(
+        beat.running and beat.role in roles and not set(suitable).isdisjoint((beat.tier or "").split(","))
+        for beat in snapshot.processes or ()
+    )
 
 
 # -- Pluralization

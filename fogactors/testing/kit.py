@@ -34,6 +34,7 @@ from inspect import isawaitable
 from typing import Any, Final, ParamSpec, TypeVar
 
 import anyio
+import anyio.lowlevel
 
 from fogactors.bus import Bus, Delivery, MemoryBroker, MemoryBus
 from fogactors.bus.embedded.registry import register_broker
@@ -57,6 +58,7 @@ from fogactors.tasks.executor.inspection import Load
 from fogactors.tasks.executor.limiter import AHEAD_S
 from fogactors.tasks.history import HistoryConfig
 from fogactors.tasks.requests import GetLoad
+from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.tasks.schedules.rules import RunSubmitted
 from fogactors.tasks.schedules.scheduler import Scheduler
@@ -76,6 +78,9 @@ R = TypeVar("R")
 
 NODE: Final = "node"
 TIERS: Final = DEFAULT_TIERS
+
+_SUBSCRIBE_TURNS = 100
+"""How many event loop iterations to wait for executors to subscribe, which a test's wrappers may prevent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -445,6 +450,8 @@ async def fog(
         ):
             recorder = EventRecorder(events)
             await actors.start(up_tree(context, roles, serve))
+            if "tier-executor" in roles:
+                await _wait_for_consumers(broker, context, serve)
             runs: list[Any] = []
             events.subscribe(runs.append, lambda kind: kind is RunSubmitted)
             scheduler = Scheduler(
@@ -484,6 +491,17 @@ def _serve_metrics(config: MetricsConfig, reports: Reports) -> MetricsServer:
     from fogactors.observe.metrics import serve_metrics  # Only tests that use metrics need the Prometheus client.
 
     return serve_metrics(config.host, config.port, reports)
+
+
+async def _wait_for_consumers(broker: MemoryBroker, context: RoleContext, serve: tuple[str, ...]) -> None:
+    """Let the executors subscribe. Until they do, the broker appears to be idle, and the clock would skip ahead."""
+    routes = {tier: context.executor(tier).routes or TaskRoutes(context.tiers.names) for tier in serve}
+    queues = [each.of(each.priorities[-1], tier).queue for tier, each in routes.items()]
+    for _ in range(_SUBSCRIBE_TURNS):
+        depths = broker.depths()
+        if all(queue in depths and depths[queue].consumers for queue in queues):
+            return
+        await anyio.lowlevel.checkpoint()
 
 
 async def eventually(condition: Callable[[], object], what: str, timeout: float = 5.0) -> None:

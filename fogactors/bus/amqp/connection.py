@@ -1,4 +1,4 @@
-"""A connection to RabbitMQ and its channels.
+"""A RabbitMQ connection and its channels.
 
 A single `asyncio.Protocol` handles all I/O. It processes the frames of each incoming chunk in one pass, without a task
 or a queue. Frames written during one event loop iteration are sent in a single call.

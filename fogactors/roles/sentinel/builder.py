@@ -191,8 +191,7 @@ class ClusterBuilder(SentinelActor):
         data = state.data.state()
         server, own, failed = await self._own()
         self._own_status = own
-        # Announce that the node has no data only while the server is stopped, because a running node may finish joining
-        # at any moment.
+        # A running server may finish joining at any moment, so only a stopped node announces that it is blank.
         if server == "stopped" and (data == "blank" or (data == "joining" and failed)):
             await self._announce(state.node)
         peers = await self._ask_peers(server, data, own, failed=failed, fresh=fresh)

@@ -56,6 +56,7 @@ from fogactors.tasks.executor.store import GuardedStore
 from fogactors.tasks.executor.stuck import StuckThreads
 from fogactors.tasks.executor.watchdog import Watchdog
 from fogactors.tasks.flows.advance import Advancer
+from fogactors.tasks.flows.results import current_results
 from fogactors.tasks.history import HistoryWriter
 from fogactors.tasks.process.lifetime import current_deadline
 from fogactors.tasks.process.pool import ProcessPool
@@ -353,8 +354,8 @@ class TierExecutor(Actor[Any]):
             held.outcome = Cancelled()
         elif delivery.redelivered and (delivery.delivery_count or 0) >= RECYCLE_AFTER:
             held.outcome = held.outcome or Recycled()
-            if (attempt := self._state.attempt_of(held.key)) is not None:
-                held.crashes = attempt.crashes or attempt.task.crashes  # This process has evidently survived it.
+        if delivery.redelivered and (attempt := self._state.attempt_of(held.key)) is not None:
+            held.crashes = attempt.crashes or attempt.task.crashes  # This process has evidently survived it.
         self._state.delivered(held, now)
         self._schedule_step()
 
@@ -390,6 +391,8 @@ class TierExecutor(Actor[Any]):
     async def _run(self, held: HeldTask) -> None:
         slot = TaskSlot(held, self._suspend, self._request_resume, self._on_abandoned, self._jobs.loop)
         current.set(slot)
+        if held.read_results is not None:
+            current_results.set(held.read_results)
         if held.permit_deadline is not None:
             current_deadline.set(held.permit_deadline)
         outcome = held.outcome or await self._execute(held, slot)
@@ -486,8 +489,8 @@ class TierExecutor(Actor[Any]):
         self._schedule_step()
 
     def _forget(self, held: HeldTask) -> None:
-        if held.needs_preparation or held.subscription.is_closed or held.task.hops:
-            (self._detach if held.subscription.is_closed else self._crashes.forget)(held)
+        if held.needs_preparation or held.subscription.is_lost or held.task.hops:
+            (self._detach if held.subscription.is_lost else self._crashes.forget)(held)
             self._limiter.forget(held)
         if held.task.id in self._steps.users:
             self._steps.users.remove(held.task.id)

@@ -30,7 +30,7 @@ from fogactors.wire.codec import decode
 from fogactors.wire.topology import delayed_s
 
 GROWTH_BYTES: Final = 1024
-"""Bytes that republishing may add to a message: counts, a time and an origin."""
+"""The number of bytes that republishing may add to a message, for counters, a timestamp and its origin."""
 
 
 @define(name="unknown", registry=Registry())
@@ -149,11 +149,11 @@ class Admission:
     def _check(self, task: TaskMessage, delivery: Delivery) -> None:
         size = len(delivery.body)
         if size > self._max_body + GROWTH_BYTES:
-            # Other clients may publish larger messages. They could be run, but not retried or kept as a dead letter.
+            # Other clients may exceed the limit. Such a task could run, but could not be retried or dead-lettered.
             text = f"the body is {size} bytes (limit {self._max_body}, [bus] max_body_bytes); submit a reference"
             raise MessageTooLarge(text)
         if task.crashes > CRASHES_ALLOWED:
-            # The broker counts anew after each publish, so the message carries the earlier crashes.
+            # Republishing resets the broker's delivery count, so the message carries the earlier crashes.
             raise WorkerLost(DIED)
 
 
@@ -161,10 +161,10 @@ _REASONS: Final[dict[type[Exception], Reason]] = {UnknownTask: "unknown_task", W
 
 
 def early_by(task: TaskMessage, delivery: Delivery, now: datetime, clock: Clock) -> float:
-    """Return how many seconds a task must still wait; 0 if it may start now.
+    """Return a task's remaining delay in seconds, or 0 if it may start now.
 
-    The store's clock decides if it is known, otherwise the delay queue that the task comes from. The clock of this
-    machine may be wrong by years.
+    The local clock may be wrong, so the delay is measured on the store's clock. If that clock has not been read yet,
+    the elapsed time is taken from the delay queue that the task has just left.
     """
     if task.not_before is not None and (clock.is_shared or task.wait_s is None):
         rest_s = (task.not_before - now).total_seconds()
@@ -179,7 +179,7 @@ def early_by(task: TaskMessage, delivery: Delivery, now: datetime, clock: Clock)
 def expired_outcome(task: TaskMessage, now: datetime, clock: Clock) -> FailedPermanently | None:
     """Return the outcome of a task whose deadline passed before its first start, otherwise `None`.
 
-    Without the store's clock no task expires: a late run does less harm than a wrong clock.
+    Tasks do not expire until the store's clock has been read, because a wrong local clock could expire every task.
     """
     if task.deadline is None or now <= task.deadline or task.attempt > 1 or not clock.is_shared:
         return None
@@ -190,6 +190,6 @@ def expired_outcome(task: TaskMessage, now: datetime, clock: Clock) -> FailedPer
 
 
 def waited_s(task: TaskMessage, now: datetime) -> float:
-    """Return the seconds since a task was created, or since it was allowed to start."""
+    """Return the number of seconds since a task was created or, if it was delayed, since it became due."""
     ready = task.created if task.not_before is None else max(task.created, task.not_before)
     return max(0.0, (now - ready).total_seconds())

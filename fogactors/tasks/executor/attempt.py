@@ -1,7 +1,7 @@
-"""One attempt to run a task: in the event loop, in a thread or in a worker process, within its time limit.
+"""Run one attempt of a task within its time limit, in the event loop, a thread or a child process.
 
-Whatever the task does (raise, hang, exit), `Attempt.run` returns an outcome. A cancellation by the executor is either
-raised or one of these outcomes, depending on where it meets the task.
+`Attempt.run` returns an outcome even if the task raises an exception, hangs or exits. If the executor cancels the
+attempt, `run` either raises `CancelledError` or returns an outcome, depending on where the task was interrupted.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ _NULL: Final = Raw(b"null")
 
 
 def error_of(outcome: RetryLater | FailedPermanently | Crashed | NotRun | Mismatch) -> ErrorInfo:
-    """Return why an attempt did not succeed."""
+    """Return the error that describes an unsuccessful attempt."""
     match outcome:
         case Crashed(text):
             return ErrorInfo(type=ChildCrashed.__name__, message=text)
@@ -70,15 +70,15 @@ def _bind(definition: TaskDef[..., Any], task: TaskMessage) -> tuple[tuple[Any, 
 
 
 class Attempt:
-    """The attempts of one executor.
+    """The part of an executor that calls task functions.
 
     Args:
-        pool: the worker processes.
-        threads: run the tasks that are plain functions.
-        inline_bytes: the largest result that is stored.
-        time_limit_s: the time limit of tasks that state none, in seconds.
-        rng: draws the retry delays.
-        limits: ends functions in the loop and in threads at their time limit.
+        pool: The child processes, for tasks with `process=True`.
+        threads: The threads for other synchronous tasks.
+        inline_bytes: The maximum size of a stored result, in bytes.
+        time_limit_s: The default time limit, in seconds.
+        rng: The random number generator for retry delays.
+        limits: The timer that enforces the time limits of coroutines and threads.
     """
 
     def __init__(
@@ -107,15 +107,15 @@ class Attempt:
         *,
         memory_mb: float | None = None,
     ) -> AttemptOutcome:
-        """Run a task once and return how that ended.
+        """Run a task once and return the outcome.
 
         Args:
-            job: the asyncio task that this runs in.
-            task: the task.
-            definition: its definition.
-            on_abandoned: called when a thread exceeds the time limit and runs on, because it cannot be killed. The
-                function that this returns is called when the thread ends.
-            memory_mb: the memory limit of a worker process.
+            job: The asyncio task that is calling this method.
+            task: The task's message.
+            definition: The task's definition.
+            on_abandoned: Called if the task's thread keeps running after a timeout or cancellation. It returns a
+                function to call when the thread exits.
+            memory_mb: The memory limit for a task in a child process, in MiB.
         """
         limit_s = task.time_limit or definition.settings.time_limit or self._time_limit_s
         try:
@@ -131,7 +131,7 @@ class Attempt:
             return Succeeded(_NULL)
         except ChildCrashed as error:
             return Crashed(str(error))
-        except StartFailed as error:  # counting it would use up the attempts of every task where no process starts
+        except StartFailed as error:  # The worker is at fault, so this must not use up an attempt.
             return NotRun(str(error))
         except TaskArgumentError as error:
             return FailedPermanently("bad_arguments", error_info(error))
@@ -183,7 +183,7 @@ class Attempt:
             self._limits.start(job, limit_s)
             returned = await fn(*args, **kwargs)
             if job.cancelling():
-                await asyncio.sleep(0)  # raise here a cancellation that the task has left pending
+                await asyncio.sleep(0)  # Deliver any pending cancellation here, where it is handled.
             return returned
         except BaseException as error:
             release_locals(error)
@@ -191,7 +191,7 @@ class Attempt:
                 raise
             if isinstance(error, asyncio.CancelledError) and self._limits.is_expired(job):
                 raise TimeLimitExceeded(f"the task ran longer than its time limit of {limit_s:g} s") from None
-            raise _Raised(error) from error  # sys.exit() in a task must end the task, not the executor
+            raise _Raised(error) from error  # `sys.exit()` must fail the task without stopping the executor.
         finally:
             self._limits.remove(job)
 
@@ -224,9 +224,9 @@ class Attempt:
             returned = thread.result()
         except Exception:
             raise
-        except BaseException as error:  # sys.exit() in a task must end the task, not the executor
+        except BaseException as error:  # `sys.exit()` must fail the task without stopping the executor.
             raise _Raised(error) from error
-        if inspect.iscoroutine(returned):  # a lambda or a plain decorator around an async function
+        if inspect.iscoroutine(returned):  # A lambda or a synchronous decorator wraps an async function.
             return await self._in_loop(job, lambda: returned, (), {}, limit_s - (anyio.current_time() - started_at))
         return returned
 
@@ -255,7 +255,7 @@ class Attempt:
 
 
 class _Raised(Exception):
-    """An exception of a task that is not an `Exception`, such as `SystemExit`."""
+    """A wrapper for a `BaseException` that a task raised, such as `SystemExit`."""
 
     def __init__(self, error: BaseException) -> None:
         super().__init__()
@@ -263,7 +263,7 @@ class _Raised(Exception):
 
 
 class _Remote(Exception):
-    """A failure that a worker process reported."""
+    """A failure reported by a child process."""
 
     def __init__(self, failed: Failed) -> None:
         super().__init__(failed.error.message)

@@ -1,8 +1,8 @@
-"""The cancelled tasks that one executor knows of.
+"""An executor's local copy of the set of cancelled tasks.
 
-A cancellation is stored and then sent to all executors as a command. They remember it, because the task may still be in
-a queue or in a delay queue. An executor that connects later loads all cancellations from the store. So a delivery needs
-no call to the store, and a task that was delivered in between is cancelled while it runs.
+A cancellation is stored and then sent to all executors as a command. Executors remember it, because the task may still
+be queued or delayed, and they reload the whole set whenever they connect. Checking a delivery therefore needs no store
+request. If a task starts before the executor learns of its cancellation, the task is interrupted.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from fogactors.tasks.executor.flows import flow_of
 from fogactors.timings import Timings
 
 MAX_NOTIFIED: Final = 100_000
-"""Cancellations to remember from commands. The store has all of them, and each new connection loads them again."""
+"""The maximum number of cancellations to remember from commands. The store keeps the complete set."""
 
 
 class Loader:
@@ -33,7 +33,7 @@ class Loader:
         self._loaded = anyio.Event()
 
     async def run(self) -> None:
-        """Load until this is cancelled."""
+        """Run the loop until cancelled."""
         while True:
             await self._stale.wait()
             self._stale = anyio.Event()  # Replace it before the call, so that a refresh during the call is not missed.
@@ -54,12 +54,12 @@ class Loader:
         await self._loaded.wait()
 
     def refresh(self) -> None:
-        """Load again soon."""
+        """Schedule a reload without waiting for it."""
         self._stale.set()
 
 
 class Cancellations(Loader):
-    """The cancelled tasks, as a set. `changed` is called when there are new ones, which may be running."""
+    """The set of cancelled tasks. `changed` is called after an update, so that the executor can stop running tasks."""
 
     def __init__(self, store: Store, changed: Callable[[], None], timings: Timings) -> None:
         super().__init__(self._load, timings)
@@ -72,7 +72,7 @@ class Cancellations(Loader):
         return task.generation <= max(self._recorded.get(task.id, -1), self._notified.get(task.id, -1))
 
     def should_stop(self, task: TaskMessage) -> bool:
-        """Return whether a task is cancelled, or its flow. The replay of a step runs without its flow."""
+        """Return whether a task or its flow has been cancelled. A replayed step is independent of its flow."""
         if task in self:
             return True
         flow_id = flow_of(task) if FLOW in task.id and not task.generation else None
@@ -85,15 +85,15 @@ class Cancellations(Loader):
     def add(self, task_id: str) -> None:
         """Add a task that a command has cancelled.
 
-        The command does not name the generation of the task. Until `look_up` knows it, this is the first one. The task
-        may be delivered with the very next message, so this cannot wait for the store.
+        The command does not specify the task's generation, so the first is assumed until `look_up` finishes. This
+        method cannot wait for the store, because the task may be the very next delivery.
         """
         self._notified.setdefault(task_id, 0)
         while len(self._notified) > MAX_NOTIFIED:
             del self._notified[next(iter(self._notified))]
 
     async def look_up(self, task_id: str) -> None:
-        """Ask the store which generation of a task was cancelled. A later replay has a newer one and must run."""
+        """Look up which generation of a task was cancelled. A later replay has a newer generation, and must run."""
         try:
             with anyio.fail_after(self._timings.store_timeout_s):
                 result = await self._store.result(task_id)

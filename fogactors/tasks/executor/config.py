@@ -19,7 +19,7 @@ from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.topology import CONSUMER_TIMEOUT_S
 
 DRAIN_MARGIN_S: Final = 8.0
-"""Seconds that an executor has after its drain to kill and requeue unfinished tasks and to close its channels."""
+"""The time allowed after `drain_s` for stopping and requeuing unfinished tasks and closing channels, in seconds."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,7 +43,7 @@ class ExecutorConfig:
     time_limit_s: float = TIME_LIMIT_S
     """The default time limit for tasks that do not specify one."""
     unknown_for_s: float = UNKNOWN_FOR_S
-    """How long a task with an unknown name is offered to other executors before it is dead-lettered."""
+    """How long a task with an unknown name or signature waits for another worker before it is dead-lettered."""
     limit_lease_s: float = LEASE_S
     """How long a permit for an `at_once` limit lasts without being renewed."""
     step_ttl_s: float = STEP_TTL_S

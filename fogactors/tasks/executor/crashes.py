@@ -78,6 +78,14 @@ class CrashCounter:
             held.crashes = _crashes(held, starts if starts == UNCOUNTED else starts - 1)
         return starts != 0
 
+    async def claim(self, held: HeldTask) -> bool:
+        """Exclude other copies of an attempt without counting a start. Return false if another copy came first."""
+        start = self._start_of(held)
+        starts = await self._store.start_attempt(start, held.limit_s)
+        if starts != 0 and not await self._store.release_start(start):
+            self._to_release[start] = None
+        return starts != 0
+
     async def register_again(self, held: HeldTask) -> None:
         """Register a running attempt that has been joined by a redelivery."""
         # An unregistered first delivery is already assumed to have been a crash.

@@ -1,4 +1,4 @@
-"""The work of an executor around a step of a flow: check the flow and read the input before, advance the flow after."""
+"""The executor's support for flows. It reads a step's input before the step runs, and advances the flow afterward."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from fogactors.calls import BAD_VALUE, error_info, from_json, to_json
 from fogactors.errors import StoreError, StoreUnavailable, TaskResultError, WireError
 from fogactors.messages import TaskMessage
 from fogactors.store.flows import ResultPage, node_of
+from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.jobs import Jobs
 from fogactors.tasks.executor.outcomes import Cancelled, FailedPermanently, NotRun
 from fogactors.tasks.executor.store import GuardedStore
 from fogactors.tasks.flows.advance import WINDOW, Advancer
-from fogactors.tasks.flows.results import current_results, paged_type, read_items, read_value
-from fogactors.tasks.task import TaskDef
+from fogactors.tasks.flows.results import paged_type, read_items, read_value
 
 COLLECT_S: Final = 0.1
-"""Seconds between two advances of a flow with a full window. Its workers have work, and large batches cost less."""
+"""The delay between advances of a flow whose window is full, in seconds. Larger batches are cheaper to submit."""
 
 
 class FlowSteps:
-    """The steps of flows in one executor."""
+    """The part of an executor that prepares flow steps and advances their flows."""
 
     def __init__(self, advancer: Advancer, store: GuardedStore, jobs: Jobs) -> None:
         self._advancer = advancer
@@ -36,26 +36,25 @@ class FlowSteps:
         self._jobs = jobs
         self._finished_cache: dict[str, asyncio.Future[bool]] = {}
         self._advancing: dict[str, bool] = {}
-        """The flows that a job advances now, and whether another step has ended meanwhile."""
+        """The flows that are being advanced. The value is true if another step has finished in the meantime."""
 
-    async def prepare(
-        self, task: TaskMessage, definition: TaskDef[..., Any]
-    ) -> TaskMessage | Cancelled | FailedPermanently | NotRun:
-        """Return a step with the result before it among its arguments, or the outcome of a step that must not run."""
+    async def prepare(self, held: HeldTask) -> TaskMessage | Cancelled | FailedPermanently | NotRun:
+        """Return a step with the previous result added to its arguments, or its outcome if it must not run."""
+        task = held.task
         if (flow_id := flow_of(task)) is None:
             return task
-        # The replay of a dead letter runs, although its failure has ended the flow.
+        # A replayed step runs even though its earlier failure has finished the flow.
         if not task.generation and await self._is_finished(flow_id):
             return Cancelled()
         if task.after is None or task.parameter is None:
             return task
-        parameter = definition.parameters.get(task.parameter)
+        parameter = held.definition.parameters.get(task.parameter)
         try:
             args = from_json(task.args, dict[str, Raw])
             if parameter is not None and (item := paged_type(parameter.type)) is not None:
-                current_results.set(partial(self._read_with_retry, flow_id, task.after, item))
+                held.read_results = partial(self._read_with_retry, flow_id, task.after, item)
                 value = b"{}"
-            elif task.parameter in args:  # it is a replay, or has waited here for a permit
+            elif task.parameter in args:  # The step is a replay, or has already waited here for a permit.
                 return task
             elif self._store.is_unavailable:
                 raise StoreUnavailable
@@ -68,11 +67,11 @@ class FlowSteps:
             return FailedPermanently("bad_arguments", error_info(error))
 
     def forget(self, flow_id: str) -> None:
-        """Ask the store again before the next step of a flow."""
+        """Discard a flow's cached state, so that its next step reads the state from the store."""
         self._finished_cache.pop(flow_id, None)
 
     def on_settled(self, task: TaskMessage) -> None:
-        """Advance the flow of a step. While the store is unavailable, that is left to the reaper."""
+        """Advance a step's flow. If the store is unavailable, the reaper advances the flow later."""
         if (flow_id := flow_of(task)) is not None and not self._store.is_unavailable:
             if flow_id not in self._advancing:
                 self._jobs.start(self._advance(flow_id))
@@ -86,7 +85,7 @@ class FlowSteps:
         del self._advancing[flow_id]
 
     async def _is_finished(self, flow_id: str) -> bool:
-        """Return whether a flow has ended or expired; false if the store does not answer."""
+        """Return whether a flow has finished or expired. Return false if the store does not reply."""
         if (reply := self._finished_cache.get(flow_id)) is not None:
             return await asyncio.shield(reply)
 
@@ -100,7 +99,7 @@ class FlowSteps:
         return reply.result()
 
     async def _read_with_retry(self, flow_id: str, gather: int, item: Any) -> AsyncIterator[Any]:
-        """Yield the results of a gather to a running task, whose time limit ends the wait for the store."""
+        """Yield a gather's results to a running task. Reads are retried until the task reaches its time limit."""
 
         async def read(node: int, start: int) -> ResultPage | None:
             while True:
@@ -114,6 +113,6 @@ class FlowSteps:
 
 
 def flow_of(task: TaskMessage) -> str | None:
-    """Return the id of a step's flow; `None` for a plain task, also if its id only looks like that of a step."""
+    """Return the ID of a step's flow, or `None` for an ordinary task, even if its ID resembles a step's ID."""
     found = node_of(task.id)
     return found[0] if found is not None and found[0] == task.causation_id else None

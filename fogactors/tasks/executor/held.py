@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Self
@@ -36,6 +37,7 @@ class HeldTask(Entry):
         started: When the attempt started, or `None` if it has not.
         finished: When the attempt finished, or `None` if it has not.
         result: The result of a successful attempt, once it has been sent to the store.
+        read_results: Reads the input of a flow step that takes a `Results` argument.
         permit_deadline: When the task's process must be killed because its permit has expired.
         resumed: The event that a suspended function is waiting for.
         stuck_threads: The number of the attempt's threads that are still running although they were interrupted.
@@ -52,6 +54,7 @@ class HeldTask(Entry):
     started: datetime | None = None
     finished: datetime | None = None
     result: TaskResult | None = None
+    read_results: Callable[[], AsyncIterator[Any]] | None = None
     permit_deadline: PermitDeadline | None = None
     resumed: anyio.Event | None = None
     stuck_threads: int = 0

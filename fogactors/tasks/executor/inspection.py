@@ -1,6 +1,6 @@
-"""The answers of an executor to the commands `inspect` and `describe`: what it runs now, and which tasks it knows.
+"""An executor's reports about its load, its running tasks and the signatures of the tasks that it can run.
 
-With them the console needs none of an application's code.
+The console requests them with the `inspect` and `describe` commands, so it does not need to import application code.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from fogactors.tasks.task import TaskDef
 from fogactors.tasks.tiers import Amount, Tiers
 
 MAX_REPORTED_RUNNING: Final = 100
-"""Running tasks that an executor names."""
+"""The maximum number of running tasks to list in an `Inspection`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +72,7 @@ class Load:
 
 
 class Machine(Struct, frozen=True):
-    """The use of a machine. `load`: processes that ran or waited for a core in the last minute."""
+    """The resource usage of a machine. `load` is the one-minute load average."""
 
     cores: Count
     load: Number
@@ -81,11 +81,11 @@ class Machine(Struct, frozen=True):
 
 
 class Inspection(Struct, frozen=True):
-    """An executor at this moment.
+    """A snapshot of an executor.
 
     Attributes:
-        pause_reason: why it accepts no tasks, such as `paused`; `None`: it accepts them.
-        running: its oldest running tasks, by id.
+        pause_reason: The reason why it accepts no tasks, such as `paused`, or `None` if it accepts them.
+        running: Its longest-running tasks, by ID.
     """
 
     worker: Text
@@ -96,7 +96,7 @@ class Inspection(Struct, frozen=True):
 
 
 def machine() -> Machine:
-    """Return the use of this machine."""
+    """Return the resource usage of this machine."""
     memory = psutil.virtual_memory()
     used_mb, total_mb = (memory.total - memory.available) >> 20, memory.total >> 20
     return Machine(psutil.cpu_count() or 1, psutil.getloadavg()[0], used_mb, total_mb)
@@ -178,7 +178,7 @@ _KINDS: Final[dict[type, Kind]] = {
 
 
 class ParameterInfo(Struct, frozen=True):
-    """A parameter of a task. Its default is not told, because it may be a secret."""
+    """A parameter of a task. The default value is omitted, because it may be a secret."""
 
     name: Text
     annotation: str
@@ -187,7 +187,7 @@ class ParameterInfo(Struct, frozen=True):
 
 
 class Signature(Struct, frozen=True, kw_only=True):
-    """A task, with all that is needed to submit it. An empty `service`: it uses the queues of the tiers."""
+    """The information needed to submit a task. `service` is empty if the task does not belong to a service."""
 
     service: Text
     name: Text

@@ -1,7 +1,7 @@
-"""The asyncio tasks of an executor: its attempts, and what settles their deliveries.
+"""The asyncio tasks, called jobs, in which an executor runs attempts and settles deliveries.
 
-They are plain asyncio tasks with one timer for all time limits. In a task group of anyio, with a cancel scope of its
-own, a short task would cost several times what it takes to run it.
+Jobs are plain asyncio tasks, and one timer enforces all time limits. An anyio task group with a cancel scope for each
+job would cost several times as much as running a short task.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import anyio
 from fogactors.tasks.garbage import collector
 
 CANCEL_RETRY_S: Final = 1.0
-"""A function may catch a cancellation and go on. Then it is cancelled again after this time."""
+"""How long to wait before cancelling a job again if it has suppressed a cancellation, in seconds."""
 
 Job = asyncio.Task[None]
 
@@ -58,43 +58,43 @@ class Jobs:
     """A group of asyncio tasks.
 
     Args:
-        failed: gets the exception of a job. No other job is affected.
+        failed: Called with any exception that a job raises. The other jobs keep running.
 
     Attributes:
-        is_closed: whether all jobs were cancelled for good.
+        is_closed: Whether `close` has been called.
     """
 
     def __init__(self, failed: Callable[[Exception], None]) -> None:
         self._failed = failed
         self.loop = asyncio.get_running_loop()
-        # A task must not inherit the context variables of whoever published it, as it would on the embedded broker.
+        # With the embedded broker, a task would otherwise inherit the context variables of its submitter.
         self._context = copy_context()
         self._jobs: set[Job] = set()
         self._idle: asyncio.Event | None = None
         self.is_closed = False
 
     def start(self, work: Coroutine[Any, Any, None], name: str | None = None) -> Job:
-        """Run a coroutine beside the others."""
+        """Start a job that runs a coroutine."""
         guarded = cast("Coroutine[Any, Any, None]", _GuardedCoroutine(work))
-        # `create_task` of uvloop takes a microsecond more.
+        # This is a microsecond faster than uvloop's `create_task`.
         job = asyncio.Task(guarded, loop=self.loop, name=name, context=self._context.copy())
         self._jobs.add(job)
         job.add_done_callback(self._finished)
         return job
 
     def call_soon(self, function: Callable[[], object]) -> None:
-        """Call a function in the next turn of the event loop, unless the group is closed by then."""
+        """Call a function in the next iteration of the event loop, unless the group has been closed by then."""
         self.loop.call_soon(self._call, function, context=self._context)
 
     async def wait_idle(self, seconds: float) -> None:
-        """Wait until no job is left, at most for `seconds`."""
+        """Wait up to `seconds` for all jobs to finish."""
         if self._jobs:
             self._idle = asyncio.Event()
             with anyio.move_on_after(seconds):
                 await self._idle.wait()
 
     async def close(self, seconds: float) -> None:
-        """Cancel all jobs, and wait until they have ended, at most for `seconds`."""
+        """Cancel all jobs, and wait up to `seconds` for them to finish."""
         self.is_closed = True
         until = self.loop.time() + seconds
         while self._jobs and (rest_s := until - self.loop.time()) > 0:
@@ -120,10 +120,10 @@ class Jobs:
 
 
 class TimeLimits:
-    """Cancels jobs that run too long.
+    """A timer that cancels jobs when they exceed their time limits.
 
-    One timer looks through all that run when the first limit is over. There are never more of them than places, so this
-    is cheaper than a timer for each, and nothing that has ended stays.
+    When the earliest deadline passes, the timer checks all running jobs. There are few of them, so this is cheaper than
+    one timer per job, and finished jobs leave no cancelled timers in the event loop.
     """
 
     def __init__(self) -> None:
@@ -131,25 +131,25 @@ class TimeLimits:
         self._deadlines: dict[asyncio.Task[Any], float] = {}
         self._expired: set[asyncio.Task[Any]] = set()
         self._timer: asyncio.TimerHandle | None = None
-        self._check_at = math.inf  # uvloop's timers do not always know it
+        self._check_at = math.inf  # uvloop's timer handles do not always provide `when()`.
 
     def start(self, job: asyncio.Task[Any], seconds: float) -> None:
-        """Cancel a job after `seconds`, and then again and again until `deadline`."""
+        """Cancel a job after `seconds`, and then repeatedly until `remove` is called."""
         deadline = self._deadlines[job] = self._loop.time() + seconds
         if deadline < self._check_at:
             self._schedule_check(deadline)
 
     def is_expired(self, job: asyncio.Task[Any]) -> bool:
-        """Return whether a job was cancelled for its time limit."""
+        """Return whether a job was cancelled because it exceeded its time limit."""
         return job in self._expired
 
     def remove(self, job: asyncio.Task[Any]) -> None:
-        """Forget a job whose work has ended."""
+        """Stop enforcing a job's time limit."""
         self._deadlines.pop(job, None)
         self._expired.discard(job)
 
     def cancel(self, job: asyncio.Task[Any]) -> None:
-        """Cancel a job now. One that has a time limit is cancelled again until `deadline`."""
+        """Cancel a job now. If it has a time limit, cancel it repeatedly until `remove` is called."""
         job.cancel()
         if job in self._deadlines:
             self.start(job, CANCEL_RETRY_S)

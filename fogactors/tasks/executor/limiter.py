@@ -1,12 +1,13 @@
-"""The limits of tasks in one executor: ask the store for a permit, wait for it, and keep it while the task runs.
+"""Acquire, renew and release the permits for concurrency limits and rate limits.
 
-A task asks when it has a slot, so that a permit is used at once. Without a permit it gives the slot up, and its ticket
-is on the store's waiting list. Where the task waits depends on its position there:
+A task requests a permit only after it has reserved capacity, so that it can use the permit immediately. If no permit is
+available, the task releases its capacity, and its ticket joins the store's waiting list. Where the task waits depends
+on its position in that list:
 
-* Near the front it stays in the executor, unsettled, until a notice calls its ticket. The shortest delay queue takes a
-  second, so short tasks would crawl if all waited there.
-* Further back it goes to a delay queue, the longer the further back, and returns before its turn. So a backlog neither
-  blocks its queue nor circles through the broker every second.
+* A task near the front stays in the executor, unsettled, until the store sends a notification for its ticket. The
+  shortest delay queue takes a second, which would severely limit the throughput of short tasks.
+* Any other task goes to a delay queue and returns before its turn. The delay grows with the position, so a backlog
+  neither blocks its queue nor cycles through the broker every second.
 """
 
 from __future__ import annotations
@@ -35,34 +36,34 @@ from fogactors.tasks.retry import MIN_STEP_S, backoff_for_hops
 from fogactors.tasks.task import Limit
 
 AHEAD_S: Final = 4.0
-"""A task returns this long before its turn, and leaves only for at least as long: a return costs as much as a run."""
+"""How early a delayed task returns, in seconds. It is also the minimum delay, as a delay costs as much as a run."""
 FRONT: Final = 500
-"""The positions of one limit that may wait in executors."""
+"""The number of tasks at the front of a limit's waiting list that may wait in executors."""
 MAX_WAITING: Final = 1000
-"""Tasks that may wait in one executor."""
+"""The maximum number of tasks that may wait for permits in one executor."""
 STORE_TIMEOUT_S: Final = 2.0
-"""The deadline of one call to the store."""
+"""The timeout for one store request, in seconds."""
 
 MIN_INTERVAL_S: Final = 0.004
 MAX_INTERVAL_S: Final = 0.5
-"""The range of the estimated time between two starts. The upper end keeps tasks near in case runs become shorter."""
+"""The range of the estimated time between starts, in seconds. The maximum limits delays in case runs become shorter."""
 SAFE_ESTIMATE_S: Final = 16.0
-"""A wrong estimate may leave permits unused. Up to this delay half of it is relied on, and beyond only a fifth."""
+"""Delays up to this length are half of the estimated wait, and longer ones a fifth. Overestimates waste permits."""
 MAX_ESTIMATE_S: Final = 64.0
 MAX_DELAY_S: Final = 1024.0
-"""The longest delay by an estimated run time, and by a rate. The tasks before this one may be short, or cancelled."""
+"""The maximum delays based on run times and on a rate, in seconds. Earlier tasks may finish early or be cancelled."""
 
 RENEW_AFTER: Final = 0.2
 STOP_AFTER: Final = 0.8
-"""Parts of a lease. Without a renewal a task is stopped early enough to end before another one gets its permit."""
+"""Fractions of a lease. If renewal fails, a task is stopped in time to exit before another task gets its permit."""
 KILL_AFTER: Final = 0.9
-"""The part of a lease after which the guard process kills a task's process, in case this event loop is blocked."""
+"""The fraction of a lease after which the guard process kills a task's process, in case this event loop is blocked."""
 
 
 def delay_for(permit: Permit, wait: PermitWait) -> float:
-    """Return for how many seconds a waiting task should go to a delay queue; 0 if it should stay."""
+    """Return how many seconds a waiting task should spend in a delay queue, or 0 if it should stay in the executor."""
     by_rate_s = wait.rate_s + wait.position * permit.interval_s
-    # A stall of up to a lease may be a crashed holder, which says nothing about run times.
+    # A stall that is shorter than a lease may be caused by a crashed holder, so it does not indicate longer runs.
     run_s = wait.run_s + SMOOTHING * max(0.0, wait.stalled_s - permit.lease_s) if wait.run_s else wait.stalled_s
     pace_s = min(max(MIN_INTERVAL_S, wait.lag_s) + (run_s / permit.at_once if permit.at_once else 0.0), MAX_INTERVAL_S)
     turn_s = (wait.position - permit.at_once) * pace_s
@@ -73,7 +74,7 @@ def delay_for(permit: Permit, wait: PermitWait) -> float:
 
 @dataclass(slots=True, eq=False)
 class _Request:
-    """A task that has asked for a permit. `retry_at`: when it asks again, on the event loop's clock."""
+    """A pending request for a permit. `retry_at` is the time of the next try, on the event loop's clock."""
 
     held: HeldTask
     permit: Permit
@@ -82,21 +83,21 @@ class _Request:
 
 @dataclass(slots=True)
 class _Waiting:
-    """The requests for one limit, by ticket. Only the first one asks again, when the timer fires."""
+    """The pending requests for one limit, sorted by ticket. The timer retries only the first request."""
 
     requests: list[_Request] = field(default_factory=list[_Request])
     timer: asyncio.TimerHandle | None = None
 
 
 class Limiter:
-    """The permits of one executor, and its requests for them.
+    """The permits and pending permit requests of one executor.
 
     Args:
-        store: the store.
-        config: the executor's configuration.
-        emit: takes log events.
-        wake: lets a waiting task ask again.
-        stop: ends the attempt of a task that has lost its permit.
+        store: The store client.
+        config: The executor's configuration.
+        emit: Receives log events.
+        wake: Called when a waiting task should request its permit again.
+        stop: Called to stop a task that has lost its permit.
     """
 
     def __init__(
@@ -119,22 +120,23 @@ class Limiter:
         self._requests: dict[HeldTask, _Request] = {}
         self._waiting: dict[str, _Waiting] = {}
         self._finished: dict[HeldTask, anyio.Event] = {}
-        """The tasks that have a permit."""
+        """For each task that holds a permit, the event that releases the permit."""
         self._keepers: dict[HeldTask, asyncio.Task[None]] = {}
         self._is_needed = anyio.Event()
         timeout_s = min(STORE_TIMEOUT_S, config.limit_lease_s / 2)
         self._breaker = CircuitBreaker(timeout_s, config.timings.limit_poll_s / 2, self._report)
 
-    # -- asking
+    # -- acquiring
 
     async def acquire(self, held: HeldTask, limit: Limit) -> float | None:
-        """Ask for the permit of a task.
+        """Request a permit for a task.
 
         Returns:
-            `None` if it may run, until `release`. 0 if it should `wait` here. Otherwise its seconds in a delay queue.
+            `None` if the task has a permit, which the caller must `release`. Otherwise, the number of seconds that the
+            task should spend in a delay queue, or 0 if it should `wait` in this executor.
 
         Raises:
-            TaskArgumentError: its arguments lack what `per` names.
+            TaskArgumentError: The task's arguments do not include the value that `per` refers to.
         """
         request = self._requests.get(held) or self._add(held, self._permit(held, limit))
         permit, asked = request.permit, self._loop.time()
@@ -150,7 +152,7 @@ class Limiter:
                 if held.definition.mode == "process":
                     held.permit_deadline = PermitDeadline(self._until_kill_s(permit, asked))
                 finished = self._finished[held] = anyio.Event()
-                # Not a job of the executor: a thread outlives an executor that restarts, and so must its permit.
+                # This is not one of the executor's jobs, because a thread and its permit outlive an executor restart.
                 self._keepers[held] = self._loop.create_task(
                     self._keep(held, permit, asked, finished), context=Context()
                 )
@@ -179,12 +181,12 @@ class Limiter:
     # -- waiting
 
     def wait(self, held: HeldTask) -> None:
-        """Wake a task when it should ask again."""
+        """Arrange for `wake` to be called when a task should request its permit again."""
         self._is_needed.set()
         self._set_timer(self._waiting[self._requests[held].permit.key])
 
     def forget(self, held: HeldTask) -> None:
-        """Drop the request of a task, or a permit that it has not used. Its ticket keeps its position."""
+        """Discard a task's pending request or unused permit. Its ticket keeps its position on the waiting list."""
         if held.started is None:
             self.release(held)
         if (request := self._requests.pop(held, None)) is not None:
@@ -195,18 +197,18 @@ class Limiter:
                 del self._waiting[request.permit.key]
 
     async def withdraw(self, held: HeldTask, limit: Limit) -> None:
-        """Take a task that will never run off the waiting list, so that the next one need not wait for it."""
+        """Remove a task that will never run from the waiting list, so that it does not delay the next task."""
         if not self._breaker.is_open:
             with suppress(StoreError, TaskArgumentError):
                 await within(STORE_TIMEOUT_S, self._store.limits.release(self._permit(held, limit), 0.0))
 
     async def listen(self) -> None:
-        """Wake the tasks that the store calls, from the first wait on. Runs until cancelled."""
+        """Wake tasks on the store's notifications until cancelled. The subscription starts when a task first waits."""
         await self._is_needed.wait()
         while True:
             with suppress(StoreError):
                 async with self._store.listen(self._channel) as notifications:
-                    for waiting in self._waiting.values():  # their notices may have been missed
+                    for waiting in self._waiting.values():  # Their notifications may have been missed.
                         self._call(waiting, waiting.requests[0].permit.ticket)
                     async for notification in notifications:
                         key, _, ticket = notification.partition("\n")
@@ -220,9 +222,9 @@ class Limiter:
         return request
 
     def _call(self, waiting: _Waiting, ticket: str) -> None:
-        """Wake a ticket, and earlier ones, which are missing from the store's list."""
+        """Wake the task with this ticket. Also wake earlier tickets, which must be missing from the store's list."""
         first = waiting.requests[0]
-        first.retry_at = min(first.retry_at, self._loop.time() + SKIP_NEXT_S)  # the ticket may not come
+        first.retry_at = min(first.retry_at, self._loop.time() + SKIP_NEXT_S)  # That task may miss its turn.
         self._set_timer(waiting)
         for request in waiting.requests:
             if request.permit.ticket > ticket:
@@ -240,12 +242,12 @@ class Limiter:
     # -- running
 
     def release(self, held: HeldTask) -> None:
-        """Give up the permit of a task, if it has one."""
+        """Release a task's permit, if it has one."""
         if (finished := self._finished.pop(held, None)) is not None:
             finished.set()
 
     async def close(self) -> None:
-        """Drop all requests, and release all permits except those of threads that run on."""
+        """Discard all requests, and release all permits except those of stuck threads."""
         for held in list(self._requests):
             self.forget(held)
         over = {held: keeper for held, keeper in self._keepers.items() if not held.stuck_threads}
@@ -258,7 +260,7 @@ class Limiter:
         return asked + permit.lease_s * KILL_AFTER - self._loop.time()
 
     async def _keep(self, held: HeldTask, permit: Permit, since: float, finished: anyio.Event) -> None:
-        """Renew a permit until its task has ended, then release it. `since`: when it was asked for."""
+        """Renew a permit until its task finishes, and then release it. `since` is when the permit was requested."""
         sure_s, is_lost = permit.lease_s * STOP_AFTER, False
 
         def lose() -> None:
@@ -270,7 +272,7 @@ class Limiter:
                         **held.event_fields(self._config.worker, self._config.now()), still_running=still_running
                     )
                 )
-                if not still_running:  # a thread that is delivered again would run beside itself
+                if not still_running:  # A thread cannot be stopped, so a redelivery would run alongside it.
                     self._stop(held)
 
         expiry = self._loop.call_at(since + sure_s, lose)
@@ -284,7 +286,7 @@ class Limiter:
                     expiry.cancel()
                     expiry = self._loop.call_at(asked + (sure_s if is_held else 0.0), lose)
             run_s = self._loop.time() - since if held.started else 0.0
-            with suppress(StoreError):  # then the lease ends by itself
+            with suppress(StoreError):  # If this fails, the lease expires.
                 await within(STORE_TIMEOUT_S, self._store.limits.release(permit, run_s))
         finally:
             expiry.cancel()

@@ -47,9 +47,9 @@ class Policy:
     def __init__(self) -> None:
         self._skipped = [0] * len(PRIORITIES)
 
-    def is_due(self, source: Source[Any]) -> bool:
-        """Return whether a queue is entitled to the next start because it has been skipped too often."""
-        return max(self._skipped[source.level], source.skipped) >= GUARANTEE_EVERY - 1
+    def starts_due(self, source: Source[Any]) -> int:
+        """Return how many of the next starts a queue is entitled to because it has been skipped too often."""
+        return max(self._skipped[source.level], source.skipped) // (GUARANTEE_EVERY - 1)
 
     def choose(self, sources: Sequence[Source[T]], free: Amount) -> tuple[Source[T] | None, list[Source[T]]]:
         """Select the queue whose next task should start.
@@ -75,6 +75,8 @@ class Policy:
     def record_start(self, started: Source[T], sources: Sequence[Source[T]], free: Amount) -> None:
         """Update the counters for a start. `sources` and `free` describe the situation just before it."""
         skipped = [0] * len(PRIORITIES)
+        # Other tasks start while an overdue task is being fetched. Carry those starts over, or its share would shrink.
+        skipped[started.level] = max(0, self._skipped[started.level] - (GUARANTEE_EVERY - 1))
         started.skipped = started.passed = 0
         for source in sources:
             if source.level != started.level:

@@ -58,7 +58,7 @@ class Preparer:
 
     async def _read_input(self, held: HeldTask) -> Outcome | None:
         """Add the previous step's result to a flow step's arguments. A limit's key may depend on that result."""
-        prepared = await self._flows.prepare(held.task, held.definition)
+        prepared = await self._flows.prepare(held)
         if not isinstance(prepared, TaskMessage):
             return prepared
         held.task = prepared
@@ -71,6 +71,12 @@ class Preparer:
         return None if expired is None or await self._crashes.has_started_before(held) else expired
 
     async def _acquire_permit(self, held: HeldTask, limit: Limit) -> Verdict | Outcome | None:
+        # A scheduled run or a retry can be published twice. The second copy must not wait for a permit, because the
+        # first copy's result may expire meanwhile. A claim looks like a start, so it must not precede a deadline check.
+        task = held.task
+        may_have_twin = task.not_before is not None and (task.deadline is None or task.attempt > 1)
+        if may_have_twin and not await self._crashes.claim(held):
+            return Duplicate()
         try:
             delay_s = await self._limiter.acquire(held, limit)
         except TaskArgumentError as error:

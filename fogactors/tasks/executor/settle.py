@@ -295,7 +295,7 @@ class Settler:
         self.passed_on.add(held, reason, delay_s, at, anyio.current_time(), is_unknown=isinstance(outcome, Mismatch))
         return None
 
-    # -- the steps
+    # -- storing and publishing
 
     def _add_history(self, held: HeldTask, state: State, error: ErrorInfo | None = None) -> None:
         if self._history is not None:
@@ -365,7 +365,7 @@ class Settler:
     async def _publish(self, exchange: str, key: str, message: Message) -> None:
         await self._bus.publish(exchange, key, message, mandatory=True, timeout=self._publish_timeout_s)
 
-    # -- data of results and events
+    # -- building results and events
 
     def _result(self, held: HeldTask, state: TaskState, done: Succeeded | None = None) -> TaskResult:
         task = held.task
@@ -416,15 +416,15 @@ def dead_lettered(dead_letter: DeadLetter, worker: str) -> TaskDeadLettered:
 
 
 def announce(bus: Bus, result: TaskResult, reply_to: str | None, *, feed: bool = True) -> None:
-    """Send a result to the feed, and to the submitter if it asked for a reply.
+    """Publish a result to the feed, and to the submitter if it requested a reply.
 
-    Does not wait for the broker: a missing subscriber or a full feed must not keep a task from its end.
+    This does not wait for a confirm, because a missing subscriber or a full feed must not delay the task.
 
     Args:
-        bus: where to publish.
-        result: the result.
-        reply_to: the routing key of the reply; `None`: nobody asked for one.
-        feed: whether to publish to the feed.
+        bus: The broker connection.
+        result: The task's result.
+        reply_to: The routing key for the reply, or `None` if no reply was requested.
+        feed: Whether to publish to the feed.
     """
     kind = "success" if result.state == "succeeded" else "failed"
     ways = [(RESULTS, f"results.{kind}.{result.name}")] if feed else []
@@ -434,5 +434,5 @@ def announce(bus: Bus, result: TaskResult, reply_to: str | None, *, feed: bool =
         return
     message = Message(encode(result), type="result", correlation_id=result.correlation_id)
     for exchange, key in ways:
-        if fits_property(key):  # the name or `reply_to` of another client's task may be too long
+        if fits_property(key):  # A task from another client may have a name or `reply_to` that is too long.
             bus.send(exchange, key, message)

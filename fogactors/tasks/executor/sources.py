@@ -51,6 +51,7 @@ class Subscription(Generic[T]):
         is_active: Whether the executor still wants deliveries from it.
         is_cancelled: Whether the broker has confirmed that no more deliveries will arrive.
         is_closed: Whether the channel is closed. The broker redelivers any messages that were unsettled.
+        is_lost: Whether the channel failed, as opposed to being closed after its last delivery was settled.
     """
 
     source: Source[T]
@@ -62,6 +63,7 @@ class Subscription(Generic[T]):
     is_active: bool = True
     is_cancelled: bool = False
     is_closed: bool = False
+    is_lost: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,6 +206,7 @@ class Source(Generic[T]):
 
     def lost(self, subscription: Subscription[T], now: float) -> list[ConsumerInstruction[T]]:
         """Record that a consumer could not be started, or that its channel can no longer be used."""
+        subscription.is_lost = True
         if self._deactivate(subscription) and not self.active:
             self.must_subscribe, self.expected_until = True, -math.inf
         if not subscription.is_confirmed and not subscription.is_closed:

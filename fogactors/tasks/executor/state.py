@@ -19,7 +19,7 @@ from fogactors.tasks.capacity import Budget
 from fogactors.tasks.executor.outcomes import CONCLUSIVE, Cancelled, Outcome, Postponed, Recorded, Recycled, Returned
 from fogactors.tasks.executor.policy import Policy, lookahead_for
 from fogactors.tasks.executor.sources import ConsumerInstruction, Source, Subscription
-from fogactors.tasks.tiers import Amount
+from fogactors.tasks.tiers import MAX_SLOTS, Amount
 
 Stage = Literal[
     "received",
@@ -498,7 +498,7 @@ class WorkerState(Generic[T]):
 
     def _request(self, source: Source[T], free: Amount, now: float) -> Amount:
         """Ask the broker for a queue's presumed tasks. Return the capacity that is left for other queues meanwhile."""
-        room = 1 if self._policy.is_due(source) else free.count(source.need)
+        room = min(free.count(source.need), self._policy.starts_due(source) or MAX_SLOTS)
         if source.credit <= 0 and room > source.settling and source.can_subscribe(now):
             # Grow geometrically, so that thousands of suspended tasks do not need thousands of channels.
             growth = sum(each.unsettled for each in source.subscriptions) // 16

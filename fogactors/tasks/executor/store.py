@@ -1,4 +1,4 @@
-"""The store operations of an executor, which continues without a reply while the store is unavailable."""
+"""An executor's store operations. A circuit breaker lets the executor continue while the store is unavailable."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.outcomes import Cancelled, Duplicate
 
 _PROBE: Final = AttemptStart("", 0, 0, "", 0)
-"""A start of no task. Writing it shows that results can be written."""
+"""A dummy attempt that is written to test whether the store accepts writes."""
 
 T = TypeVar("T")
 
 
 class GuardedStore:
-    """The store, as one executor uses it.
+    """A store wrapper whose methods return a fallback value instead of raising an error during an outage.
 
-    It emits a `ResultStoreUnavailable` when the store becomes unavailable, and another one when it has recovered.
+    It emits `ResultStoreUnavailable` when an outage starts, and `ResultStoreRecovered` when the store recovers.
 
     Attributes:
-        unrecorded: results that were published to `results.pending` instead. The `Settler` counts them.
+        unrecorded: The number of results that the `Settler` has published to `results.pending` instead of storing them.
     """
 
     def __init__(self, store: Store, config: ExecutorConfig, emit: Callable[[object], None]) -> None:
@@ -49,15 +49,15 @@ class GuardedStore:
 
     @property
     def is_unavailable(self) -> bool:
-        """Whether the last call failed."""
+        """Whether the most recent request failed."""
         return self._breaker.is_open
 
     async def read(self, function: Callable[[], Awaitable[T]]) -> T | None:
-        """Make a call that only reads. Return `None` if the store does not answer."""
+        """Send a read-only request. Return `None` if the store does not reply."""
         return await self._breaker.try_call(function, can_close=False)
 
     async def read_clock(self) -> None:
-        """Read the store's clock. If it does not answer, the next heartbeat reads it."""
+        """Read the store's clock. If the store does not reply, the next heartbeat retries."""
         await self._breaker.try_call(self._store.read_clock, can_close=False)
 
     async def record(self, result: TaskResult) -> Recorded | None:
@@ -65,7 +65,7 @@ class GuardedStore:
         return await self._breaker.try_call(lambda: self._store.record(result, ttl_s=self._result_ttl_s))
 
     async def record_new(self, results: Sequence[TaskResult]) -> list[int]:
-        """Store several results at once, as `Store.record_new` does. Return the positions of those not stored."""
+        """Store a batch of results with `Store.record_new`. Return the indexes of the results that were not stored."""
         others = await self._breaker.try_call(lambda: self._store.record_new(results, ttl_s=self._result_ttl_s))
         return list(range(len(results))) if others is None else others
 
@@ -85,9 +85,9 @@ class GuardedStore:
         return await self.read(lambda: self._store.count_starts(start))
 
     async def start_attempt(self, start: AttemptStart, limit_s: float) -> int | None:
-        """Count the start of an attempt that takes at most `limit_s` seconds, as `Store.start_attempt` does.
+        """Register an attempt with `Store.start_attempt`. `limit_s` is the attempt's time limit, in seconds.
 
-        Return `None` if the store does not answer; the attempt may run then.
+        Return `None` if the store does not reply. The attempt is allowed to run in that case.
         """
         return await self._breaker.try_call(
             lambda: self._store.start_attempt(start, ttl_s=self._result_ttl_s + limit_s)
@@ -104,7 +104,7 @@ class GuardedStore:
         return False
 
     async def check_recovery(self) -> None:
-        """Ask an unavailable store whether it has recovered, so that this is noticed without any task."""
+        """Probe an unavailable store, so that an idle executor also detects its recovery."""
         if self._breaker.is_open:
             await self._breaker.try_call(lambda: self._store.start_attempt(_PROBE, ttl_s=1.0))
 

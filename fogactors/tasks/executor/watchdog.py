@@ -1,8 +1,8 @@
-"""The watchdog for stalled consumers: connected, with messages in the queue, but without deliveries.
+"""Detect stalled consumers, which receive no deliveries even though their queue has messages.
 
-AMQP does not report this. A change of the queue's leader at the wrong moment, or a bug of the broker, could leave a
-worker idle for ever. So when a consumer with room has been silent for long, the broker is asked for the length of its
-queue. If messages wait twice in a row, the consumer is replaced.
+AMQP does not report this condition, so a badly timed leader change or a broker bug could leave a worker idle forever.
+If a consumer has unused prefetch and receives nothing for `watchdog_s`, the watchdog checks the length of its queue. If
+the queue has messages in two consecutive checks, the consumer is replaced.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.sources import Source
 
 CHECKS: Final = 5
-"""Checks during `watchdog_s`. A stall is noticed after `watchdog_s` and two more checks, at the latest."""
+"""The number of checks per `watchdog_s`. A stall is detected within `watchdog_s` plus two more checks."""
 
 
 class Silence(Struct, frozen=True):
-    """The silence of one subscription.
+    """A period in which a queue has delivered nothing.
 
     Attributes:
-        received: the number of deliveries so far.
-        since: when that last changed, or when the queue was last empty.
-        suspect: whether messages waited when the broker was last asked.
+        received: The total number of deliveries from the queue.
+        since: When `received` last changed, or when the queue was last empty.
+        suspect: Whether the queue had messages at the previous check.
     """
 
     received: int
@@ -41,16 +41,16 @@ class Silence(Struct, frozen=True):
 def check_silence(
     now: float, received: int, has_capacity: bool, seen: Silence | None, limit_s: float
 ) -> tuple[Silence, bool]:
-    """Return the new state of a subscription, and whether to ask the broker for the length of its queue."""
+    """Return a queue's updated state, and whether to ask the broker for the queue's length."""
     if seen is None or received != seen.received or not has_capacity:
         return Silence(received, now), False
     return seen, seen.suspect or now - seen.since >= limit_s
 
 
 def check_depth(now: float, ready: int, seen: Silence) -> tuple[Silence, bool]:
-    """Return the new state of a silent subscription with `ready` waiting messages, and whether it is stalled.
+    """Return the updated state of a silent queue that has `ready` messages, and whether its consumer is stalled.
 
-    The first time is no stall: a message that was just published also waits for a moment.
+    One check is not enough to detect a stall, because a message may have been published just before it.
     """
     if not ready:
         return Silence(seen.received, now), False
@@ -95,7 +95,7 @@ class Watchdog:
         try:
             ready = (await self._bus.inspect(source.queue)).ready
         except BusError:
-            return  # An unavailable queue or connection says nothing about the consumer.
+            return  # An unavailable queue or connection does not indicate a stalled consumer.
         if source.received != received or source.credit <= 0:
             return
         now = anyio.current_time()
