@@ -65,9 +65,11 @@ class TaskApi(ABC):
     Attributes:
         client: The `Submitter`, `Service` or `TaskQueue`.
         recorder: The log events of the workers.
+        prefetches: Whether a full worker holds one more task per priority. Otherwise, all tasks wait in the broker.
     """
 
     client: Any
+    prefetches = False
 
     def __init__(
         self,
@@ -103,7 +105,7 @@ class TaskApi(ABC):
 
     @abstractmethod
     def worker(self, concurrency: int = 1, drain_s: float = 20) -> AbstractAsyncContextManager[Any]:
-        """Run a worker on a separate connection, and drain it on exit. It prefetches one more task per priority."""
+        """Run a worker on a separate connection, and drain it on exit."""
 
     def set_store_available(self, available: bool) -> None:
         if isinstance(self.backend, RabbitBackend):
@@ -146,7 +148,7 @@ class SubmitterApi(TaskApi):
         return Program.start(
             self._settings(TIERS__LIGHT__SLOTS=concurrency, EXECUTOR__DRAIN_S=drain_s),
             ("tier-executor",),
-            tiers=("light",),
+            tier="light",
             registry=self._registry,
             service=self._service,
             events=self._events,
@@ -181,6 +183,8 @@ class ServiceApi(SubmitterApi):
 
 class TaskQueueApi(TaskApi):
     """A `TaskQueue`."""
+
+    prefetches = True
 
     async def _connect(self, stack):
         return await stack.enter_async_context(self._queue())

@@ -23,6 +23,7 @@ from fogactors.errors import (
 from fogactors.messaging import correlated
 from fogactors.tasks.client.tracker import THREAD
 from fogactors.tasks.events import TaskFinished, TaskRequeued, TaskRetried
+from fogactors.tasks.executor.state import BUSY_HOLD_S
 from tests.behavior.apis import COMBINATIONS, NODE
 from tests.support.polling import TIMEOUT_S, eventually
 
@@ -81,11 +82,16 @@ async def error_of(handle, kind=TaskFailed):
     return raised.value
 
 
-async def wait_prefetched(handle):
-    async def is_waiting():
-        return (await handle.status()).state == "waiting"
+async def wait_offered(api, *handles):
+    """Wait until a full worker has either prefetched the tasks or left them to the broker."""
 
-    await eventually(is_waiting, f"the worker holds {handle}")
+    async def are_prefetched():
+        return all([(await handle.status()).state == "waiting" for handle in handles])
+
+    if api.prefetches:
+        await eventually(are_prefetched, f"the worker holds {handles}")
+    else:
+        await anyio.sleep(3 * BUSY_HOLD_S)  # Returning a task to the broker emits no event.
 
 
 # -- results
@@ -264,8 +270,8 @@ async def test_higher_priorities_start_first(open_api, gate):
     async with open_api(gate.hold) as api, api.worker():
         await api.submit(gate.hold, "first")
         await gate.wait_started()
-        for handle in [await api.submit(gate.hold, each, priority=each) for each in ("low", "normal", "high")]:
-            await wait_prefetched(handle)
+        handles = [await api.submit(gate.hold, each, priority=each) for each in ("low", "normal", "high")]
+        await wait_offered(api, *handles)
         gate.open()
         await gate.wait_started(4)
         assert gate.started == ["first", "high", "normal", "low"]
@@ -318,12 +324,12 @@ async def test_cancel_reports_that_a_thread_keeps_running(open_api, gate):
         await error_of(handle, TaskCancelled)
 
 
-async def test_cancelled_prefetched_task_never_runs(open_api, gate):
+async def test_cancelled_task_waiting_for_a_full_worker_never_runs(open_api, gate):
     async with open_api(gate.hold) as api, api.worker():
         _, handle, last = [await api.submit(gate.hold, data) for data in ("first", "cancelled", "last")]
         await gate.wait_started()
-        await wait_prefetched(handle)
-        assert (await handle.cancel()).found == "waiting"
+        await wait_offered(api, handle)
+        assert (await handle.cancel()).found == ("waiting" if api.prefetches else "not held")
         gate.open()
         await last.result(TIMEOUT_S)
         assert gate.started == ["first", "last"]
@@ -375,17 +381,22 @@ async def test_status_reports_progress_until_the_task_finishes(open_api, gate):
 
 async def test_drain_finishes_running_tasks_and_requeues_the_rest(open_api, gate):
     async def open_gate_during_drain():
-        await api.recorder.wait_for(TaskRequeued, task_id=waiting, timeout=TIMEOUT_S)
+        if api.prefetches:
+            await api.recorder.wait_for(TaskRequeued, task_id=waiting, timeout=TIMEOUT_S)
+        else:
+            await anyio.sleep(0.3)  # Let the drain begin.
         gate.open()
 
     async with open_api(gate.hold) as api:
         async with anyio.create_task_group() as group, api.worker():
             running, waiting = [await api.submit(gate.hold, data) for data in ("running", "waiting")]
             await gate.wait_started()
-            await wait_prefetched(waiting)
+            await wait_offered(api, waiting)
             group.start_soon(open_gate_during_drain)
         assert await running.result(TIMEOUT_S) == "running"
         assert gate.started == ["running"]
+        async with api.worker():
+            assert await waiting.result(TIMEOUT_S) == "waiting"
 
 
 async def test_drain_timeout_requeues_without_counting_an_attempt(open_api, gate):

@@ -240,6 +240,13 @@ def test_stop_finishes_running_tasks_and_requeues_others(backend: BlockingBacken
     assert sorted(entered.all) == [0, 1, 2]
 
 
+def is_requeued(queue: TaskQueue) -> bool:
+    try:
+        return queue.size() == 1
+    except BusUnavailable:
+        return False
+
+
 def test_worker_stops_while_connection_is_lost(backend: BlockingBackend):
     entered, go = Heard(), threading.Event()
 
@@ -256,16 +263,18 @@ def test_worker_stops_while_connection_is_lost(backend: BlockingBackend):
             queue.stop()
             eventually_sync(lambda: is_stopping(queue), "it takes no more")
             backend.cut()
-            thread.end()
+            eventually_sync(lambda: is_requeued(queue), "the broker has requeued the running task")
             handle = queue.submit("t", 2)
-            eventually_sync(lambda: queue.size() == 2, "both wait")
-            assert entered.all == [1]
+            assert thread.is_alive()  # The drain continues.
         finally:
             go.set()
+        thread.end()
+        assert entered.all == [1]
         thread = Worker(queue.start_worker)
         handle.outcome(TIMEOUT_S)
         queue.stop()
         thread.end()
+        assert entered.all == [1, 2]
 
 
 def test_disconnect_immediately_interrupts_result_wait(backend: BlockingBackend):

@@ -11,6 +11,7 @@ import anyio
 import pytest
 
 from fogactors.bus import Bus, Message
+from fogactors.bus.base import UNCOUNTED_REQUEUE
 from fogactors.errors import MessageTooLarge, QueueMissing, Unroutable
 from fogactors.wire import Binding, Exchange, Policy, Queue, Topology
 from fogactors.wire.topology import QueueFamily
@@ -274,6 +275,51 @@ async def test_requeued_message_is_delivered_next_and_marked_redelivered(open_wo
         await (await inbox.one()).requeue()
         again = await inbox.one()
         assert (again.body, again.redelivered, again.delivery_count) == (b"1", True, 1)
+
+
+async def test_released_message_is_delivered_next_and_is_counted_only_by_old_brokers(open_world: OpenWorld, n: Names):
+    async with open_world() as world:
+        bus, inbox = await world.client(), Inbox()
+        await bus.declare(work(n, Policy(delivery_limit=20)))
+        await send(bus, n, b"1", b"2")
+        await bus.consume(n("q"), inbox, prefetch=1)
+        counts, delivery = [], await inbox.one()
+        for method in ("release", "requeue", "release"):
+            await getattr(delivery, method)()
+            delivery = await inbox.one()
+            assert (delivery.body, delivery.redelivered) == (b"1", True)
+            counts.append(delivery.delivery_count)
+        assert counts == ([None, 1, 1] if bus.version >= UNCOUNTED_REQUEUE else [1, 2, 3])
+
+
+async def test_releases_reach_the_delivery_limit_only_on_old_brokers(open_world: OpenWorld, n: Names):
+    async with open_world() as world:
+        bus, inbox = await world.client(), Inbox()
+        await bus.declare(work(n, Policy(delivery_limit=2)))
+        await send(bus, n, b"1", b"2")
+        await bus.consume(n("q"), inbox, prefetch=1)
+        for _ in range(3):
+            await (await inbox.one()).release()
+        assert (await inbox.one()).body == (b"1" if bus.version >= UNCOUNTED_REQUEUE else b"2")
+
+
+async def test_release_affects_only_its_own_delivery(open_world: OpenWorld, n: Names):
+    async with open_world() as world:
+        bus, inbox = await world.client(), Inbox()
+        await bus.declare(work(n, Policy(delivery_limit=20)))
+        await send(bus, n, b"1", b"2", b"3")
+        consumer = await bus.consume(n("q"), inbox, prefetch=3)
+        first, second, third = await inbox.take(3)
+        await consumer.cancel()
+        await second.release()
+        await second.release()
+        await first.ack()
+        await third.ack()
+        assert (bus.stats.settled, bus.stats.stale_settles) == (3, 1)
+        await consumer.close()
+        await send(bus, n, b"4")
+        await bus.consume(n("q"), inbox, prefetch=3)
+        assert bodies(await inbox.take(2)) == [b"2", b"4"]
 
 
 async def test_second_ack_or_requeue_is_ignored_and_counted_as_stale(open_world: OpenWorld, n: Names):

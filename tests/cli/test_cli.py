@@ -9,12 +9,17 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from fogactors import cli
+from fogactors import Service, cli
+from fogactors.cli import serve
 from fogactors.cli.common import state
+from fogactors.config import container
+from fogactors.errors import ConfigError
 from fogactors.tasks.task import Registry, default_registry, task
+from fogactors.tasks.tiers import Amount
 from tests.support.errors import Mentions
 from tests.support.polling import eventually_sync
 
@@ -114,7 +119,9 @@ def test_task_that_kills_its_worker_fails_permanently(fog, here):
         (["submit", "{m}.add", "-i", "{m}", "a=1", "--tier", "huge"], "huge"),
         (["submit", "x.y", "-i", "no_such_module"], ("no_such_module", "ModuleNotFoundError")),
         (["run", "tier-executer"], ("tier-executer", "tier-executor")),
-        (["run", "tier-executor"], ("--tier", "light", "medium", "heavy")),
+        (["run", "tier-executor", "--cpu", "0"], "--cpu"),
+        (["run", "tier-executor", "--memory", "0"], "--memory"),
+        (["run", "tier-executor", "--concurrency", "10001"], "--concurrency"),
         (["run", "tier-executor", "--tier", "huge"], ("huge", "[tiers]", "light", "medium", "heavy")),
         (["submit", "{m}.add", "-i", "{m}", "a=1", "--key", ""], ("idempotency_key", 200)),
         (["submit", "{m}.add", "-i", "{m}", "a=1", "--no-wait"], ("[bus] url", "--no-wait")),
@@ -136,9 +143,9 @@ def test_invalid_input_prints_one_line_and_exits_2(fog, here, words, says):
 
 
 def test_unknown_key_error_gives_location_and_closest_match(fog):
-    Path("actors.toml").write_text("[executor]\nlook_ahed = 2\n")
+    Path("actors.toml").write_text("[executor]\nconcurency = 2\n")
     code, _, err = fog("check")
-    assert (code, err) == (2, Mentions("actors.toml", "[executor] look_ahed", "look_ahead"))
+    assert (code, err) == (2, Mentions("actors.toml", "[executor] concurency", "concurrency"))
 
 
 @pytest.mark.parametrize("words", [["check"], ["run", "dlq-reaper"], ["up"], ["submit", "long.winded"]])
@@ -162,12 +169,48 @@ def test_check_reports_conflicting_settings(fog):
     assert err == Mentions("heartbeat.ttl_s", 59.0)
 
 
+@pytest.mark.parametrize("command", [("run", "tier-executor"), ("worker", "sized:shop")])
+@pytest.mark.parametrize(
+    ("config", "options", "size", "concurrency", "tiers"),
+    [
+        ("", "", "4 cores and 8192 MiB", 32, "light, medium, heavy"),
+        ("", "--cpu 2 --memory 4096", "2 cores and 4096 MiB", 16, "light, medium, heavy"),
+        ("", "--memory 1024", "4 cores and 1024 MiB", 8, "light, medium, heavy"),
+        ("", "--cpu 0.5 --memory 256", "0.5 cores and 256 MiB", 2, "light"),
+        ("", "--concurrency 100", "4 cores and 8192 MiB", 100, "light, medium, heavy"),
+        ("", "--tier light", "0.5 cores and 512 MiB", 4, "light"),
+        ("", "-t medium -t light -n 7", "0.75 cores and 768 MiB", 7, "light, medium"),
+        ("node.cpu = 1\nexecutor.concurrency = 5", "", "1 core and 8192 MiB", 5, "light, medium, heavy"),
+        ("node.cpu = 1\nexecutor.concurrency = 5", "--cpu 3 -n 6", "3 cores and 8192 MiB", 6, "light, medium, heavy"),
+    ],
+)
+def test_options_determine_worker_capacity(fog, monkeypatch, command, config, options, size, concurrency, tiers):
+    def start(settings, roles, *, tier, **_):
+        started.append(container.capacity_of(settings, tier))
+        raise ConfigError("the test stops here")
+
+    started = []
+    shop = Service("shop")
+    shop.task(name="shop.nothing")(lambda: None)
+    monkeypatch.setitem(sys.modules, "sized", SimpleNamespace(shop=shop))
+    monkeypatch.setattr(container, "_machine_size", lambda: Amount(4, 8192))
+    monkeypatch.setattr(container, "memory_limit_mb", lambda: None)
+    monkeypatch.setattr(serve, "_require_shared_broker", lambda _: None)
+    monkeypatch.setattr(serve, "log_to_stderr", lambda *_, **__: None)
+    monkeypatch.setattr(serve.Program, "start", start)
+    Path("actors.toml").write_text(config)
+
+    _, _, err = fog(*command, *options.split())
+    assert f"fogactors: capacity: {size}; concurrency: {concurrency}; tiers: {tiers}" in err.splitlines()
+    assert [str(each.size) for each in started] == [size]
+
+
 def test_tree_prints_the_specification(fog):
     code, out, _ = fog("tree", "--json")
     (reaper,) = [child for child in json.loads(out)["children"] if child["id"] == "dlq-reaper"]
     assert (code, reaper["strategy"], reaper["exceeded"]) == (0, "rest_for_one", "pause")
     assert [child["id"] for child in reaper["children"]] == ["link", "history", "reaper", "indexer", "flows", "control"]
-    assert "tier-executor-heavy" in fog("tree")[1]
+    assert "tier-executor" in fog("tree")[1]
 
 
 def test_group_without_subcommand_prints_only_its_help(fog):

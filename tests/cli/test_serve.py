@@ -31,7 +31,7 @@ async def test_stuck_actor_stops_process_unless_process_hosts_broker(monkeypatch
     monkeypatch.setattr(
         serve.Stopping, "_start_deadline", lambda self: None
     )  # the deadline would terminate the test process
-    code = await serve._serve(Settings(), roles, None, roles[-1])
+    code = await serve._serve(Settings(), roles, "", roles[-1])
 
     assert code == (EXIT_STUCK if ends else 0)
     assert "fogactors/it" in caplog.text
@@ -51,6 +51,6 @@ async def test_stuck_threads_stop_process_unless_process_hosts_broker(monkeypatc
     monkeypatch.setattr(serve, "_share_servers", lambda *_: nullcontext())
     monkeypatch.setattr(serve.Stopping, "_start_deadline", lambda self: None)
     monkeypatch.setattr(boot, "_exit_now", lambda code, reason: exits.append(code))
-    await serve._serve(Settings(), ("heartbeat",), None, "worker", at=object() if hosts_broker else None)
+    await serve._serve(Settings(), ("heartbeat",), "", "worker", at=object() if hosts_broker else None)
 
     assert exits == ([] if hosts_broker else [EXIT_STUCK])

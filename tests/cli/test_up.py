@@ -145,7 +145,7 @@ def run(*words: str) -> str:
 
 @pytest.mark.usefixtures("up")
 def test_commands_run_by_same_user_discover_up_instance():
-    assert "tier-executor-light" in fog("ping")
+    assert "tier-executor" in fog("ping")
     assert fog("submit", "jobs.add", "a=1", "b=2", "-i", "jobs") == "3\n"
     assert "jobs.fails failed after 1 attempt: ValueError: no luck" in fog("submit", "jobs.fails", "-i", "jobs")
     [letter] = json.loads(fog("dlq", "list", "--json"))

@@ -97,10 +97,10 @@ def test_explicitly_specified_file_must_exist(default_ok):
 
 
 def test_environment_overrides_file_and_file_overrides_defaults():
-    settings = read("[executor]\ndrain_s = 5\nlook_ahead = 3", {"FOGACTORS_EXECUTOR__DRAIN_S": "7.5"})
-    assert (settings.executor.drain_s, settings.executor.look_ahead, settings.executor.watchdog_s) == (7.5, 3, 10)
+    settings = read("[executor]\ndrain_s = 5\nconcurrency = 3", {"FOGACTORS_EXECUTOR__DRAIN_S": "7.5"})
+    assert (settings.executor.drain_s, settings.executor.concurrency, settings.executor.watchdog_s) == (7.5, 3, 10)
     assert settings.source("executor.drain_s") == "FOGACTORS_EXECUTOR__DRAIN_S"
-    assert settings.source("executor.look_ahead") == "actors.toml"
+    assert settings.source("executor.concurrency") == "actors.toml"
     assert settings.source("executor.watchdog_s") == "default"
     assert list(settings.provenance) == [key for key, _ in settings.items()]
 
@@ -168,7 +168,7 @@ def test_byte_order_mark_is_accepted():
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("[executor]\nlook_ahed = 1", ("[executor] look_ahed", "unknown", "look_ahead")),
+        ("[executor]\nconcurency = 1", ("[executor] concurency", "unknown", "concurrency")),
         ("[executer]\n", ("[executer]", "unknown", "[executor]")),
         ("[shutdown]\ndrain_s = 1", ("[shutdown] drain_s", "[executor] drain_s")),
         ("[log]\nxyz = 1", "[log] xyz: unknown key; known: level, format"),
@@ -187,8 +187,8 @@ def test_byte_order_mark_is_accepted():
         ("[executor]\ndrain_s = {}", ("[executor] drain_s", "table")),
         ("[executor]\ndrain_s = nan", ("[executor] drain_s", 0, 31536000, "nan")),
         ("[executor]\ndrain_s = inf", ("[executor] drain_s", 0, 31536000, "inf")),
-        ("[executor]\nlook_ahead = 0", ("[executor] look_ahead", 1, 10000, 0)),
-        ("[executor]\nlook_ahead = 1.5", ("[executor] look_ahead", 1.5)),
+        ("[executor]\nconcurrency = -1", ("[executor] concurrency", 0, 10000, -1)),
+        ("[executor]\nconcurrency = 1.5", ("[executor] concurrency", 1.5)),
         (
             "[tasks]\ntime_limit_s = 1741",
             ("[tasks] time_limit_s", 1741.0, 1740, "[bus] consumer_timeout_s", 1800.0),

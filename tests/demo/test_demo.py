@@ -304,11 +304,12 @@ def test_ledger_derives_the_expected_number_of_results_from_the_files():
 
 @pytest.mark.asyncio
 async def test_lost_task_fails_command(folder, monkeypatch, capsys):
-    async def unrecorded(_: object, ended: list[tuple[object, object]]) -> list[object]:
+    async def unrecorded(_: object, batch: list[tuple[object, object]], on_settled) -> None:
         """Skip recording and acknowledging the results."""
-        return [held for held, _ in ended]
+        for held, _ in batch:
+            on_settled(held)
 
-    monkeypatch.setattr("fogactors.tasks.executor.settle.Settler.succeeded_all", unrecorded)
+    monkeypatch.setattr("fogactors.tasks.executor.settle.Settler.settle_successes", unrecorded)
     assert await run_demo(Settings(), scan(folder), result_timeout_s=0.001) == 1
     stdout, stderr = capsys.readouterr()
     assert "0 succeeded, 0 failed, 9 lost" in stdout

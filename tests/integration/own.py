@@ -27,6 +27,7 @@ from fogactors.tasks.task import Registry
 from fogactors.testing import EventRecorder
 from tests.integration.fog import Services, apply_topology, connected
 from tests.services import Boot, RabbitMQ, RedisServer, ServiceUnavailable, skip_or_fail
+from tests.support.polling import eventually
 
 
 @dataclass(frozen=True)
@@ -81,7 +82,7 @@ class Running:
 
 @asynccontextmanager
 async def running(
-    services: Services, registry: Registry, *roles: str, tiers: tuple[str, ...] = ("light",), **tables: Any
+    services: Services, registry: Registry, *roles: str, tier: str = "light", **tables: Any
 ) -> AsyncIterator[Running]:
     """Run `roles` and a submitter in this process. `tables` override the default settings tables."""
     events = Events()
@@ -89,7 +90,7 @@ async def running(
     places = {"bus": BusSettings(url=services.amqp_url), "store": StoreSettings(url=services.redis_url)}
     settings = Settings(**{"node": NodeSettings(name="here"), **places, **tables})
     async with (
-        Program.start(settings, roles, tiers=tiers, events=events, registry=registry) as program,
+        Program.start(settings, roles, tier=tier, events=events, registry=registry) as program,
         program.submitter() as submitter,
     ):
         yield Running(program, submitter, recorder)
@@ -102,6 +103,15 @@ async def consumers(services: Services, *queues: str) -> dict[str, int]:
             return {queue: (await bus.inspect(queue)).consumers for queue in queues}
     except BusError:
         return {}
+
+
+async def wait_consumers(services: Services, queue: str, count: int) -> None:
+    """Wait until a queue has exactly `count` consumers."""
+
+    async def is_reached() -> bool:
+        return await consumers(services, queue) == {queue: count}
+
+    await eventually(is_reached, f"{count} consumers of {queue}")
 
 
 def through(services: Services, port: int) -> Services:

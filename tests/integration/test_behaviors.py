@@ -22,6 +22,7 @@ from fogactors.store.connect import create_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.executor.crashes import CRASHES_ALLOWED
+from fogactors.tasks.executor.policy import GUARANTEE_EVERY
 from fogactors.tasks.task import default_registry
 from fogactors.wire import decode
 from fogactors.wire.topology import DLQ
@@ -35,7 +36,7 @@ from tests.support.proxy import TcpProxy
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
 AGAIN_S = 15.0
-PREFETCH = 4 + 1
+SLOTS = 4
 
 
 @pytest.fixture
@@ -329,7 +330,7 @@ async def test_high_priority_task_overtakes_low_priority_backlog(services):
         order = [event.priority for event in system.recorder.of(TaskStarted)][before:]
         await purge(services, "low")
     await purge(services, "low")  # the executor's unacked tasks were requeued
-    assert order.index("high") <= PREFETCH + 1
+    assert order.index("high") <= SLOTS + 2
 
 
 async def purge(services: Services, *priorities: str) -> None:
@@ -355,9 +356,11 @@ async def test_low_priority_tasks_progress_under_high_priority_load(services):
         order = [event.priority for event in system.recorder.of(TaskStarted)]
         await purge(services, "low", "high")
     await purge(services, "low", "high")
-    # The low-priority consumer may start slightly later, and its tasks cannot be scheduled until they are prefetched.
+    # The low-priority consumer may start slightly later.
     loaded = order[order.index("low") : 250]
     assert len(loaded) > 200
-    for at in range(len(loaded) - 10):
-        assert "low" in loaded[at : at + 11]
+    # A task that is due must first be fetched from the broker, and other slots keep starting tasks meanwhile.
+    for at in range(len(loaded) - 3 * GUARANTEE_EVERY):
+        assert "low" in loaded[at : at + 3 * GUARANTEE_EVERY]
+    assert loaded.count("low") > 0.7 * len(loaded) / GUARANTEE_EVERY
     assert loaded.count("high") > len(loaded) / 2

@@ -13,6 +13,7 @@ import psutil
 import pytest
 
 from tests.integration.fog import Services, apply_topology, connected
+from tests.integration.own import wait_consumers
 from tests.support.errors import Mentions
 from tests.support.polling import eventually
 
@@ -21,9 +22,9 @@ pytestmark = pytest.mark.services
 
 @pytest.mark.asyncio
 async def test_tasks_run_in_their_tier_and_executors_drain_on_sigterm(fog):
-    # Start the light executor first, because an idle heavy executor would also run light tasks.
+    # The heavy executor also consumes light tasks, but the broker prefers the light executor.
     light = await fog.executor("light")
-    heavy = await fog.executor("heavy", EXECUTOR__HELP_AFTER_S="3600")
+    heavy = await fog.executor("heavy")
     for words, worker, value in (
         (("add", "a=1", "b=2"), "light", 3),
         (("heavy", "value=4", "--tier", "heavy"), "heavy", 4),
@@ -41,22 +42,21 @@ async def test_tasks_run_in_their_tier_and_executors_drain_on_sigterm(fog):
 
 
 @pytest.mark.asyncio
-async def test_drain_finishes_running_tasks_and_requeues_prefetched_tasks(fog, tmp_path):
+async def test_drain_finishes_running_tasks_and_starts_no_others(fog, tmp_path):
     mark, go_on = tmp_path / "mark", tmp_path / "go_on"
     executor = await fog.executor(TIERS__LIGHT__SLOTS="1")
     first = fog.start_submit("hold", f"mark={mark}", f"until={go_on}")
     await eventually(mark.exists, "the first task runs")
     others = [fog.start_submit("add", f"a={n}") for n in range(3)]
     async with connected(fog.services) as bus:
-        # The executor has prefetched one more task.
-        await eventually(lambda: depth(bus, "tasks.normal", 2), "two that wait")
-        executor.process.terminate()
-        await eventually(lambda: depth(bus, "tasks.normal", 3), "the third, handed back")
+        await eventually(lambda: depth(bus, "tasks.normal", 3), "all three wait in the broker")
+    executor.process.terminate()
+    await wait_consumers(fog.services, "tasks.normal", 0)
     go_on.touch()
     assert (await executor.wait()).code == 0
     assert (await first.wait()).out == '"done"\n'
-    (requeued,) = executor.logged("TaskRequeued")
-    assert requeued["reason"] == "draining"
+    async with connected(fog.services) as bus:
+        assert await depth(bus, "tasks.normal", 3)
     await fog.executor()
     assert [(await other.wait()).out for other in others] == ["1\n", "2\n", "3\n"]
 

@@ -8,6 +8,7 @@ channel at its next periodic check.
 from __future__ import annotations
 
 import time
+from pathlib import Path
 
 import anyio
 import pytest
@@ -16,13 +17,15 @@ from fogactors.bus import Message
 from fogactors.bus.base import Delivery
 from fogactors.core import ActorExited
 from fogactors.messages import PRIORITIES
-from fogactors.tasks.events import DuplicateResult, TaskFinished, TaskStarted
+from fogactors.tasks.events import TaskFinished, TaskStarted
+from fogactors.tasks.executor.admission import Admission
 from fogactors.tasks.task import Registry, task
 from fogactors.wire import fog_topology
 from fogactors.wire.topology import TASK_QUEUES
 from fogactors.wire.work import work_queue, work_topology
 from tests.integration.fog import apply_topology, connected
 from tests.integration.own import Own, consumers, running
+from tests.support.polling import eventually
 from tests.versions import EACH_VERSION
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
@@ -37,6 +40,11 @@ registry = Registry()
 async def sleep(seconds: float) -> float:
     await anyio.sleep(seconds)
     return seconds
+
+
+@task(registry=registry)
+async def wait_for(path: Path) -> None:
+    await eventually(path.exists, f"{path} exists", 4 * AGAIN_S)
 
 
 @pytest.fixture(params=EACH_VERSION)
@@ -65,21 +73,29 @@ async def test_configured_consumer_timeout_applies_to_service_tasks(own):
         assert (len(got), lost) == (1, [])
 
 
-async def test_timed_out_consumer_recovers_and_task_is_recorded_once(own, record_property):
+async def test_timed_out_consumer_recovers_and_task_is_recorded_once(own, record_property, monkeypatch, tmp_path):
+    deliveries, read = list[Delivery](), Admission.read
+
+    def record(self, subscription, delivery, now):
+        deliveries.append(delivery)
+        return read(self, subscription, delivery, now)
+
+    monkeypatch.setattr(Admission, "read", record)
     await apply_topology(own.services, fog_topology(consumer_timeout_s=TIMEOUT_S))
     async with running(own.services, registry, "tier-executor") as system:
         began = time.monotonic()
-        held = await system.submitter.submit(sleep, LONG_S)
-        # There is no other consumer, so a second start during the first run proves that the broker cancelled the
+        held = await system.submitter.submit(wait_for, tmp_path / "go")
+        # There is no other consumer, so a redelivery during the first run proves that the broker cancelled the
         # consumer and that the executor has resubscribed.
-        await system.recorder.wait_for(TaskStarted, count=2, timeout=TIMEOUT_S + AGAIN_S)
+        await eventually(lambda: any(each.redelivered for each in deliveries), "a redelivery", TIMEOUT_S + AGAIN_S)
         record_property("seconds_until_it_consumed_again", round(time.monotonic() - began - TIMEOUT_S, 2))
         assert not system.recorder.of(TaskFinished)
         others = [await system.submitter.submit(sleep.options(priority=each), 0) for each in PRIORITIES]
         assert [await other.result(AGAIN_S) for other in others] == [0, 0, 0]
-        assert await held.result(AGAIN_S) == LONG_S
-        # The second run also times out. Both the redelivery and that run's result are detected as duplicates.
-        await system.recorder.wait_for(DuplicateResult, count=2, where=lambda event: event.task_id == held.id)
-        assert [event.task_id for event in system.recorder.of(TaskFinished)].count(held.id) == 1
+        (tmp_path / "go").touch()
+        await held.result(AGAIN_S)
+        await system.recorder.wait_for(TaskFinished, task_id=held.id)
+        for kind in (TaskStarted, TaskFinished):  # The redelivery has joined the first run.
+            assert [event.task_id for event in system.recorder.of(kind)].count(held.id) == 1
         assert not system.recorder.of(ActorExited)
         assert await consumers(own.services, "tasks.normal") == {"tasks.normal": 1}

@@ -19,11 +19,11 @@ from fogactors.tasks.client.submitter import Handle, Submitter
 from fogactors.tasks.executor.crashes import CRASHES_ALLOWED
 from fogactors.wire.topology import DLQ
 from tests.integration.fog import Command, Fog, apply_topology, connected, own_vhost, submitting
+from tests.integration.own import wait_consumers
 from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.versions, pytest.mark.asyncio]
 
-NOTHING_NEW_S = 1.0
 ELSEWHERE_S = 5.0
 DRAIN_S = 3.0
 ENDED_S = 10.0
@@ -76,9 +76,8 @@ async def test_drain_finishes_short_tasks_and_moves_others_to_another_executor(f
 
         began = time.monotonic()
         leaving.process.terminate()
-        await eventually(lambda: bool(leaving.logged("TaskRequeued")), f"it drains: {leaving}")
+        await wait_consumers(fog.services, "tasks.low_priority", 1)  # The drain has begun.
         soon.touch()
-        await anyio.sleep(NOTHING_NEW_S)  # the time allowed for the executor to stop consuming
         late = [await submit(submitter, fog, "append", path=tmp_path / "late", line=f"{n}") for n in range(20)]
         assert (await leaving.wait(DRAIN_S + ENDED_S)).code == 0, leaving
         assert DRAIN_S < time.monotonic() - began < DRAIN_S + ENDED_S
@@ -88,8 +87,7 @@ async def test_drain_finishes_short_tasks_and_moves_others_to_another_executor(f
             outcome = await handle.outcome(1)
             assert (outcome.worker, outcome.attempts, len(runs(staying, handle))) == ("leaving/light", 1, 0)
         gave_back = {line["message_id"]: line for line in leaving.logged("TaskRequeued")}
-        assert {handle.id for handle in held} <= gave_back.keys()
-        assert len(gave_back) > len(held), "what waited in its hands goes back as well"
+        assert {handle.id for handle in held} == gave_back.keys()
         for id_, line in gave_back.items():
             handle = submitter.handle(id_)
             await eventually(

@@ -11,8 +11,7 @@ from fogactors.core import ActorExited
 from fogactors.tasks.events import ConsumerStalled, TaskFinished, TaskStarted
 from fogactors.tasks.task import Registry, task
 from fogactors.wire.topology import DLQ, RESULTS_PENDING
-from tests.integration.own import Own, consumers, monotonic, running
-from tests.support.polling import eventually
+from tests.integration.own import Own, consumers, monotonic, running, wait_consumers
 from tests.versions import EACH_VERSION
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
@@ -49,14 +48,14 @@ async def test_deliveries_resume_soon_after_killed_broker_restarts(own, record_p
             rounds.append(anyio.Event())
             handles = [await system.submitter.submit(hold, number) for _ in range(8)]
             await system.recorder.wait_for(TaskStarted, count=4)
-            boot = await own.restart_broker(kill=True)
+            await own.broker.kill9()
+            rounds[number].set()  # The running tasks finish during the outage, which makes room for the other four.
+            boot = await own.broker.restart()
             opened = boot.port_open_at - 0.1
-            # The running tasks were cancelled when the connection was lost, and now they restart.
             again = await system.recorder.wait_for(
                 TaskStarted, where=lambda event, opened=opened: monotonic(event.at) > opened, timeout=BACK_S
             )
             took.append(monotonic(again.at) - boot.port_open_at)
-            rounds[number].set()
             assert [await handle.result(BACK_S) for handle in handles] == [number] * 8
             system.recorder.clear()
     record_property("seconds_to_first_delivery", sorted(round(each, 3) for each in took))
@@ -81,7 +80,7 @@ async def test_all_consumers_recover_after_each_broker_restart(own, times, recor
             rounds.append(anyio.Event())
             rounds[-1].set()
             assert await (await system.submitter.submit(hold, len(rounds) - 1)).result(BACK_S) == len(rounds) - 1
-        assert len(system.recorder.of(ActorExited, "fogactors/tier-executor-light/link")) >= times
+        assert len(system.recorder.of(ActorExited, "fogactors/tier-executor-light/connection/link")) >= times
         assert len(system.recorder.of(TaskFinished)) == times
     record_property("seconds_until_all_are_back", sorted(round(each, 2) for each in took))
 
@@ -112,9 +111,5 @@ async def test_consumer_silently_dropped_by_broker_is_replaced(own, record_prope
         assert [event.queue for event in system.recorder.of(ConsumerStalled)] == ["tasks.normal"]
         rounds[-2].set()
         assert await held.result(BACK_S) == len(rounds) - 2
-
-        async def one_is_left() -> bool:
-            return await consumers(own.services, "tasks.normal") == {"tasks.normal": 1}
-
-        await eventually(one_is_left, "the old channel is closed")
+        await wait_consumers(own.services, "tasks.normal", 1)
         assert not system.recorder.of(ActorExited)

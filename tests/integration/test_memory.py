@@ -88,13 +88,10 @@ async def test_task_exceeding_memory_limit_is_killed_while_running(fog, tmp_path
 
 
 async def test_heavy_tier_load_does_not_slow_light_tier(fog):
-    """Both tiers share one process and budget. A heavy executor that ran light tasks would inflate the difference."""
+    """The heavy executor also receives light tasks, and must not hold them while it is full."""
     heavies, hold_s = 10, 1.0
-    await fog.role(
-        *("tier-executor", "--tier", "light", "--tier", "heavy", "-i", fog.module),
-        NODE__MEMORY_MB="1536",
-        EXECUTOR__HELP_AFTER_S="3600",
-    )
+    await fog.executor("light")
+    await fog.executor("heavy")
     async with submitting(fog.services) as submitter:
         light = Light(submitter)
         async with anyio.create_task_group() as group:

@@ -55,7 +55,7 @@ async def test_only_poison_task_is_dead_lettered(fog):
         deaths = 0
         while True:
             words = ("--tier", "light", "-i", fog.module, "-i", "poison")
-            executor = await fog.role("tier-executor", *words, EXECUTOR__LOOK_AHEAD="2")
+            executor = await fog.role("tier-executor", *words)
 
             async def died_or_done(process=executor.process) -> bool:
                 return process.poll() is not None or await all_have_ended()

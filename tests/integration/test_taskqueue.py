@@ -30,7 +30,7 @@ def own():
 @pytest.mark.parametrize("kill", [False, True])
 async def test_submitted_tasks_survive_broker_restart(own: Own, kill: bool):
     url, store, events = own.services.amqp_url, own.services.redis_url, Events()
-    recorder, first, runs = EventRecorder(events), True, list[int]()
+    recorder, restarted, runs = EventRecorder(events), anyio.Event(), list[int]()
     async with (
         TaskQueue(url, "restart.tasks", store=store, events=events) as worker,
         TaskQueue(url, "restart.tasks", store=store) as queue,
@@ -39,8 +39,7 @@ async def test_submitted_tasks_survive_broker_restart(own: Own, kill: bool):
         @worker.handler("t")
         async def handle(task: QueueTask[int]) -> int:
             runs.append(task.data)
-            if first:
-                await anyio.sleep_forever()  # cancelled when the connection is lost
+            await restarted.wait()
             return task.data
 
         await worker.start(concurrency=2)
@@ -58,9 +57,10 @@ async def test_submitted_tasks_survive_broker_restart(own: Own, kill: bool):
                         except BusUnavailable:
                             await anyio.sleep(0.2)
 
-            first = False
             tasks.start_soon(submit)
             await own.restart_broker(kill=kill)
+            restarted.set()
         assert [await each.result(timeout=BACK_S) for each in handles] == list(range(24))
         assert sorted(set(runs)) == list(range(24))
+        assert [runs.count(number) for number in runs[:2]] == [1, 1]  # These two were running during the restart.
         assert await queue.size() == 0

@@ -13,7 +13,7 @@ import pytest
 
 from fogactors.core import ActorExited, Events
 from fogactors.errors import AskTimeout, BusUnavailable, CallLost, CallTimeout, NoSuchService, QueueMissing
-from fogactors.messaging import EventBus, RPCClient, RPCServer, Session, TaskQueue, embedded_broker
+from fogactors.messaging import EventBus, QueueTask, RPCClient, RPCServer, Session, TaskQueue, embedded_broker
 from fogactors.tasks.worker import EXECUTOR
 from fogactors.testing import EventRecorder
 from fogactors.timings import DEFAULT_TIMINGS, Timings
@@ -77,21 +77,31 @@ async def test_subscription_ended_during_outage_is_not_restored(open_backend: Op
 
 async def test_worker_stops_while_connection_is_lost(open_backend: OpenBackend):
     async with open_backend() as backend, TaskQueue(backend.url, word(), store=backend.store, events=Events()) as queue:
-        hangs, recorder = Hangs(), EventRecorder(queue.session.events)
-        queue.register_handler("t", hangs.hear)
+        got, may_finish, recorder = Got(), anyio.Event(), EventRecorder(queue.session.events)
+
+        @queue.handler("t")
+        async def slow(task: QueueTask[int]) -> int:
+            got.add(task.data)
+            await may_finish.wait()
+            return task.data
+
         await queue.start(drain_s=DEADLINE_S)
-        await queue.submit("t", 1)
-        await hangs.got.wait(1)
+        running = await queue.submit("t", 1)
+        await got.wait(1)
         with anyio.fail_after(DEADLINE_S - 1):
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(queue.stop)
                 await eventually(lambda: is_stopping(queue.session, EXECUTOR), "it drains")
                 backend.cut()
                 await recorder.wait_for(ActorExited, where=lambda each: each.path.endswith("/link"))
-            await queue.submit("t", 2)
+                may_finish.set()
+            assert await running.result(timeout=DEADLINE_S) == 1  # The drain continued without a connection.
+            later = await queue.submit("t", 2)
         await eventually(partial(lies_there, queue.session, work_queue(queue.name), 2), "nobody works")
-        assert hangs.got.all == [1]
-        await queue.start(drain_s=0)  # The worker has stopped, so it can restart.
+        assert got.all == [1]
+        await queue.start()  # The worker has stopped, so it can restart.
+        await later.result(timeout=DEADLINE_S)
+        assert got.all == [1, 2]
 
 
 async def test_server_stops_while_connection_is_lost(open_backend: OpenBackend):
@@ -191,11 +201,11 @@ async def test_timed_out_stop_can_be_retried(monkeypatch: pytest.MonkeyPatch):
         queue.register_handler("t", hangs.hear)
         await queue.start(drain_s=0)
 
-        async def no_answer(id_: str, *, drain_s: float = 0.0) -> None:
+        async def no_answer(id_: str) -> None:
             raise AskTimeout("as asked")
 
         with monkeypatch.context() as patch:
-            patch.setattr(queue.session, "stop", no_answer)
+            patch.setattr(queue.session, "stop_independent", no_answer)
             with pytest.raises(AskTimeout):
                 await queue.stop()
         await queue.submit("t", 1)

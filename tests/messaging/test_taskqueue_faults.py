@@ -149,7 +149,7 @@ async def test_only_task_that_crashes_worker_is_dead_lettered(open_backend: Open
         async def handle(task: QueueTask[Any]) -> None:
             if task.data == "poison":
                 runs.add(task.task_id)
-                queue.session.ref("executor").kill()
+                queue.session.independent_ref("executor").kill()
                 await anyio.sleep_forever()
             got.add(task.data)
 

@@ -27,7 +27,7 @@ async def queue_at(backend: Backend, name: str) -> AsyncGenerator[TaskQueue]:
 
 
 def _is_stopping(queue: TaskQueue) -> bool:
-    leaves = [leaf for root in queue.session.actors.tree() for child in root.children for leaf in child.children]
+    leaves = [leaf for root in queue.session.actors.tree() for leaf in root.children]
     return any(leaf.id == "executor" and leaf.state == "stopping" for leaf in leaves)
 
 
@@ -59,23 +59,21 @@ async def test_tasks_can_be_found_and_cancelled_while_their_worker_drains(open_b
             await worker.start()  # Both parts of the worker have stopped.
 
 
-@pytest.mark.parametrize("child", ["control", "executor"])
+@pytest.mark.parametrize("method", ["start", "start_independent"], ids=["control", "executor"])
 @pytest.mark.parametrize("cancelled", [False, True])
-async def test_partially_failed_start_is_rolled_back(child: str, cancelled: bool, monkeypatch: pytest.MonkeyPatch):
+async def test_partially_failed_start_is_rolled_back(method: str, cancelled: bool, monkeypatch: pytest.MonkeyPatch):
     async with TaskQueue(f"memory://{word()}", "t") as queue:
-        got, real = Got(), queue.session.start
+        got, real = Got(), getattr(queue.session, method)
         queue.register_handler("t", got.hear)
 
-        async def start(spec: ChildSpec, *, timeout: float) -> Any:
-            if spec.id == child and not cancelled:
+        async def start(spec: ChildSpec, **options: Any) -> None:
+            if not cancelled:
                 raise BusUnavailable("as asked")
-            ref = await real(spec, timeout=timeout)
-            if spec.id == child:
-                scope.cancel()  # The child has started, but the caller never receives its reference.
-                await anyio.sleep_forever()
-            return ref
+            await real(spec, **options)
+            scope.cancel()  # The child has started, but the caller never learns of it.
+            await anyio.sleep_forever()
 
-        monkeypatch.setattr(queue.session, "start", start)
+        monkeypatch.setattr(queue.session, method, start)
         with anyio.CancelScope() as scope:
             if cancelled:
                 await queue.start()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 
+import pytest
 from msgspec.structs import replace
 
 from fogactors.cli.status import view
@@ -107,7 +108,26 @@ def test_queues_of_one_service_are_reported_together():
 
 
 def test_waiting_tasks_are_not_reported_if_a_larger_tier_can_run_them():
-    assert with_queue("tasks.normal", 3, 0, executor("tier-executor-heavy", "heavy")) == []
+    assert with_queue("tasks.normal", 3, 0, replace(executor("tier-executor-heavy", "heavy"), running=2)) == []
+
+
+@pytest.mark.parametrize(
+    ("role", "tier", "problems"),
+    [
+        ("worker-shop", "heavy", 0),
+        ("tier-executor-medium-shop", "medium", 0),
+        ("worker-shop", "light", 1),
+        ("worker-mail", "heavy", 1),
+    ],
+)
+def test_waiting_tasks_are_not_reported_if_their_worker_is_full(role, tier, problems):
+    assert len(with_queue("work.shop.medium", 3, 0, replace(executor(role, tier), running=2))) == problems
+
+
+@pytest.mark.parametrize(("other", "problems"), [("work.shop.medium.low", 0), ("work.shop", 1), ("work.mail.heavy", 1)])
+def test_waiting_tasks_are_not_reported_if_their_worker_consumes_another_queue(other, problems):
+    queues = QueueState(name="work.shop.medium", ready=3, consumers=0), QueueState(name=other, ready=0, consumers=1)
+    assert len(told(queues=Queues(queues=(REAPED, *queues)))) == problems
 
 
 def test_waiting_tasks_are_reported_if_the_only_suitable_executor_is_paused():

@@ -104,9 +104,11 @@ async def test_tree_command_returns_running_tree():
 
 async def test_paused_executor_requeues_tasks_and_continues_after_resume():
     gates["p"] = anyio.Event()
-    async with operator() as (system, give, _):
+    async with operator(lookahead=1) as (system, give, _):
         running = [await system.submit(wait_for, "p") for _ in range(4)]
         waiting = await system.submit(echo, "waits")
+        await system.recorder.wait_for(TaskStarted, count=4)
+        await eventually(lambda: system.broker.depths()["tasks.normal"].unsettled == 5, "the task is prefetched")
         await give("pause", role="tier-executor")
         await system.recorder.wait_for(TaskRequeued, task_id=waiting.id, reason="paused")
         gates["p"].set()
@@ -124,7 +126,9 @@ async def test_pause_survives_lost_connection():
     async with operator() as (system, give, _):
         await give("pause", role="tier-executor")
         system.kill("tier-executor-light")
-        await system.recorder.wait_for(ActorStarted, path="fogactors/tier-executor-light/control", incarnation=2)
+        await system.recorder.wait_for(
+            ActorStarted, path="fogactors/tier-executor-light/connection/control", incarnation=2
+        )
         handle = await system.submit(echo, "x")
         await eventually(lambda: sum(n.startswith("ctl.") for n in system.broker.depths()) == 2, "it listens again")
         assert (await system.load()).running == 0
@@ -137,6 +141,7 @@ async def test_where_command_reports_worker_running_task():
     gates["w"] = anyio.Event()
     async with operator() as (system, give, _):
         handle = await system.submit(wait_for, "w")
+        await system.recorder.wait_for(TaskStarted, task_id=handle.id)
         [here] = await give("where", task_id=handle.id)
         [nowhere] = await give("where", task_id="unknown")
         gates["w"].set()
@@ -196,7 +201,7 @@ async def test_draining_program_still_handles_where_and_cancel():
 
     recorder, leaving = EventRecorder(events), anyio.Event()
     async with anyio.create_task_group() as tasks:
-        start = Program.start(Settings(), ("tier-executor",), tiers=("light",), registry=registry, events=events)
+        start = Program.start(Settings(), ("tier-executor",), tier="light", registry=registry, events=events)
         async with start as program:
             tasks.start_soon(operate, program)
             await leaving.wait()
@@ -206,7 +211,7 @@ async def test_draining_program_still_handles_where_and_cancel():
 
 async def test_cancelled_queued_task_never_runs():
     gates["c"] = anyio.Event()
-    async with operator() as (system, give, _):
+    async with operator(lookahead=1) as (system, give, _):
         running = [await system.submit(wait_for, "c") for _ in range(4)]
         waiting = await system.submit(echo, "waits")
         await eventually(lambda: sum(d.unsettled for d in system.broker.depths().values()) >= 5, "it is in hand")

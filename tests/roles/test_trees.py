@@ -62,19 +62,18 @@ async def test_metrics_interval_of_zero_disables_reports(context):
 
 @pytest.mark.asyncio
 async def test_roles_restart_with_their_connection_and_pause_during_an_outage(context):
-    for child in up_tree(context, ("dlq-reaper", "tier-executor"), ("light",)).children[1:]:
+    _, reaper, worker = up_tree(context, ("dlq-reaper", "tier-executor"), ("light",)).children
+    for child in (reaper, worker.children[0]):
         assert (child.strategy, child.exceeded, child.children[0].id) == ("rest_for_one", "pause", "link")
 
 
 @pytest.mark.asyncio
-async def test_executor_has_enough_drain_time_and_mailbox_capacity(context):
-    made = context
-    for tier in made.tiers:
-        [tree] = ROLES["tier-executor"].trees(made, (tier.name,))
-        executor = tree.children[1]
-        config = made.executor(tier.name)
-        assert executor.shutdown_s == config.drain_s + DRAIN_MARGIN_S
-        assert executor.mailbox >= 3 * config.prefetch(made.tiers) + 3 * len(made.tiers.smaller_than(tier.name))
+@pytest.mark.parametrize(("tier", "name"), [("", "tier-executor"), ("light", "tier-executor-light")])
+async def test_executor_is_independent_of_its_connection_and_has_enough_drain_time(context, tier, name):
+    [tree] = ROLES["tier-executor"].trees(context, (tier,))
+    assert (tree.id, tree.strategy, tree.exceeded) == (name, "one_for_one", "pause")
+    assert [child.id for child in tree.children] == ["connection", "executor"]
+    assert tree.children[1].shutdown_s == context.executor(tier).drain_s + DRAIN_MARGIN_S
 
 
 @pytest.mark.asyncio
@@ -108,6 +107,10 @@ async def test_broker_link_does_not_start_if_it_cannot_connect():
 @pytest.mark.asyncio
 async def test_lost_connection_restarts_only_its_own_role():
     async with fog(serve=("light", "heavy")) as system:
-        system.kill("tier-executor-heavy")
-        await system.recorder.wait_for(ActorStarted, path="fogactors/tier-executor-heavy/executor", incarnation=2)
-        assert {event.path.split("/")[1] for event in system.recorder.of(ActorExited)} == {"tier-executor-heavy"}
+        connection = "fogactors/tier-executor-heavy/connection"
+        system.cut("tier-executor-heavy")
+        await system.recorder.wait_for(ActorStarted, path=f"{connection}/control", incarnation=2)
+        assert {each.path for each in system.recorder.of(ActorExited)} == {
+            f"{connection}/link",
+            f"{connection}/control",
+        }

@@ -11,7 +11,7 @@ VALUES = {
     "bus": {"publish_timeout_s": 3, "consumer_timeout_s": 999, "max_body_bytes": 99_999},
     "store": {"result_ttl_s": 4, "result_inline_bytes": 5, "step_ttl_s": 6},
     "tasks": {"time_limit_s": 7, "unknown_for_s": 0, "limit_lease_s": 8},
-    "executor": {"look_ahead": 9, "help_after_s": 11, "drain_s": 12, "watchdog_s": 13},
+    "executor": {"drain_s": 12, "watchdog_s": 13},
 }
 
 

@@ -20,18 +20,16 @@ EXECUTOR = "fogactors/tier-executor-light/executor"
 
 @pytest.mark.asyncio
 async def test_draining_executor_is_not_restarted_after_connection_loss():
-    registry, events = Registry(), Events()
+    registry, events, may_finish = Registry(), Events(), anyio.Event()
     recorder = EventRecorder(events)
 
     @task(name="hold", registry=registry)
     async def hold() -> None:
-        await anyio.sleep_forever()
+        await may_finish.wait()
 
     async def leave() -> None:
         async with (
-            Program.start(
-                Settings(), ("tier-executor",), tiers=("light",), events=events, registry=registry
-            ) as program,
+            Program.start(Settings(), ("tier-executor",), tier="light", events=events, registry=registry) as program,
             program.submitter() as submitter,
         ):
             programs.append(program)
@@ -47,9 +45,11 @@ async def test_draining_executor_is_not_restarted_after_connection_loss():
             tree = programs[0].system.supervisors[EXECUTOR.rpartition("/")[0]]
             await eventually(lambda: "stopping" in [each.state for each in tree.which_children()], "it drains")
             embedded_broker().faults.drop_connections()
-            await recorder.wait_for(ActorExited, path="fogactors/tier-executor-light/link")
+            await recorder.wait_for(ActorExited, path="fogactors/tier-executor-light/connection/link")
+            assert executor.is_alive  # The drain continues without a connection.
+            may_finish.set()
     assert not executor.is_alive
-    assert len(recorder.of(ActorStarted, EXECUTOR)) == 1
+    assert len(recorder.of(ActorStarted, EXECUTOR)) == len(recorder.of(TaskStarted)) == 1
 
 
 @pytest.mark.asyncio

@@ -7,6 +7,7 @@ import anyio
 import pytest
 
 from fogactors.store import AttemptStart
+from fogactors.store.attempts import Starts
 from tests.store.test_contract import result
 
 pytestmark = pytest.mark.asyncio
@@ -125,6 +126,22 @@ async def test_attempt_counter_includes_each_start_until_it_is_released(store, o
     assert [await store.start_attempt(start(name), ttl_s=60) for name in ("n1:a", "n2:b", "n3:c")] == [1, 2, 3]
     await other.release_start(start("n2:b"))
     assert await other.start_attempt(start("n4:d"), ttl_s=60) == 3
+
+
+async def test_starts_can_be_counted_without_adding_one(store, other):
+    assert await other.count_starts(start("n3:c")) == Starts(has_started=False, unreleased=0)
+    for name in ("n1:a", "n2:b"):
+        await store.start_attempt(start(name), ttl_s=60)
+    assert [await other.count_starts(start("n3:c")) for _ in range(2)] == [Starts(has_started=True, unreleased=2)] * 2
+    for name in ("n1:a", "n2:b"):
+        await store.release_start(start(name))
+    assert await other.count_starts(start("n3:c")) == Starts(has_started=True, unreleased=0)
+
+
+async def test_starts_of_another_copy_are_not_counted(store):
+    await store.start_attempt(start("n1:a"), ttl_s=60)
+    assert await store.count_starts(replace(COPY, hops=2)) == Starts(has_started=True, unreleased=0)
+    assert await store.count_starts(replace(COPY, generation=1)) == Starts(has_started=False, unreleased=0)
 
 
 async def test_repeating_a_start_or_a_release_does_not_change_the_count(store):

@@ -115,6 +115,7 @@ FEATURES = [
         call("cancel", results(task, "cancelled"), ttl_s=seconds, keep_s=seconds),
         call("cancelled"),
         call("start_attempt", start, ttl_s=seconds),
+        call("count_starts", start),
         call("release_start", start),
     ],
     *(

@@ -166,11 +166,14 @@ class Stack:
         context.check_hostname = False  # The certificate lists service names, but we connect by IP address.
         return http.client.HTTPSConnection(address, port, timeout=_ASK_S, context=context)
 
-    def problems(self, *, consumers: bool = True) -> list[str]:
+    def problems(self, seen: set[tuple[str, str]] | None = None) -> list[str]:
         """Return the reasons why the cluster is not fully healthy.
 
         Every broker must see three members, and all replicas must be online. Each task queue must have a consumer from
-        its own tier's executor, because an executor helping from another tier could hide one that did not recover.
+        its own tier's executor, because an executor of a larger tier could hide one that did not recover.
+
+        A full executor cancels its consumers for a while. `seen` therefore collects the queue and user of each consumer
+        across several calls.
         """
         found: list[str] = []
         for broker in BROKERS:
@@ -184,25 +187,26 @@ class Stack:
         if found:
             return found
         queues = {queue["name"]: queue for queue in self.api(f"/queues/{VHOST}")}
-        consume = self.api(f"/consumers/{VHOST}") if consumers else []
-        users = {(each["queue"]["name"], (each["channel_details"] or {}).get("user")) for each in consume}
         found += [f"there is no queue {name}" for name in TASK_QUEUES if name not in queues]
         for name, queue in queues.items():
             if queue.get("type") == "quorum":
                 members, online = len(queue.get("members", ())), len(queue.get("online", ()))
                 if (members, online) != (3, 3) or not queue.get("leader"):
                     found.append(f"{name}: {members} members, {online} of them online")
-            if consumers and name in WORKERS and (name, WORKERS[name]) not in users:
-                found.append(f"{name} has no consumer of {WORKERS[name]}")
-        return found
+        users = set() if seen is None or found else seen  # Consumers from before the recovery prove nothing.
+        for each in self.api(f"/consumers/{VHOST}"):
+            users.add((each["queue"]["name"], (each["channel_details"] or {}).get("user")))
+        return found + [
+            f"{name} has no consumer of {user}" for name, user in WORKERS.items() if (name, user) not in users
+        ]
 
     def wait_whole(self, timeout: float) -> None:
         """Wait until the cluster is healthy. Raise `SwarmFailed` with the remaining problems on a timeout."""
-        problems = ["nobody looked"]
+        problems, seen = ["nobody looked"], set[tuple[str, str]]()
 
         def whole() -> bool:
             try:
-                problems[:] = self.problems()
+                problems[:] = self.problems(seen)
             except (SwarmFailed, KeyError) as error:
                 problems[:] = [str(error)]
             return not problems

@@ -176,7 +176,7 @@ SCENES: dict[str, Scene] = {
     "cancelled_late": Scene(tasks.works, ("cancelled",), most=1, fields=LATER, during=_cancel),
     "paused": Scene(tasks.lasts, count=4, args={"seconds": 1.0}, during=_pause),
     "drained": Scene(tasks.lasts, count=4, args={"seconds": 5.0}, setbacks=1, during=_drain),
-    "disconnected": Scene(tasks.lasts, args={"seconds": 1.0}, fields={"hops": 1}, setbacks=1, during=_disconnect),
+    "disconnected": Scene(tasks.lasts, args={"seconds": 1.0}, fields={"hops": 1}, during=_disconnect),
     "alone": Scene(tasks.lasts, ("succeeded", "worker_lost"), count=4, args={"seconds": 1.0}, fields={"crashes": 2}),
     "reaper_stopped": Scene(tasks.fails, ("failed",), during=_stop_reaper),
     "store_away": Scene(tasks.works, count=2, during=_cut),

@@ -34,7 +34,7 @@ WORKER = "node/light"
 async def listening(**config):
     """Start a system whose executor receives commands, and a tracker that waits up to a minute for replies."""
     async with fog(roles=("tier-executor",), **config) as system:
-        await system.recorder.wait_for(ActorStarted, path="fogactors/tier-executor-light/control")
+        await system.recorder.wait_for(ActorStarted, path="fogactors/tier-executor-light/connection/control")
         await eventually(
             lambda: any(name.startswith("ctl.guest.node.") for name in system.broker.depths()), "it listens"
         )
@@ -237,7 +237,7 @@ async def test_status_includes_worker_start_time_and_attempt():
 
 
 async def test_status_finds_task_in_run_queue():
-    async with listening() as system:
+    async with listening(lookahead=1) as system:
         for name in "abcd":
             await system.submit(tasks.hold, name, "gate")
         handle = await system.submit(tasks.note, "waits")

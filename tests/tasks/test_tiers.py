@@ -52,9 +52,17 @@ def test_unknown_tier_error_lists_known_tiers():
         TIERS.get("huge")
 
 
-def test_tier_takes_work_from_smaller_tiers_largest_first():
-    assert [tier.name for tier in TIERS.smaller_than("heavy")] == ["medium", "light"]
-    assert TIERS.smaller_than("light") == ()
+def test_worker_of_a_tier_also_serves_smaller_tiers():
+    assert [tier.name for tier in TIERS.up_to("medium")] == ["light", "medium"]
+    assert [tier.name for tier in TIERS.up_to("light")] == ["light"]
+
+
+@pytest.mark.parametrize(
+    ("cpu", "memory_mb", "count"),
+    [(0.1, 64, 1), (0.5, 512, 1), (0.6, 64, 2), (0.1, 513, 2), (0.8, 64, 3), (8, 9999, 3)],
+)
+def test_worker_serves_each_tier_whose_tasks_may_fit(cpu, memory_mb, count):
+    assert TIERS.served_by(Amount(cpu, memory_mb)) == tuple(TIERS)[:count]
 
 
 def test_at_least_one_tier_is_required():

@@ -24,7 +24,7 @@ def task(**fields) -> TaskMessage:
 
 def early_s(task: TaskMessage, clock: Clock, came_from: str = "") -> float:
     death = Death(came_from, "expired") if came_from else None
-    return early_by(SimpleNamespace(task=task, delivery=SimpleNamespace(death=death)), NOW, clock)
+    return early_by(task, SimpleNamespace(death=death), NOW, clock)
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from fogactors.errors import ResultTimeout
 from fogactors.messages import TaskResult
 from fogactors.store import local_store
 from fogactors.tasks.events import TaskIsolated, TaskStarted
-from fogactors.tasks.executor.admission import SUSPECT_AFTER
+from fogactors.tasks.executor.crashes import SUSPECT_AFTER
 from fogactors.tasks.slot import TaskSlot
 from fogactors.tasks.task import Registry, task
 from fogactors.testing.kit import Fog

@@ -118,7 +118,7 @@ async def test_only_requested_number_of_attempts_fail():
 
 
 async def test_delivery_that_never_runs_consumes_no_injected_failure():
-    async with fog(skip_delays=False) as system:
+    async with fog(skip_delays=False, lookahead=1) as system:
         for _ in range(4):
             await system.submit(hold)  # The executor is now at capacity.
         await eventually(lambda: len(gates) == 4, "four run")
@@ -136,7 +136,7 @@ async def test_delivery_that_never_runs_consumes_no_injected_failure():
 
 
 async def test_delivery_to_crashed_worker_consumes_no_injected_failure():
-    async with fog() as system:
+    async with fog(lookahead=1) as system:
         for _ in range(4):
             await system.submit(hold)
         await eventually(lambda: len(gates) == 4, "four run")
@@ -152,7 +152,7 @@ async def test_delivery_to_crashed_worker_consumes_no_injected_failure():
 
 
 async def test_failure_can_be_injected_into_prefetched_task():
-    async with fog() as system:
+    async with fog(lookahead=1) as system:
         for _ in range(4):
             await system.submit(hold)
         await eventually(lambda: len(gates) == 4, "four run")
@@ -282,9 +282,9 @@ async def test_delay_survives_broker_outage():
         system.broker.faults.down()
         await anyio.sleep(SILENCE_S)
         system.broker.faults.up()
-        await eventually(lambda: len(gates) == 2, "it runs once more")
-        gates[1].set()
+        gates[0].set()
         assert await handle.result(timeout=5) == "ok"
+        assert len(gates) == 1
 
 
 async def test_skipped_delay_does_not_expire_results():

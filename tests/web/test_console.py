@@ -160,10 +160,10 @@ async def test_queued_replay_can_be_cancelled(up, operator):
 
 
 async def test_executors_are_paused_and_resumed(operator):
-    await operator.sees("/workers", "tier-executor-heavy-shop")
+    await operator.sees("/workers", "tier-executor-shop")
     await operator.act("pause", scope="all")
-    await operator.sees("/workers", "tier-executor-heavy-shop paused")
-    assert "Done: 3 of 3." in await operator.act("resume", scope="all")
+    await operator.sees("/workers", "tier-executor-shop paused")
+    assert "Done: 1 of 1." in await operator.act("resume", scope="all")
 
 
 async def test_schedule_can_be_paused_triggered_and_resumed(operator):

@@ -117,26 +117,34 @@ async def test_redelivered_task_stays_cancelled_even_if_executor_missed_the_comm
 
 
 async def test_executor_reloads_cancellations_after_subscribing_to_commands():
-    asked = []
+    """After a reconnect, a command may be missed between the executor's first load and the new subscription."""
+    may_subscribe, stores = anyio.Event(), []
 
-    class Early:
-        """A store whose response predates the cancellation."""
+    def count_loads(store):
+        stores.append(Hanging(store, "cancelled"))
+        stores[0].hangs = False
+        return stores[0]
 
-        def __init__(self, store):
-            self._store = store
+    def delay_commands(name, bus):
+        open_exclusive = bus.open_exclusive
 
-        def __getattr__(self, name):
-            return getattr(self._store, name)
+        async def delayed(*args, **options):
+            if tasks.runs["a"]:
+                await may_subscribe.wait()
+            return await open_exclusive(*args, **options)
 
-        async def cancelled(self):
-            asked.append("cancelled")
-            return {} if len(asked) == 1 else {"foreign-1": 0}
+        bus.open_exclusive = delayed
+        return bus
 
-    async with fog(wrap_store=Early) as system:
-        await eventually(lambda: len(asked) == 2, "it asks again")
-        await publish(system, message(tasks.note, b'{"name": "a"}'))
-        ended = await system.recorder.wait_for(TaskFinished)
-        assert (ended.state, tasks.runs["a"]) == ("cancelled", 0)
+    async with fog(wrap_store=count_loads, wrap_bus=delay_commands, roles=("tier-executor",)) as system:
+        handle = await system.submit(tasks.hold, "a")
+        await eventually(lambda: tasks.runs["a"], "it runs")
+        before = stores[0].asked
+        system.cut("tier-executor-light")
+        await eventually(lambda: stores[0].asked > before and not system.ready("tasks.normal"), "the first load")
+        await cancel(system, handle.id)
+        may_subscribe.set()
+        await system.recorder.wait_for(TaskFinished, task_id=handle.id, state="cancelled")
 
 
 async def test_task_delivered_just_after_cancel_command_is_cancelled():
@@ -155,7 +163,7 @@ async def test_older_generation_does_not_replace_newer():
     known.add("c")
     async with anyio.create_task_group() as group:
         group.start_soon(known.run)
-        await known.wait_loaded()
+        await known.reload()
         group.cancel_scope.cancel()
     assert of("a", 1) in known
     assert of("c", 0) in known
@@ -167,7 +175,7 @@ async def test_cancel_commands_do_not_replace_stored_cancellations():
     known = Cancellations(Recorded({f"r{n}": 0 for n in range(10)}), lambda: None, FAST)
     async with anyio.create_task_group() as group:
         group.start_soon(known.run)
-        await known.wait_loaded()
+        await known.reload()
         group.cancel_scope.cancel()
     for n in range(cancellations.MAX_NOTIFIED + 2):
         known.add(f"t{n}")
@@ -180,7 +188,7 @@ async def test_refresh_is_retried_after_store_fails_to_respond():
     known = Cancellations(store, lambda: None, FAST)
     async with anyio.create_task_group() as group:
         group.start_soon(known.run)
-        await known.wait_loaded()
+        await known.reload()
         store.unavailable = True
         known.refresh()
         await eventually(lambda: store.refused > 0, "it is asked while it is away")
@@ -196,7 +204,7 @@ async def test_tasks_run_during_store_outage_and_cancellations_load_later():
         hanging.append(Hanging(store, "cancelled"))
         return hanging[-1]
 
-    async with fog(wrap_store=hang, roles=("tier-executor",)) as system:
+    async with fog(wrap_store=hang, roles=("tier-executor",), lookahead=1) as system:
         held = [await system.submit(tasks.hold, name, "all") for name in "abcd"]
         await eventually(lambda: sum(tasks.runs.values()) == 4, "four run, though the store does not say")
         waiting = await system.submit(tasks.note, "waiting")

@@ -19,7 +19,7 @@ def test_task_with_longer_time_limit_may_wait_less_in_run_queue(limit_s, wait_s)
 @pytest.mark.asyncio
 async def test_overdue_task_is_requeued_and_runs_later(monkeypatch):
     monkeypatch.setattr(ExecutorConfig, "max_wait_s", lambda self, limit_s: 0.2 if limit_s == 7 else 60.0)
-    async with fog(look_ahead=4, timings=Timings(executor_tick_s=0.05)) as system:
+    async with fog(lookahead=4, timings=Timings(executor_tick_s=0.05)) as system:
         for name in "abcd":
             await system.submit(tasks.hold, name, "all")
         await eventually(lambda: sum(tasks.runs.values()) == 4, "no slot is free")

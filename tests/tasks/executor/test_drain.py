@@ -1,7 +1,6 @@
 """A draining executor accepts no new tasks, requeues waiting tasks, and finishes or cancels running tasks."""
 
 import anyio
-import anyio.lowlevel
 import psutil
 import pytest
 
@@ -19,11 +18,15 @@ from tests.tasks.harness import Hanging, fog, nothing_in_hand, publish
 pytestmark = pytest.mark.asyncio
 
 
+async def consuming(system):
+    await eventually(lambda: system.broker.depths()["tasks.normal"].consumers, "the executor's consumer")
+
+
 async def back_in_its_queue(system, queue="tasks.normal"):
     """Return the requeued tasks by ID, and check that their deliveries were not counted."""
     await eventually(lambda: not system.ready("retry.1"), "the delay queue is empty")
     deliveries = await system.peek(queue)
-    assert {delivery.delivery_count for delivery in deliveries} <= {0}
+    assert not any(delivery.delivery_count for delivery in deliveries)
     found = {task.id: task for task in (decode(delivery.body, TaskMessage) for delivery in deliveries)}
     assert {task.attempt for task in found.values()} <= {1}
     assert len(found) == len(deliveries)
@@ -31,7 +34,7 @@ async def back_in_its_queue(system, queue="tasks.normal"):
 
 
 async def test_drain_finishes_running_tasks_and_requeues_others():
-    async with fog(drain_s=0.3) as system:
+    async with fog(drain_s=0.3, lookahead=1) as system:
         handles = [await system.submit(tasks.hold, name, "quick" if name in "ab" else "never") for name in "abcdefgh"]
         await eventually(lambda: all(tasks.runs[name] for name in "abcd"), "four run")
         async with anyio.create_task_group() as group:
@@ -50,13 +53,12 @@ async def test_drain_finishes_running_tasks_and_requeues_others():
             handles[3].id: Mentions("drain"),
             handles[4].id: "draining",
         }
-        assert [found[handle.id].hops for handle in handles[2:]] == [1, 1, 1, 0, 0, 0]
+        assert [found[handle.id].hops for handle in handles[2:]] == [1, 1, 0, 0, 0, 0]
 
 
 async def test_stop_just_after_delivery_does_not_count_as_attempt():
-    async with fog() as system:
-        for _ in range(2):
-            await anyio.lowlevel.checkpoint()
+    async with fog(lookahead=1) as system:
+        await consuming(system)
         handles = [await system.submit(tasks.note, name) for name in "abcde"]
         system.executor().stop()  # Stop in the same event loop iteration.
         for handle in handles:
@@ -138,7 +140,7 @@ async def test_rejected_requeue_loses_no_task():
 
 
 async def test_draining_executor_handles_queries_and_cancellations():
-    async with fog(drain_s=30) as system, anyio.create_task_group() as stopping:
+    async with fog(drain_s=30, lookahead=1) as system, anyio.create_task_group() as stopping:
         handle = await system.submit(tasks.hold, "a", "never")
         await system.recorder.wait_for(TaskStarted)
         waiting = [await system.submit(tasks.hold, name, "never") for name in "bcdef"]
@@ -152,33 +154,35 @@ async def test_draining_executor_handles_queries_and_cancellations():
     assert system.recorder.of(ActorExited, "fogactors/tier-executor-light/executor")[0].exit.kind == "stopped"
 
 
-async def test_disconnected_executor_stops_quickly():
-    async with fog(drain_s=30) as system:
+async def test_disconnected_executor_stops_after_drain_timeout():
+    async with fog(drain_s=0.1) as system:
         for name in "abcdef":
             await system.submit(tasks.hold, name, "never")
         await system.recorder.wait_for(TaskStarted, count=4)
         system.broker.faults.down()
-        with anyio.fail_after(10):
+        with anyio.fail_after(2.5):
             await system.stop()
         await nothing_in_hand(system)
         assert system.ready("tasks.normal") == 6
 
 
-async def test_connection_loss_stops_drain():
-    async with fog(drain_s=30) as system:
-        for name in "abcdef":
-            await system.submit(tasks.hold, name, "never")
+async def test_drain_continues_without_connection():
+    async with fog(drain_s=30, lookahead=1) as system:
+        handles = [await system.submit(tasks.hold, name, "all") for name in "abcdef"]
         await system.recorder.wait_for(TaskStarted, count=4)
         with anyio.fail_after(10):
             async with anyio.create_task_group() as group:
                 group.start_soon(system.stop)
                 await system.recorder.wait_for(TaskRequeued)
                 system.broker.faults.down()
+                await anyio.sleep(0.1)
+                tasks.gate("all").set()
+        assert [system.store.result(each.id) is not None for each in handles] == 4 * [True] + 2 * [False]
         await nothing_in_hand(system)
 
 
 async def test_draining_executor_replies_to_every_request():
-    async with fog(drain_s=30) as system:
+    async with fog(drain_s=30, lookahead=1) as system:
         for name in "abcdef":
             await system.submit(tasks.hold, name, "the end of the drain")
         await system.recorder.wait_for(TaskStarted, count=4)
@@ -193,6 +197,7 @@ async def test_draining_executor_replies_to_every_request():
 
 async def test_drain_dead_letters_invalid_messages_and_requeues_others():
     async with fog() as system:
+        await consuming(system)
         await publish(system, b"garbage")
         await system.submit(tasks.note, "a")
         await system.stop()

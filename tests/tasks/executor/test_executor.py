@@ -216,7 +216,6 @@ REFUSED = {
         "UnknownTask",
     ),
     "bad arguments": (lambda: message(tasks.add, args=b'{"a": "x", "b": 1}'), "bad_arguments", "TaskArgumentError"),
-    "too large for the tier": (lambda: message(tasks.add, cpu=0.6), "rejected", "NoTierFits"),
     "less than nothing": (lambda: message(tasks.add, cpu=-1.0), "rejected", "NoTierFits"),
 }
 

@@ -19,7 +19,7 @@ from tests.tasks.harness import fog, nothing_in_hand, publish, settled
 pytestmark = pytest.mark.asyncio
 
 EXECUTOR = "fogactors/tier-executor-light/executor"
-LINK = "fogactors/tier-executor-light/link"
+LINK = "fogactors/tier-executor-light/connection/link"
 
 
 async def all_held(system, names):
@@ -55,7 +55,7 @@ async def test_internal_error_fails_one_task_but_not_executor(monkeypatch):
 
 
 async def test_result_is_stored_individually_when_batch_fails(monkeypatch):
-    fail_once(monkeypatch, Settler, "succeeded_all", RuntimeError("a bug"))
+    fail_once(monkeypatch, Settler, "settle_successes", RuntimeError("a bug"))
     async with fog() as system:
         handles = await all_held(system, "abcd")
         tasks.gate("all").set()
@@ -73,25 +73,24 @@ async def test_killed_executor_loses_no_tasks():
         assert len(system.recorder.of(TaskFinished)) == 4
 
 
-async def test_connection_loss_causes_one_restart_and_loses_no_tasks():
+async def test_connection_loss_restarts_link_but_not_executor():
     async with fog() as system:
         handles = await all_held(system, "abcd")
         system.cut("tier-executor-light")
-        await eventually(lambda: all(tasks.runs[name] == 2 for name in "abcd"), "all run again")
+        await system.recorder.wait_for(ActorStarted, path=LINK, incarnation=2)
         tasks.gate("all").set()
         assert [await handle.result(5) for handle in handles] == list("abcd")
         await system.wait_idle()
         assert len(system.recorder.of(TaskFinished)) == 4
-        # Only the link fails. The executor depends on it and is stopped normally.
-        assert [str(event.exit).partition(":")[0] for event in system.recorder.of(ActorExited, LINK)] == ["failed"]
-        assert [event.exit.kind for event in system.recorder.of(ActorExited, EXECUTOR)] == ["stopped"]
+        assert [event.exit.kind for event in system.recorder.of(ActorExited, LINK)] == ["failed"]
+        assert not system.recorder.of(ActorExited, EXECUTOR)
 
 
 async def test_executor_waits_for_unavailable_broker():
     async with fog(intensity=Intensity(3, 5.0)) as system:
         handles = await all_held(system, "abcd")
         system.broker.faults.down()
-        await system.recorder.wait_for(ActorExited, path=EXECUTOR)
+        await system.recorder.wait_for(ActorExited, path=LINK)
         await system.recorder.wait_for(SupervisorPaused)
         system.broker.faults.up()
         tasks.gate("all").set()
@@ -100,18 +99,13 @@ async def test_executor_waits_for_unavailable_broker():
 
 
 async def test_requeue_during_connection_loss_does_not_delay_restart():
-    heavy = "fogactors/tier-executor-heavy/executor"
-    async with fog(serve=("heavy",), publish_timeout_s=30, drain_s=0.1) as system:
-        await eventually(lambda: system.broker.depths()["tasks.low_priority"].consumers > 0, "it helps")
-        for _ in range(2):
-            await system.submit(tasks.hold.options(tier="heavy"), "big", "never")
-        for priority in ("high", "normal", "low"):
-            await system.submit(tasks.note.options(priority=priority), priority)
+    async with fog(publish_timeout_s=30, skip_delays=False) as system:
+        await system.submit(tasks.flaky, "a", 1)
         system.broker.faults.confirm_delay_s = 5
-        await eventually(lambda: system.ready("retry.1") > 0, "one is handed back and not yet confirmed")
-        system.kill("tier-executor-heavy")
+        await eventually(lambda: system.ready("retry.1") > 0, "a retry that is not yet confirmed")
+        system.kill("tier-executor-light")
         system.broker.faults.confirm_delay_s = 0
-        await system.recorder.wait_for(ActorStarted, path=heavy, incarnation=2, timeout=2)
+        await system.recorder.wait_for(ActorStarted, path=EXECUTOR, incarnation=2, timeout=2)
 
 
 async def test_task_reruns_after_worker_process_is_killed(tmp_path):

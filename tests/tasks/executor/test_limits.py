@@ -168,7 +168,7 @@ async def test_pause_requeues_waiting_tasks():
         await fog.executor().ask(Pause())
         shop.go.set()
         await eventually(lambda: fog.ready("tasks.normal") == 2, "both tasks in their queue")
-        assert not any(each.redelivered for each in await fog.peek("tasks.normal"))
+        assert not any(each.delivery_count for each in await fog.peek("tasks.normal"))
 
 
 async def test_waiting_tasks_in_paused_queue_are_skipped_until_resume():
@@ -191,15 +191,15 @@ async def test_drain_requeues_waiting_tasks_and_releases_permit():
         await wait_limited((await shop.submit(3))[2])
         await fog.stop()
         await eventually(lambda: fog.ready("tasks.normal") == 3, "all tasks in their queue")
-        assert not any(each.redelivered for each in await fog.peek("tasks.normal"))
+        assert not any(each.delivery_count for each in await fog.peek("tasks.normal"))
         assert await local_store(fog.store).limits.acquire(Permit(f" {shop.work.name} ", "", "", "", 1, 0, 1)) is None
     assert shop.started == [0]
 
 
 async def test_worker_crashes_do_not_count_against_waiting_task():
     shop = Shop(at_once=1)
-    async with shop.testing(serve=("light", "heavy"), help_after_s=3600) as fog:
-        await shop.work.options(tier="heavy").submit(0)
+    async with shop.testing(serve=("light", "heavy")) as fog:
+        await shop.work.options(cpu=1.0).submit(0)  # This task fills the heavy worker.
         await fog.recorder.wait_for(TaskStarted)
         handle = await shop.work.submit(1)
         for _ in range(5):
@@ -270,7 +270,7 @@ async def test_task_that_always_loses_permit_fails_permanently():
             await (await block.submit()).result(timeout=30)
 
 
-@pytest.mark.parametrize("cause", ["time limit", "lost connection"])
+@pytest.mark.parametrize("cause", ["time limit", "killed executor"])
 async def test_abandoned_thread_holds_its_permit_until_it_exits(cause):
     shop, go, runs = Service("shop"), threading.Event(), []
 
@@ -282,8 +282,8 @@ async def test_abandoned_thread_holds_its_permit_until_it_exits(cause):
     async with shop.testing(limit_lease_s=1.0, serve=("light",)) as fog:
         await hang.options(time_limit=0.5 if cause == "time limit" else None).submit()
         await eventually(lambda: bool(runs), "the first run")
-        if cause == "lost connection":
-            fog.cut("tier-executor-light")
+        if cause == "killed executor":
+            fog.executor().kill()
         await fog.recorder.wait_for(ThreadAbandoned)
         second = await hang.submit()
         await anyio.sleep(1.5)  # longer than the lease

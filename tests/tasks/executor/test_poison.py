@@ -9,8 +9,9 @@ from fogactors.tasks.events import TaskIsolated, TaskRequeued, TaskStarted
 from fogactors.tasks.executor.crashes import CRASHES_ALLOWED
 from fogactors.testing.kit import eventually
 from fogactors.wire import decode
-from fogactors.wire.topology import DLQ_STREAM, TASK_DELIVERY_LIMIT
+from fogactors.wire.topology import DLQ_STREAM
 from tests.tasks import fog_tasks as tasks
+from tests.tasks.executor.connection import reconnect
 from tests.tasks.harness import fog, message, nothing_in_hand, publish
 
 pytestmark = pytest.mark.asyncio
@@ -46,33 +47,38 @@ async def test_only_poison_task_among_fifty_fails_permanently():
 async def test_lost_connections_do_not_count_as_crashes():
     async with fog() as system:
         held = [await system.submit(tasks.hold, name, "all") for name in "abc"]
-        for runs in range(1, CRASHES_ALLOWED + 4):
-            await eventually(lambda n=runs: all(tasks.runs[name] == n for name in "abc"), "they run")
-            system.cut(EXECUTOR)
+        await system.recorder.wait_for(TaskStarted, count=3)
+        for _ in range(CRASHES_ALLOWED + 3):
+            await reconnect(system)
         tasks.gate("all").set()
         assert [await each.result(5) for each in held] == list("abc")
         assert not system.recorder.of(TaskIsolated)
 
 
-async def test_task_is_isolated_after_repeated_connection_losses():
-    async with fog() as system:
-        handle = await system.submit(tasks.hold, "a")
-        for runs in range(1, TASK_DELIVERY_LIMIT // 2 + 1):
-            await eventually(lambda n=runs: tasks.runs["a"] == n, "it runs")
-            assert not system.recorder.of(TaskIsolated)
-            system.cut(EXECUTOR)
-        await system.recorder.wait_for(TaskIsolated, task_id=handle.id)
-        tasks.gate("a").set()
-        assert await handle.result(5) == "a"
+async def test_waiting_task_is_not_blamed_for_crashes():
+    async with fog(lookahead=1) as system:
+        large = tasks.hold.options(cpu=0.5)
+        poison = await system.submit(large.options(priority="high"), "poison")
+        await system.recorder.wait_for(TaskStarted)
+        waiting = await system.submit(large, "waiting")
+        for runs in range(1, CRASHES_ALLOWED + 2):
+            await eventually(lambda n=runs: tasks.runs["poison"] == n, "its next run")
+            system.kill(EXECUTOR)
+        with pytest.raises(WorkerLost):
+            await poison.result(5)
+        tasks.gate("waiting").set()
+        assert await waiting.result(5) == "waiting"
+        assert tasks.runs["waiting"] == 1
+        assert {event.task_id for event in system.recorder.of(TaskIsolated)} == {poison.id}
 
 
-async def test_connection_losses_during_store_outage_isolate_task_without_failing_it():
+async def test_crashes_during_store_outage_isolate_task_without_failing_it():
     async with fog() as system:
         system.store.unavailable = True
         handle = await system.submit(tasks.hold, "a")
         for runs in range(1, CRASHES_ALLOWED + 4):
             await eventually(lambda n=runs: tasks.runs["a"] == n, "it runs")
-            system.cut(EXECUTOR)
+            system.kill(EXECUTOR)
         await system.recorder.wait_for(TaskIsolated)
         system.store.unavailable = False
         tasks.gate("a").set()
@@ -91,15 +97,14 @@ async def test_delay_does_not_count_as_attempt():
 async def test_requeue_does_not_count_lost_connections_as_crashes():
     async with fog(drain_s=0.1) as system:
         handle = await system.submit(tasks.hold, "a")
-        for runs in range(1, CRASHES_ALLOWED + 2):
-            await eventually(lambda n=runs: tasks.runs["a"] == n, "it runs")
-            system.cut(EXECUTOR)
-        await eventually(lambda: tasks.runs["a"] == CRASHES_ALLOWED + 2, "it runs again")
+        await system.recorder.wait_for(TaskStarted)
+        for _ in range(CRASHES_ALLOWED + 1):
+            await reconnect(system)
         await system.stop()  # The task outlasts the drain, so it is requeued.
         await eventually(lambda: system.ready("tasks.normal") == 1, "it is back")
         (delivery,) = await system.peek("tasks.normal")
         task = decode(delivery.body, TaskMessage)
-        assert (task.id, task.crashes) == (handle.id, 1)
+        assert (task.id, task.crashes) == (handle.id, 0)
 
 
 async def test_suspect_task_runs_alone():
@@ -126,11 +131,12 @@ async def test_suspect_task_runs_alone():
 
 
 async def test_isolation_requeues_waiting_tasks_without_counting_attempt():
-    async with fog(look_ahead=4) as system:
+    async with fog(lookahead=4) as system:
         for name in "abcdefgh":
-            await system.submit(tasks.hold, name, "all")
+            await system.submit(tasks.hold, name, "first" if name == "a" else "all")
         await eventually(lambda: sum(tasks.runs.values()) == 4, "four run, and four wait")
         await publish(system, message(tasks.note, b'{"name": "suspect"}', crashes=2, hops=1), key="high_priority")
+        tasks.gate("first").set()  # A task is found to be a suspect only when it is about to start.
         await system.recorder.wait_for(TaskIsolated)
         back = await system.recorder.wait_for(TaskRequeued, count=4)
         assert "alone" in back.reason

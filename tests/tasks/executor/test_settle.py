@@ -8,7 +8,7 @@ import pytest
 from fogactors.core import ActorExited
 from fogactors.errors import TaskFailed
 from fogactors.messages import TaskMessage, TaskResult
-from fogactors.store import Keyspace, local_store
+from fogactors.store import AttemptStart, Keyspace, local_store
 from fogactors.tasks.events import (
     DuplicateResult,
     ResultStoreRecovered,
@@ -16,6 +16,7 @@ from fogactors.tasks.events import (
     TaskDeadLettered,
     TaskFinished,
 )
+from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.settle import announce
 from fogactors.tasks.executor.store import GuardedStore
 from fogactors.testing.kit import eventually
@@ -107,17 +108,15 @@ async def test_result_is_not_treated_as_duplicate_if_store_replies_too_late():
 
 async def test_continuous_reads_do_not_delay_detection_of_store_recovery():
     store, told = local_store(memory := Keyspace()), []
-    its = GuardedStore(
-        store, worker="w", emit=told.append, now=lambda: datetime.now(UTC), result_ttl_s=60, timings=FAST
-    )
+    its = GuardedStore(store, ExecutorConfig(node="w", timings=FAST), told.append)
     memory.unavailable = True
     assert await its.record(TaskResult(task_id="a-1", name="t", state="failed", finished=datetime.now(UTC))) is None
     memory.unavailable = False
     task = TaskMessage(id="a-1", name="t", created=datetime.now(UTC))
     with anyio.fail_after(8):
         while isinstance(told[-1], ResultStoreUnavailable):  # Perform lookups continuously.
-            await its.result(task)
-            await its.start_attempt(its.start_of(task), 1.0)
+            await its.earlier_outcome(task)
+            await its.start_attempt(AttemptStart(task.id, 0, 1, "", 0), 1.0)
             await anyio.sleep(0.01)
     assert [type(each) for each in told] == [ResultStoreUnavailable, ResultStoreRecovered]
 

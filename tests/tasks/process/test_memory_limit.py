@@ -15,8 +15,9 @@ import pytest
 
 from fogactors.errors import MemoryLimitExceeded, StartFailed
 from fogactors.messages import TaskMessage
-from fogactors.tasks.executor.attempt import Attempt, FailedPermanently, Outcome, RetryLater
+from fogactors.tasks.executor.attempt import Attempt
 from fogactors.tasks.executor.jobs import Job, TimeLimits
+from fogactors.tasks.executor.outcomes import FailedPermanently, Outcome, RetryLater
 from fogactors.tasks.process import memory
 from fogactors.tasks.process.frames import Done
 from fogactors.tasks.process.pool import ProcessPool

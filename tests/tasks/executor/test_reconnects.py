@@ -1,0 +1,185 @@
+"""Attempts survive the loss of the broker and the store, and only the death of a process counts as a crash."""
+
+import time
+
+import anyio
+import psutil
+import pytest
+
+from fogactors import Service, gather
+from fogactors.core import Intensity
+from fogactors.tasks.events import (
+    DuplicateResult,
+    LimitsUnavailable,
+    ResultStoreUnavailable,
+    TaskFinished,
+    TaskIsolated,
+    TaskStarted,
+)
+from fogactors.tasks.requests import Cancel, Pause, Resume
+from fogactors.testing import kit
+from fogactors.testing.kit import eventually
+from fogactors.wire.topology import DLQ_STREAM
+from tests.support.timings import FAST
+from tests.tasks import fog_tasks as tasks
+from tests.tasks.crash_points import run_virtual
+from tests.tasks.executor.connection import reconnect
+from tests.tasks.executor.process_tasks import limited_process, registry
+from tests.tasks.harness import fog, nothing_in_hand
+
+WORKER = "tier-executor-light"
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("function", [tasks.hold, tasks.block], ids=["async", "thread"])
+async def test_redelivery_joins_running_attempt(function):
+    async with fog() as system:
+        handle = await system.submit(function, "a")
+        await eventually(lambda: tasks.runs["a"], "it runs")
+        await reconnect(system)
+        tasks.gate("a").set()
+        tasks.lock("a").set()
+        result = await handle.outcome(5)
+        await nothing_in_hand(system)
+        assert (result.state, result.attempts, tasks.runs["a"]) == ("succeeded", 1, 1)
+        assert not system.ready("tasks.normal")
+        assert not system.recorder.of(DuplicateResult)
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("store_is_down", [False, True])
+async def test_outcome_reached_without_broker_is_kept_until_redelivery(store_is_down):
+    async with fog(publish_timeout_s=0.05, intensity=Intensity(1000)) as system:
+        handle = await system.submit(tasks.hold, "a")
+        await system.recorder.wait_for(TaskStarted)
+        system.store.unavailable = store_is_down
+        system.broker.faults.down()
+        tasks.gate("a").set()
+        await system.recorder.wait_for(ResultStoreUnavailable if store_is_down else TaskFinished)
+        await anyio.sleep(0.2)  # This exceeds the publish timeout.
+        assert system.ready("tasks.normal") == 1
+        system.store.unavailable = False
+        system.broker.faults.up()
+        assert await handle.result(10) == "a"
+        await eventually(lambda: not system.ready("tasks.normal"), "the redelivery")
+        await nothing_in_hand(system)
+        assert tasks.runs["a"] == 1
+        assert len(system.recorder.of(TaskFinished)) == 1
+
+
+@pytest.mark.parametrize("store_is_down", [False, True])
+def test_fifty_disconnects_do_not_affect_running_task(store_is_down):
+    async def scenario():
+        async with fog(intensity=Intensity(1000), roles=("tier-executor",)) as system:
+            handle = await system.submit(tasks.hold, "a")
+            await system.recorder.wait_for(TaskStarted)
+            system.store.unavailable = store_is_down
+            for _ in range(50):
+                await reconnect(system)
+                await anyio.sleep(0.01)
+            system.store.unavailable = False
+            await anyio.sleep(1)
+            tasks.gate("a").set()
+            result = await handle.outcome(5)
+            await nothing_in_hand(system)
+            assert (result.state, result.attempts, tasks.runs["a"]) == ("succeeded", 1, 1)
+            assert not system.recorder.of(TaskIsolated)
+            assert system.ready("dlq") == system.ready(DLQ_STREAM) == 0
+
+    run_virtual(scenario())
+
+
+# -- deadlines
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("cause", ["drain", "crash"])
+async def test_deadline_does_not_expire_task_that_has_started(cause):
+    async with fog(drain_s=0.05) as system:
+        handle = await system.submit(tasks.hold.options(deadline_s=60), "a")
+        await system.recorder.wait_for(TaskStarted)
+        system.advance(120)
+        if cause == "drain":
+            system.executor().stop()
+        else:
+            system.kill(WORKER)
+        await eventually(lambda: tasks.runs["a"] == 2, "the second run")
+        tasks.gate("a").set()
+        assert await handle.result(5) == "a"
+
+
+@pytest.mark.asyncio
+async def test_deadline_expires_task_that_was_only_waiting_during_crash():
+    async with fog(lookahead=1) as system:
+        await system.submit(tasks.hold.options(cpu=0.5), "large")
+        handle = await system.submit(tasks.note.options(deadline_s=60), "late")
+        await eventually(lambda: system.broker.depths()["tasks.normal"].unsettled == 2, "both deliveries")
+        system.advance(120)
+        system.kill(WORKER)
+        tasks.gate("large").set()
+        assert (await handle.outcome(5)).error.type == "TaskExpired"
+        assert not tasks.runs["late"]
+
+
+# -- store outages
+
+
+@pytest.mark.asyncio
+async def test_cancelled_flow_is_remembered_across_reconnect_without_store():
+    shop, started = Service("shop"), []
+
+    @shop.task
+    async def step(number: int) -> None:
+        started.append(number)
+
+    async with shop.testing(serve=("light",), timings=FAST) as system:
+        await system.executor().ask(Pause())
+        handle = await gather([step.call(number) for number in range(3)]).submit()
+        await eventually(lambda: system.ready("tasks.normal") == 3, "the steps")
+        system.store.unavailable = True
+        await system.executor().ask(Cancel(handle.id))
+        system.cut(WORKER)
+        await system.executor().ask(Resume())
+        await system.recorder.wait_for(TaskFinished, state="cancelled", count=3)
+        system.store.unavailable = False
+    assert not started
+
+
+@pytest.mark.asyncio
+async def test_limited_task_leaves_worker_that_cannot_reach_store():
+    shop = Service("shop")
+
+    @shop.task(at_once=1)
+    async def work() -> None: ...
+
+    async with shop.testing(serve=("light",), skip_delays=False, timings=FAST) as system:
+        system.store.unavailable = True
+        handle = await work.submit()
+        await system.recorder.wait_for(LimitsUnavailable)
+        await eventually(lambda: system.ready("retry.1") == 1, "the task in a delay queue")
+        await system.wait_idle()
+        assert not system.recorder.of(TaskStarted)
+        system.store.unavailable = False
+        system.advance(1)
+        assert (await handle.outcome(10)).attempts == 1
+
+
+@pytest.mark.asyncio
+async def test_process_task_is_killed_when_its_permit_expires_while_event_loop_is_blocked(tmp_path):
+    async with kit.fog(registry=registry, limit_lease_s=1.0, drain_s=0.05) as system:
+        await system.submit(limited_process, tmp_path)
+        await eventually((tmp_path / "pid").exists, "the process", timeout=20)
+        process = psutil.Process(int((tmp_path / "pid").read_text()))
+        await anyio.sleep(1.2)
+        assert is_alive(process), "a permit that is being renewed must not expire"
+        deadline = time.monotonic() + 5
+        while is_alive(process) and time.monotonic() < deadline:
+            time.sleep(0.02)  # noqa: ASYNC251 - the event loop must not run
+        assert not is_alive(process)
+
+
+def is_alive(process):
+    try:
+        return process.status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False

@@ -1,0 +1,95 @@
+"""A queue's consumers start, are replaced and stop without losing a delivery."""
+
+import pytest
+
+from fogactors.tasks.executor.sources import MAX_RETRY_S, CloseChannel, Source, Unsubscribe
+from tests.tasks.executor.model import SLOT, Cluster
+
+
+@pytest.fixture
+def source():
+    return Source("tasks.normal", "light", "normal", SLOT)
+
+
+def confirmed(source, deliveries=0):
+    subscription = source.subscribe(4, 0).subscription
+    assert source.subscribed(subscription, 0) == []
+    for _ in range(deliveries):
+        source.delivered(subscription)
+    return subscription
+
+
+def settle(source, subscription):
+    source.finished(subscription, 0)
+    return source.settled(subscription, 0) or []
+
+
+def test_cancelled_consumer_closes_channel_once_no_deliveries_are_outstanding(source):
+    subscription = confirmed(source, deliveries=2)
+    assert source.unsubscribe(source.active) == [Unsubscribe(subscription)]
+    assert source.unsubscribed(subscription) == []
+    assert settle(source, subscription) == []
+    assert settle(source, subscription) == [CloseChannel(subscription)]
+    assert (source.subscriptions, source.credit) == ([], 0)
+
+
+def test_channel_closes_only_after_broker_confirms_cancel(source):
+    subscription = confirmed(source, deliveries=1)
+    source.unsubscribe(source.active)
+    assert settle(source, subscription) == []
+    source.delivered(subscription)  # This delivery was already in flight.
+    assert source.unsubscribed(subscription) == []
+    assert settle(source, subscription) == [CloseChannel(subscription)]
+
+
+def test_consumer_cancelled_during_startup_stops_once_confirmed(source):
+    subscription = source.subscribe(4, 0).subscription
+    assert source.unsubscribe(source.active) == []
+    assert source.subscribed(subscription, 0) == [Unsubscribe(subscription)]
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_lost_consumer_is_reopened_unless_cancelled(source, is_cancelled):
+    subscription = confirmed(source, deliveries=1)
+    if is_cancelled:
+        source.unsubscribe(source.active)
+    assert source.lost(subscription, 0) == [CloseChannel(subscription)]
+    assert source.lost(subscription, 0) == []
+    assert source.must_subscribe is not is_cancelled
+
+
+def test_consumer_is_cancelled_only_once_its_replacement_is_confirmed(source):
+    old = confirmed(source, deliveries=1)
+    source.lost(source.subscribe(4, 0, replace=True).subscription, 0)
+    assert (source.active, source.credit) == ((old,), 3)
+    new = source.subscribe(4, 0, replace=True).subscription
+    assert source.subscribed(new, 0) == [Unsubscribe(old)]
+    assert (source.active, source.credit) == ((new,), 4)
+
+
+def test_consumer_lost_during_failed_replacement_is_reopened(source):
+    old = confirmed(source)
+    new = source.subscribe(4, 0, replace=True).subscription
+    source.lost(old, 0)
+    assert not source.must_subscribe
+    source.lost(new, 0)
+    assert source.must_subscribe
+
+
+def test_failures_to_subscribe_back_off_up_to_limit(source):
+    delays = []
+    for _ in range(7):
+        source.lost(source.subscribe(4, 0).subscription, 0)
+        delays.append(source.retry_at)
+    assert delays == [0.1, 0.2, 0.4, 0.8, MAX_RETRY_S, MAX_RETRY_S, MAX_RETRY_S]
+
+
+def test_single_busy_queue_needs_no_further_consumers():
+    cluster = Cluster()
+    cluster.add_worker()
+    cluster.run(1)
+    before = cluster.subscribes
+    messages = cluster.publish(count=100)
+    cluster.run(25.1)
+    assert cluster.started == messages
+    assert cluster.subscribes == before
