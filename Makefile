@@ -4,7 +4,8 @@
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
-.PHONY: help venv demo shop kitt failover screenshots fmt bench bench-parts bench-check services services-stop images clean
+.PHONY: help venv demo shop kitt failover screenshots fmt services services-stop images clean
+.PHONY: bench bench-scheduling bench-parts bench-check
 .PHONY: check docs servers test test-system test-python test-full
 .PHONY: secrets certs label doctor up update status rabbitmq redis scale logs backup restore down
 
@@ -43,7 +44,7 @@ VERSION ?= $(NEWEST_PYTHON)
 SCENARIOS := $(PY) -m pytest tests/swarm/test_scenarios.py
 
 help: ## List the available targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s  %s\n", $$1, $$2 }' Makefile
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-16s  %s\n", $$1, $$2 }' Makefile
 
 demo: $(RUNTIME) ## Run the demo job on real files, e.g. make demo ARGS="~/src --out results.jsonl"
 	@$(PY) -m fogactors demo $(ARGS)
@@ -125,13 +126,16 @@ fmt: $(DEV) ## Format the code and apply automatic lint fixes
 
 # The libraries that we benchmark against get a separate environment, which keeps their dependencies out of .venv.
 $(THEIRS): $(PY) bench/requirements.txt
-	@echo "Installing Celery, Dramatiq, Taskiq, FastStream and Repid into .venv-bench"
+	@echo "Installing Celery, Dask, Dramatiq, Taskiq, FastStream and Repid into .venv-bench"
 	@$(PY) -m venv --clear .venv-bench
 	@.venv-bench/bin/python -m pip --disable-pip-version-check --quiet install -r bench/requirements.txt
 	@touch $@
 
 bench: $(DEV) $(THEIRS) ## Compare with Celery, Dramatiq and others on a real RabbitMQ, e.g. make bench ARGS=--write
 	@$(PY) -m tests.services run -- $(PY) bench/compare.py $(ARGS)
+
+bench-scheduling: $(DEV) $(THEIRS) ## Compare scheduling with Celery and Dask, e.g. make bench-scheduling ARGS=mixed
+	@$(PY) -m tests.services run -- $(PY) bench/scheduling.py $(ARGS)
 
 bench-parts: $(DEV) ## Benchmark each component: actors, bus, executor, task queues, RPC, `fogactors up` and the console
 	@for part in core bus taskqueue rpc up history console; do \

@@ -1,0 +1,1 @@
+"""The parts of `bench/scheduling.py`: workloads, metrics, the simulation and the runs on real workers."""

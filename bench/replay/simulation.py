@@ -1,0 +1,247 @@
+"""A fleet in virtual time. Each worker is a real `WorkerState`; the broker, the store and the tasks are models.
+
+Every message between a worker and a server takes half a round trip. The servers and the workers need no CPU time.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+import time
+from collections import Counter, deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from heapq import heappop, heappush
+from itertools import count
+from typing import Any
+
+from fogactors.messages import PRIORITIES
+from fogactors.tasks.capacity import Budget, Capacity
+from fogactors.tasks.executor.actor import MIN_SLEEP_S
+from fogactors.tasks.executor.outcomes import Recorded, Returned
+from fogactors.tasks.executor.sources import Source, Subscribe, Subscription, Unsubscribe
+from fogactors.tasks.executor.state import Entry, WorkerState
+from fogactors.tasks.tiers import DEFAULT_TIERS, Amount, Tier, Tiers
+
+from .workloads import Job, Run, Workload
+
+CONSUME_ROUND_TRIPS = 3
+"""Starting a consumer takes `channel.open`, `basic.qos` and `basic.consume`."""
+WARM_UP_S = 1.0
+"""How long the workers run before the first job arrives, in seconds."""
+
+_TIERS = Tiers(DEFAULT_TIERS)
+
+
+def size_class(job: Job) -> Tier:
+    """Return the tier that a job is routed to. Beyond the default tiers, cores and memory round up to powers of two."""
+    largest = DEFAULT_TIERS[-1]
+    if largest.size.fits(Amount(job.cpu, job.memory_mb)):
+        return _TIERS.smallest_for(job.cpu, job.memory_mb)
+    cpu = 2 ** math.ceil(math.log2(max(job.cpu, largest.cpu)))
+    memory_mb = 2 ** math.ceil(math.log2(max(job.memory_mb, largest.memory_mb)))
+    return Tier(f"{cpu}c{memory_mb}m", cpu, memory_mb, slots=1)
+
+
+@dataclass(slots=True, eq=False)
+class Consumer:
+    """The broker's record of a subscription."""
+
+    worker: Worker
+    subscription: Subscription[Entry]
+    credit: int
+    is_cancelled: bool = False
+
+
+class Queue:
+    """A quorum queue. It serves consumers with credit in turn, by consumer priority, and requeued jobs come first."""
+
+    def __init__(self, simulation: Simulation) -> None:
+        self._simulation = simulation
+        self._ready: deque[int] = deque()
+        self._requeued: deque[int] = deque()
+        self._preferred: deque[Consumer] = deque()
+        self._others: deque[Consumer] = deque()
+
+    def publish(self, index: int) -> None:
+        self._ready.append(index)
+        self._dispatch()
+
+    def consume(self, consumer: Consumer) -> None:
+        self._simulation.send(consumer.worker.on_subscribed, consumer.subscription)
+        self._enlist(consumer)
+        self._dispatch()
+
+    def cancel(self, consumer: Consumer) -> None:
+        consumer.is_cancelled = True
+        self._simulation.send(consumer.worker.on_unsubscribed, consumer.subscription)
+
+    def settle(self, consumer: Consumer, requeued: int | None) -> None:
+        if requeued is not None:
+            self._requeued.append(requeued)
+        consumer.credit += 1
+        if consumer.credit == 1:
+            self._enlist(consumer)
+        self._dispatch()
+
+    def _enlist(self, consumer: Consumer) -> None:
+        (self._preferred if consumer.subscription.source.is_own else self._others).append(consumer)
+
+    def _dispatch(self) -> None:
+        while (jobs := self._requeued or self._ready) and (consumers := self._preferred or self._others):
+            consumer = consumers.popleft()
+            if not consumer.is_cancelled:
+                self._simulation.send(consumer.worker.on_delivery, consumer.subscription, jobs.popleft())
+                consumer.credit -= 1
+                if consumer.credit:
+                    consumers.append(consumer)
+
+
+class Worker:
+    """The counterpart of `TierExecutor`. It reports events to the state machine, and carries out its instructions."""
+
+    def __init__(self, simulation: Simulation, index: int) -> None:
+        node, is_sized = simulation.workload.nodes[index], simulation.workload.is_sized
+        capacity = Capacity(Amount(node.cpu, node.memory_mb), concurrency=0 if is_sized else node.cpu)
+        sources = [
+            Source[Entry](
+                f"{priority}.{tier.name}",
+                tier.name,
+                priority,
+                capacity.need(tier),
+                precedence=precedence,
+                is_own=tier is simulation.tiers[-1],
+            )
+            for priority in PRIORITIES
+            for precedence, tier in enumerate(simulation.tiers)
+        ]
+        self._simulation = simulation
+        self._index = index
+        self._speed = node.speed
+        self._slot = None if is_sized else capacity.need(_TIERS.lightest)
+        self._state = WorkerState(Budget(capacity.size), sources)
+        self._consumers: dict[Subscription[Entry], Consumer] = {}
+        self._timer_at = math.inf
+
+    def connect(self) -> None:
+        self._state.connected(self._simulation.now)
+        self._step()
+
+    def on_subscribed(self, subscription: Subscription[Entry]) -> None:
+        self._state.subscribed(subscription, self._simulation.now)
+        self._step()
+
+    def on_unsubscribed(self, subscription: Subscription[Entry]) -> None:
+        self._state.unsubscribed(subscription)
+        self._step()
+
+    def on_delivery(self, subscription: Subscription[Entry], index: int) -> None:
+        job = self._simulation.workload.jobs[index]
+        task = Entry(index, subscription, self._slot or Amount(job.cpu, job.memory_mb))
+        self._state.delivered(task, self._simulation.now)
+        self._step()
+
+    def _on_finished(self, task: Entry, started_s: float) -> None:
+        now = self._simulation.now
+        self._simulation.runs[task.key] = Run(self._index, started_s, now)
+        self._state.finished(task, Recorded(), now)
+        self._step()
+
+    def _settle(self, task: Entry) -> None:
+        simulation, subscription = self._simulation, task.subscription
+        requeued = task.key if isinstance(task.outcome, Returned) else None
+        simulation.send(simulation.queues[subscription.source.queue].settle, self._consumers[subscription], requeued)
+        self._state.settled(task, simulation.now)
+        self._step()
+
+    def _on_timer(self, due: float) -> None:
+        if due == self._timer_at:  # Otherwise an earlier timer has replaced this one.
+            self._timer_at = math.inf
+            self._step()
+
+    def _step(self) -> None:
+        simulation, state = self._simulation, self._state
+        now, round_trip_s = simulation.now, simulation.round_trip_s
+        for instruction in state.step(now):
+            if isinstance(instruction, tuple):
+                action, task = instruction
+                if action == "run":
+                    duration_s = simulation.workload.jobs[task.key].duration_s / self._speed
+                    simulation.after(duration_s, self._on_finished, task, now)
+                elif action == "settle":
+                    is_returned = isinstance(task.outcome, Returned)
+                    simulation.counts["returns"] += is_returned
+                    simulation.after(
+                        0 if is_returned else round_trip_s, self._settle, task
+                    )  # A result is stored first.
+                continue
+            subscription = instruction.subscription
+            queue = simulation.queues[subscription.source.queue]
+            if isinstance(instruction, Subscribe):
+                simulation.counts["subscriptions"] += now >= 0
+                consumer = self._consumers[subscription] = Consumer(self, subscription, subscription.prefetch)
+                simulation.after((CONSUME_ROUND_TRIPS - 0.5) * round_trip_s, queue.consume, consumer)
+            elif isinstance(instruction, Unsubscribe):
+                simulation.send(queue.cancel, self._consumers[subscription])
+            else:
+                del self._consumers[subscription]
+        if state.wake_at < self._timer_at:
+            self._timer_at = state.wake_at
+            simulation.after(max(state.wake_at - now, MIN_SLEEP_S), self._on_timer, state.wake_at)
+
+
+class Simulation:
+    """One run of a workload.
+
+    Args:
+        workload: The nodes and the jobs. Every job must fit every node.
+        round_trip_s: The duration of a request to the broker or the store, in seconds.
+        seed: Determines the order in which the workers connect, and therefore the order in which they are served.
+    """
+
+    def __init__(self, workload: Workload, round_trip_s: float, seed: int = 0) -> None:
+        self.workload = workload
+        self.round_trip_s = round_trip_s
+        self.now = -WARM_UP_S
+        self.runs: dict[int, Run] = {}
+        self.counts = Counter({"returns": 0, "subscriptions": 0})
+        self._routes = [size_class(job) if workload.is_sized else _TIERS.lightest for job in workload.jobs]
+        self.tiers = sorted({*DEFAULT_TIERS, *self._routes}, key=lambda tier: (tier.cpu, tier.memory_mb))
+        self.queues = {f"{priority}.{tier.name}": Queue(self) for priority in PRIORITIES for tier in self.tiers}
+        self._events: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
+        self._sequence = count()
+        rng = random.Random(seed)
+        for index in range(len(workload.nodes)):
+            self.after(rng.uniform(0, WARM_UP_S / 2), Worker(self, index).connect)
+
+    def after(self, delay_s: float, callback: Callable[..., None], *args: Any) -> None:
+        heappush(self._events, (self.now + delay_s, next(self._sequence), callback, args))
+
+    def send(self, callback: Callable[..., None], *args: Any) -> None:
+        """Deliver a message over the network. Messages arrive in the order in which they were sent."""
+        heappush(self._events, (self.now + self.round_trip_s / 2, next(self._sequence), callback, args))
+
+    def run(self) -> tuple[list[Run], dict[str, float]]:
+        """Run all jobs. Return their runs, and the cost per job in returns, subscriptions and CPU time.
+
+        Raises:
+            RuntimeError: The workers stopped making progress.
+        """
+        jobs, events, runs, cpu_s = self.workload.jobs, self._events, self.runs, time.process_time()
+        serial_s = sum(job.duration_s for job in jobs) / min(node.speed for node in self.workload.nodes)
+        deadline = jobs[-1].arrival_s + serial_s + len(jobs) * (1 + 10 * self.round_trip_s)
+        self.after(jobs[0].arrival_s - self.now, self._submit, 0)
+        while len(runs) < len(jobs):
+            if not events or self.now > deadline:
+                raise RuntimeError(f"the workers stalled at {self.now:.3f} s, after {len(runs)} of {len(jobs)} tasks")
+            self.now, _, callback, args = heappop(events)
+            callback(*args)
+        totals = {**self.counts, "cpu_us": (time.process_time() - cpu_s) * 1e6}
+        costs = {f"{name}_per_task": total / len(jobs) for name, total in totals.items()}
+        return [runs[index] for index in range(len(jobs))], costs
+
+    def _submit(self, index: int) -> None:
+        jobs = self.workload.jobs
+        self.send(self.queues[f"{jobs[index].priority}.{self._routes[index].name}"].publish, index)
+        if index + 1 < len(jobs):
+            self.after(max(jobs[index + 1].arrival_s - self.now, 0), self._submit, index + 1)
