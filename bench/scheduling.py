@@ -9,6 +9,7 @@ The tasks only sleep, so a small machine can represent a larger fleet. docs/perf
 from __future__ import annotations
 
 import argparse
+import gc
 import json
 import os
 import signal
@@ -121,6 +122,7 @@ def main() -> None:
     if set(systems) != {"fogactors"} and not options.peer_python.exists():
         parser.error(f"{options.peer_python} does not exist; run `make bench-scheduling`, or pass --only fogactors")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop the workers in this case too.
+    gc.set_threshold(1_000_000)  # Collections would otherwise take a third of the time of a large simulation.
     results = [result for name in options.workloads for result in compare(name, systems, options)]
     print(json.dumps(results, indent=2) if options.json else table(results))
 
