@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import pickle
 import re
@@ -197,6 +198,20 @@ async def test_queued_tasks_are_reported_at_exit(caplog: pytest.LogCaptureFixtur
     async with slow:
         await slow.submit_many(wait.call() for _ in range(20))
     assert re.search(r"\bslow\b.*\bwait \(\d+\)", caplog.text)
+
+
+async def test_small_batch_starts_few_asyncio_tasks():
+    counts: list[int] = []
+
+    def calls():
+        for _ in range(2):
+            counts.append(len(asyncio.all_tasks()))
+            yield shout.options(delay_s=600).call("fog")
+
+    async with shop:
+        before = len(asyncio.all_tasks())
+        assert len(await shop.submit_many(calls())) == 2
+    assert max(counts) - before < 50
 
 
 async def test_delayed_tasks_are_reported_at_exit_unless_cancelled(caplog: pytest.LogCaptureFixture):

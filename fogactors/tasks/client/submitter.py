@@ -216,13 +216,14 @@ class Submitter:
             try:
                 while not errors and (each := next(numbered, None)) is not None:
                     number, call = each
+                    if number + 1 < MAX_IN_FLIGHT:  # Add senders gradually, so that a small batch stays cheap.
+                        group.start_soon(submit_next)
                     handles[number] = await self._submit(call)
             except Exception as error:
                 errors.append(error)
 
         async with anyio.create_task_group() as group:
-            for _ in range(MAX_IN_FLIGHT):
-                group.start_soon(submit_next)
+            group.start_soon(submit_next)
         submitted = [handles[number] for number in sorted(handles)]
         if errors:
             raise PartiallySubmitted(
