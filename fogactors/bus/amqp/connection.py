@@ -123,6 +123,12 @@ class AmqpChannel:
     def send(self, method: Frame) -> None:
         self.connection.write(frame.marshal(method, self.number))
 
+    def pipeline(self, method: Frame) -> None:
+        """Send a method and discard its reply. If the method fails, the channel closes and the next `call` fails."""
+        if self.close_reason is None:
+            self.send(method)
+            self._replies.append(self.connection.loop.create_future())
+
     async def call(self, method: Frame, timeout: float = REPLY_TIMEOUT_S) -> Any:
         """Send a method and return the broker's reply. Raises `BusError` if the call fails."""
         if self.close_reason is not None:

@@ -53,8 +53,9 @@ class AmqpConsumer(AmqpChannel):
         arguments: dict[str, Any] = {"x-priority": priority} if priority else {}
         if offset is not None:
             arguments["x-stream-offset"] = offset
-        await self.open()
-        await self.call(commands.Basic.Qos(prefetch_count=prefetch))
+        # Use a single round trip, because a worker may be keeping a slot free until this consumer starts.
+        self.pipeline(commands.Channel.Open())
+        self.pipeline(commands.Basic.Qos(prefetch_count=prefetch))
         await self.call(commands.Basic.Consume(queue=self.queue, consumer_tag=CONSUMER_TAG, arguments=arguments))
         if self.close_reason is not None:  # The channel closed right after the reply, so `on_lost` was not called.
             raise BusUnavailable(f"{self.purpose}: the channel closed just after opening: {self.close_reason.text}")
