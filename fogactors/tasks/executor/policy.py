@@ -38,7 +38,7 @@ def lookahead_for(rate: float, slots: int) -> int:
     This is the number of tasks that start during one round trip. It is 0 if tasks take much longer than a round trip.
     """
     per_round_trip = int(rate * ROUND_TRIP_S)
-    return 0 if per_round_trip < max(2, slots / 4) else min(per_round_trip, MAX_LOOKAHEAD)
+    return 0 if per_round_trip < max(2, slots / 2) else min(per_round_trip, MAX_LOOKAHEAD)
 
 
 class Policy:
