@@ -268,6 +268,7 @@ class Heartbeat(Struct, kw_only=True, omit_defaults=True):
         unknown: The names of tasks that this worker could not run because it did not recognize the name or signature.
             These tasks are left for other workers.
         stuck: The number of tasks whose threads are still running although their attempts have ended, by task name.
+        quarantined: The queues whose tasks keep failing on this worker although they work on another.
     """
 
     schema: str = _schema("beat/1")
@@ -284,6 +285,7 @@ class Heartbeat(Struct, kw_only=True, omit_defaults=True):
     running: Count | None = None
     unknown: tuple[Text, ...] = ()
     stuck: dict[Text, Count] = {}
+    quarantined: tuple[Text, ...] = ()
 
 
 ClusterCondition = Literal[

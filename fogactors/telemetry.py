@@ -9,6 +9,7 @@ from fogactors.tasks.events import (
     FlowDelayed,
     LimitsUnavailable,
     PermitLost,
+    QuarantineEnded,
     QueueUnavailable,
     ResultStoreRecovered,
     ResultStoreUnavailable,
@@ -24,6 +25,7 @@ from fogactors.tasks.events import (
     ThreadAbandoned,
     WorkerCrashed,
     WorkerEvent,
+    WorkerQuarantined,
     WorkerStuck,
 )
 from fogactors.tasks.logs import JsonFormatter, TextFormatter, add_ids
@@ -57,5 +59,7 @@ __all__ = [
     "ThreadAbandoned",
     "WorkerCrashed",
     "WorkerEvent",
+    "QuarantineEnded",
+    "WorkerQuarantined",
     "WorkerStuck",
 ]

@@ -145,6 +145,16 @@ def _check_workers(snapshot: SystemStatus) -> Iterator[Problem]:
             "finish the deploy, or search the workers' logs for TaskUnknown",
         )
 
+    for beat in snapshot.processes or ():
+        if beat.quarantined:
+            yield Problem(
+                "worker_quarantined",
+                f"{beat.role} on {beat.node} is quarantined from {', '.join(beat.quarantined)}",
+                "It keeps failing tasks that work on other workers. It tries one task at a time, with pauses in "
+                "between, and resumes when one succeeds.",
+                f"search the log on {beat.node} for TaskRetried and TaskDeadLettered, and fix the cause",
+            )
+
 
 def _check_threads(snapshot: SystemStatus) -> Iterator[Problem]:
     for beat in snapshot.processes or ():

@@ -136,13 +136,14 @@ class _HeartbeatThread:
     def _run_until_stopped(self) -> None:
         config = self._context.heartbeat
         poll_s = min(config.interval_s, config.loop_blocked_s / 4, 1.0)
-        next_beat, has_loads = 0.0, False
+        next_beat, reported = 0.0, list[tuple[str, ...]]()
         while True:
             now = time.monotonic()
             silent_s = now - self.last_tick
             self._check_loop(silent_s)
-            if self.loads and not has_loads:  # Send a heartbeat as soon as the node's capacity is known.
-                next_beat, has_loads = now, True
+            # Send a heartbeat as soon as the node's capacity is known, and whenever a quarantine starts or ends.
+            if (quarantined := [load.quarantined for load in self.loads]) and quarantined != reported:
+                next_beat, reported = now, quarantined
             if now >= next_beat and silent_s < config.loop_dead_s:
                 written = self._beat(max(0.0, silent_s - TICK_S))
                 next_beat = now + (config.interval_s if written else min(config.interval_s, RETRY_S))
@@ -162,6 +163,7 @@ class _HeartbeatThread:
             beat.running = sum(load.running for load in loads)
             beat.unknown = tuple(sorted({name for load in loads for name in load.unknown}))
             beat.stuck = dict(Counter(name for load in loads for name in load.stuck))
+            beat.quarantined = tuple(sorted({queue for load in loads for queue in load.quarantined}))
         error = ""
         try:
             self._writer.read_clock()

@@ -17,6 +17,7 @@ from fogactors.store.history import HistoryStore
 from fogactors.store.idempotency import IdempotencyOperations
 from fogactors.store.leases import LeaseOperations
 from fogactors.store.limits import LimitStore
+from fogactors.store.quarantine import QuarantineStore
 from fogactors.store.results import ResultOperations
 from fogactors.store.schedules import ScheduleStore
 from fogactors.store.steps import StepStore
@@ -39,6 +40,7 @@ class Store(
         super().__init__(transport)
         self.clock = transport.clock
         self.flows = FlowStore(transport)
+        self.quarantine = QuarantineStore(transport)
         self.history = HistoryStore(transport)
         self.dlq = DeadLetterIndex(transport)
         self.limits = LimitStore(transport)

@@ -105,6 +105,25 @@ class WorkerStuck(WorkerEvent, frozen=True, kw_only=True):
     level = "error"
 
 
+class WorkerQuarantined(WorkerEvent, frozen=True, kw_only=True):
+    """The worker keeps failing tasks that work on another worker, so it takes only occasional tasks from `queue`.
+
+    `failures` is the number of consecutive failures, and `names` lists their tasks.
+    """
+
+    queue: str
+    failures: int
+    names: str
+
+    level = "error"
+
+
+class QuarantineEnded(WorkerEvent, frozen=True, kw_only=True):
+    """The worker consumes from `queue` again, because a task succeeded or no other worker is known to do better."""
+
+    queue: str
+
+
 class WorkerCrashed(TaskEvent, frozen=True, kw_only=True):
     """The worker process crashed while running the task. The broker will redeliver the task."""
 

@@ -137,6 +137,7 @@ _EXECUTE: Final = (
     "~fog:limit:* +hset +pexpire +zadd +zrem +zremrangebyrank +zremrangebyscore",
     "&fog:limit:* +publish +subscribe",
     "~fog:paused +smembers",
+    "~fog:healthy:* +get +del +set",
     _READ_CANCELLED,
     *_HEARTBEATS,
 )

@@ -140,6 +140,11 @@ def test_tasks_without_a_matching_worker_are_reported():
     assert line == Mentions("no_matching_worker", "shop.mail")
 
 
+def test_quarantined_worker_is_reported():
+    [line] = told(processes=(replace(executor("worker-shop", "light"), quarantined=("work.shop",)),))
+    assert line == Mentions("worker_quarantined", "worker-shop", "work.shop")
+
+
 def test_stuck_threads_are_reported():
     [line] = told(processes=(replace(executor("worker-shop", "light"), stuck={"shop.poll": 2}),))
     assert line == Mentions("stuck_threads", "2 stuck threads", "shop.poll")

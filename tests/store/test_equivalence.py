@@ -158,6 +158,10 @@ FEATURES = [
         call("writer.withdraw", heartbeat),
         call("heartbeats"),
     ],
+    [
+        call("quarantine.vouch", name, st.lists(st.tuples(one("queue"), name), max_size=2), seconds),
+        call("quarantine.withdraw_and_read", name, one("queue"), st.lists(name, max_size=2)),
+    ],
     [call("limits.acquire", permit), call("limits.renew", permit), call("limits.release", permit, one(0, 0.3, 1e-7))],
     [
         call("dlq.apply", one(None, 1), st.lists(dead_letter | update, max_size=3), one(1)),

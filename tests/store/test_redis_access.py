@@ -48,7 +48,7 @@ ENDS = {"record", "result", "notify_done", "flow"}
 LETTERS = {"position", "mark", "get", "scan"}
 REAPS = LETTERS | {"apply", "sweep", "due_flows"}
 RUNS = ENDS | {
-    *("start_attempt", "release_start", "cancelled", "paused", "put_step"),
+    *("start_attempt", "release_start", "cancelled", "paused", "put_step", "vouch", "withdraw"),
     *("acquire_permit", "renew_permit", "release_permit", "listen_limits"),
 }
 SUBMITS = ENDS | {"cancel", "listen_done", "get", "claim", "confirm"}
@@ -128,6 +128,8 @@ def operations(store: Store) -> dict[str, Callable[[], Awaitable[object]]]:
         "release_permit": lambda: store.limits.release(PERMIT, 0.0),
         "listen_limits": lambda: listen(PERMIT.channel),
         "put_step": lambda: store.steps.put("me-1", "charge", "1", 60),
+        "vouch": lambda: store.quarantine.vouch("n1", [("work.shop", "t")], 60),
+        "withdraw": lambda: store.quarantine.withdraw_and_read("n1", "work.shop", ["t"]),
         "history_append": lambda: store.history.append(b"chunk"),
         "history_limit": lambda: store.history.limit(60, 1),
         "history_read": lambda: store.history.read(0),

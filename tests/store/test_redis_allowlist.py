@@ -30,6 +30,7 @@ ALLOWED = {
     "fog:flow:a.flow:ready": {RECORDERS: f"{FLOW} unlink zcard zcount zpopmin zrange zremrangebyscore"},
     "fog:flow:due": {RECORDERS: FLOW, "dlq-reaper": "zrange"},
     "fog:steps:a": {EXECUTORS: "hget hsetnx pexpire"},
+    "fog:healthy:a:b": {EXECUTORS: "del get set"},
     "fog:limit:state:a": {
         EXECUTORS: "exists hmget hset pexpire publish subscribe "
         "zadd zcard zrange zrank zrem zremrangebyrank zremrangebyscore zscore"

@@ -49,6 +49,7 @@ from fogactors.tasks.executor.outcomes import (
     Succeeded,
 )
 from fogactors.tasks.executor.preparation import Preparer
+from fogactors.tasks.executor.quarantine import Quarantine
 from fogactors.tasks.executor.settle import Settler
 from fogactors.tasks.executor.sources import Source, Subscription
 from fogactors.tasks.executor.state import WAITING, Action, WorkerState
@@ -204,6 +205,9 @@ class TierExecutor(Actor[Any]):
             self._bus, state, config, self._routes.topology, deliver=self._admit, changed=self._schedule_step, emit=emit
         )
         self._stuck = StuckThreads(state, self._store, config, self._jobs, emit)
+        self._quarantine = Quarantine(
+            state, self._bus, self._store, config, self._jobs, changed=self._schedule_step, emit=emit
+        )
         self._watchdog = Watchdog(self._bus, state.sources, config, replace=self._on_stalled, emit=emit)
         state.pause_queues(self._pause_state.queues)
         if self._pause_state.paused:
@@ -291,6 +295,7 @@ class TierExecutor(Actor[Any]):
                 self._state.stop(held, Returned("it would exceed the broker's consumer timeout"), now)
         self._settler.record_running(self._state.tasks)
         self._stuck.check()
+        self._quarantine.tick()
         self._flush_crashes()
         if self._guarded.is_unavailable:
             self._jobs.start(self._guarded.check_recovery())
@@ -395,7 +400,10 @@ class TierExecutor(Actor[Any]):
             current_results.set(held.read_results)
         if held.permit_deadline is not None:
             current_deadline.set(held.permit_deadline)
+        if self._quarantine.suspects:
+            held.outcome = held.outcome or self._quarantine.check_start(held)
         outcome = held.outcome or await self._execute(held, slot)
+        self._quarantine.record(held, outcome)
         if held.stuck_threads:
             await self._stuck.add(held)
         else:

@@ -45,6 +45,7 @@ class Load:
         limited: The number of waiting tasks that are waiting for a permit rather than for capacity.
         unknown: The names of the tasks that it has delayed because it does not know their name or signature.
         stuck: The name of each task whose thread is still running although its attempt has ended.
+        quarantined: The queues for which it is quarantined.
     """
 
     tier: str
@@ -57,6 +58,7 @@ class Load:
     limited: Count = 0
     unknown: tuple[str, ...] = ()
     stuck: tuple[str, ...] = ()
+    quarantined: tuple[str, ...] = ()
 
     def combined_with(self, other: Load) -> Load:
         """Return the total load of two executors that share their capacity."""
@@ -68,6 +70,7 @@ class Load:
             limited=self.limited + other.limited,
             unknown=self.unknown + other.unknown,
             stuck=self.stuck + other.stuck,
+            quarantined=self.quarantined + other.quarantined,
         )
 
 
@@ -134,6 +137,7 @@ class Reporter:
             limited=sum(held.stage == "limited" for held in state.tasks),
             unknown=self._passed_on.unknown_names(self._clock()),
             stuck=tuple(held.task.name for held in state.stuck),
+            quarantined=tuple(source.queue for source in state.sources if source.is_quarantined),
         )
 
     def inspect(self) -> Inspection:

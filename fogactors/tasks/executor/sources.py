@@ -109,6 +109,8 @@ class Source(Generic[T]):
         settling: The number of credits that will be restored when pending acknowledgments are sent.
         received: The total number of deliveries.
         is_paused: Whether an operator has paused the queue.
+        is_quarantined: Whether the queue's tasks keep failing on this worker although they work on another.
+        blocks: The reasons for which only this queue is blocked.
         refusal: The reason why the executor accepts no tasks from the queue, or `None` if it accepts them.
         must_subscribe: Whether to subscribe even if the worker is full, as it must after a reconnect.
         is_returning: Whether the waiting tasks will be returned as soon as the consumers are cancelled.
@@ -138,6 +140,8 @@ class Source(Generic[T]):
     settling: int = 0
     received: int = 0
     is_paused: bool = False
+    is_quarantined: bool = False
+    blocks: list[str] = field(default_factory=list[str])
     refusal: str | None = None
     must_subscribe: bool = True
     is_returning: bool = False

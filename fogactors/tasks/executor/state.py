@@ -237,14 +237,17 @@ class WorkerState(Generic[T]):
             for subscription in tuple(source.subscriptions):
                 self.subscription_lost(subscription, now)
 
-    def block(self, reason: str) -> None:
-        """Stop accepting tasks and return the waiting ones, until `unblock` is called with the same reason."""
-        if reason not in self._blocks:
-            self._blocks.append(reason)
+    def block(self, reason: str, source: Source[T] | None = None) -> None:
+        """Stop accepting tasks and return the waiting ones, until `unblock` is called with the same arguments.
 
-    def unblock(self, reason: str) -> None:
-        if reason in self._blocks:
-            self._blocks.remove(reason)
+        This applies to all queues unless `source` is given.
+        """
+        if reason not in (blocks := self._blocks if source is None else source.blocks):
+            blocks.append(reason)
+
+    def unblock(self, reason: str, source: Source[T] | None = None) -> None:
+        if reason in (blocks := self._blocks if source is None else source.blocks):
+            blocks.remove(reason)
 
     def pause_queues(self, queues: Collection[str]) -> None:
         """Stop consuming from the given queues, and resume all other queues."""
@@ -433,7 +436,7 @@ class WorkerState(Generic[T]):
         """Open and close consumers as required, and return the queues that have a delivered or presumed task."""
         contenders: list[Source[T]] = []
         for source in self.sources:
-            refusal = self._refusal(source) if self._blocks or source.is_paused else None
+            refusal = self._refusal(source) if self._blocks or source.blocks or source.is_paused else None
             if refusal != source.refusal:
                 source.refusal, source.must_subscribe = refusal, True
                 if refusal is not None:
@@ -681,7 +684,7 @@ class WorkerState(Generic[T]):
         """Return why the worker accepts no tasks from a queue, or `None` if it accepts them."""
         if source.is_paused:
             return "its queue is paused"
-        return next((reason for reason in self._blocks if reason != ISOLATING), self.block_reason)
+        return next((reason for reason in self._blocks + source.blocks if reason != ISOLATING), self.block_reason)
 
     def _wake_by(self, time: float) -> None:
         self.wake_at = min(self.wake_at, time)

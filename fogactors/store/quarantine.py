@@ -1,0 +1,53 @@
+"""Evidence that a task works on some worker, which lets a failing worker tell its own faults from bad input.
+
+| Key | Type | Content |
+|---|---|---|
+| `fog:healthy:<queue>:<task name>` | string | The ID of the worker that most recently vouched for the task |
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from fogactors.store.transport import LuaScript, Operations, transient, ttl_ms
+
+_PREFIX: Final = transient("fog:healthy:")
+
+_VOUCH: Final = LuaScript("""
+-- KEYS: tasks. ARGV: worker, ttl in ms.
+for _, key in ipairs(KEYS) do redis.call('SET', key, ARGV[1], 'PX', ARGV[2]) end
+return 1
+""")
+
+_WITHDRAW_AND_READ: Final = LuaScript("""
+-- KEYS: tasks. ARGV: worker. Returns the positions of the tasks that another worker vouches for.
+local others = {}
+for i, key in ipairs(KEYS) do
+  local worker = redis.call('GET', key)
+  if worker == ARGV[1] then redis.call('DEL', key) elseif worker then others[#others + 1] = i end
+end
+return others
+""")
+
+
+class QuarantineStore(Operations):
+    """The operations with which workers vouch for tasks."""
+
+    async def vouch(self, worker: str, tasks: Sequence[tuple[str, str]], ttl_s: float) -> None:
+        """Record for `ttl_s` seconds that these tasks work on a worker. Each task is a queue and a task name."""
+        keys = [_key(queue, name) for queue, name in tasks]
+        await self.transport.run("vouch for tasks", _VOUCH, keys, [worker, ttl_ms(ttl_s)], durable=False)
+
+    async def withdraw_and_read(self, worker: str, queue: str, names: Sequence[str]) -> list[str]:
+        """Stop vouching for these task names, and return those that another worker vouches for.
+
+        This is atomic, so two failing workers cannot each leave the queue to the other.
+        """
+        keys = [_key(queue, name) for name in names]
+        others = await self.transport.run("compare workers", _WITHDRAW_AND_READ, keys, [worker], durable=False)
+        return [names[at - 1] for at in others]
+
+
+def _key(queue: str, name: str) -> str:
+    return f"{_PREFIX}{queue}:{name}"

@@ -1,0 +1,143 @@
+"""The I/O for quarantine. `track_record.py` makes the decisions, and explains the terms."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+from uuid import uuid4
+
+import anyio
+
+from fogactors.bus.base import Bus
+from fogactors.errors import BusError, StoreError
+from fogactors.store import Store
+from fogactors.store.breaker import within
+from fogactors.tasks.events import QuarantineEnded, WorkerQuarantined
+from fogactors.tasks.executor.config import ExecutorConfig
+from fogactors.tasks.executor.held import HeldTask
+from fogactors.tasks.executor.jobs import Jobs
+from fogactors.tasks.executor.outcomes import Crashed, FailedPermanently, Outcome, RetryLater, Returned, Succeeded
+from fogactors.tasks.executor.sources import Source
+from fogactors.tasks.executor.state import STARTED, WorkerState
+from fogactors.tasks.executor.track_record import FIRST_PAUSE, MEMORY, STREAK, TrackRecord
+
+FAILING: Final = "this worker keeps failing tasks"
+RECHECK_S: Final = 0.1
+"""How soon a new pause is reviewed, in seconds. All of a queue's workers may have paused it at the same moment."""
+
+
+class Quarantine:
+    """The part of an executor that stops consuming from queues whose tasks fail only on this worker.
+
+    Attributes:
+        suspects: The queues that are paused or awaiting a probe. While there are any, call `check_start` for each task.
+    """
+
+    def __init__(
+        self,
+        state: WorkerState[HeldTask],
+        bus: Bus,
+        store: Store,
+        config: ExecutorConfig,
+        jobs: Jobs,
+        *,
+        changed: Callable[[], None],
+        emit: Callable[[object], None],
+    ) -> None:
+        self.suspects: set[Source[HeldTask]] = set()
+        self._id = uuid4().hex  # Two workers on one machine may have the same name.
+        self._state = state
+        self._bus = bus
+        self._store = store.quarantine
+        self._config = config
+        self._timings = config.timings
+        self._jobs = jobs
+        self._changed = changed
+        self._emit = emit
+        self._records = defaultdict[Source[HeldTask], TrackRecord](TrackRecord)
+        self._reviewing: set[Source[HeldTask]] = set()
+
+    def check_start(self, held: HeldTask) -> Returned | None:
+        """Return the outcome of a task that must not start, because another task is already the probe."""
+        source = held.subscription.source
+        may_start = self._records[source].try_start()
+        self._apply(source)
+        return None if may_start else Returned(FAILING)
+
+    def record(self, held: HeldTask, outcome: Outcome) -> None:
+        """Count the outcome of an attempt."""
+        source = held.subscription.source
+        record = self._records[source]
+        if isinstance(outcome, Succeeded):
+            record.succeeded(held.task.name)
+            if self.suspects:
+                self._apply(source)
+        elif isinstance(outcome, (RetryLater, FailedPermanently, Crashed)):
+            record.failed(held.task.name)
+            if record.streak.total() == STREAK:  # Waiting for the next tick could cost thousands of tasks.
+                self._start_review(source)
+
+    def tick(self) -> None:
+        """Vouch for the tasks that work here, and review the queues whose tasks do not."""
+        now, tick_s = self._config.now(), self._timings.executor_tick_s
+        running = defaultdict[Source[HeldTask], list[str]](list)
+        for held in self._state.tasks:
+            if held.stage in STARTED and held.started and 0.5 < (now - held.started).total_seconds() / tick_s < MEMORY:
+                running[held.subscription.source].append(held.task.name)
+        vouched: list[tuple[str, str]] = []
+        for source in self._records.keys() | running.keys():
+            record = self._records[source]
+            record.tick()
+            self._start_review(source)
+            if self._state.is_connected and source.refusal is None:
+                vouched += [(source.queue, name) for name in record.vouched_names(running[source])]
+        if vouched:
+            self._jobs.start(self._vouch(vouched, FIRST_PAUSE * tick_s))
+
+    async def _vouch(self, tasks: list[tuple[str, str]], ttl_s: float) -> None:
+        with suppress(StoreError):  # The next tick repeats this.
+            await within(self._timings.store_timeout_s, self._store.vouch(self._id, tasks, ttl_s))
+
+    def _start_review(self, source: Source[HeldTask]) -> None:
+        if self._records[source].needs_review and source not in self._reviewing and not self._jobs.is_closed:
+            self._reviewing.add(source)
+            self._jobs.start(self._review(source))
+
+    async def _review(self, source: Source[HeldTask]) -> None:
+        was_suspect = source in self.suspects
+        await self._compare(source)
+        if source in self.suspects and not was_suspect:
+            await anyio.sleep(RECHECK_S)
+            await self._compare(source)
+        self._reviewing.remove(source)
+
+    async def _compare(self, source: Source[HeldTask]) -> None:
+        """Gather the evidence about other workers. If a server does not reply, there is none, so the queue resumes."""
+        record, vouched, has_others = self._records[source], list[str](), False
+        with anyio.move_on_after(self._timings.store_timeout_s), suppress(StoreError, BusError):
+            vouched = await self._store.withdraw_and_read(self._id, source.queue, list(record.streak))
+            own = {each for each in source.subscriptions if not each.is_cancelled}
+            consumers = (await self._bus.inspect(source.queue)).consumers
+            has_others = consumers > len(own.union(source.active))
+        record.review(vouched, has_other_consumers=has_others)
+        self._apply(source)
+
+    def _apply(self, source: Source[HeldTask]) -> None:
+        """Carry out the current decision about a queue, and log any change."""
+        record, queue = self._records[source], source.queue
+        (self._state.block if record.is_paused else self._state.unblock)(FAILING, source)
+        (self.suspects.add if record.is_backing_off else self.suspects.discard)(source)
+        self._changed()
+        if record.is_quarantined == source.is_quarantined:
+            return
+        source.is_quarantined = record.is_quarantined
+        at, worker = self._config.now(), self._config.worker
+        if record.is_quarantined:
+            names = ", ".join(sorted(record.streak))
+            self._emit(
+                WorkerQuarantined(at=at, worker=worker, queue=queue, failures=record.streak.total(), names=names)
+            )
+        else:
+            self._emit(QuarantineEnded(at=at, worker=worker, queue=queue))

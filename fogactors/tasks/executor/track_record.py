@@ -1,0 +1,144 @@
+"""The rules for quarantine, which keeps a broken worker from using up a queue's tasks. This module does no I/O.
+
+A worker that fails every task immediately is always free, so the broker gives it most of the tasks. Failures alone do
+not show whether the worker or the input is at fault, so workers compare:
+
+* A worker *vouches* for a task name if it takes those tasks from a queue and they rarely fail.
+* After `STREAK` consecutive failures, a worker pauses the queue if another worker vouches for the tasks that failed.
+  Other workers may not have had time to vouch yet, so for the first pause it is enough that they consume the queue.
+* After each pause, the worker runs one task as a *probe*. If the probe fails, the worker is quarantined.
+* The queue resumes as soon as a task succeeds, or no other worker vouches for the tasks.
+
+Time is counted in the executor's ticks, which are one second apart.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable
+from typing import Final
+
+STREAK: Final = 10
+"""The number of consecutive failures after which a worker compares itself with other workers."""
+DOUBT: Final = 3
+"""The number of consecutive failures after which a worker stops vouching."""
+MAX_FAILURE_SHARE: Final = 0.25
+"""The largest share of failures at which a worker vouches. At this share, one streak in a million is due to chance."""
+FIRST_PAUSE: Final = 3
+MAX_PAUSE: Final = 30
+"""The range of the exponential backoff, in ticks. The first pause gives other workers time to vouch."""
+MEMORY: Final = 60
+"""How long an outcome counts as recent, in ticks. This is also the minimum interval between pauses without evidence."""
+DECAY: Final = 0.9
+"""The factor by which the weight of past outcomes shrinks with each tick."""
+
+
+class TrackRecord:
+    """One worker's recent outcomes for one queue, and the resulting decisions.
+
+    Attributes:
+        streak: The number of failures since the last success, by task name.
+        is_quarantined: Whether a probe has failed while another worker was vouching for the tasks.
+    """
+
+    def __init__(self) -> None:
+        self.streak = Counter[str]()
+        self.is_quarantined = False
+        self._now = 0
+        self._successes = defaultdict[str, float](float)
+        self._failures = defaultdict[str, float](float)
+        self._succeeded_at: dict[str, int] = {}
+        self._failed_at = -MEMORY
+        self._has_new_failures = False
+        self._pause = 0
+        """The length of the current pause, or 0 if the worker is not backing off."""
+        self._probe_at = 0
+        self._guessed_at = -MEMORY
+        """When the worker last paused although no other worker had vouched."""
+
+    @property
+    def is_backing_off(self) -> bool:
+        """Whether the queue is paused or awaiting a probe."""
+        return self._pause > 0
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether the worker must not take tasks from the queue."""
+        return self.is_backing_off and self._now < self._probe_at
+
+    @property
+    def needs_review(self) -> bool:
+        """Whether to compare this worker with the others, and then call `review`."""
+        return self.is_backing_off or (self._has_new_failures and self.streak.total() >= STREAK)
+
+    def succeeded(self, name: str) -> None:
+        self._successes[name] += 1
+        self._succeeded_at[name] = self._now
+        if self.streak:
+            self.streak.clear()
+            self._resume()
+
+    def failed(self, name: str) -> None:
+        self._failures[name] += 1
+        self.streak[name] += 1
+        self._failed_at, self._has_new_failures = self._now, True
+
+    def try_start(self) -> bool:
+        """Return whether a task may start. The first task after a pause is the probe, and starts the next pause."""
+        if self.is_paused:
+            return False
+        if self._pause:
+            self._has_new_failures = False
+            self._start_pause(min(2 * self._pause, MAX_PAUSE))
+        return True
+
+    def tick(self) -> None:
+        """Advance the time, and forget old outcomes."""
+        self._now += 1
+        self._succeeded_at = {name: at for name, at in self._succeeded_at.items() if self._now - at < MEMORY}
+        for weights in (self._successes, self._failures):
+            for name in weights:
+                weights[name] *= DECAY
+        if not self._pause and self._now - self._failed_at >= MEMORY:
+            self.streak.clear()
+
+    def vouched_names(self, running: Iterable[str]) -> list[str]:
+        """Return the task names that this worker vouches for.
+
+        Args:
+            running: The name of each attempt that started recently and did not fail immediately. These count as
+                successes, because a broken worker can fail a whole queue before the first healthy attempt finishes.
+        """
+        if self.streak.total() >= DOUBT:
+            return []
+        counts = Counter(running)
+        return [
+            name
+            for name in counts.keys() | self._succeeded_at.keys()
+            if self._failures[name] <= MAX_FAILURE_SHARE * (self._failures[name] + self._successes[name] + counts[name])
+        ]
+
+    def review(self, vouched: Collection[str], *, has_other_consumers: bool) -> None:
+        """Decide whether to pause or resume the queue.
+
+        Args:
+            vouched: The names in `streak` that another worker vouches for.
+            has_other_consumers: Whether another worker is consuming from the queue.
+        """
+        if not self.needs_review:
+            return
+        if sum(self.streak[name] for name in vouched) >= STREAK:
+            if not self._pause:
+                self._start_pause(FIRST_PAUSE)
+            self.is_quarantined |= self._pause > FIRST_PAUSE and self._has_new_failures
+        elif has_other_consumers and not self._pause and self._now - self._guessed_at >= MEMORY:
+            self._guessed_at = self._now
+            self._start_pause(FIRST_PAUSE)
+        elif not (has_other_consumers and self._pause == FIRST_PAUSE and self.is_paused):
+            self._resume()
+
+    def _start_pause(self, ticks: int) -> None:
+        self._pause, self._probe_at = ticks, self._now + ticks
+
+    def _resume(self) -> None:
+        self._pause, self.is_quarantined, self._has_new_failures = 0, False, False
