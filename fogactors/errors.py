@@ -206,6 +206,10 @@ class StoreUnreachable(StoreUnavailable):
     """The store cannot be reached or did not reply in time."""
 
 
+class StepStoreUnavailable(StoreUnavailable):
+    """A step timed out waiting for the store. If this error ends a task, the task is requeued and uses no attempt."""
+
+
 class StoreRejected(StoreError, ConfigError):
     """The store rejected the credentials or denied the operation."""
 

@@ -27,7 +27,7 @@ class Timings:
     limit_poll_s: float = 2.0
     """How often the first task that is waiting on a limit polls the store, in case a wake-up notification was lost."""
     step_wait_s: float = 60.0
-    """How long `ctx.step` waits for the store to become available before the attempt fails."""
+    """How long `ctx.step` waits for the store to become available before the task is requeued."""
     stuck_grace_s: float = 15.0
     """How long a thread may run past its time limit before it counts toward `WorkerStuck`."""
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 from msgspec import Struct
 
-from fogactors.errors import TaskArgumentError, TaskDefinitionError, TaskResultError, UnknownTask
+from fogactors.errors import StepStoreUnavailable, TaskArgumentError, TaskDefinitionError, TaskResultError, UnknownTask
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -89,6 +89,18 @@ def retry_traceback(error: ErrorInfo, attempt: int) -> str | None:
     """
     asked = error.type in (Retry.__name__, RetryableError.__name__)
     return None if asked or attempt > 1 else error.traceback
+
+
+def unwrap_step_outage(error: BaseException) -> BaseException:
+    """Return the first error of an exception group that holds only `StepStoreUnavailable`, or else `error` itself.
+
+    A task that runs steps concurrently in a task group raises such a group.
+    """
+    if isinstance(error, ExceptionGroup):
+        members = [unwrap_step_outage(each) for each in cast("ExceptionGroup[Exception]", error).exceptions]
+        if all(isinstance(each, StepStoreUnavailable) for each in members):
+            return members[0]
+    return cast("BaseException", error)
 
 
 _NON_RETRYABLE: Final = (PermanentError, TaskArgumentError, TaskDefinitionError, TaskResultError, UnknownTask)

@@ -19,7 +19,7 @@ import anyio.to_thread
 
 from fogactors.bridge import LoopCall, in_event_loop
 from fogactors.calls import BAD_VALUE, Decoder, Function, from_json, reason, to_json
-from fogactors.errors import StoreError, StoreUnavailable, TaskDefinitionError, TaskResultError
+from fogactors.errors import StepStoreUnavailable, StoreError, StoreUnavailable, TaskDefinitionError, TaskResultError
 from fogactors.tasks import slot
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.process import is_worker_process
@@ -64,13 +64,28 @@ class StepClient:
         self._loop = asyncio.get_running_loop()
         self.max_bytes = max_bytes
         self.users: set[str] = set()
+        self._is_writable = True
 
     async def get(self, task_id: str, name: str) -> str | None:
         self.users.add(task_id)
-        return await _with_retry(name, self._timings, partial(self._store.steps.get, task_id, name))
+        return await _with_retry(name, self._timings, partial(self._get, task_id, name))
 
     async def put(self, task_id: str, name: str, value: str) -> str:
-        return await _with_retry(name, self._timings, partial(self._store.steps.put, task_id, name, value, self._ttl_s))
+        return await _with_retry(name, self._timings, partial(self._put, task_id, name, value))
+
+    async def _get(self, task_id: str, name: str) -> str | None:
+        # A full store still allows reads. A step would then run again after every requeue, and never be stored.
+        if not self._is_writable:
+            await self._store.check_writable()
+            self._is_writable = True
+        return await self._store.steps.get(task_id, name)
+
+    async def _put(self, task_id: str, name: str, value: str) -> str:
+        try:
+            return await self._store.steps.put(task_id, name, value, self._ttl_s)
+        except StoreUnavailable:
+            self._is_writable = False
+            raise
 
     async def expire(self, task_id: str, ttl_s: float) -> None:
         """Set the stored steps of a successful task to expire in `ttl_s` seconds."""
@@ -101,7 +116,7 @@ async def _retry(name: str, wait_s: float, call: Callable[[], Awaitable[T]]) -> 
             except StoreUnavailable as error:
                 reason = str(error)
             await anyio.sleep(RETRY_S)
-    raise StoreUnavailable(f"step {name!r}: the store was unavailable for {wait_s:g} s: {reason}")
+    raise StepStoreUnavailable(f"step {name!r}: the store was unavailable for {wait_s:g} s: {reason}")
 
 
 class _RelayedSteps:

@@ -157,15 +157,6 @@ async def test_step_releases_its_slot_while_it_waits_for_store(in_thread):
         assert [await handle.result(timeout=10) for handle in handles] == [7] * 40
 
 
-async def test_store_outage_fails_attempt_before_step_runs():
-    async with shop.testing(timings=fast(step_wait_s=0.05)) as fog:
-        fog.store.unavailable = True
-        await pay.submit(1)
-        assert (await fog.recorder.wait_for(TaskDeadLettered)).error == Mentions("charge", "store")
-        fog.store.unavailable = False
-    assert not charged
-
-
 async def test_step_result_is_stored_even_if_thread_finishes_after_time_limit():
     service, go = Service("other"), threading.Event()
 

@@ -21,6 +21,7 @@ from fogactors.errors import (
     ChildCrashed,
     MemoryLimitExceeded,
     StartFailed,
+    StepStoreUnavailable,
     TaskArgumentError,
     TaskResultError,
     TimeLimitExceeded,
@@ -39,7 +40,7 @@ from fogactors.tasks.executor.outcomes import (
 )
 from fogactors.tasks.process.frames import Done, Failed, Mismatched
 from fogactors.tasks.process.pool import ProcessPool
-from fogactors.tasks.retry import Retry, RetryPolicy, Skip, next_delay
+from fogactors.tasks.retry import Retry, RetryPolicy, Skip, next_delay, unwrap_step_outage
 from fogactors.tasks.task import TaskDef
 from fogactors.tasks.threads import ThreadCall, ThreadPool
 from fogactors.tasks.tracing import join
@@ -159,6 +160,7 @@ class Attempt:
         return Succeeded(_NULL, f"the result is {size} bytes, more than {limit}; return a reference to the data")
 
     def _raised(self, task: TaskMessage, policy: RetryPolicy, error: BaseException) -> AttemptOutcome:
+        error = unwrap_step_outage(error)
         requested_s = error.delay if isinstance(error, Retry) else None
         return self._failed(task, policy, error_info(error), policy.retries(error), requested_s)
 
@@ -171,6 +173,8 @@ class Attempt:
         requested_s: float | None,
         reason: Reason = "failed",
     ) -> AttemptOutcome:
+        if error.type == StepStoreUnavailable.__name__:  # A long outage must not use up the attempts of a backlog.
+            return NotRun(error.message)
         # The submitter sets the number of attempts; the definition sets the delays and the errors to retry.
         allowed = replace(policy, attempts=max(1, task.max_attempts))
         delay_s = next_delay(allowed, task.attempt, self._rng, retryable=retryable, requested_s=requested_s)

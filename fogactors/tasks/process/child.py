@@ -37,7 +37,7 @@ from fogactors.tasks.process.frames import (
     encode,
 )
 from fogactors.tasks.resources import ProcessResources
-from fogactors.tasks.retry import Retry, RetryPolicy, Skip
+from fogactors.tasks.retry import Retry, RetryPolicy, Skip, unwrap_step_outage
 from fogactors.tasks.task import TaskDef
 from fogactors.tasks.tracing import correlated, traced
 
@@ -227,6 +227,7 @@ def _find(module: str, name: str) -> TaskDef[..., Any]:
 
 def _failed(error: BaseException, policy: RetryPolicy) -> Failed:
     release_locals(error)
+    error = unwrap_step_outage(error)
     return Failed(error_info(error), policy.retries(error), error.delay if isinstance(error, Retry) else None)
 
 

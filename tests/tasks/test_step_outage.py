@@ -1,0 +1,81 @@
+"""Steps during a store outage that outlasts their timeout."""
+
+import asyncio
+
+import pytest
+
+from fogactors import Context, Service
+from fogactors.errors import StoreUnavailable
+from fogactors.tasks.events import TaskRequeued
+from fogactors.testing import eventually
+from tests.support.errors import Mentions
+from tests.support.timings import fast
+
+pytestmark = pytest.mark.asyncio
+
+shop = Service("shop")
+
+
+def charge() -> int:
+    return 7
+
+
+@shop.task
+async def in_loop(ctx: Context = Context()) -> int:
+    return await ctx.step("charge", charge)
+
+
+@shop.task
+async def in_task_group(ctx: Context = Context()) -> int:
+    async with asyncio.TaskGroup() as group:
+        step = group.create_task(ctx.step("charge", charge))
+    return step.result()
+
+
+@shop.task
+def in_thread(ctx: Context = Context()) -> int:
+    return ctx.blocking_step("charge", charge)
+
+
+@shop.task(process=True)
+def in_process(ctx: Context = Context()) -> int:
+    return ctx.blocking_step("charge", charge)
+
+
+@pytest.mark.parametrize("task", [in_loop, in_task_group, in_thread, in_process], ids=lambda task: task.name)
+async def test_step_timeout_requeues_task_without_using_an_attempt(task):
+    async with shop.testing(timings=fast(step_wait_s=0.05)) as fog:
+        fog.store.unavailable = True
+        handle = await task.submit()
+        await eventually(lambda: fog.recorder.of(TaskRequeued), "the requeue", 30)
+        assert fog.recorder.of(TaskRequeued)[0].reason == Mentions("charge", "store")
+        fog.store.unavailable = False
+        assert await handle.result(timeout=30) == 7
+        assert (await handle.outcome(1)).attempts == 1
+
+
+async def test_step_is_not_repeated_while_store_rejects_writes():
+    service, calls = Service("other"), []
+
+    @service.task
+    async def pay(ctx: Context = Context()) -> None:
+        await ctx.step("charge", lambda: calls.append(1))
+
+    async with service.testing(timings=fast(step_wait_s=0.05)) as fog:
+        fog.store.full = True
+        handle = await pay.submit()
+        await eventually(lambda: len(fog.recorder.of(TaskRequeued)) >= 3, "three requeues")
+        assert len(calls) == 1
+        fog.store.full = False
+        await handle.result(timeout=10)
+
+
+async def test_store_error_from_task_code_uses_an_attempt():
+    service = Service("other")
+
+    @service.task
+    async def broken() -> None:
+        raise StoreUnavailable("another store")
+
+    async with service.testing():
+        assert (await (await broken.submit()).outcome(10)).state == "failed"
