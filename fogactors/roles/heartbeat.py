@@ -30,6 +30,7 @@ from fogactors.roles.base import RoleContext
 from fogactors.roles.metrics.loads import loads_of
 from fogactors.store.clock import SKEW_WARNING_S, skew_text
 from fogactors.tasks.event_log import log_event
+from fogactors.tasks.events import QuarantineEnded, WorkerQuarantined
 from fogactors.tasks.executor.inspection import Load
 
 TICK_S: Final = 0.2
@@ -237,11 +238,20 @@ class HeartbeatActor(Actor[Any]):
         raise ActorError(f"the heartbeat thread exited: {self._heartbeat.error!r}") from self._heartbeat.error
 
     async def _ask_executors(self) -> None:
-        while self._context.executors:
-            self._heartbeat.loads = await loads_of(self.ctx.system, self._context.executors)
-            # Heartbeats include the executors' load, but executors start after this actor. Poll frequently until they
-            # reply.
-            await anyio.sleep(self._context.heartbeat.interval_s / 2 if self._heartbeat.loads else TICK_S)
+        changed = asyncio.Event()
+        unsubscribe = self.ctx.system.events.subscribe(
+            lambda _: changed.set(), lambda kind: kind in (WorkerQuarantined, QuarantineEnded)
+        )
+        try:
+            while self._context.executors:
+                changed.clear()
+                self._heartbeat.loads = await loads_of(self.ctx.system, self._context.executors)
+                # Heartbeats include the executors' load, but executors start after this actor. Poll frequently until
+                # they reply.
+                with anyio.move_on_after(self._context.heartbeat.interval_s / 2 if self._heartbeat.loads else TICK_S):
+                    await changed.wait()
+        finally:
+            unsubscribe()
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
         # After a crash, leave the last heartbeat to expire, so that other processes can detect the crash.

@@ -45,7 +45,9 @@ class QuarantineStore(Operations):
         This is atomic, so two failing workers cannot each leave the queue to the other.
         """
         keys = [_key(queue, name) for name in names]
-        others = await self.transport.run("compare workers", _WITHDRAW_AND_READ, keys, [worker], durable=False)
+        others: list[int] = await self.transport.run(
+            "compare workers", _WITHDRAW_AND_READ, keys, [worker], durable=False
+        )
         return [names[at - 1] for at in others]
 
 
