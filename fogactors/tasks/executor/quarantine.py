@@ -118,9 +118,10 @@ class Quarantine:
         record, vouched, has_others = self._records[source], list[str](), False
         with anyio.move_on_after(self._timings.store_timeout_s), suppress(StoreError, BusError):
             vouched = await self._store.withdraw_and_read(self._id, source.queue, list(record.streak))
-            own = {each for each in source.subscriptions if not each.is_cancelled}
+            # The broker's count includes cancelled consumers with unsettled tasks, and any that start meanwhile.
+            own = set(source.subscriptions)
             consumers = (await self._bus.inspect(source.queue)).consumers
-            has_others = consumers > len(own.union(source.active))
+            has_others = consumers > len(own.union(source.subscriptions))
         record.review(vouched, has_other_consumers=has_others)
         self._apply(source)
 
