@@ -99,6 +99,7 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
     Attributes:
         id: The task ID. `fogactors.Submitter` uses `<submitter>-<n>`, and third-party clients choose their own.
         level: The numeric priority, from 0 to 10, in a user-defined queue.
+        tier: The tier or size class, followed by `@<label>` if the task has a label.
         cpu: The number of CPU cores to reserve for each attempt. Defaults to the tier's per-task share.
         memory_mb: The memory to reserve for each attempt, in MiB. Defaults to the tier's per-task share.
         attempt: The attempt number, starting at 1. It equals the number of failed runs plus one.
@@ -269,6 +270,9 @@ class Heartbeat(Struct, kw_only=True, omit_defaults=True):
             These tasks are left for other workers.
         stuck: The number of tasks whose threads are still running although their attempts have ended, by task name.
         quarantined: The queues whose tasks keep failing on this worker although they work on another.
+        too_large: The cores and MiB needed by tasks that this worker left for larger workers, by task name.
+        services: The services whose tasks the process runs.
+        labels: The worker's labels, apart from the name of its node.
     """
 
     schema: str = _schema("beat/1")
@@ -286,6 +290,9 @@ class Heartbeat(Struct, kw_only=True, omit_defaults=True):
     unknown: tuple[Text, ...] = ()
     stuck: dict[Text, Count] = {}
     quarantined: tuple[Text, ...] = ()
+    too_large: dict[Text, tuple[Number, Number]] = {}
+    services: tuple[Text, ...] = ()
+    labels: tuple[Text, ...] = ()
 
 
 ClusterCondition = Literal[
@@ -399,7 +406,9 @@ class NodeMetrics(Struct, kw_only=True, omit_defaults=True):
     process: ProcessTotals | None = None
 
 
-Command = Literal["ping", "drain", "pause", "resume", "cancel", "where", "tree", "refresh", "inspect", "describe"]
+Command = Literal[
+    "ping", "drain", "pause", "resume", "cancel", "where", "tree", "refresh", "inspect", "describe", "place"
+]
 
 
 class Control(Struct, kw_only=True, omit_defaults=True):
@@ -412,6 +421,7 @@ class Control(Struct, kw_only=True, omit_defaults=True):
     node: Text | None = None
     role: Text | None = None
     task_id: Text | None = None
+    queue: Text | None = None
     reply_to: Text | None = None
 
 

@@ -15,6 +15,8 @@ class Timings:
     """Timeout for non-essential store calls, where the caller can continue without a reply."""
     retry_s: float = 1.0
     """Delay before retrying a store call or publish that failed."""
+    placement_poll_s: float = 60.0
+    """How often workers and submitters check that the store lists the size classes and labels that they use."""
     store_load_s: float = 30.0
     """Timeout for loading all cancellations or paused queues. Loading 100,000 cancellations takes about 0.3 s."""
 

@@ -6,15 +6,19 @@ The checks read only a status snapshot, so they can be tested without a broker.
 from __future__ import annotations
 
 import shlex
+from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
 from msgspec import Struct, field
 
-from fogactors.messages import PRIORITIES
+from fogactors.messages import PRIORITIES, Heartbeat
 from fogactors.ops.queues import WORKER, QueueState
 from fogactors.ops.status import SystemStatus
 from fogactors.store.clock import SKEW_WARNING_S
+from fogactors.tasks.placement import Placement
+from fogactors.tasks.routes import placement_of
+from fogactors.tasks.tiers import Amount
 from fogactors.wire.access import control_queue
 from fogactors.wire.topology import DLQ, RESULTS_PENDING, WORK_PREFIX, task_queue
 
@@ -40,7 +44,16 @@ class Problem(Struct, frozen=True):
 
 def problems_of(snapshot: SystemStatus) -> list[Problem]:
     """Return all problems in order of urgency."""
-    checks = (_check_broker, _check_store, _check_workers, _check_threads, _check_queues, _check_reaper, _check_clocks)
+    checks = (
+        _check_broker,
+        _check_store,
+        _check_workers,
+        _check_placements,
+        _check_threads,
+        _check_queues,
+        _check_reaper,
+        _check_clocks,
+    )
     return [problem for check in checks for problem in check(snapshot)]
 
 
@@ -122,7 +135,7 @@ def _check_workers(snapshot: SystemStatus) -> Iterator[Problem]:
     # Queues without a consumer are grouped by the command that starts one.
     found: dict[str, list[QueueState]] = {}
     for queue in _application_queues(snapshot):
-        if queue.ready and not queue.consumers and not queue.is_paused and not _has_full_worker(queue, snapshot):
+        if _is_unserved(queue) and not _has_full_worker(queue, snapshot):
             found.setdefault(_worker_command(queue, snapshot.tiers), []).append(queue)
     for command, queues in found.items():
         waiting = sum(queue.ready for queue in queues)
@@ -153,6 +166,36 @@ def _check_workers(snapshot: SystemStatus) -> Iterator[Problem]:
                 "It keeps failing tasks that work on other workers. It tries one task at a time, with pauses in "
                 "between, and resumes when one succeeds.",
                 f"search the log on {beat.node} for TaskRetried and TaskDeadLettered, and fix the cause",
+            )
+
+
+def _check_placements(snapshot: SystemStatus) -> Iterator[Problem]:
+    if snapshot.processes is None:
+        return
+    waiting = Counter[tuple[str, Placement]]()
+    for queue in filter(_is_unserved, _application_queues(snapshot)):
+        if (placed := placement_of(queue.name, snapshot.tiers)) and not _eligible(snapshot, *placed):
+            waiting[placed] += queue.ready
+    for (service, placement), count in waiting.items():
+        size = f"at least {_describe(placement.least)}" if placement.least else f"the {placement.size} tier"
+        label = f"the label {placement.label} and " if placement.label else ""
+        yield Problem(
+            "no_eligible_worker",
+            f"{count_of(count, 'task')} of {service} {_are(count)} waiting for a worker with {label}{size}",
+            "No running worker qualifies. The tasks stay queued until such a worker starts.",
+            _placed_worker_command(service, placement),
+        )
+
+    # A task that exceeds its worker circulates through the delay queues, so only the worker's heartbeat reveals it.
+    needs = {name: (beat, Amount(*need)) for beat in snapshot.processes for name, need in beat.too_large.items()}
+    for name, (beat, need) in needs.items():
+        peers = (each for each in snapshot.processes if not beat.services or set(each.services) & set(beat.services))
+        if not any(_size(each).fits(need) for each in peers):
+            yield Problem(
+                "no_eligible_worker",
+                f"{name} is waiting for a worker with at least {need}",
+                f"No running worker is large enough; {beat.node} has {_size(beat)}. The task is offered again later.",
+                "start a larger worker, or reduce the task's cpu or memory_mb",
             )
 
 
@@ -261,6 +304,36 @@ def _application_queues(snapshot: SystemStatus) -> list[QueueState]:
     ]
 
 
+def _is_unserved(queue: QueueState) -> bool:
+    return bool(queue.ready) and not queue.consumers and not queue.is_paused
+
+
+def _size(beat: Heartbeat) -> Amount:
+    return Amount(beat.cpu or 0, beat.memory_mb or 0)
+
+
+def _describe(least: Amount) -> str:
+    parts = (least.cpu and f"{least.cpu:g} cores", least.memory_mb and f"{least.memory_mb:.0f} MiB")
+    return " and ".join(part for part in parts if part)
+
+
+def _eligible(snapshot: SystemStatus, service: str, placement: Placement) -> list[Heartbeat]:
+    """Return the heartbeats of the workers that should consume a placement's tasks."""
+
+    def tiers_of(beat: Heartbeat) -> tuple[str, ...]:
+        own = (beat.tier or "").split(",")
+        return snapshot.tiers[: max((at + 1 for at, tier in enumerate(snapshot.tiers) if tier in own), default=0)]
+
+    workers = (beat for beat in snapshot.processes or () if service in beat.services)
+    return [beat for beat in workers if placement.suits(tiers_of(beat), _size(beat), (beat.node, *beat.labels))]
+
+
+def _placed_worker_command(service: str, placement: Placement) -> str:
+    command = shlex.join(["fogactors", "worker", f"MODULE:{service}"])
+    label = f" --label {placement.label}" if placement.label else ""
+    return f"{command}{label}    (on a suitable machine)"
+
+
 def _service_and_tier(queue: str, tiers: tuple[str, ...]) -> tuple[str, str] | None:
     """Return the service and tier of a task queue, or `None` for any other queue.
 
@@ -278,6 +351,8 @@ def _service_and_tier(queue: str, tiers: tuple[str, ...]) -> tuple[str, str] | N
 
 
 def _worker_command(queue: QueueState, tiers: tuple[str, ...]) -> str:
+    if placed := placement_of(queue.name, tiers):
+        return _placed_worker_command(*placed)
     target = _service_and_tier(queue.name, tiers)
     if target is None:
         return f"start the program that consumes {queue.name}"
@@ -294,6 +369,10 @@ def _has_full_worker(queue: QueueState, snapshot: SystemStatus) -> bool:
     A full worker cancels its consumer for a queue whose tasks it cannot start. It is still running other tasks, and
     usually still consumes its other queues. The latter is visible at once, whereas heartbeats lag by a few seconds.
     """
+    if placed := placement_of(queue.name, snapshot.tiers):
+        # An eligible worker that is idle is probably paused. `_check_placements` reports the lack of an eligible one.
+        workers = _eligible(snapshot, *placed)
+        return any(beat.running for beat in workers) if workers else snapshot.processes is not None
     target = _service_and_tier(queue.name, snapshot.tiers)
     if target is None:
         return False

@@ -29,8 +29,8 @@ from fogactors.messaging.rpc_client import RPCClient
 from fogactors.messaging.rpc_server import RPCServer
 from fogactors.messaging.session import Session
 from fogactors.ops.topology import open_management
-from fogactors.runtime.connect import Clients
-from fogactors.store import PAUSED_QUEUES, Store
+from fogactors.runtime.connect import Clients, routes_of
+from fogactors.store import PAUSED_QUEUES, Store, placements_key
 from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.times import utc_now
 from fogactors.wire.access import control_queue
@@ -278,8 +278,12 @@ async def _by_declares(clients: Clients, names: Sequence[str]) -> Queues:
     known = [queue.name for queue in topology_of(clients.settings).queues if queue.type == "quorum"]
     with suppress(StoreError):
         store = await clients.open_store()
-        services = [beat.role.removeprefix(WORKER) for beat in await store.heartbeats() if beat.role.startswith(WORKER)]
+        beats = await store.heartbeats()
+        services = [beat.role.removeprefix(WORKER) for beat in beats if beat.role.startswith(WORKER)]
         known += [work_queue(service, priority) for service in services for priority in PRIORITIES]
+        for service in sorted({service for beat in beats for service in beat.services}):
+            for placement in sorted(await store.members(placements_key(service))):
+                known += routes_of(clients.settings, service).queues_of(placement)
     known += [due_queue(name) for name in known if not is_delay_queue(name)]
     found: list[QueueState] = []
     bus, lacks_dlq = await clients.open_bus(), False

@@ -77,7 +77,9 @@ def up_tree(
     running = [tier_executor.name_of(tier, context.service) for tier in tiers if "tier-executor" in names]
     running += [tier_executor.name_of(tier, service) for service in added_later for tier in tiers]
     executors = tuple(f"{ROOT}/{name}/{EXECUTOR}" for name in running)
-    context = replace(context, executors=executors, process=_process(names, running, context.service))
+    services = (context.service, *added_later) if context.service and "tier-executor" in names else added_later
+    process = _process(names, running, context.service)
+    context = replace(context, executors=executors, services=services, process=process)
     children = (
         *reporter.trees(context, names, tiers if executors else ()),
         *(tree for name, role in ROLES.items() if name in names for tree in role.trees(context, tiers)),

@@ -43,6 +43,8 @@ class RoleContext:
         broker_node: Returns the name of the RabbitMQ node that this process writes heartbeats for, such as
             `rabbit@rabbitmq1`, or an empty string if no node is up. It is called from the heartbeat thread.
         executors: The actor paths of the executors in this process.
+        services: The services whose tasks those executors run.
+        labels: The labels of those executors.
         process: The process name used in heartbeats. It distinguishes processes that run on the same node.
         cluster: The configuration of `node-sentinel`.
         definitions: Returns the RabbitMQ definitions to import. Its argument specifies whether to include queues.
@@ -70,6 +72,8 @@ class RoleContext:
     request_stop: Callable[[], None] = lambda: None
     broker_node: Callable[[], str] = lambda: ""
     executors: tuple[str, ...] = ()
+    services: tuple[str, ...] = ()
+    labels: tuple[str, ...] = ()
     process: str = "heartbeat"
     cluster: ClusterConfig = field(default_factory=ClusterConfig)
     definitions: Callable[[bool], Mapping[str, Any]] | None = None

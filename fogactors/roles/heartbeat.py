@@ -155,6 +155,7 @@ class _HeartbeatThread:
         """Write a heartbeat. Return whether that succeeded."""
         node, ttl_s = self._context.node, self._context.heartbeat.ttl_s
         beat = Heartbeat(node=node, role=self._context.process, at=self._clock.now(), lag_s=round(lag_s, 3))
+        beat.services, beat.labels = self._context.services, self._context.labels
         if loads := self.loads:
             beat.tier = ",".join(load.tier for load in loads)
             beat.cpu = round(sum(load.size.cpu for load in loads), 3)
@@ -165,6 +166,7 @@ class _HeartbeatThread:
             beat.unknown = tuple(sorted({name for load in loads for name in load.unknown}))
             beat.stuck = dict(Counter(name for load in loads for name in load.stuck))
             beat.quarantined = tuple(sorted({queue for load in loads for queue in load.quarantined}))
+            beat.too_large = {name: (need.cpu, need.memory_mb) for load in loads for name, need in load.too_large}
         error = ""
         try:
             self._writer.read_clock()

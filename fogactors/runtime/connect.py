@@ -138,7 +138,7 @@ def tiers_of(settings: Settings) -> Tiers:
 
 def routes_of(settings: Settings, service: str = "") -> TaskRoutes:
     """Return the routes for a service's tasks, or for `@task` functions if no service is given."""
-    return TaskRoutes(tiers_of(settings).names, service)
+    return TaskRoutes(tiers_of(settings).names, service, service=service)
 
 
 def create_submitter(
@@ -147,6 +147,7 @@ def create_submitter(
     store: Store,
     service: str = "",
     *,
+    routes: TaskRoutes | None = None,
     now: Callable[[], datetime] | None = None,
     timings: Timings = DEFAULT_TIMINGS,
 ) -> Submitter:
@@ -155,7 +156,7 @@ def create_submitter(
         bus,
         store,
         tiers_of(settings),
-        routes=routes_of(settings, service),
+        routes=routes or routes_of(settings, service),
         publish_timeout_s=settings.bus.publish_timeout_s,
         max_time_limit_s=settings.bus.max_time_limit_s,
         max_body=settings.bus.max_body_bytes,

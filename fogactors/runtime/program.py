@@ -104,7 +104,8 @@ class Program:
             ConfigError: The configuration is invalid, for example because a task's time limit is too long.
             StartFailed, RestartIntensityExceeded: The tree failed. Errors from `wait_for_servers` also propagate.
         """
-        if settings.bus.is_embedded and not is_shared:
+        is_alone = settings.bus.is_embedded and not is_shared
+        if is_alone:
             # Only this process uses the broker, so no other executor could run an unknown task. Fail unknown tasks
             # immediately, and disable the task history.
             tasks, history = replace(settings.tasks, unknown_for_s=0.0), replace(settings.history, retention_s=0.0)
@@ -120,7 +121,7 @@ class Program:
             elif needs_broker:
                 await wait_for_servers(settings, _required_topology(settings, needs or roles, tier), stop)
             clients = await stack.enter_async_context(connect(settings, "roles"))
-            context = role_context(clients, registry, request_stop, health, service, tier)
+            context = role_context(clients, registry, request_stop, health, service, tier, is_alone=is_alone)
             system = await stack.enter_async_context(ActorSystem(events=events))
             if health is not None and settings.probe.port:
                 await system.start(store_watch(context.store, health))
@@ -213,8 +214,10 @@ def role_context(
     health: Health | None = None,
     service: str = "",
     tier: str = "",
+    *,
+    is_alone: bool = False,
 ) -> RoleContext:
-    """Build the context for the roles from the settings."""
+    """Build the context for the roles from the settings. `is_alone` means that no other worker can join."""
     settings, store, tasks = clients.settings, clients.store, clients.settings.tasks
 
     def create_pool(size: int) -> ProcessPool:
@@ -234,7 +237,7 @@ def role_context(
         now=store.clock.now,
         create_bus=clients.create_bus,
         create_pool=create_pool,
-        executor=executor_configs(settings, store, service),
+        executor=executor_configs(settings, store, service, is_alone=is_alone),
         heartbeat=settings.heartbeat,
         dlq=settings.dlq,
         history=settings.history,
@@ -248,7 +251,9 @@ def role_context(
     )
 
 
-def executor_configs(settings: Settings, store: Store, service: str = "") -> Callable[[str], ExecutorConfig]:
+def executor_configs(
+    settings: Settings, store: Store, service: str = "", *, is_alone: bool = False
+) -> Callable[[str], ExecutorConfig]:
     """Return a function that builds a tier's executor configuration, for a service or for `@task` functions."""
     # Settings are copied to the `ExecutorConfig` fields of the same name, except `feed`, which is converted below.
     names = {each.name for each in fields(ExecutorConfig)} - {"feed"}
@@ -258,6 +263,7 @@ def executor_configs(settings: Settings, store: Store, service: str = "") -> Cal
         node=settings.node.name,
         tier=tier,
         capacity=capacity_of(settings, tier),
+        runs_everything=is_alone and bool(service),
         now=store.clock.now,
         routes=routes_of(settings, service),
         feed=not service and settings.executor.feed == "each",

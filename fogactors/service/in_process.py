@@ -15,6 +15,7 @@ from fogactors.messages import TaskMessage
 from fogactors.messaging.event import group_queue
 from fogactors.runtime.connect import Clients, routes_of
 from fogactors.runtime.discovery import find
+from fogactors.store import placements_key
 from fogactors.tasks.tracing import causation_id
 from fogactors.wire.codec import decode
 from fogactors.wire.topology import delayed_s
@@ -61,7 +62,10 @@ async def report_unfinished(clients: Clients, service: str, subscriptions: Itera
         subscriptions: The group and pattern of each of the service's event handlers.
     """
     broker, routes = embedded_broker(clients.settings.bus.url), routes_of(clients.settings, service)
-    task_queues = {name for queue in routes.queues for name in (queue, routes.retry_routing_key(queue))}
+    placed = [
+        queue for each in await clients.store.members(placements_key(service)) for queue in routes.queues_of(each)
+    ]
+    task_queues = {name for queue in (*routes.queues, *placed) for name in (queue, routes.retry_routing_key(queue))}
     patterns = {group_queue(group, pattern): pattern for group, pattern in subscriptions}
     cancelled, counts = await clients.store.cancelled(), Counter[str]()
     for queue, key, message in broker.undelivered():

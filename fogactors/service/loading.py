@@ -13,6 +13,7 @@ from fogactors.config.check import Finding, overlong
 from fogactors.config.settings import Settings
 from fogactors.errors import ConfigError, FogError
 from fogactors.service.service import Service
+from fogactors.tasks.placement import place
 from fogactors.tasks.task import Registry, TaskDef, default_registry
 from fogactors.tasks.tiers import Tiers
 
@@ -74,7 +75,8 @@ def _unrunnable_tasks(key: str, registry: Registry, tiers: Tiers) -> Iterator[Fi
     for definition in registry.definitions():
         yield from _failure(key, definition.ready)
         needs = definition.settings.tier, definition.settings.cpu, definition.settings.memory_mb
-        yield from _failure(key, partial(tiers.select, *needs), f"task {definition.name}: ")
+        select = partial(place, tiers, *needs, is_service=definition.service is not None)
+        yield from _failure(key, select, f"task {definition.name}: ")
 
 
 def _failure(key: str, validate: Callable[[], object], prefix: str = "") -> Iterator[Finding]:

@@ -10,7 +10,14 @@ from fogactors.store.clock import Clock
 from fogactors.store.connect import local_store
 from fogactors.store.dlq import DeadLetterEntry, DeadLetterIndex
 from fogactors.store.embedded.keyspace import Keyspace
-from fogactors.store.groups import CLUSTER_MASTER, CLUSTER_MEMBERS, CLUSTER_RECOVERING, CLUSTER_STOPPING, PAUSED_QUEUES
+from fogactors.store.groups import (
+    CLUSTER_MASTER,
+    CLUSTER_MEMBERS,
+    CLUSTER_RECOVERING,
+    CLUSTER_STOPPING,
+    PAUSED_QUEUES,
+    placements_key,
+)
 from fogactors.store.heartbeats import HeartbeatWriter
 from fogactors.store.idempotency import Claim
 from fogactors.store.leases import Lease
@@ -39,4 +46,5 @@ __all__ = [
     "UNCOUNTED",
     "done_channel",
     "local_store",
+    "placements_key",
 ]

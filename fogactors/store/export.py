@@ -13,6 +13,7 @@ from typing import Final
 from fogactors.messages import TaskResult
 from fogactors.store.client import Store
 from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.groups import PLACEMENTS
 from fogactors.store.results import CANCELLED
 from fogactors.store.schedules import Schedule
 from fogactors.wire.codec import decode
@@ -54,10 +55,14 @@ def copy_plan(source: Keyspace, target: Store) -> dict[str, tuple[Callable[[byte
             schedule = decode(body, Schedule)
             await target.schedules.swap(schedule.id, "", schedule)
 
+    async def copy_set(key: bytes) -> None:
+        await write("SADD", key, *read("SMEMBERS", key))
+
     return {
         "results": (copy_result, read("KEYS", "fog:result:*")),
         "cancellations": (copy_cancellation, read("ZRANGE", CANCELLED, source.database.now * 1000, "inf", "BYSCORE")),
         "idempotency keys": (copy_key, read("KEYS", "fog:once:*")),
         "schedules": (copy_schedule, read("KEYS", "fog:schedule:state:*")),
         "tasks with steps": (copy_key, read("KEYS", "fog:steps:*")),
+        "services with placements": (copy_set, read("KEYS", f"{PLACEMENTS}*")),
     }

@@ -23,6 +23,9 @@ CLUSTER_WATCH: Final = "fog:cluster:watch"
 PAUSED_QUEUES: Final = "fog:paused"
 """The set of paused queues. Executors do not consume tasks from a paused queue."""
 
+PLACEMENTS: Final = "fog:placements:"
+"""The prefix of the sets that list the size classes and labels that each service's tasks have used."""
+
 _EXPIRE_MEMBERS: Final = LuaScript("""
 -- KEYS: members, lease, fence, watch. ARGV: owner, token, minimum watch time in ms. Returns the removed members, or nil
 -- if the lease is lost. The start of the watch is stored here, so that it is lost together with the heartbeats.
@@ -44,6 +47,10 @@ for _, node in ipairs(redis.call('SMEMBERS', KEYS[1])) do
 end
 return dead
 """)
+
+
+def placements_key(service: str) -> str:
+    return f"{PLACEMENTS}{service}"
 
 
 class GroupOperations(Operations):

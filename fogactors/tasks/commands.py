@@ -68,14 +68,11 @@ class _PendingCommand:
         self.done.set()
 
 
-async def broadcast_cancel(bus: Bus, task_id: str) -> None:
-    """Notify the executors that a task has been cancelled, without waiting for replies.
-
-    Raises `BusError` if the notification cannot be published.
-    """
-    control = Control(id=secrets.token_hex(8), command="cancel", at=datetime.now(UTC), task_id=task_id)
+async def broadcast(bus: Bus, command: Command, *, task_id: str | None = None, queue: str | None = None) -> None:
+    """Send a command without asking for replies. Raises `BusError` if it cannot be published."""
+    control = Control(id=secrets.token_hex(8), command=command, at=datetime.now(UTC), task_id=task_id, queue=queue)
     message = Message(encode(control), type="control", persistent=False)
-    await bus.publish(command_exchange("cancel"), "", message, mandatory=False, timeout=BUS_TIMEOUT_S)
+    await bus.publish(command_exchange(command), "", message, mandatory=False, timeout=BUS_TIMEOUT_S)
 
 
 class CommandClient:
@@ -90,6 +87,7 @@ class CommandClient:
         command: Command,
         *,
         task_id: str | None = None,
+        queue: str | None = None,
         node: str | None = None,
         role: str | None = None,
         wait_s: float = COMMAND_WAIT_S,
@@ -100,6 +98,7 @@ class CommandClient:
         Args:
             command: The command to send.
             task_id: The ID of the task that the command applies to.
+            queue: The queue that the command applies to.
             node: If given, only the roles on this node execute the command.
             role: If given, only this role executes the command. `tier-executor` matches the executors of all tiers,
                 and `=NAME` requires an exact match.
@@ -115,7 +114,14 @@ class CommandClient:
         await self._replies.open()
         id_, key, exchange = self._replies.new_id(), self._replies.key, command_exchange(command)
         control = Control(
-            id=id_, command=command, at=datetime.now(UTC), node=node, role=role, task_id=task_id, reply_to=key
+            id=id_,
+            command=command,
+            at=datetime.now(UTC),
+            node=node,
+            role=role,
+            task_id=task_id,
+            queue=queue,
+            reply_to=key,
         )
         message = Message(encode(control), type="control", reply_to=key, correlation_id=id_, persistent=False)
         asked = self._replies.pending[id_] = _PendingCommand(enough)

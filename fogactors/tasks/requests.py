@@ -53,7 +53,13 @@ class Resume(Struct, frozen=True):
 
 
 class Refresh(Struct, frozen=True):
-    """A request to reload the lists of cancelled tasks and paused queues from the store."""
+    """A request to reload the lists of cancelled tasks, paused queues and placements from the store."""
+
+
+class Place(Struct, frozen=True):
+    """A request to consume the tasks of a size class or label if this executor is eligible for them."""
+
+    placement: str
 
 
 class GetStatus(Struct, frozen=True):

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from fogactors.messages import PRIORITIES, Priority
+from fogactors.tasks.placement import LABEL, Placement
 from fogactors.wire.topology import TASK_QUEUES, TASKS, WORK_PREFIX, Topology, due_queue, task_key, task_queue
 from fogactors.wire.work import work_delay_queue, work_queue, work_topology
+
+_PLACED_QUEUE: Final = re.compile(rf"{re.escape(WORK_PREFIX)}([^.]+)\.(.+?)(?:\.high|\.low)?")
 
 
 class Route(NamedTuple):
@@ -29,6 +33,8 @@ class TaskRoutes:
         exchange: The exchange that the queues are bound to, if `name` is set.
         declared: Whether the queues are defined in the configured topology. If so, they have no `work.` prefix.
         levels: Whether all priorities share one queue, in which the broker orders messages by priority.
+        service: The service that owns the tasks, if any. A service also has queues for each size class and label that
+            its tasks use, named `work.<service>.<placement>`. They are declared on demand.
     """
 
     tiers: tuple[str, ...]
@@ -36,6 +42,7 @@ class TaskRoutes:
     exchange: str = TASK_QUEUES
     declared: bool = False
     levels: bool = False
+    service: str = ""
 
     @property
     def priorities(self) -> tuple[Priority, ...]:
@@ -44,20 +51,33 @@ class TaskRoutes:
 
     @property
     def queues(self) -> tuple[str, ...]:
-        """The names of all queues except the delay queues."""
-        return tuple(self.of(priority, tier).queue for tier in self.tiers for priority in self.priorities)
+        """The names of all queues of the tiers, except the delay queues."""
+        return tuple(queue for tier in self.tiers for queue in self.queues_of(tier))
 
     @property
     def topology(self) -> Topology | None:
         """The queues and bindings to declare on first use, or `None` if `fogactors topology apply` declares them."""
         if self.declared or not self.name:
             return None
-        parts = (work_topology(self._base_name(tier), self.exchange, levels=self.levels) for tier in self.tiers)
-        return sum(parts, Topology())
+        return sum(map(self.topology_of, self.tiers), Topology())
+
+    def topology_of(self, placement: str) -> Topology:
+        """Return the queues and bindings for one placement."""
+        return work_topology(self._base_name(placement), self.exchange, levels=self.levels)
+
+    def queues_of(self, placement: str) -> tuple[str, ...]:
+        """Return the names of the queues for one placement, except the delay queues."""
+        return tuple(self.of(priority, placement).queue for priority in self.priorities)
+
+    def is_on_demand(self, placement: Placement) -> bool:
+        """Return whether a placement is valid, and has a size class or a label."""
+        if not self.service or (placement.label and not LABEL.fullmatch(placement.label)):
+            return False
+        return bool(placement.label) if placement.size in self.tiers else placement.least is not None
 
     def of(self, priority: Priority, tier: str) -> Route:
-        """Return the route for tasks with the given priority and tier."""
-        if not self.name:
+        """Return the route for tasks with the given priority and tier. `tier` may be any placement."""
+        if not self.name and tier in self.tiers:
             return Route(TASKS, task_key(priority, tier, self.tiers[0]), task_queue(priority, tier, self.tiers[0]))
         queue = work_queue(self._base_name(tier), "normal" if self.levels else priority, declared=self.declared)
         return Route(self.exchange, queue, queue)
@@ -71,4 +91,12 @@ class TaskRoutes:
         return work_delay_queue(queue) if self.name else due_queue(queue)
 
     def _base_name(self, tier: str) -> str:
-        return f"{self.name}.{tier}" if tier in self.tiers[1:] else self.name
+        return self.name if tier == self.tiers[0] else f"{self.service or self.name}.{tier}"
+
+
+def placement_of(queue: str, tiers: tuple[str, ...]) -> tuple[str, Placement] | None:
+    """Return the service and placement of a queue that is declared on demand, or `None` for any other queue."""
+    if (found := _PLACED_QUEUE.fullmatch(queue)) is None:
+        return None
+    service, placement = found[1], Placement.parse(found[2])
+    return (service, placement) if TaskRoutes(tiers, service=service).is_on_demand(placement) else None

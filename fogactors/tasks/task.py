@@ -368,7 +368,7 @@ class TaskDef(Generic[P, R]):
         Raises:
             TaskArgumentError: The arguments do not match the function's signature or cannot be encoded.
             TaskDefinitionError: The task does not belong to a service, or its time limit or delay is too long.
-            NoTierFits: The requested tier does not exist, or no tier is large enough for the task.
+            NoTierFits: The requested tier does not exist or is too small for the task.
             BusUnavailable: The broker is unreachable or did not confirm in time. The task may still have been queued.
                 If it has an idempotency key, it is safe to submit it again.
             QueueFull: The broker rejected the task because its queue is full or unavailable.
@@ -682,7 +682,7 @@ class TaskDecorator:
             name: The name that identifies the task in messages. Defaults to `<module>.<qualname>`.
             priority: `high`, `normal` (the default) or `low`.
             tier: The name of the resource tier that runs the task. Defaults to the smallest tier that can provide
-                `cpu` and `memory_mb`.
+                `cpu` and `memory_mb`. A service's task that exceeds all tiers runs on any worker that is large enough.
             cpu: The number of CPU cores to reserve for each attempt. A task that specifies no requirements reserves
                 the resources of one slot in the lightest tier. `cpu=True` is an alias for `process=True`.
             memory_mb: The memory to reserve for each attempt, in MiB. With `process=True`, this is also a hard limit,

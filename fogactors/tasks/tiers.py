@@ -98,6 +98,10 @@ class Tiers:
     def lightest(self) -> Tier:
         return self._tiers[0]
 
+    @property
+    def largest(self) -> Tier:
+        return self._tiers[-1]
+
     def get(self, name: str) -> Tier:
         """Return the tier with this name. Raises `NoTierFits`."""
         for tier in self._tiers:
@@ -121,10 +125,10 @@ class Tiers:
         for tier in self._tiers:
             if tier.size.fits(Amount(cpu or 0, memory_mb or 0)):
                 return tier
-        largest = self._tiers[-1]
+        largest = self.largest
         raise NoTierFits(
             f"no tier provides {cpu or 0:g} cores and {memory_mb or 0:g} MiB; the largest, {largest.name}, "
-            f"has {largest.cpu:g} cores and {largest.memory_mb} MiB"
+            f"has {largest.cpu:g} cores and {largest.memory_mb} MiB; only the tasks of a service can be larger"
         )
 
     def select(self, tier: str | None, cpu: float | None, memory_mb: float | None) -> str:

@@ -8,14 +8,15 @@ from typing import Any, Final
 
 from fogactors.bus.base import Bus
 from fogactors.core import ChildSpec, Ref
-from fogactors.messages import Command
+from fogactors.messages import Command, Control
 from fogactors.store import Store
 from fogactors.tasks.capacity import Budget
 from fogactors.tasks.commands import CommandHandler, ControlActor, control_child
 from fogactors.tasks.executor.actor import TierExecutor
 from fogactors.tasks.executor.config import DRAIN_MARGIN_S, ExecutorConfig
 from fogactors.tasks.process.pool import ProcessPool
-from fogactors.tasks.requests import Cancel, GetStatus, Inspect, Pause, PauseState, Refresh, Resume
+from fogactors.tasks.requests import Cancel, GetStatus, Inspect, Pause, PauseState, Place, Refresh, Resume
+from fogactors.tasks.routes import placement_of
 from fogactors.tasks.task import Registry
 from fogactors.tasks.tiers import MAX_SLOTS, Tiers
 
@@ -60,7 +61,18 @@ def build_worker(
         executor = ref or control.ctx.system.ref(f"{control.ctx.path.rsplit('/', 2)[0]}/{EXECUTOR}")
         return await executor.ask(request)
 
+    async def place(control: ControlActor, command: Control) -> bool:
+        """Handle the first use of a size class or label, and return whether it belongs to this worker's service."""
+        routes, found = config.routes, placement_of(command.queue or "", tiers.names)
+        if routes is None or found is None or found[0] != routes.service:
+            return False
+        if command.reply_to:  # The submitter may not declare the queues, and no eligible worker may be running.
+            await bus.declare(routes.topology_of(str(found[1])))
+        await ask(control, Place(str(found[1])))
+        return True
+
     handlers: dict[Command, CommandHandler] = {
+        "place": place,
         "cancel": lambda control, command: ask(control, Cancel(command.task_id or "")),
         "where": lambda control, command: ask(control, GetStatus(command.task_id or "")),
         "refresh": lambda control, _: ask(control, Refresh()),

@@ -378,7 +378,7 @@ async def fog(
             real time unless the test calls `Fog.advance`.
         seed: The random seed for restart jitter.
         start: The clock's initial date and time. Defaults to the current time.
-        service: The name of the service that owns `schedules`.
+        service: The name of the service that owns the tasks and `schedules`.
         schedules: The schedule definitions for `Fog.run_schedules`.
         timings: Internal timeouts and intervals. Defaults to the production values.
         **executor: `ExecutorConfig` fields, which apply to all executors.
@@ -425,6 +425,16 @@ async def fog(
         def create_bus(name: str) -> Bus:
             return wrap_bus(name, MemoryBus(broker, name=name, max_body=max_body))
 
+        routes = TaskRoutes(Tiers(tiers).names, service=service)
+
+        def configure(tier: str) -> ExecutorConfig:
+            config = ExecutorConfig(node=NODE, tier=tier, now=clock.now, timings=timings, **executor)
+            if not service:
+                return config
+            # The largest worker stands in for the larger and labeled nodes of a real installation.
+            is_largest = tier == max(serve, key=routes.tiers.index, default="")
+            return replace(config, routes=config.routes or routes, runs_everything=is_largest)
+
         context = RoleContext(
             node=NODE,
             tiers=Tiers(tiers),
@@ -432,7 +442,7 @@ async def fog(
             store=wrap_store(role_clients.store),
             create_bus=create_bus,
             create_pool=lambda size: FailingPool(size, failures, timings=timings),
-            executor=lambda tier: ExecutorConfig(node=NODE, tier=tier, now=clock.now, timings=timings, **executor),
+            executor=configure,
             heartbeat=heartbeat,
             broker_node=broker_node,
             dlq=dlq,
@@ -445,7 +455,7 @@ async def fog(
         )
         bus = await clients.open_bus()
         async with (
-            create_submitter(settings, bus, clients.store, now=clock.now, timings=timings) as submitter,
+            create_submitter(settings, bus, clients.store, routes=routes, now=clock.now, timings=timings) as submitter,
             ActorSystem(events=events, rng=random.Random(seed)) as actors,  # noqa: S311 - jitter
         ):
             recorder = EventRecorder(events)

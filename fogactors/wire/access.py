@@ -146,6 +146,7 @@ _CLAIM: Final = "~fog:once:* +get +type +set"
 _GET_DEAD_LETTER: Final = "~fog:dlq:* +hget +type +zscore"
 _MANAGE_DEAD_LETTERS: Final = (_GET_DEAD_LETTER, "~fog:dlq:* +get +hmget +zrange +del +hdel +hset +zadd +zrem")
 _SCHEDULES: Final = "~fog:schedule:* +hget +zrange +del +hset +zadd +zrem"
+_PLACEMENTS: Final = "~fog:placements:* +smembers +sadd"
 _ADMINISTER: Final = (
     # These selectors allow every command that the other roles use, plus inspection and backup commands. No role may
     # run FLUSHALL, CONFIG or ACL.
@@ -213,7 +214,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         read=_SUBMITTER.read,
         inspects=(WORK_PREFIX,),
         control=True,
-        redis=(*_SUBMITTER.redis, _SCHEDULES),
+        redis=(*_SUBMITTER.redis, _SCHEDULES, "~fog:placements:* +sadd"),
     ),
     # This role also publishes scheduled runs, and cancels runs that have been replaced.
     "task-worker": Grant(
@@ -221,7 +222,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         read=(CONTROL, TASK_CONTROL, TASK_QUEUES),
         declares=(WORK_PREFIX, due_queue(WORK_PREFIX)),
         control=True,
-        redis=(*_EXECUTE, _AWAIT_RESULTS, _CANCEL, _SCHEDULES),
+        redis=(*_EXECUTE, _AWAIT_RESULTS, _CANCEL, _SCHEDULES, _PLACEMENTS),
     ),
     "event-publisher": Grant(write=(EVENTS,)),
     "event-subscriber": Grant(
@@ -240,6 +241,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
             *_MANAGE_DEAD_LETTERS,
             _READ_CANCELLED,
             _SCHEDULES,
+            _PLACEMENTS,
             "~fog:paused +smembers +sadd +srem",
             "~fog:history:log +xrange",
             "~rabbitmq:cluster:master ~fog:cluster:* +get",

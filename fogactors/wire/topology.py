@@ -216,7 +216,7 @@ def command_exchange(command: Command) -> str:
 
     Only users with write permission on that exchange can send the command.
     """
-    return TASK_CONTROL if command in ("cancel", "where") else CONTROL
+    return TASK_CONTROL if command in ("cancel", "where", "place") else CONTROL
 
 
 def task_key(priority: Priority, tier: str, light: str = "light") -> str:

@@ -45,6 +45,7 @@ ALLOWED = {
     "fog:history:index:sizes": {RECORDERS: "hdel hget hincrby hset lindex lpop rpush"},
     "fog:history:limits": {RECORDERS: "hmget", "dlq-reaper": "hset"},
     "fog:paused": {EXECUTORS: "smembers", "operator": "sadd smembers srem"},
+    "fog:placements:a": {"task-worker operator": "sadd smembers", "task-submitter": "sadd"},
     "fog:beat:a:b": {PROCESSES: "del get mget set"},
     "fog:beats": {PROCESSES: "sadd smembers srem"},
     "fog:done:a": {RECORDERS: "publish", f"{SUBMITTERS} task-worker": "subscribe"},

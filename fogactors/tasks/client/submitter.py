@@ -8,7 +8,7 @@ import secrets
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import datetime, timedelta
-from functools import lru_cache
+from functools import lru_cache, partial
 from types import TracebackType
 from typing import Any, Final, ParamSpec, TypeVar
 
@@ -33,6 +33,7 @@ from fogactors.store import RESULT_TTL_S, Store, done_channel
 from fogactors.store.flows import FlowStore
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S, IdempotencyKeys
+from fogactors.tasks.client.placements import PlacementClient
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker
 from fogactors.tasks.context import step_decoder
 from fogactors.tasks.event_log import log_event
@@ -40,6 +41,7 @@ from fogactors.tasks.flows.advance import Advancer
 from fogactors.tasks.flows.define import Flow
 from fogactors.tasks.flows.submit import Submission
 from fogactors.tasks.history import HistoryWriter
+from fogactors.tasks.placement import place
 from fogactors.tasks.retry import step_for
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.slot import waiting
@@ -111,8 +113,9 @@ class Submitter:
         self._bus = bus
         self._store = store
         self._timings = timings
-        self._select_tier = lru_cache(tiers.select)
         self._routes = routes or TaskRoutes(tiers.names)
+        self._select_tier = lru_cache(partial(place, tiers, is_service=bool(self._routes.service)))
+        self._placements = PlacementClient(bus, store, self._routes, timings)
         self._route = lru_cache(self._routes.of)
         self._publish_timeout_s = publish_timeout_s
         self._max_time_limit_s = max_time_limit_s
@@ -149,6 +152,7 @@ class Submitter:
                 scope.cancel()
         with anyio.move_on_after(CLOSE_S, shield=True):
             await self._tracker.close()
+            await self._placements.close()
         await self.write_history()
         return await self._group.__aexit__(exc_type, exc, tb)
 
@@ -178,7 +182,7 @@ class Submitter:
 
         Raises:
             TaskArgumentError: The arguments do not match the function's signature.
-            NoTierFits: No tier is large enough for the task.
+            NoTierFits: The task's tier is too small, or the task exceeds all tiers and does not belong to a service.
             TaskDefinitionError: The task's time limit or delay is too long.
             StoreUnavailable: The task has an idempotency key and the store is unavailable. Nothing was published.
             BusError: The publish failed. Pass the error's `unsent` message to `resubmit` to retry with the same ID.
@@ -325,7 +329,7 @@ class Submitter:
         Returns:
             An object whose `run` method submits the flow.
         """
-        return Submission(flow, next(self._ids), self._step_message, self._advancer)
+        return Submission(flow, next(self._ids), self._step_message, self._placements.prepare, self._advancer)
 
     def _step_message(self, task: TaskDef[..., Any], args: Raw, id_: str) -> TaskMessage:
         """Build a step's message, which `Advancer` publishes when the step is ready. This method is thread-safe."""
@@ -469,6 +473,8 @@ class Submitter:
     async def _send(self, task: TaskMessage, deadline_s: float | None = None) -> str:
         """Publish a task and return its ID. If another task has the same idempotency key, return that task's ID."""
         self._prepare(task)
+        if task.tier not in self._routes.tiers:
+            await self._placements.prepare(task.tier)
         if task.idempotency_key is not None:
             return await self._keys.publish(task, task.idempotency_key)
         # If this client does not share a clock with the workers, let the broker enforce the deadline.

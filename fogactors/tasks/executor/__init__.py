@@ -10,7 +10,7 @@ Decisions are separate from I/O. These modules are pure, so tests and simulation
 
 `actor.py` feeds events to the state machine and carries out its instructions, using these modules in order:
 
-1. `intake.py` manages the consumers, and `admission.py` decodes each delivery.
+1. `placements.py` selects the queues, `intake.py` manages the consumers, and `admission.py` decodes each delivery.
 2. `preparation.py` reads a flow step's input, acquires a permit and checks for earlier runs, if necessary.
 3. `attempt.py` runs the task's function.
 4. `settle.py` records the outcome, and then acknowledges the delivery.

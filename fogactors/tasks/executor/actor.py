@@ -48,6 +48,7 @@ from fogactors.tasks.executor.outcomes import (
     Returned,
     Succeeded,
 )
+from fogactors.tasks.executor.placements import Placements
 from fogactors.tasks.executor.preparation import Preparer
 from fogactors.tasks.executor.quarantine import Quarantine
 from fogactors.tasks.executor.settle import Settler
@@ -69,6 +70,7 @@ from fogactors.tasks.requests import (
     Inspect,
     Pause,
     PauseState,
+    Place,
     Refresh,
     Resume,
 )
@@ -79,6 +81,7 @@ from fogactors.tasks.task import Registry
 from fogactors.tasks.threads import ThreadPool
 from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.tracing import NO_SPAN, Span, handling
+from fogactors.wire.topology import Topology
 
 KILL_S = 3.0
 """How long cancelled work may take to stop, in seconds. This covers reaping a process and closing a channel."""
@@ -135,8 +138,12 @@ class TierExecutor(Actor[Any]):
         self._admission = Admission(registry, tiers, config, store.clock)
         self._create_pool = create_pool
         self._pause_state = pause_state or PauseState()
+        self._placements = Placements(store, config, tiers, self._routes, self._add_sources)
         self._state = WorkerState[HeldTask](
-            budget or Budget(self._capacity.size), self._sources(), self._schedule_step, config.lookahead
+            budget or Budget(self._capacity.size),
+            self._placements.tier_sources(),
+            self._schedule_step,
+            config.lookahead,
         )
         self._history = HistoryWriter(store, config.worker) if config.history else None
         self._cancelled = Cancellations(store, lambda: self._cancel(self._cancelled.should_stop), config.timings)
@@ -157,21 +164,6 @@ class TierExecutor(Actor[Any]):
             "settle": self._start_settling,
             "forget": self._forget,
         }
-
-    def _sources(self) -> list[Source[HeldTask]]:
-        served = self._config.tiers_in(self._tiers)
-        return [
-            Source(
-                self._routes.of(priority, tier.name).queue,
-                tier.name,
-                priority,
-                self._capacity.need(tier),
-                precedence=index,
-                is_own=tier is served[-1],
-            )
-            for priority in self._routes.priorities
-            for index, tier in enumerate(served)
-        ]
 
     # -- lifecycle
 
@@ -238,6 +230,8 @@ class TierExecutor(Actor[Any]):
     def _start_services(self, tasks: TaskGroup) -> None:
         tasks.start_soon(self._cancelled.run)
         tasks.start_soon(self._paused_queues.run)
+        tasks.start_soon(self._placements.run)
+        tasks.start_soon(self._placements.poll)
         tasks.start_soon(self._follow_connection)
         tasks.start_soon(self._watchdog.run)
         tasks.start_soon(self._limiter.listen)
@@ -276,6 +270,9 @@ class TierExecutor(Actor[Any]):
             case Refresh():
                 self._cancelled.refresh()
                 self._paused_queues.refresh()
+                self._placements.refresh()
+            case Place(placement):
+                self._placements.add(placement)
             case Pause() | Resume():
                 self._pause_state.paused = isinstance(message, Pause)
                 (self._state.block if self._pause_state.paused else self._state.unblock)(PAUSED)
@@ -311,11 +308,18 @@ class TierExecutor(Actor[Any]):
                 async with anyio.create_task_group() as loading:
                     loading.start_soon(self._cancelled.reload)
                     loading.start_soon(self._paused_queues.reload)
+                    loading.start_soon(self._placements.reload)
             self._state.connected(self.ctx.now())
             self._schedule_step()
             await self._bus.wait_lost()
             self._state.disconnected(self.ctx.now())
             self._schedule_step()
+
+    def _add_sources(self, sources: list[Source[HeldTask]], topology: Topology) -> None:
+        self._intake.declare_for(sources, topology)
+        self._state.sources += sources
+        self._state.pause_queues(self._pause_state.queues)
+        self._schedule_step()
 
     # -- the state machine's instructions
 

@@ -72,6 +72,7 @@ class Admission:
         self._tiers = tiers
         self._capacity = capacity = config.capacity_in(tiers)
         self._shares = {tier.name: capacity.need(tier) for tier in tiers}
+        self._runs_everything = config.runs_everything
         self._clock = clock
         self._now = config.now
         self._max_body = config.max_body_bytes
@@ -111,7 +112,9 @@ class Admission:
         else:
             capacity, is_process = self._capacity, definition.mode == "process"
             amount = capacity.need(self._tiers.get(tier), task.cpu, task.memory_mb, is_process=is_process)
-            if not capacity.size.fits(amount):
+            if self._runs_everything and not capacity.size.fits(amount):
+                amount = capacity.size
+            elif not capacity.size.fits(amount):
                 outcome = TooLarge(f"the task needs {amount}, but this worker has only {capacity.size}")
         if task.not_before is not None or task.wait_s:
             outcome = self._check_start_time(task, delivery) or outcome

@@ -34,6 +34,10 @@ class ExecutorConfig:
     """The tier whose size the worker has. If it is empty, the worker serves every tier that suits `capacity`."""
     capacity: Capacity | None = None
     """The worker's CPU and memory. Defaults to the size of `tier`."""
+    labels: tuple[str, ...] = ()
+    """The worker's labels. The name of its node is always a label too."""
+    runs_everything: bool = False
+    """Whether to run tasks of any size and with any label, because no other worker can join the system."""
     lookahead: int | None = None
     """A fixed number of tasks to prefetch from each queue beyond those that can run. By default, the number adapts."""
     drain_s: float = DRAIN_S

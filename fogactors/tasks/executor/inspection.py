@@ -46,6 +46,7 @@ class Load:
         unknown: The names of the tasks that it has delayed because it does not know their name or signature.
         stuck: The name of each task whose thread is still running although its attempt has ended.
         quarantined: The queues for which it is quarantined.
+        too_large: The name and the needs of each task that it has delayed because the task exceeds its capacity.
     """
 
     tier: str
@@ -59,6 +60,7 @@ class Load:
     unknown: tuple[str, ...] = ()
     stuck: tuple[str, ...] = ()
     quarantined: tuple[str, ...] = ()
+    too_large: tuple[tuple[str, Amount], ...] = ()
 
     def combined_with(self, other: Load) -> Load:
         """Return the total load of two executors that share their capacity."""
@@ -71,6 +73,7 @@ class Load:
             unknown=self.unknown + other.unknown,
             stuck=self.stuck + other.stuck,
             quarantined=self.quarantined + other.quarantined,
+            too_large=self.too_large + other.too_large,
         )
 
 
@@ -138,6 +141,7 @@ class Reporter:
             unknown=self._passed_on.unknown_names(self._clock()),
             stuck=tuple(held.task.name for held in state.stuck),
             quarantined=tuple(source.queue for source in state.sources if source.is_quarantined),
+            too_large=tuple(self._passed_on.too_large(self._clock()).items()),
         )
 
     def inspect(self) -> Inspection:

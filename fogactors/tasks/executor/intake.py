@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Final
 
 import anyio
@@ -13,12 +14,25 @@ from fogactors.errors import BusError, QueueMissing
 from fogactors.tasks.events import QueueUnavailable
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.held import HeldTask
-from fogactors.tasks.executor.sources import CloseChannel, ConsumerInstruction, Subscribe, Subscription, Unsubscribe
+from fogactors.tasks.executor.sources import (
+    CloseChannel,
+    ConsumerInstruction,
+    Source,
+    Subscribe,
+    Subscription,
+    Unsubscribe,
+)
 from fogactors.tasks.executor.state import WorkerState
 from fogactors.wire.topology import Topology
 
 OWN_PRIORITY: Final = 10
 """The consumer priority for a worker's own tier. The broker serves larger workers only if these consumers are full."""
+
+
+@dataclass(slots=True)
+class _Declaration:
+    topology: Topology
+    is_done: bool = False
 
 
 class Intake:
@@ -48,13 +62,18 @@ class Intake:
         self._bus = bus
         self._state = state
         self._config = config
-        self._topology = topology
         self._deliver = deliver
         self._changed = changed
         self._emit = emit
         self._consumers: dict[Subscription[HeldTask], Consumer] = {}
         self._declaring = anyio.Lock()
-        self._is_declared = False
+        self._declarations: dict[Source[HeldTask], _Declaration] = {}
+        if topology is not None:
+            self.declare_for(state.sources, topology)
+
+    def declare_for(self, sources: list[Source[HeldTask]], topology: Topology) -> None:
+        """Declare a topology before consuming from any of these queues, and again if one of them is missing."""
+        self._declarations |= dict.fromkeys(sources, _Declaration(topology))
 
     async def carry_out(self, instruction: ConsumerInstruction[HeldTask]) -> None:
         """Carry out an instruction, and report its result to the state machine."""
@@ -89,12 +108,12 @@ class Intake:
             self._state.subscription_lost(subscription, anyio.current_time())
             self._changed()
 
-        if self._topology is not None and not self._is_declared:
-            async with self._declaring:  # Declare once for all queues, because each declaration is a round trip.
-                if not self._is_declared:
-                    await self._bus.declare(self._topology)
-                    self._is_declared = True
         source = subscription.source
+        if (declaration := self._declarations.get(source)) is not None and not declaration.is_done:
+            async with self._declaring:  # Declare once for all queues, because each declaration is a round trip.
+                if not declaration.is_done:
+                    await self._bus.declare(declaration.topology)
+                    declaration.is_done = True
         self._consumers[subscription] = await self._bus.consume(
             source.queue,
             on_delivery,
@@ -111,8 +130,8 @@ class Intake:
     def _failed(self, subscription: Subscription[HeldTask], error: BusError) -> None:
         """Handle a failure to start or cancel a consumer, as happens while a queue is electing a new leader."""
         source = subscription.source
-        if isinstance(error, QueueMissing):
-            self._is_declared = False
+        if isinstance(error, QueueMissing) and source in self._declarations:
+            self._declarations[source].is_done = False
         if not (source.failures or subscription.is_confirmed) and subscription.is_active and self._bus.is_open:
             at, worker = self._config.now(), self._config.worker
             self._emit(

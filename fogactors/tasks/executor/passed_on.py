@@ -11,17 +11,19 @@ from typing import Final, NamedTuple
 
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.requests import HeldTaskStatus
+from fogactors.tasks.tiers import Amount
 
 MAX_REMEMBERED: Final = 10_000
 """The maximum number of names and tasks to remember. They come from outside, so their number must be bounded."""
 REPORTED_NAMES: Final = 5
-"""The maximum number of unknown names to include in a heartbeat."""
+"""The maximum number of unknown or oversized tasks to include in a heartbeat."""
 
 
 class _Delayed(NamedTuple):
     until: float
     status: HeldTaskStatus
     is_unknown: bool
+    need: Amount
 
 
 class PassedOn:
@@ -54,12 +56,18 @@ class PassedOn:
             worker=self._worker,
             note=f"{reason}; the task will be requeued in {delay_s:g} s",
         )
-        self._delayed[held.task.id] = _Delayed(now + delay_s, status, is_unknown)
+        self._delayed[held.task.id] = _Delayed(now + delay_s, status, is_unknown, held.amount)
 
     def unknown_names(self, now: float) -> tuple[str, ...]:
         """Return up to `REPORTED_NAMES` names of unknown tasks that are still in a delay queue."""
         names = {each.status.name for each in self._delayed.values() if each.is_unknown and each.until > now}
         return tuple(sorted(names)[:REPORTED_NAMES])
+
+    def too_large(self, now: float) -> dict[str, Amount]:
+        """Return the needs of up to `REPORTED_NAMES` oversized tasks that are still in a delay queue, by name."""
+        delayed = (each for each in self._delayed.values() if not each.is_unknown and each.until > now)
+        needs = {each.status.name: each.need for each in delayed}
+        return {name: needs[name] for name in sorted(needs)[:REPORTED_NAMES]}
 
     def status_of(self, task_id: str, now: float) -> HeldTaskStatus | None:
         """Return the status of a task that is still in its delay queue, or `None` for any other task."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from typing import Any, Final, Generic, TypeVar
 
@@ -40,6 +40,7 @@ class Submission(Generic[R]):
         flow: The flow to submit.
         unique: An unused task ID, from which the flow's ID is derived.
         draft: A function that builds a step's message from its task, arguments and ID.
+        prepare: A function that creates the queues for a placement, if they do not exist.
         advancer: The advancer that publishes the first steps.
     """
 
@@ -48,6 +49,7 @@ class Submission(Generic[R]):
         flow: Flow[R],
         unique: str,
         draft: Callable[[TaskDef[..., Any], Raw, str], TaskMessage],
+        prepare: Callable[[str], Awaitable[None]],
         advancer: Advancer,
     ) -> None:
         id_ = unique + FLOW
@@ -64,6 +66,8 @@ class Submission(Generic[R]):
         self._flow = flow
         self._plan = Plan(flow)
         self._draft = draft
+        self._prepare = prepare
+        self._new_placements: set[str] = set()
         self._advancer = advancer
         self._has_started = False
         self._is_finished = False
@@ -96,6 +100,8 @@ class Submission(Generic[R]):
     async def add(self, batch: list[FlowNode]) -> None:
         """Store a batch of nodes, and publish the steps that are ready. Raises `StoreError` if the store fails."""
         advancer, head = self._advancer, self._head
+        while self._new_placements:  # Do this now, because any worker or the reaper may publish the steps later.
+            await self._prepare(self._new_placements.pop())
         is_first, self._has_started = not self._has_started, True
         self._is_finished = not await advancer.store.flows.add(head, batch, advancer.timings.flow_abandoned_s)
         if is_first and advancer.history is not None:
@@ -122,6 +128,7 @@ class Submission(Generic[R]):
         if call is None:
             return node
         task = self._draft(call.task, call.args, f"{self._head.id}.{node.number}")
+        self._new_placements.add(task.tier)
         task.correlation_id, task.causation_id = self._head.correlation_id, self._head.id
         task.after, task.parameter = node.after or None, parameter
         task.traceparent = self._head.traceparent

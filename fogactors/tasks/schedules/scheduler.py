@@ -28,7 +28,7 @@ from fogactors.messages import TaskResult
 from fogactors.store import PAUSED_QUEUES, RESULT_TTL_S, Store
 from fogactors.store.schedules import Definition, Schedule, Template
 from fogactors.tasks.client.submitter import Submitter
-from fogactors.tasks.commands import broadcast_cancel
+from fogactors.tasks.commands import broadcast
 from fogactors.tasks.events import TaskFinished
 from fogactors.tasks.schedules import rules
 from fogactors.tasks.schedules.manage import PAGE, ScheduleClient
@@ -261,7 +261,7 @@ class Scheduler:
     async def _cancel(self, task_id: str, name: str) -> None:
         result = TaskResult(task_id=task_id, name=name, state="cancelled", finished=await self.client.now())
         if (await self.store.cancel(result, ttl_s=self.result_ttl_s)).state == "cancelled":
-            await broadcast_cancel(self.bus, task_id)
+            await broadcast(self.bus, "cancel", task_id=task_id)
 
     def _report(self, schedule_id: str, error: FogError | None) -> None:
         """Emit an event when a schedule starts failing. The event is not repeated on later ticks."""

@@ -1,0 +1,96 @@
+"""The first use of a size class or label, whose queues do not exist until a task needs them."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from contextlib import suppress
+from typing import Final
+
+import anyio
+
+from fogactors.bus.base import Bus
+from fogactors.errors import AccessRefused, BusUnavailable, QueueMissing, StoreError, TopologyMismatch
+from fogactors.messages import ControlReply
+from fogactors.store import Store, placements_key
+from fogactors.tasks.commands import COMMAND_WAIT_S, CommandClient, broadcast
+from fogactors.tasks.routes import TaskRoutes
+from fogactors.timings import Timings
+from fogactors.wire.topology import Queue, Topology
+
+DECLARE_S: Final = 10.0
+"""How long to wait for a worker to declare the queues, in seconds."""
+
+
+class PlacementClient:
+    """The part of a submitter that makes sure that a placement has queues, and that workers know about them.
+
+    The placement is recorded in the store for workers that start later, and is announced to running workers.
+    """
+
+    def __init__(self, bus: Bus, store: Store, routes: TaskRoutes, timings: Timings) -> None:
+        self._bus = bus
+        self._store = store
+        self._routes = routes
+        self._timings = timings
+        self._commands = CommandClient(bus)
+        self._valid_until: dict[str, float] = {}
+        self._locks = defaultdict[str, anyio.Lock](anyio.Lock)
+
+    async def prepare(self, placement: str) -> None:
+        """Return once tasks with this placement can be published. The queues of a plain tier always exist.
+
+        Raises:
+            StoreError: The placement is new, and it could not be recorded.
+            TopologyMismatch: The queues are missing, and neither this user nor a worker could declare them.
+            BusError: The broker is unavailable.
+        """
+        if placement in self._routes.tiers or self._is_prepared(placement):
+            return
+        with anyio.move_on_after(2 * DECLARE_S):
+            async with self._locks[placement]:
+                if not self._is_prepared(placement):
+                    await self._prepare(placement)
+                    # Repeat this periodically, because the store may lose its data and queues may be deleted.
+                    self._valid_until[placement] = anyio.current_time() + self._timings.placement_poll_s
+                return
+        raise BusUnavailable(f"the queues for {placement} were not declared within {2 * DECLARE_S:g} s")
+
+    async def close(self) -> None:
+        await self._commands.close()
+
+    def _is_prepared(self, placement: str) -> bool:
+        return anyio.current_time() < self._valid_until.get(placement, -math.inf)
+
+    async def _prepare(self, placement: str) -> None:
+        queue = self._routes.of("normal", placement).queue
+        with suppress(QueueMissing):
+            if (await self._bus.inspect(queue)).consumers:
+                return  # The worker has declared all the queues, and it keeps the placement in the store.
+        try:
+            await self._store.join(placements_key(self._routes.service), placement)
+        except StoreError:
+            if placement not in self._valid_until:
+                raise
+        try:
+            await self._bus.declare(self._routes.topology_of(placement))
+        except AccessRefused:  # Submitters usually may not declare queues, since that would grant read access.
+            await self._ask_workers(placement, queue)
+        else:
+            await broadcast(self._bus, "place", queue=queue)
+
+    async def _ask_workers(self, placement: str, queue: str) -> None:
+        # Prefer a worker's reply to finding the queues, because only the reply proves that they are already bound.
+        missing = await self._bus.check(Topology(queues=tuple(map(Queue, self._routes.queues_of(placement)))))
+        wait_s = DECLARE_S if missing else COMMAND_WAIT_S
+        replies = await self._commands.ask("place", queue=queue, wait_s=wait_s, enough=_is_declared)
+        if missing and not _is_declared(replies):
+            reason = next((reply.error for reply in replies if reply.error), "start an up-to-date worker first")
+            raise TopologyMismatch(
+                f"user {self._bus.user} lacks permission to create the queue {queue}, and no worker of service "
+                f"{self._routes.service} created it within {wait_s:g} s; {reason}"
+            )
+
+
+def _is_declared(replies: list[ControlReply]) -> bool:
+    return any(bytes(reply.data or b"") == b"true" for reply in replies)

@@ -1,0 +1,89 @@
+"""The queues that an executor consumes from: those of its tiers, and those of the size classes and labels in use."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import anyio
+
+from fogactors.store import Store, placements_key
+from fogactors.tasks.executor.cancellations import Loader
+from fogactors.tasks.executor.config import ExecutorConfig
+from fogactors.tasks.executor.held import HeldTask
+from fogactors.tasks.executor.sources import Source
+from fogactors.tasks.placement import Placement
+from fogactors.tasks.routes import TaskRoutes
+from fogactors.tasks.tiers import Amount, Tiers
+from fogactors.wire.topology import Topology
+
+
+class Placements(Loader):
+    """The placements that one executor serves. `consume` is called with the queues of each new placement."""
+
+    def __init__(
+        self,
+        store: Store,
+        config: ExecutorConfig,
+        tiers: Tiers,
+        routes: TaskRoutes,
+        consume: Callable[[list[Source[HeldTask]], Topology], None],
+    ) -> None:
+        super().__init__(self._load, config.timings)
+        self._store = store
+        self._config = config
+        self._tiers = tiers
+        self._routes = routes
+        self._consume = consume
+        self._capacity = config.capacity_in(tiers)
+        self._served = tuple(tier.name for tier in config.tiers_in(tiers))
+        self._known: set[str] = set()
+
+    def tier_sources(self) -> list[Source[HeldTask]]:
+        """Return the queues of the worker's tiers, which it always consumes from."""
+        priorities, own = self._routes.priorities, self._served[-1]
+        sources = [each for tier in self._served for each in self._sources(Placement(tier), is_own=tier == own)]
+        return sorted(sources, key=lambda source: priorities.index(source.priority))
+
+    def add(self, text: str) -> None:
+        """Start consuming a placement's tasks if this worker is eligible for them."""
+        placement, config = Placement.parse(text), self._config
+        if text in self._known or not self._routes.is_on_demand(placement):
+            return
+        if config.runs_everything or placement.suits(self._served, self._capacity.size, (config.node, *config.labels)):
+            self._known.add(text)
+            self._consume(self._sources(placement), self._routes.topology_of(text))
+
+    async def poll(self) -> None:
+        """Reload periodically, in case an announcement was missed or the store has lost its data."""
+        while True:
+            await anyio.sleep(self._timings.placement_poll_s)
+            self.refresh()
+
+    async def _load(self) -> None:
+        if not self._routes.service:
+            return
+        key = placements_key(self._routes.service)
+        stored = await self._store.members(key)
+        for placement in sorted(stored):
+            self.add(placement)
+        for placement in self._known - stored:
+            await self._store.join(key, placement)
+
+    def _sources(self, placement: Placement, *, is_own: bool = True) -> list[Source[HeldTask]]:
+        size, least = self._capacity.size, placement.least or Amount(0, 0)
+        tier = self._tiers.largest if placement.least else self._tiers.get(placement.size)
+        need = self._capacity.need(tier, least.cpu or None, least.memory_mb or None)
+        # Fewer workers can run a labeled or larger task, so it comes first. The size classes follow the largest tier.
+        names, share = self._tiers.names, min(1.0, max(least.cpu / size.cpu, least.memory_mb / size.memory_mb))
+        precedence = names.index(tier.name) + share + (len(names) + 1 if placement.label else 0)
+        return [
+            Source(
+                self._routes.of(priority, str(placement)).queue,
+                tier.name,
+                priority,
+                need if size.fits(need) else size,
+                precedence=precedence,
+                is_own=is_own,
+            )
+            for priority in self._routes.priorities
+        ]

@@ -1,0 +1,103 @@
+"""Placement, which restricts a task to the workers that are large enough for it or that have a label.
+
+Every task has a *size*, which is either a tier or a size class. A *size class* groups the tasks that exceed the largest
+tier. Its name, such as `4cpu-8192mb`, states the least that each of those tasks needs. A worker can therefore tell from
+the name alone whether to consume the class, and submitters need to know nothing about the workers.
+
+A placement is written as `<size>` or `<size>@<label>`, and is stored in the `tier` field of messages and schedules. An
+older version rejects such a tier, whereas it would ignore a separate field and run the task on the wrong node.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Collection
+from typing import Final, NamedTuple
+
+from fogactors.errors import TaskDefinitionError
+from fogactors.tasks.tiers import Amount, Tiers
+
+LABEL: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
+_SIZE_CLASS: Final = re.compile(r"(?=\d)(?:(\d{1,16}(?:\.\d{1,6})?)cpu)?-?(?:(\d{1,16})mb)?")
+
+
+class Placement(NamedTuple):
+    """The name of a tier or size class, and the label that a worker must have, if any."""
+
+    size: str
+    label: str = ""
+
+    @classmethod
+    def parse(cls, text: str) -> Placement:
+        size, _, label = text.partition("@")
+        return cls(size, label)
+
+    def __str__(self) -> str:
+        return f"{self.size}@{self.label}" if self.label else self.size
+
+    @property
+    def least(self) -> Amount | None:
+        """The least that a task of this size class needs, or `None` if the size is not a size class."""
+        found = _SIZE_CLASS.fullmatch(self.size)
+        return Amount(float(found[1] or 0), float(found[2] or 0)) if found else None
+
+    def suits(self, tiers: Collection[str], size: Amount, labels: Collection[str]) -> bool:
+        """Return whether a worker with these tiers, this capacity and these labels should consume the tasks."""
+        least = self.least
+        is_large_enough = self.size in tiers if least is None else size.fits(least)
+        return is_large_enough and (not self.label or self.label in labels)
+
+
+def check_label(label: object) -> None:
+    """Raise `TaskDefinitionError` unless this is a valid label."""
+    if not isinstance(label, str) or not LABEL.fullmatch(label):
+        raise TaskDefinitionError(
+            f"on must be one label or node name of at most 63 letters, digits, - and _, not {label!r:.80}"
+        )
+
+
+def place(tiers: Tiers, wanted: str | None, cpu: float | None, memory_mb: float | None, *, is_service: bool) -> str:
+    """Return a task's placement. The result is a valid value for `wanted`.
+
+    Args:
+        tiers: All tiers.
+        wanted: The requested placement. If it has no size, the smallest size that fits is selected.
+        cpu: The number of cores that the task declares, if any.
+        memory_mb: The memory that the task declares in MiB, if any.
+        is_service: Whether the task is submitted to a service. Only services have queues for size classes and labels.
+
+    Raises:
+        NoTierFits: The tier does not exist or is too small.
+        TaskDefinitionError: The label is invalid, or the task has a label but no service.
+    """
+    size, label = Placement.parse(wanted or "")
+    if label:
+        check_label(label)
+        if not is_service:
+            raise TaskDefinitionError(f"on={label!r} requires a service; define the task with @service.task")
+    size_class = _size_class(tiers.largest.size, cpu or 0, memory_mb or 0) if is_service else ""
+    size = size_class if size_class and size in ("", size_class) else tiers.select(size, cpu, memory_mb)
+    return str(Placement(size, label))
+
+
+def _size_class(largest: Amount, cpu: float, memory_mb: float) -> str:
+    """Return the name of a task's size class, or an empty string if the task fits the largest tier."""
+    parts: list[str] = []
+    if not largest.fits(Amount(cpu, 0)):
+        parts.append(f"{_round_down(cpu, largest.cpu):f}".rstrip("0").rstrip(".") + "cpu")
+    if not largest.fits(Amount(0, memory_mb)):
+        parts.append(f"{int(_round_down(memory_mb, largest.memory_mb))}mb")
+    return "-".join(parts)
+
+
+def _round_down(value: float, above: float) -> float:
+    """Round down to the series 1, 1.5, 2, 3, 4, 6, 8, 12 and so on, using finer steps if needed to stay `above`.
+
+    Rounding up would hide a task from workers that can run it. Rounding down delivers it to a worker that is too small
+    only if the task and the worker are between the same two steps, and that worker then passes the task on.
+    """
+    step = 2.0 ** (math.frexp(value)[1] - 2)
+    while value // step * step <= above:
+        step /= 2
+    return value // step * step
