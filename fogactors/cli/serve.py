@@ -54,6 +54,7 @@ from fogactors.service.worker import serve
 from fogactors.store.connect import embedded_store
 from fogactors.store.schedules import service_of
 from fogactors.tasks.events import WorkerStuck
+from fogactors.tasks.placement import LABEL
 from fogactors.tasks.resources import opened
 from fogactors.tasks.task import default_registry
 from fogactors.tasks.tiers import MAX_SLOTS, Tiers
@@ -63,6 +64,10 @@ Sync = Literal["full", "normal"]
 Tier = Annotated[
     list[str] | None,
     typer.Option("--tier", "-t", metavar="TIER", help="Use the size of this tier instead of the size of the machine."),
+]
+Labels = Annotated[
+    list[str] | None,
+    typer.Option("--label", "-l", metavar="LABEL", help="Also run the tasks defined with on=LABEL. Can be repeated."),
 ]
 Cpu = Annotated[
     float | None,
@@ -90,6 +95,7 @@ def run(
     cpu: Cpu = None,
     memory: Memory = None,
     concurrency: Concurrency = None,
+    labels: Labels = None,
     imports: Imports = None,
     parent: Annotated[int | None, typer.Option("--parent", hidden=True)] = None,
 ) -> None:
@@ -100,7 +106,7 @@ def run(
         near = get_close_matches(role, ROLES, n=1)
         hint = f" (did you mean {near[0]}?)" if near else ""
         raise ConfigError(f"unknown role {role!r}{hint}; the roles are: {', '.join(ROLES)}")
-    settings = _with_capacity(checked_settings(imports), cpu, memory, concurrency)
+    settings = _with_labels(_with_capacity(checked_settings(imports), cpu, memory, concurrency), labels)
     size = _largest(settings, tier)
     if role == "metrics-sink" and settings.metrics.port == 0:
         raise ConfigError("[metrics] port is 0; set a port for Prometheus, e.g. FOGACTORS_METRICS__PORT=9464")
@@ -120,12 +126,13 @@ def worker(
     cpu: Cpu = None,
     memory: Memory = None,
     concurrency: Concurrency = None,
+    labels: Labels = None,
 ) -> None:
     """Start a worker for a service's tasks, events and calls.
 
     Runs until SIGTERM or SIGINT, then shuts down gracefully."""
     found = find_service(service)
-    settings = checked_settings(urls={"bus": found.url, "store": found.store})
+    settings = _with_labels(checked_settings(urls={"bus": found.url, "store": found.store}), labels)
     settings = _with_capacity(with_discovered(settings, found.name), cpu, memory, concurrency)
     _require_shared_broker(settings)
     roles = ("heartbeat", "tier-executor") if found.registry.names() else ("heartbeat",)
@@ -138,6 +145,7 @@ def up(
         typer.Argument(metavar="[MODULE:NAME]...", help="Also run workers for these services, such as shop.jobs:shop."),
     ] = None,
     tier: Tier = None,
+    labels: Labels = None,
     imports: Imports = None,
     data: Annotated[
         Path | None,
@@ -162,7 +170,7 @@ def up(
     del no_live  # This option is ignored. It is accepted because existing unit files and scripts pass it.
     found = [find_service(each) for each in dict.fromkeys(services or ())]
     _check_services(found)
-    settings = checked_settings(imports, is_client=False)
+    settings = _with_labels(checked_settings(imports, is_client=False), labels)
     address = None if listen is None else parse_address(listen)
     if (data is not None or memory or address) and not settings.bus.is_embedded:
         raise ConfigError(
@@ -272,6 +280,18 @@ def _with_capacity(settings: Settings, cpu: float | None, memory_mb: int | None,
     )
 
 
+def _with_labels(settings: Settings, labels: list[str] | None) -> Settings:
+    """Return the settings with the given labels added to `[node] labels`."""
+    for label in labels or ():
+        if not LABEL.fullmatch(label):
+            raise ConfigError(
+                f"invalid label {label!r}: use at most 63 letters, digits, - and _; repeat --label for more"
+            )
+    return replace(
+        settings, node=replace(settings.node, labels=tuple(sorted({*settings.node.labels, *(labels or ())})))
+    )
+
+
 def _largest(settings: Settings, wanted: list[str] | None) -> str:
     """Return the largest of the given tiers, which also serves the others, or an empty string if there are none."""
     names = [tier.name for tier in settings.tiers]
@@ -286,6 +306,8 @@ def _print_capacity(settings: Settings, tier: str) -> None:
     served = tiers.up_to(tier) if tier else tiers.served_by(capacity.size)
     slots = capacity.size.count(capacity.need(tiers.get(tier) if tier else tiers.lightest))
     print_stderr(f"capacity: {capacity.size}; concurrency: {slots}; tiers: {', '.join(each.name for each in served)}")
+    if settings.node.labels:
+        print_stderr(f"labels: {', '.join(settings.node.labels)}")
     if tier and (text := low_memory_warning(tier, served[-1].memory_mb, memory_limit_mb())):
         print(f"fogactors: {text}", file=sys.stderr)
 

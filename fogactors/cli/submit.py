@@ -58,6 +58,7 @@ def submit(
     ] = None,
     priority: Annotated[Priority | None, typer.Option(help="Override the task's priority.")] = None,
     tier: Annotated[str | None, typer.Option(help="Run the task in this tier from actors.toml.")] = None,
+    on: Annotated[str | None, typer.Option(metavar="LABEL", help="Run a service's task on this label or node.")] = None,
     key: Annotated[
         str | None, typer.Option(metavar="KEY", help="An idempotency key. Reusing it does not create a second task.")
     ] = None,
@@ -68,6 +69,8 @@ def submit(
     """Submit a task and print its result.
 
     Exits 1 if the task fails."""
+    if on is not None and not service:
+        raise ConfigError("--on requires --service, because only the tasks of a service can have a label")
     found = find_service(service) if service else None
     settings = checked_settings(imports, {"bus": found.url, "store": found.store} if found else None)
     settings = anyio.run(discover, found, settings) if found else with_discovered(settings)
@@ -79,7 +82,7 @@ def submit(
     wait_s = None if no_wait else timeout
     raw = Raw(msgspec.json.encode(task_arguments(arguments, args)))
     default_registry.import_modules(settings.tasks.modules)
-    given = {"priority": priority, "tier": tier, "idempotency_key": key}
+    given = {"priority": priority, "tier": tier, "on": on, "idempotency_key": key}
     options: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
     if found is not None:
         definition = found.registry.get(_full_name(found, name)).options(**options)

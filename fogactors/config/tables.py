@@ -21,6 +21,7 @@ from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S
 from fogactors.tasks.deadletter import DlqConfig
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.history import HistoryConfig
+from fogactors.tasks.placement import LABEL
 from fogactors.tasks.process import RECYCLE_AFTER, START_TIMEOUT_S
 from fogactors.tasks.tiers import DEFAULT_TIERS, MAX_SLOTS, Tier
 from fogactors.tasks.times import SETTLE_MARGIN_S, longest_s
@@ -33,6 +34,7 @@ Name = Annotated[
     str,
     Meta(pattern=r"^([A-Za-z0-9][A-Za-z0-9_-]{0,62})?\Z", description="at most 63 letters, digits, - and _"),
 ]
+Label = Annotated[str, Meta(pattern=rf"^{LABEL.pattern}\Z", description="at most 63 letters, digits, - and _")]
 ServiceName = Annotated[
     str,
     Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.:-]{0,199}\Z", description="at most 200 letters, digits and . _ : -"),
@@ -66,6 +68,7 @@ class NodeSettings:
     user: str = ""
     cpu: Annotated[float, Meta(ge=0, le=65_536)] = 0.0
     memory_mb: Annotated[int, Meta(ge=0)] = 0
+    labels: tuple[Label, ...] = ()
 
     def __post_init__(self) -> None:
         if not self.name:

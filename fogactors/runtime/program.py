@@ -231,6 +231,7 @@ def role_context(
     return RoleContext(
         node=settings.node.name,
         service=service,
+        labels=settings.node.labels,
         tiers=tiers_of(settings),
         registry=registry,
         store=store,
@@ -263,6 +264,7 @@ def executor_configs(
         node=settings.node.name,
         tier=tier,
         capacity=capacity_of(settings, tier),
+        labels=settings.node.labels,
         runs_everything=is_alone and bool(service),
         now=store.clock.now,
         routes=routes_of(settings, service),

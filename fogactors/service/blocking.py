@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
     from functools import partial
 
+    from fogactors.service.nodes import Node
     from fogactors.service.rpc import RemoteFunction
     from fogactors.service.service import Service
     from fogactors.tasks.task import TaskCall, TaskDef
@@ -124,6 +125,36 @@ class BlockingService(Facade["Service"]):
         """
         ready = list(calls)  # Iterate here, because a generator may depend on the calling thread.
         return [BlockingHandle(self, handle) for handle in self.ask(lambda service: service.submit_many(ready))]
+
+    def _restore_handles(self, stored: bytes, call: partial[Any]) -> dict[str, BlockingHandle[Any]]:
+        handles = call.args[0].restore_handles(stored, self._service)
+        return {node: BlockingHandle(self, handle) for node, handle in handles.items()}
+
+    @step_decoder(_restore_handles)
+    def submit_each(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> dict[str, BlockingHandle[R]]:
+        """Submit a task once for each node, and block until the broker confirms all. See `TaskDef.submit_each`.
+
+        Args:
+            task: The task to submit.
+            *args: Positional arguments for the task.
+            **kwargs: Keyword arguments for the task.
+
+        Returns:
+            One blocking handle for each node, by node name.
+        """
+        handles = self.ask(lambda service: service.submit_each(task, *args, **kwargs))
+        return {node: BlockingHandle(self, handle) for node, handle in handles.items()}
+
+    def nodes(self, label: str | None = None) -> list[Node]:
+        """List the nodes that are running a worker for the service's tasks. See `Service.nodes`.
+
+        Args:
+            label: If given, only the nodes with this label or name are listed.
+
+        Returns:
+            The nodes, sorted by name.
+        """
+        return self.ask(lambda service: service.nodes(label))
 
     def handle(self, task_id: str) -> BlockingHandle[Any]:
         """Return a handle for an existing task, even one that was submitted by another process.

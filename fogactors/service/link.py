@@ -7,6 +7,7 @@ import os
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import anyio
@@ -24,6 +25,7 @@ from fogactors.runtime.discovery import attach, find, remember, with_instance
 from fogactors.runtime.program import Program
 from fogactors.service.connection import current_host, remote_hosts
 from fogactors.service.in_process import Fallback, report_unfinished
+from fogactors.service.nodes import Node, live_nodes
 from fogactors.service.worker import open_session, serve, serve_messages
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.event_log import Log
@@ -47,6 +49,7 @@ class Link:
 
     Attributes:
         stack: The exit stack for the clients that are opened on first use.
+        nodes: A function that lists the nodes that run the service's tasks and have the given label, if any.
         drain: A function that waits for the work running in this process, or `None` if the link has no workers.
         check: A function that raises an error if the link must not accept new work.
     """
@@ -55,6 +58,7 @@ class Link:
     session: Session
     schedules: ScheduleClient
     stack: AsyncExitStack
+    nodes: Callable[[str | None], Awaitable[list[Node]]]
     drain: Callable[[], Awaitable[None]] | None = None
     check: Callable[[], None] = lambda: None
     _clients: dict[object, Any] = field(default_factory=dict[object, Any])
@@ -121,13 +125,15 @@ async def open_link(service: Service) -> AsyncGenerator[Link]:
 @asynccontextmanager
 async def open_test_link(service: Service, fog: Fog, unknown_for_s: float) -> AsyncGenerator[Link]:
     """Connect a service to a test system, and run its event handlers and remote functions on that system."""
+    from fogactors.testing.kit import NODE  # Only tests need the test kit.
+
     async with (
         Session.open(fog.url, service.name) as session,
         serve_messages(service, session, None, unknown_for_s),
         AsyncExitStack() as stack,
     ):
         with service.connection.pinned():
-            yield Link(fog.submitter, session, fog.scheduler.client, stack, fog.stop)
+            yield Link(fog.submitter, session, fog.scheduler.client, stack, _only(Node(NODE)), fog.stop)
 
 
 @asynccontextmanager
@@ -140,7 +146,7 @@ async def _open_clients(service: Service, settings: Settings) -> AsyncGenerator[
         if service.registry.names():
             await session.ensure_queues(routes_of(settings, name))
         submitter = await stack.enter_async_context(create_submitter(settings, session.bus, clients.store, name))
-        yield Link(submitter, session, ScheduleClient(clients.store), stack)
+        yield Link(submitter, session, ScheduleClient(clients.store), stack, partial(live_nodes, clients.store, name))
 
 
 @asynccontextmanager
@@ -159,12 +165,21 @@ async def _open_in_process(service: Service, settings: Settings) -> AsyncGenerat
             subscriptions = [(each.group, each.pattern) for each in service.event_handlers]
             await report_unfinished(program.clients, service.name, subscriptions)
 
-        link.drain = drain
+        link.drain, link.nodes = drain, _only(Node(settings.node.name, settings.node.labels))
         if settings.is_unconfigured:
             link.check = Fallback(service.name, service.origin).check
         _log.warning("service %s runs in memory and is not durable; use `fogactors up` to keep its work", service.name)
         with service.connection.pinned():
             yield link
+
+
+def _only(node: Node) -> Callable[[str | None], Awaitable[list[Node]]]:
+    """Return `Link.nodes` for a system that runs entirely in this process, whose node stands in for every label."""
+
+    async def nodes(_: str | None) -> list[Node]:
+        return [node]
+
+    return nodes
 
 
 async def _warn_without_worker(session: Session, routes: TaskRoutes) -> None:

@@ -74,7 +74,7 @@ def _services_in(modules: Iterable[str]) -> Iterator[Service]:
 def _unrunnable_tasks(key: str, registry: Registry, tiers: Tiers) -> Iterator[Finding]:
     for definition in registry.definitions():
         yield from _failure(key, definition.ready)
-        needs = definition.settings.tier, definition.settings.cpu, definition.settings.memory_mb
+        needs = definition.settings.placement, definition.settings.cpu, definition.settings.memory_mb
         select = partial(place, tiers, *needs, is_service=definition.service is not None)
         yield from _failure(key, select, f"task {definition.name}: ")
 

@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from fogactors.messaging.event import Event
     from fogactors.service.blocking import BlockingService
     from fogactors.service.link import Link
+    from fogactors.service.nodes import Node
     from fogactors.service.rpc import RemoteFunction
     from fogactors.service.schedules import Schedules
     from fogactors.store.flows import FlowStore
@@ -447,8 +448,8 @@ class Service:
     def blocking(self) -> BlockingService:
         """The synchronous interface to this service, for Flask, scripts and other code that cannot use `await`.
 
-        It provides `submit`, `submit_many`, `handle`, `flow`, `publish` and `call`. It connects on first use and is
-        thread-safe::
+        It provides `submit`, `submit_many`, `submit_each`, `nodes`, `handle`, `flow`, `publish` and `call`. It connects
+        on first use and is thread-safe::
 
             handle = shop.blocking.submit(charge, "order-7", 1250)
             print(handle.result(timeout=10))
@@ -587,6 +588,41 @@ class Service:
         """
         checked = (call for call in calls if self._check(call.task))
         return [handle.of(self) for handle in await self._send(lambda link: link.submitter.submit_many(checked))]
+
+    @step_decoder(lambda self, stored, call: call.args[0].restore_handles(stored, self))
+    async def submit_each(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> dict[str, Handle[R]]:
+        """Submit a task once for each node. This is equivalent to `task.submit_each(...)`, which lists the errors.
+
+        Args:
+            task: The task to submit.
+            *args: Positional arguments for the task.
+            **kwargs: Keyword arguments for the task.
+
+        Returns:
+            One handle for each node, by node name.
+        """
+        self._check(task)
+        encoded = task.call(*args, **kwargs).args
+        key, names = task.key_for(encoded), [node.name for node in await self.nodes(task.settings.on)]
+        copies = (task.options(on=name, idempotency_key=key and f"{key}@{name}") for name in names)
+        return dict(zip(names, await self.submit_many(TaskCall(copy, encoded) for copy in copies), strict=True))
+
+    async def nodes(self, label: str | None = None) -> list[Node]:
+        """List the nodes that are running a worker for this service's tasks.
+
+        The list is based on heartbeats, so a node that has crashed stays in it for up to `[heartbeat] ttl_s`.
+
+        Args:
+            label: If given, only the nodes with this label or name are listed.
+
+        Returns:
+            The nodes, sorted by name.
+
+        Raises:
+            StoreUnavailable: The store is unavailable.
+            ConfigError: The service is not connected.
+        """
+        return await self.connection.run(lambda link: link.nodes(label))
 
     def _check(self, task: TaskDef[..., Any]) -> bool:
         """Raise an error if the task belongs to another service, because it would be sent to the wrong workers."""

@@ -29,12 +29,15 @@ _BROKER_PREFIX: Final = transient("rabbitmq:node:")
 class HeartbeatOperations(Operations):
     """The `Store` methods for heartbeats."""
 
-    async def heartbeats(self) -> list[Heartbeat]:
-        """Return the latest unexpired heartbeat of each process, sorted by node and role."""
+    async def heartbeats(self, *, prune: bool = True) -> list[Heartbeat]:
+        """Return the latest unexpired heartbeat of each process, sorted by node and role.
+
+        With `prune`, expired heartbeats are removed from the index, which requires permission to write.
+        """
         command, operation = self.transport.command, "read the heartbeats"
         keys: list[bytes] = sorted(await command(operation, "SMEMBERS", _INDEX))
         bodies: list[bytes | None] = await command(operation, "MGET", *keys) if keys else []
-        if expired := [key for key, body in zip(keys, bodies, strict=True) if body is None]:
+        if prune and (expired := [key for key, body in zip(keys, bodies, strict=True) if body is None]):
             await command(operation, "SREM", _INDEX, *expired)
         found: list[Heartbeat] = []
         for body in filter(None, bodies):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, overload
@@ -25,6 +26,9 @@ F = TypeVar("F", bound="Callable[..., Any]")
 
 NOTE_LIMIT: Final = 500
 """The maximum length of a progress note, in characters. The note is included in every status reply."""
+
+current_node: Final = ContextVar("fogactors node", default="")
+"""The name of the node whose executor is running the current task."""
 
 
 def step_decoder(decode: Callable[[Any, bytes, partial[Any]], Any]) -> Callable[[F], F]:
@@ -78,11 +82,13 @@ class AttemptInfo(Struct, frozen=True, array_like=True):
     max_attempts: int = 1
     correlation_id: str = ""
     due: datetime | None = None
+    node: str = ""
 
     @classmethod
     def of(cls, task: TaskMessage) -> AttemptInfo:
         """Return the details of a task's next attempt."""
-        return cls(task.id, task.attempt, max(1, task.max_attempts), task.correlation_id or task.id, task.due)
+        correlation_id = task.correlation_id or task.id
+        return cls(task.id, task.attempt, max(1, task.max_attempts), correlation_id, task.due, current_node.get())
 
 
 class Context(ProgressReporter):
@@ -106,10 +112,11 @@ class Context(ProgressReporter):
             submits inherits it.
         due: The time in UTC at which a scheduled run was due, even if it started late. `None` if the task was not
             started by a schedule.
+        node: The name of the node that is running this attempt, or an empty string if the function was called directly.
         log: A standard logger named after the task. Its records appear in the worker's log along with the task's IDs.
     """
 
-    __slots__ = ("_steps", "attempt", "correlation_id", "due", "id", "log", "max_attempts")
+    __slots__ = ("_steps", "attempt", "correlation_id", "due", "id", "log", "max_attempts", "node")
 
     def __init__(
         self,
@@ -119,6 +126,7 @@ class Context(ProgressReporter):
         correlation_id: str = "",
         name: str = "",
         due: datetime | None = None,
+        node: str = "",
     ) -> None:
         """Create a context. Use the defaults in a task's signature, and pass values to simulate an attempt in a test.
 
@@ -129,6 +137,7 @@ class Context(ProgressReporter):
             correlation_id: The correlation ID of the task.
             name: The name of the logger in `log`. Defaults to the root logger.
             due: The time at which a scheduled run was due.
+            node: The name of the node.
         """
         super().__init__()
         self.id = id
@@ -136,6 +145,7 @@ class Context(ProgressReporter):
         self.max_attempts = max_attempts
         self.correlation_id = correlation_id
         self.due = due
+        self.node = node
         self.log = logging.getLogger(name)
         self._steps: set[str] = set()
 
@@ -213,7 +223,7 @@ class Context(ProgressReporter):
         Returns:
             The new context.
         """
-        context = cls(about.id, about.attempt, about.max_attempts, about.correlation_id, name, about.due)
+        context = cls(about.id, about.attempt, about.max_attempts, about.correlation_id, name, about.due, about.node)
         keep(about.id, context)
         return context
 

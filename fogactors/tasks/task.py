@@ -49,6 +49,7 @@ from fogactors.errors import (
 )
 from fogactors.messages import PRIORITIES
 from fogactors.tasks.context import AttemptInfo, Context, step_decoder
+from fogactors.tasks.placement import Placement, check_label
 from fogactors.tasks.process.relay import RelayTarget
 from fogactors.tasks.resources import Resource, Use, with_resources
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
@@ -138,6 +139,7 @@ def _interval_s(rate: object) -> float:
 class _CommonOptions(TypedDict, total=False):
     priority: Priority
     tier: str | None
+    on: str | None
     memory_mb: int | None
     time_limit: float | None
     retry: RetryPolicy | int | None
@@ -176,6 +178,7 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
 
     priority: Priority = "normal"
     tier: str | None = None
+    on: str | None = None
     cpu: float | None = None
     memory_mb: int | None = None
     time_limit: float | None = None
@@ -190,6 +193,8 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         if self.priority not in PRIORITIES:
             raise TaskDefinitionError(f"priority must be one of {', '.join(PRIORITIES)}, not {self.priority!r}")
+        if self.on is not None:
+            check_label(self.on)
         for field in ("cpu", "memory_mb", "time_limit"):
             amount = cast("float | None", getattr(self, field))
             if amount is not None and not 0 < amount < math.inf:
@@ -213,11 +218,16 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
                 f"unique_s must be above 0 and at most {MAX_DELAY_S:.0f} seconds, not {self.unique_s!r}"
             )
 
+    @property
+    def placement(self) -> str | None:
+        """The requested tier and label, in the form that `fogactors.tasks.placement` describes."""
+        return self.tier if self.on is None else str(Placement(self.tier or "", self.on))
+
     def message_fields(self) -> dict[str, Any]:
         """Return the fields of a `TaskMessage` that are the same for every call. `tier` may still be `None`."""
         return {
             "priority": self.priority,
-            "tier": self.tier,
+            "tier": self.placement,
             "cpu": self.cpu,
             "memory_mb": self.memory_mb,
             "max_attempts": self.retry.attempts,
@@ -232,6 +242,8 @@ class SubmitsTasks(RelayTarget, Protocol):
     async def submit(self, task: Flow[R], /) -> FlowHandle[R]: ...
     @overload
     async def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]: ...
+
+    async def submit_each(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> dict[str, Handle[R]]: ...
 
 
 class TaskDef(Generic[P, R]):
@@ -382,6 +394,41 @@ class TaskDef(Generic[P, R]):
             )
         return await self.service.submit(self, *args, **kwargs)
 
+    @step_decoder(lambda self, stored, _: self.restore_handles(stored, self.service))
+    async def submit_each(self, *args: P.args, **kwargs: P.kwargs) -> dict[str, Handle[R]]:
+        """Submit the task once for each node that is running a worker of its service.
+
+        If the task has a label, only the nodes with that label receive it::
+
+            handles = await digest.submit_each("ada")
+            for node, handle in handles.items():
+                print(node, await handle.result(timeout=30))
+
+        Each task waits for its node, even if the node stops. Set `deadline_s` to limit that wait. An idempotency key
+        applies to each node separately.
+
+        Args:
+            *args: Positional arguments for the task function.
+            **kwargs: Keyword arguments for the task function.
+
+        Returns:
+            One handle for each node, by node name. The dictionary is empty if there are no such nodes.
+
+        Raises:
+            TaskArgumentError: The arguments do not match the function's signature or cannot be encoded.
+            TaskDefinitionError: The task does not belong to a service.
+            StoreUnavailable: The nodes could not be listed. Nothing was published.
+            PartiallySubmitted: Some tasks were not submitted. The error's `handles` attribute lists those that were.
+            ConfigError: The service is not connected.
+        """
+        if self.service is None:
+            raise TaskDefinitionError(f"task {self.name}: submit_each requires a service; use `@service.task`")
+        return await self.service.submit_each(self, *args, **kwargs)
+
+    def restore_handles(self, stored: bytes, submitter: TaskClient) -> dict[str, Handle[R]]:
+        """Rebuild the stored result of `submit_each`. `Context.step` uses this method internally."""
+        return {node: self.restore_handle(id_, submitter) for node, id_ in from_json(stored, dict[str, str]).items()}
+
     def restore_handle(self, task_id: str, submitter: TaskClient) -> Handle[R]:
         """Rebuild the handle of an earlier submission from its ID. `Context.step` uses this method internally."""
         from fogactors.tasks.client.handle import Handle  # Imported lazily so that worker processes start faster.
@@ -400,6 +447,7 @@ class TaskDef(Generic[P, R]):
         Args:
             priority: `high`, `normal` or `low`.
             tier: The name of the resource tier that runs the task.
+            on: The label that a worker must have to run the task, or the name of a node.
             cpu: The number of CPU cores to reserve for each attempt.
             memory_mb: The memory to reserve for each attempt, in MiB. In a worker process, this is also a hard limit.
             time_limit: The maximum duration of each attempt, in seconds.
@@ -683,6 +731,8 @@ class TaskDecorator:
             priority: `high`, `normal` (the default) or `low`.
             tier: The name of the resource tier that runs the task. Defaults to the smallest tier that can provide
                 `cpu` and `memory_mb`. A service's task that exceeds all tiers runs on any worker that is large enough.
+            on: The label that a worker must have to run the task, or the name of a node. Only the tasks of a service
+                can have a label. By default, any worker may run the task.
             cpu: The number of CPU cores to reserve for each attempt. A task that specifies no requirements reserves
                 the resources of one slot in the lightest tier. `cpu=True` is an alias for `process=True`.
             memory_mb: The memory to reserve for each attempt, in MiB. With `process=True`, this is also a hard limit,

@@ -214,7 +214,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         read=_SUBMITTER.read,
         inspects=(WORK_PREFIX,),
         control=True,
-        redis=(*_SUBMITTER.redis, _SCHEDULES, "~fog:placements:* +sadd"),
+        redis=(*_SUBMITTER.redis, _SCHEDULES, "~fog:placements:* +sadd", "~fog:beat:* +mget", "~fog:beats +smembers"),
     ),
     # This role also publishes scheduled runs, and cancels runs that have been replaced.
     "task-worker": Grant(

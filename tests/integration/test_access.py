@@ -427,6 +427,38 @@ async def test_submitter_worker_and_reaper_can_each_advance_flow(fog: Fog, walle
         assert await handle.result(30) == 42
 
 
+PLACED = """
+from fogactors import Context, Service
+
+service = Service("{name}")
+
+
+@service.task(name="where")
+async def where(ctx: Context = Context()) -> str:
+    return ctx.node
+"""
+
+
+async def test_restricted_submitter_can_use_new_labels_and_sizes(fog: Fog, walled: Walled):
+    name = f"app_{uuid4().hex[:8]}"
+    (fog.folder / f"{name}.py").write_text(PLACED.format(name=name))
+    service = Service(name, url=walled.amqp_url("asker"), store=walled.redis.url_of("asker"))
+
+    @service.task(name="where")
+    async def where() -> str: ...
+
+    async def start(node: str, *options: str) -> None:
+        await fog.start("worker", f"{name}:service", *options, NODE__NAME=node, **walled.as_("worker")).line(" is up ")
+
+    await start("small", "--cpu", "1")
+    async with service:
+        large = await where.options(on="gpu", cpu=4).submit()
+        await start("large", "--cpu", "4", "--label", "gpu")
+        assert await large.result(30) == "large"
+        handles = await where.options(delay_s=1).submit_each()
+        assert {node: await each.result(30) for node, each in handles.items()} == {"large": "large", "small": "small"}
+
+
 CALLS = """
 from fogactors import Service
 

@@ -66,7 +66,7 @@ MAY = {
     "node-sentinel": BEATS | CLUSTER,
     "heartbeat": BEATS,
     "submitter": SUBMITS,
-    "task-submitter": SUBMITS,
+    "task-submitter": SUBMITS | {"beats"},
     "task-worker": BEATS | RUNS | {"cancel", "listen_done"},
     "event-publisher": set(),
     "event-subscriber": {"claim", "confirm"},

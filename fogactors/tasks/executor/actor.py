@@ -23,6 +23,7 @@ from fogactors.messages import TaskMessage
 from fogactors.store import PAUSED_QUEUES, Store
 from fogactors.store.flows import FLOW
 from fogactors.tasks.capacity import Budget
+from fogactors.tasks.context import current_node
 from fogactors.tasks.events import TaskIsolated, TaskStarted, ThreadAbandoned
 from fogactors.tasks.executor.admission import Admission, Rejection, waited_s
 from fogactors.tasks.executor.attempt import Attempt, error_of
@@ -170,7 +171,8 @@ class TierExecutor(Actor[Any]):
     async def on_start(self) -> None:
         config, emit, state = self._config, self.ctx.emit, self._state
         self._steps = StepClient(self._store, config.step_ttl_s, config.result_inline_bytes, config.timings)
-        current_store.set(self._steps)  # This must precede `Jobs`, which copies the context.
+        current_node.set(config.node)
+        current_store.set(self._steps)  # These must precede `Jobs`, which copies the context.
         self._jobs = Jobs(self.ctx.mailbox.put_system)
         self._limits = TimeLimits()
         self._pool = self._create_pool()

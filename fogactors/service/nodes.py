@@ -1,0 +1,33 @@
+"""The nodes that run a service's tasks, as listed by `Service.nodes`."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from fogactors.store import Store
+
+
+class Node(Struct, frozen=True):
+    """A machine or container that is running a worker.
+
+    Attributes:
+        name: The name of the node. Pass it as `on=` to run a task there.
+        labels: The labels of its workers, sorted. The name is not included.
+        cpu: The cores of its largest worker, or `None` if unknown.
+        memory_mb: The memory of its largest worker in MiB, or `None` if unknown.
+    """
+
+    name: str
+    labels: tuple[str, ...] = ()
+    cpu: float | None = None
+    memory_mb: int | None = None
+
+
+async def live_nodes(store: Store, service: str, label: str | None) -> list[Node]:
+    """Return the nodes whose heartbeats list the service, sorted by name. If `label` is given, they must have it."""
+    nodes: dict[str, Node] = {}
+    beats = (beat for beat in await store.heartbeats(prune=False) if service in beat.services)
+    for beat in sorted(beats, key=lambda beat: (beat.node, beat.cpu or 0, beat.memory_mb or 0)):
+        labels = {*nodes.get(beat.node, Node(beat.node)).labels, *beat.labels}
+        nodes[beat.node] = Node(beat.node, tuple(sorted(labels)), beat.cpu, beat.memory_mb)
+    return [node for node in nodes.values() if label in (None, node.name, *node.labels)]

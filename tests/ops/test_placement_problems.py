@@ -1,0 +1,35 @@
+"""Test how `fogactors status` explains tasks that are waiting for a label or for a larger worker."""
+
+from fogactors.messages import Heartbeat
+from tests.ops.test_problems import NOW, told, with_queue
+from tests.support.errors import Mentions
+
+
+def worker(node: str = "edge1", service: str = "lab", **fields) -> Heartbeat:
+    fields = {"tier": "heavy", "cpu": 4, "memory_mb": 7000, "running": 1} | fields
+    return Heartbeat(node=node, role=f"worker-{service}", at=NOW, services=(service,), **fields)
+
+
+def test_status_names_missing_label_and_size():
+    others = (
+        worker(labels=("gpu",)),
+        worker("big", memory_mb=9000),
+        worker("x", "shop", labels=("gpu",), memory_mb=9000),
+    )
+    assert with_queue("work.lab.4cpu-8192mb@gpu.high", 3, 0, *others) == [
+        Mentions("no_eligible_worker", 3, "lab", "4 cores", "8192 MiB", "--label gpu")
+    ]
+
+
+def test_busy_eligible_worker_is_not_a_problem():
+    assert with_queue("work.lab.light@edge1", 3, 0, worker()) == []
+
+
+def test_idle_eligible_worker_is_presumed_paused():
+    assert with_queue("work.lab.light@edge1", 3, 0, worker(running=0)) == [Mentions("no_worker", "MODULE:lab")]
+
+
+def test_passed_on_task_is_reported_unless_a_worker_fits():
+    small = worker(too_large={"train": (1, 8000)})
+    assert told(processes=(small,)) == [Mentions("no_eligible_worker", "train", "8000 MiB")]
+    assert told(processes=(small, worker("big", memory_mb=8000))) == []

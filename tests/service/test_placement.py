@@ -1,0 +1,223 @@
+"""Test size classes and labels, with workers of different sizes on an embedded broker."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+from msgspec.structs import asdict
+
+from fogactors import Context, Retry, Service, SupervisorSpec, chain
+from fogactors.bus import MemoryBus
+from fogactors.bus.link import RECONNECT, LinkState, link_spec
+from fogactors.errors import NoTierFits, StoreUnavailable, TaskDefinitionError
+from fogactors.messages import Heartbeat
+from fogactors.service.nodes import Node, live_nodes
+from fogactors.store import PAUSED_QUEUES, local_store, placements_key
+from fogactors.tasks.capacity import Capacity
+from fogactors.tasks.executor.config import ExecutorConfig
+from fogactors.tasks.placement import place
+from fogactors.tasks.requests import GetLoad, Refresh
+from fogactors.tasks.routes import TaskRoutes
+from fogactors.tasks.tiers import DEFAULT_TIERS, Amount, Tiers
+from fogactors.tasks.worker import build_worker
+from fogactors.testing import Fog, eventually
+from fogactors.wire.codec import encode
+from tests.support.errors import raises
+
+TIERS = Tiers(DEFAULT_TIERS)
+lab = Service("lab")
+
+
+@lab.task(retry=1)
+async def where(before: str = "", ctx: Context = Context()) -> str:
+    if before == "retry" and ctx.attempt == 1:
+        raise Retry(1)
+    return f"{before} {ctx.node}".strip()
+
+
+@lab.task(process=True)
+def relay(ctx: Context = Context()) -> tuple[str, str]:
+    return ctx.node, lab.blocking.submit(where.options(on="gpu")).id
+
+
+@lab.task
+async def everywhere(ctx: Context = Context()) -> dict[str, str]:
+    return {node: handle.id for node, handle in (await ctx.step("each", where.submit_each)).items()}
+
+
+@asynccontextmanager
+async def fleet() -> AsyncIterator[Fog]:
+    """Run the service with one small worker that has no labels."""
+    async with lab.testing(serve=(), skip_delays=False) as fog:
+        await start(fog, "small")
+        yield fog
+
+
+async def start(fog: Fog, node: str, *labels: str, cpu: float = 1, memory_mb: int = 1024) -> None:
+    bus, routes = MemoryBus(fog.broker, name=node), TaskRoutes(TIERS.names, service="lab")
+    config = ExecutorConfig(
+        node=node, labels=labels, capacity=Capacity(Amount(cpu, memory_mb)), routes=routes, now=fog.now
+    )
+    executor, control = build_worker(node, config, bus, local_store(fog.store), lab.registry, TIERS)
+    connection = SupervisorSpec(id="connection", children=(link_spec(bus, RECONNECT, LinkState()), control))
+    await fog.actors.start(SupervisorSpec(id=node, children=(connection, executor)))
+
+
+@pytest.mark.parametrize(
+    ("wanted", "cpu", "memory_mb", "placement"),
+    [
+        (None, 1, 1024, "heavy"),
+        (None, 4, 8192, "4cpu-8192mb"),
+        (None, 7, None, "6cpu"),
+        (None, 1.5, 100, "1.5cpu"),
+        (None, None, 1200, "1152mb"),
+        ("@gpu", None, None, "light@gpu"),
+        ("@gpu", 10, 10_000, "8cpu-8192mb@gpu"),
+    ],
+)
+def test_placement_follows_needs_and_is_stable(wanted, cpu, memory_mb, placement):
+    assert place(TIERS, wanted, cpu, memory_mb, is_service=True) == placement
+    assert place(TIERS, placement, cpu, memory_mb, is_service=True) == placement
+
+
+def test_invalid_placements_are_rejected():
+    with raises(TaskDefinitionError, "gpu", "service"):
+        place(TIERS, "@gpu", None, None, is_service=False)
+    with raises(NoTierFits, "heavy"):
+        place(TIERS, "heavy", 4, None, is_service=True)
+    with raises(TaskDefinitionError, "label"):
+        where.options(on="gpu.high")
+
+
+@pytest.mark.asyncio
+async def test_large_task_waits_for_worker_that_fits():
+    async with fleet() as fog:
+        handle = await where.options(cpu=4, memory_mb=8192).submit()
+        assert await (await where.submit()).result(5) == "small"
+        assert fog.ready("work.lab.4cpu-8192mb") == 1
+        await start(fog, "large", cpu=4, memory_mb=8192)
+        assert await handle.result(5) == "large"
+
+
+@pytest.mark.asyncio
+async def test_worker_reports_task_that_it_passed_on():
+    async with fleet() as fog:
+        await start(fog, "almost", memory_mb=7000)
+        await where.options(cpu=1, memory_mb=8000).submit()
+
+        async def is_reported() -> bool:
+            load = await fog.actors.ref("almost/executor").ask(GetLoad())
+            return load.too_large == ((where.name, Amount(1, 8000)),)
+
+        await eventually(is_reported, "the report")
+
+
+@pytest.mark.asyncio
+async def test_labeled_task_runs_only_on_labeled_worker():
+    async with fleet() as fog:
+        await start(fog, "edge", "gpu")
+        gpu = where.options(on="gpu")
+        calls = [gpu.call(), gpu.options(priority="low").call(), gpu.options(delay_s=1).call(), gpu.call("retry")]
+        handles = await lab.submit_many([*calls, where.options(on="small").call()])
+        assert [await each.result(5) for each in handles] == ["edge", "edge", "edge", "retry edge", "small"]
+
+
+@pytest.mark.asyncio
+async def test_flow_steps_and_scheduled_runs_keep_their_label():
+    async with fleet() as fog:
+        await start(fog, "edge", "gpu")
+        flow = chain(where.options(on="small").call(), where.options(on="gpu"))
+        assert await (await flow.submit()).result(5) == "small edge"
+        await lab.schedules.add("hourly", where.options(on="edge").call(), hours=1)
+        assert [run.worker for run in await fog.run_schedules(hours=2)] == ["edge", "edge"]
+
+
+def test_older_version_cannot_ignore_label_of_schedule():
+    service = Service("older")
+    service.every(hours=1, name="a")(service.task(name="a", on="gpu")(where.fn))
+    template = asdict(service.schedules.declared()["older/a"].task)
+    with raises(NoTierFits):
+        TIERS.select(template["tier"], template["cpu"], template["memory_mb"])
+
+
+@pytest.mark.asyncio
+async def test_process_task_knows_its_node_and_submits_with_label():
+    async with fleet() as fog:
+        await start(fog, "edge", "gpu")
+        node, task_id = await (await relay.options(on="small").submit()).result(30)
+        assert (node, await lab.handle(task_id).result(5)) == ("small", "edge")
+
+
+@pytest.mark.asyncio
+async def test_unused_label_has_no_queues():
+    async with fleet() as fog:
+        await start(fog, "edge", "gpu", "unused")
+        await (await where.options(on="gpu").submit()).result(5)
+        assert {name.partition("@")[2] for name in fog.broker.depths()} == {"", "gpu", "gpu.high", "gpu.low"}
+
+
+@pytest.mark.asyncio
+async def test_pause_applies_to_queue_that_worker_finds_later():
+    async with fleet() as fog:
+        await local_store(fog.store).join(PAUSED_QUEUES, "work.lab.light@gpu")
+        await start(fog, "edge", "gpu")
+        await where.options(on="gpu").submit()
+        await (await where.options(on="gpu", priority="low").submit()).result(5)
+        assert fog.ready("work.lab.light@gpu") == 1
+
+
+@pytest.mark.asyncio
+async def test_worker_restores_placements_that_store_has_lost():
+    async with fleet() as fog:
+        await start(fog, "edge", "gpu")
+        await (await where.options(on="gpu").submit()).result(5)
+        fog.store.delete(placements_key("lab"))
+        await fog.actors.ref("edge/executor").ask(Refresh())
+        await eventually(lambda: fog.store.keys(placements_key("lab")), "the restored set")
+
+
+@pytest.mark.asyncio
+async def test_new_placement_is_not_published_without_store():
+    async with fleet() as fog:
+        fog.store.unavailable = True
+        with raises(StoreUnavailable):
+            await where.options(on="gpu").submit()
+        fog.store.unavailable = False
+
+
+@pytest.mark.asyncio
+async def test_submit_each_runs_once_on_each_matching_node():
+    async with fleet() as fog:
+        for node, service, labels in (("small", "lab", ()), ("edge", "lab", ("gpu",)), ("other", "shop", ("gpu",))):
+            beat = Heartbeat(node=node, role="worker", at=fog.now(), services=(service,), labels=labels)
+            fog.store.execute("SET", f"fog:beat:{node}", encode(beat))
+            fog.store.execute("SADD", "fog:beats", f"fog:beat:{node}")
+        await start(fog, "edge", "gpu")
+
+        async def use_heartbeats(link) -> None:
+            link.nodes = lambda label: live_nodes(local_store(fog.store), "lab", label)
+
+        await lab.connection.run(use_heartbeats)
+        assert await lab.nodes() == [Node("edge", ("gpu",)), Node("small")]
+        handles = await where.options(unique="args").submit_each()
+        assert {node: await each.result(5) for node, each in handles.items()} == {"edge": "edge", "small": "small"}
+        assert list(await where.options(on="gpu").submit_each()) == ["edge"]
+
+
+@pytest.mark.asyncio
+async def test_test_kit_runs_any_label_and_size():
+    async with lab.testing():
+        assert await (await where.options(on="gpu", cpu=64).submit("retry")).result(5) == "retry node"
+        handles = await (await everywhere.submit()).result(5)
+        assert await lab.handle(handles["node"]).result(5) == "node"
+
+
+@pytest.mark.asyncio
+async def test_in_process_mode_runs_any_label_and_size():
+    service = Service("alone", url="memory://")
+    anywhere = service.task(name="anywhere", on="gpu", cpu=4096)(where.fn)
+    async with service:
+        ((node, handle),) = (await anywhere.submit_each()).items()
+        assert await handle.result(5) == node
