@@ -313,8 +313,8 @@ def _size(beat: Heartbeat) -> Amount:
 
 
 def _describe(least: Amount) -> str:
-    parts = (least.cpu and f"{least.cpu:g} cores", least.memory_mb and f"{least.memory_mb:.0f} MiB")
-    return " and ".join(part for part in parts if part)
+    parts = ((least.cpu, "cores"), (least.memory_mb, "MiB"))
+    return " and ".join(f"{amount:.10g} {unit}" for amount, unit in parts if amount)
 
 
 def _eligible(snapshot: SystemStatus, service: str, placement: Placement) -> list[Heartbeat]:

@@ -14,8 +14,10 @@ from fogactors.bus.link import RECONNECT, LinkState, link_spec
 from fogactors.errors import NoTierFits, StoreUnavailable, TaskDefinitionError
 from fogactors.messages import Heartbeat
 from fogactors.service.nodes import Node, live_nodes
-from fogactors.store import PAUSED_QUEUES, local_store, placements_key
+from fogactors.store import PAUSED_QUEUES, Keyspace, local_store, placements_key
+from fogactors.store.export import copy_plan
 from fogactors.tasks.capacity import Capacity
+from fogactors.tasks.deadletter import replay_of
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.placement import place
 from fogactors.tasks.requests import GetLoad, Refresh
@@ -132,6 +134,29 @@ async def test_flow_steps_and_scheduled_runs_keep_their_label():
         assert await (await flow.submit()).result(5) == "small edge"
         await lab.schedules.add("hourly", where.options(on="edge").call(), hours=1)
         assert [run.worker for run in await fog.run_schedules(hours=2)] == ["edge", "edge"]
+
+
+@pytest.mark.asyncio
+async def test_replayed_dead_letter_keeps_its_label():
+    async with fleet() as fog:
+        await start(fog, "edge", "gpu")
+        handle = await where.options(on="gpu", retry=0).submit("retry")
+        await handle.outcome(5)
+        await eventually(lambda: list(fog.dead_letters), "the dead letter")
+        replay = replay_of(next(iter(fog.dead_letters)))
+        await fog.bus.publish(replay.exchange, replay.key, replay.message, mandatory=True, timeout=1)
+        await eventually(lambda: (result := fog.store.result(handle.id)) and result.generation, "the replay")
+        assert (await handle.outcome(5)).worker == "edge"
+
+
+@pytest.mark.asyncio
+async def test_migration_copies_placements():
+    source, target = Keyspace(), local_store(Keyspace())
+    await local_store(source).join(placements_key("lab"), "light@gpu")
+    for copy, items in copy_plan(source, target).values():
+        for item in items:
+            await copy(item)
+    assert await target.members(placements_key("lab")) == {"light@gpu"}
 
 
 def test_older_version_cannot_ignore_label_of_schedule():
