@@ -38,10 +38,10 @@ _NODE_GAUGES: Final[tuple[tuple[str, str, Callable[[NodeMetrics], float]], ...]]
     ("memory_used_bytes", "Memory in use (total minus available)", lambda report: report.memory_used_mb * MIB),
 )
 _TIER_GAUGES: Final[tuple[tuple[str, str, Callable[[TierLoad], float]], ...]] = (
-    ("cpu_cores", "CPU cores shared by the tier's tasks", lambda load: load.cpu),
-    ("cpu_used_cores", "CPU cores reserved by the tier's running tasks", lambda load: load.cpu_used),
-    ("memory_bytes", "Memory shared by the tier's tasks", lambda load: load.memory_mb * MIB),
-    ("memory_used_bytes", "Memory reserved by the tier's running tasks", lambda load: load.memory_used_mb * MIB),
+    ("cpu_cores", "CPU cores available to the worker's tasks", lambda load: load.cpu),
+    ("cpu_used_cores", "CPU cores reserved by the worker's running tasks", lambda load: load.cpu_used),
+    ("memory_bytes", "Memory available to the worker's tasks", lambda load: load.memory_mb * MIB),
+    ("memory_used_bytes", "Memory reserved by the worker's running tasks", lambda load: load.memory_used_mb * MIB),
     ("running_tasks", "Tasks that are currently running", lambda load: load.running),
     ("waiting_tasks", "Received tasks that are waiting for a free slot", lambda load: load.waiting),
 )
