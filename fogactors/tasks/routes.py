@@ -69,15 +69,19 @@ class TaskRoutes:
         """Return the names of the queues for one placement, except the delay queues."""
         return tuple(self.of(priority, placement).queue for priority in self.priorities)
 
+    def is_fixed(self, placement: str) -> bool:
+        """Return whether a placement uses the queues of a tier, which exist before the first task is submitted."""
+        return not self.service or placement in self.tiers
+
     def is_on_demand(self, placement: Placement) -> bool:
-        """Return whether a placement is valid, and has a size class or a label."""
+        """Return whether a placement from an untrusted source is valid, and has a size class or a label."""
         if not self.service or (placement.label and not LABEL.fullmatch(placement.label)):
             return False
         return bool(placement.label) if placement.size in self.tiers else placement.least is not None
 
     def of(self, priority: Priority, tier: str) -> Route:
         """Return the route for tasks with the given priority and tier. `tier` may be any placement."""
-        if not self.name and tier in self.tiers:
+        if not self.name and self.is_fixed(tier):
             return Route(TASKS, task_key(priority, tier, self.tiers[0]), task_queue(priority, tier, self.tiers[0]))
         queue = work_queue(self._base_name(tier), "normal" if self.levels else priority, declared=self.declared)
         return Route(self.exchange, queue, queue)
@@ -91,7 +95,9 @@ class TaskRoutes:
         return work_delay_queue(queue) if self.name else due_queue(queue)
 
     def _base_name(self, tier: str) -> str:
-        return self.name if tier == self.tiers[0] else f"{self.service or self.name}.{tier}"
+        if not self.is_fixed(tier):
+            return f"{self.service}.{tier}"
+        return f"{self.name}.{tier}" if tier in self.tiers[1:] else self.name
 
 
 def placement_of(queue: str, tiers: tuple[str, ...]) -> tuple[str, Placement] | None:

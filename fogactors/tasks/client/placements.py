@@ -45,7 +45,7 @@ class PlacementClient:
             TopologyMismatch: The queues are missing, and neither this user nor a worker could declare them.
             BusError: The broker is unavailable.
         """
-        if placement in self._routes.tiers or self._is_prepared(placement):
+        if self._routes.is_fixed(placement) or self._is_prepared(placement):
             return
         with anyio.move_on_after(2 * DECLARE_S):
             async with self._locks[placement]:

@@ -473,7 +473,7 @@ class Submitter:
     async def _send(self, task: TaskMessage, deadline_s: float | None = None) -> str:
         """Publish a task and return its ID. If another task has the same idempotency key, return that task's ID."""
         self._prepare(task)
-        if task.tier not in self._routes.tiers:
+        if not self._routes.is_fixed(task.tier):
             await self._placements.prepare(task.tier)
         if task.idempotency_key is not None:
             return await self._keys.publish(task, task.idempotency_key)
