@@ -61,13 +61,20 @@ class Budget:
     Attributes:
         size: The total capacity.
         free: The part that no task has reserved.
+        stuck: The reservations of stuck threads, which may never be released.
     """
 
     def __init__(self, size: Amount) -> None:
         self.size = size
         self.free = size
+        self.stuck: dict[object, Amount] = {}
         self._reservations = 0
         self._line: dict[object, Callable[[], None]] = {}
+
+    @property
+    def usable(self) -> Amount:
+        """The capacity that will be free once all tasks have finished, apart from those with stuck threads."""
+        return self.size - sum(self.stuck.values(), Amount(0, 0)) if self.stuck else self.size
 
     def reserve(self, amount: Amount) -> None:
         self._reservations += 1

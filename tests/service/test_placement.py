@@ -18,6 +18,7 @@ from fogactors.store import PAUSED_QUEUES, Keyspace, local_store, placements_key
 from fogactors.store.export import copy_plan
 from fogactors.tasks.capacity import Capacity
 from fogactors.tasks.deadletter import replay_of
+from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.placement import place
 from fogactors.tasks.requests import GetLoad, Refresh
@@ -246,3 +247,12 @@ async def test_in_process_mode_runs_any_label_and_size():
     async with service:
         ((node, handle),) = (await anywhere.submit_each()).items()
         assert await handle.result(5) == node
+
+
+@pytest.mark.asyncio
+async def test_worker_that_starts_during_store_outage_finds_its_label_queue():
+    async with fleet() as fog:
+        await where.options(on="gpu").submit()
+        fog.store.unavailable = True
+        await start(fog, "large", "gpu")
+        await fog.recorder.wait_for(TaskStarted, worker="large", timeout=10)

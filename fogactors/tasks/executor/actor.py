@@ -16,7 +16,7 @@ from typing import Any, Final, cast
 import anyio
 from anyio.abc import TaskGroup
 
-from fogactors.bus.base import Bus, Delivery
+from fogactors.bus.base import UNCOUNTED_REQUEUE, Bus, Delivery
 from fogactors.calls import error_info
 from fogactors.core import Actor, Exit, StopRequested
 from fogactors.messages import TaskMessage
@@ -92,6 +92,8 @@ RESULT_BATCH: Final = 200
 COLLECT_S: Final = 0.005
 BUSY_PER_S: Final = 2000
 """Above this many tasks per second, results are collected for `COLLECT_S`. A request costs as much as ten results."""
+PIN_AFTER: Final = 2
+"""Before RabbitMQ 4.3, a task with declared requirements is no longer returned after this many republishes."""
 MIN_SLEEP_S: Final = 0.001
 """The resolution of the event loop's timers, in seconds."""
 
@@ -139,7 +141,7 @@ class TierExecutor(Actor[Any]):
         self._admission = Admission(registry, tiers, config, store.clock)
         self._create_pool = create_pool
         self._pause_state = pause_state or PauseState()
-        self._placements = Placements(store, config, tiers, self._routes, self._add_sources)
+        self._placements = Placements(bus, store, config, tiers, self._routes, self._add_sources)
         self._state = WorkerState[HeldTask](
             budget or Budget(self._capacity.size),
             self._placements.tier_sources(),
@@ -365,6 +367,9 @@ class TierExecutor(Actor[Any]):
             held.outcome = Cancelled()
         elif delivery.redelivered and (delivery.delivery_count or 0) >= RECYCLE_AFTER:
             held.outcome = held.outcome or Recycled()
+        # A returned task goes to the back of an older broker's queue, where a large one could be passed forever.
+        if held.task.hops >= PIN_AFTER and self._bus.version < UNCOUNTED_REQUEUE:
+            held.is_pinned = held.task.cpu is not None or held.task.memory_mb is not None
         if delivery.redelivered and (attempt := self._state.attempt_of(held.key)) is not None:
             held.crashes = attempt.crashes or attempt.task.crashes  # This process has evidently survived it.
         self._state.delivered(held, now)
@@ -564,9 +569,13 @@ class TierExecutor(Actor[Any]):
         self._state.permit_may_be_free(held, self.ctx.now())
         self._schedule_step()
 
-    def _on_permit_lost(self, held: HeldTask) -> None:
-        # This counts as a crash. A task that blocks the event loop loses its permit every time, and would run forever.
-        self._stop(held, Returned(LOST_PERMIT) if held.started is None else Crashed(LOST_PERMIT))
+    def _on_permit_lost(self, held: HeldTask, is_store_failing: bool) -> None:
+        if held.started is None:
+            self._stop(held, Returned(LOST_PERMIT))
+        elif is_store_failing:
+            self._stop(held, NotRun(LOST_PERMIT))
+        else:  # A task that blocks the event loop loses its permit every time, and must not be rerun forever.
+            self._stop(held, Crashed(LOST_PERMIT))
 
     # -- tasks that wait for something else
 

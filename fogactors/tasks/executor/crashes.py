@@ -80,6 +80,8 @@ class CrashCounter:
 
     async def claim(self, held: HeldTask) -> bool:
         """Exclude other copies of an attempt without counting a start. Return false if another copy came first."""
+        if self._store.is_unavailable:
+            return True
         start = self._start_of(held)
         starts = await self._store.start_attempt(start, held.limit_s)
         if starts != 0 and not await self._store.release_start(start):

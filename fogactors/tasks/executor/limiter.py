@@ -97,7 +97,8 @@ class Limiter:
         config: The executor's configuration.
         emit: Receives log events.
         wake: Called when a waiting task should request its permit again.
-        stop: Called to stop a task that has lost its permit.
+        stop: Called to stop a task that has lost its permit. The second argument is whether renewals
+            were failing because of the store.
     """
 
     def __init__(
@@ -107,7 +108,7 @@ class Limiter:
         *,
         emit: Callable[[object], None],
         wake: Callable[[HeldTask], None],
-        stop: Callable[[HeldTask], None],
+        stop: Callable[[HeldTask, bool], None],
     ) -> None:
         self._store = store
         self._config = config
@@ -261,7 +262,7 @@ class Limiter:
 
     async def _keep(self, held: HeldTask, permit: Permit, since: float, finished: anyio.Event) -> None:
         """Renew a permit until its task finishes, and then release it. `since` is when the permit was requested."""
-        sure_s, is_lost = permit.lease_s * STOP_AFTER, False
+        sure_s, is_lost, is_store_failing = permit.lease_s * STOP_AFTER, False, False
 
         def lose() -> None:
             nonlocal is_lost
@@ -273,14 +274,19 @@ class Limiter:
                     )
                 )
                 if not still_running:  # A thread cannot be stopped, so a redelivery would run alongside it.
-                    self._stop(held)
+                    self._stop(held, is_store_failing)
 
         expiry = self._loop.call_at(since + sure_s, lose)
+        renew_timeout_s = self._breaker.timeout_s
         try:
             while not await _is_set_within(permit.lease_s * RENEW_AFTER, finished):
                 asked = self._loop.time()
-                with suppress(StoreError):
-                    is_held = await within(STORE_TIMEOUT_S, self._store.limits.renew(permit))
+                try:
+                    is_held = await within(renew_timeout_s, self._store.limits.renew(permit))
+                except StoreError:
+                    is_store_failing = True
+                else:
+                    is_store_failing = False
                     if is_held and held.permit_deadline is not None:
                         held.permit_deadline.extend(self._until_kill_s(permit, asked))
                     expiry.cancel()

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
+from itertools import product
 
 import anyio
 
+from fogactors.bus.base import Bus
+from fogactors.errors import BusError, QueueMissing, StoreError
 from fogactors.store import Store, placements_key
 from fogactors.tasks.executor.cancellations import Loader
 from fogactors.tasks.executor.config import ExecutorConfig
@@ -22,6 +26,7 @@ class Placements(Loader):
 
     def __init__(
         self,
+        bus: Bus,
         store: Store,
         config: ExecutorConfig,
         tiers: Tiers,
@@ -29,6 +34,7 @@ class Placements(Loader):
         consume: Callable[[list[Source[HeldTask]], Topology], None],
     ) -> None:
         super().__init__(self._load, config.timings)
+        self._bus = bus
         self._store = store
         self._config = config
         self._tiers = tiers
@@ -37,6 +43,7 @@ class Placements(Loader):
         self._capacity = config.capacity_in(tiers)
         self._served = tuple(tier.name for tier in config.tiers_in(tiers))
         self._known: set[str] = set()
+        self._has_searched = False
 
     def tier_sources(self) -> list[Source[HeldTask]]:
         """Return the queues of the worker's tiers, which it always consumes from."""
@@ -63,11 +70,28 @@ class Placements(Loader):
         if not self._routes.service:
             return
         key = placements_key(self._routes.service)
-        stored = await self._store.members(key)
+        try:
+            stored = await self._store.members(key)
+        except StoreError:
+            await self._search_broker()
+            raise
+        self._has_searched = True
         for placement in sorted(stored):
             self.add(placement)
         for placement in self._known - stored:
             await self._store.join(key, placement)
+
+    async def _search_broker(self) -> None:
+        """Look for the queues of this worker's labels, in case the store has been unavailable since startup."""
+        if self._has_searched:
+            return
+        with suppress(BusError):
+            for label, tier in product((self._config.node, *self._config.labels), self._served):
+                placement = str(Placement(tier, label))
+                with suppress(QueueMissing):
+                    await self._bus.inspect(self._routes.of("normal", placement).queue)
+                    self.add(placement)
+            self._has_searched = True
 
     def _sources(self, placement: Placement, *, is_own: bool = True) -> list[Source[HeldTask]]:
         size, least = self._capacity.size, placement.least or Amount(0, 0)

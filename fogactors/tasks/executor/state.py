@@ -16,7 +16,16 @@ from dataclasses import dataclass
 from typing import Any, Final, Generic, Literal, Self, TypeVar
 
 from fogactors.tasks.capacity import Budget
-from fogactors.tasks.executor.outcomes import CONCLUSIVE, Cancelled, Outcome, Postponed, Recorded, Recycled, Returned
+from fogactors.tasks.executor.outcomes import (
+    CONCLUSIVE,
+    Cancelled,
+    NotRun,
+    Outcome,
+    Postponed,
+    Recorded,
+    Recycled,
+    Returned,
+)
 from fogactors.tasks.executor.policy import Policy, lookahead_for
 from fogactors.tasks.executor.sources import ConsumerInstruction, Source, Subscription
 from fogactors.tasks.tiers import MAX_SLOTS, Amount
@@ -117,6 +126,7 @@ class Entry:
         subscription: The subscription that delivered the task most recently.
         amount: The CPU and memory to reserve.
         needs_preparation: Whether the task must pass through `preparing`.
+        is_pinned: Whether the task stays in this worker once it is the next in its queue, even if it has to wait.
         stage: The current state.
         outcome: The outcome. It is set before the attempt finishes if the executor stops the attempt.
         queued_at: When the task last entered `queued`.
@@ -130,6 +140,7 @@ class Entry:
     subscription: Subscription[Any]
     amount: Amount
     needs_preparation: bool = False
+    is_pinned: bool = False
     stage: Stage = "received"
     outcome: Outcome | None = None
     queued_at: float = 0.0
@@ -257,6 +268,7 @@ class WorkerState(Generic[T]):
     def close(self) -> None:
         """Release all capacity, because other executors may share the budget."""
         for task in (*self.tasks, *self.stuck):
+            self.budget.stuck.pop(task, None)
             self._release(task)
         self.budget.leave_line(self)
 
@@ -379,6 +391,8 @@ class WorkerState(Generic[T]):
             self._stop_resuming(task)
         if is_stuck:
             self.stuck[task] = None
+            if task.has_capacity:
+                self.budget.stuck[task] = task.amount
         else:
             self._release(task)
         is_conclusive = task.stage != "preparing" and isinstance(outcome, CONCLUSIVE)
@@ -394,6 +408,7 @@ class WorkerState(Generic[T]):
         """Release the capacity of a stuck task."""
         if task in self.stuck:
             del self.stuck[task]
+            self.budget.stuck.pop(task, None)
             self._release(task)
 
     def settled(self, task: T, now: float, *, is_recorded: bool = True) -> None:
@@ -459,13 +474,17 @@ class WorkerState(Generic[T]):
     def _start_tasks(self, contenders: list[Source[T]], now: float) -> None:
         """Divide the free capacity: first among suspended tasks, and then among the queues in the policy's order."""
         budget, policy = self.budget, self._policy
-        if not self._resume_tasks() or not self._start_suspect():
-            return budget.join_line(self, self._wake)
-        free = budget.free if budget.is_turn_of(self) else _NOTHING
-        undecided = contenders.copy()
-        for source in undecided:
+        if self._resume_tasks(now) and self.suspect is not None:
+            self._start_suspect(self.suspect, now)
+        if self.suspect is not None or self._next_to_resume() is not None:
+            return budget.join_line(self, self._wake)  # This also stops other executors that share the budget.
+        for source in contenders:
             if source.waiting:
                 source.need = source.waiting[0].amount
+        if budget.stuck:
+            contenders = self._without_unreachable(contenders, now)
+        free = budget.free if budget.is_turn_of(self) else _NOTHING
+        undecided = contenders.copy()
         while undecided:
             source, blockers = policy.choose(undecided, free)
             if source is None:
@@ -487,6 +506,14 @@ class WorkerState(Generic[T]):
                 budget.leave_line(self)
                 break
         return budget.join_line(self, self._wake) if contenders else budget.leave_line(self)
+
+    def _without_unreachable(self, contenders: list[Source[T]], now: float) -> list[Source[T]]:
+        """Omit the queues whose next task cannot start until a stuck thread exits, so that they do not block others."""
+        usable = self.budget.usable
+        if unreachable := [source for source in contenders if not usable.fits(source.need)]:
+            self._recheck(unreachable, [], self.budget.free, now)
+            self._wake_by(now + RECHECK_S)  # The thread may belong to another executor.
+        return [source for source in contenders if source not in unreachable]
 
     def _start_next(self, source: Source[T], now: float) -> None:
         task = source.waiting.popleft()
@@ -528,36 +555,47 @@ class WorkerState(Generic[T]):
                     self._instructions.append(source.subscribe(1, now))
                 self._wake_by(max(source.returned_at + RECHECK_S, source.expected_until))
 
-    def _resume_tasks(self) -> bool:
-        """Give capacity to suspended tasks, in order. Return whether none is left waiting."""
+    def _resume_tasks(self, now: float) -> bool:
+        """Give capacity to suspended tasks, in order. Return whether none is left waiting for running tasks."""
         if self.suspect is not None and self.suspect.stage != "isolated":
             return True
-        while self._resuming:
-            task = next(iter(self._resuming))
+        while (task := self._next_to_resume()) is not None:
             if not self.budget.free.fits(task.amount):
                 return False
             self._stop_resuming(task)
             self._reserve(task)
             self._move(task, "start")
+        if self._resuming:
+            self._wake_by(now + RECHECK_S)  # A stuck thread is in the way, and it may belong to another executor.
         return True
 
-    def _start_suspect(self) -> bool:
-        """Start the isolated task if it is alone. Return false if it is waiting only for capacity."""
-        suspect = self.suspect
-        if suspect is None or suspect.stage != "isolated":
-            return True
+    def _next_to_resume(self) -> T | None:
+        if not self._resuming:
+            return None
+        usable = self.budget.usable
+        return next((task for task in self._resuming if usable.fits(task.amount)), None)
+
+    def _start_suspect(self, suspect: T, now: float) -> None:
+        """Start the isolated task once nothing else is running in this process."""
+        budget = self.budget
+        if suspect.stage != "isolated":
+            return
+        if not budget.usable.fits(suspect.amount):
+            self._settle(suspect, "stop", NotRun("stuck threads are holding the capacity that it needs"), now)
         # Suspended tasks may be waiting for the suspect, so it cannot wait for them.
-        if all(task is suspect or task.stage in ("suspended", "orphaned") for task in self.tasks):
-            if not self.budget.free.fits(suspect.amount):
-                return False
+        elif (
+            budget.is_turn_of(self)
+            and budget.free.fits(budget.usable)
+            and all(task is suspect or task.stage in ("suspended", "resuming", "orphaned") for task in self.tasks)
+        ):
             self._reserve(suspect)
             self._move(suspect, "prepare")
             self._instructions.append(("prepare", suspect))
-        return True
 
     def _return_if_overdue(self, source: Source[T], now: float) -> None:
         """Return a queue's waiting tasks to the broker if they will not start soon."""
-        if not source.is_returning and len(source.waiting) > (self._fixed_lookahead or 0):
+        allowed = max(self._fixed_lookahead or 0, bool(source.waiting) and source.waiting[0].is_pinned)
+        if not source.is_returning and len(source.waiting) > allowed:
             since = source.waiting[0].queued_at
             hold_s = BUSY_HOLD_S if self.rate * BUSY_HOLD_S >= 2 else HOLD_S
             if now < (due := min(max(since, source.started_at) + hold_s, since + MAX_HOLD_S)):
@@ -582,8 +620,10 @@ class WorkerState(Generic[T]):
             source.returned_at = now
             amounts = [source.least, *(task.amount for task in source.waiting)]
             source.least = Amount(min(each.cpu for each in amounts), min(each.memory_mb for each in amounts))
+        kept = [source.waiting.popleft()] if source.waiting and source.waiting[0].is_pinned and not reason else []
         while source.waiting:
             self._settle(source.waiting.popleft(), "stop", Returned(reason or ""), now)
+        source.waiting.extend(kept)
         for task in tuple(self.tasks) if reason else ():
             is_unwanted = task.stage == "limited" or (task.stage == "isolated" and reason != ISOLATING)
             if is_unwanted and task.subscription.source is source:

@@ -70,7 +70,7 @@ async def test_pika_can_publish_and_fetch_message_with_all_properties():
         method, got, body = channel.basic_get("jobs")
         assert (body, method.message_count, method.redelivered) == (b"one", 1, False)
         assert (got.headers, got.app_id, got.timestamp, got.type) == (sent.headers, "x", 1_700_000_000, "t")
-        channel.basic_nack(method.delivery_tag)
+        channel.basic_reject(method.delivery_tag)
         method, got, body = channel.basic_get("jobs", auto_ack=True)
         assert (body, method.redelivered) == (b"one", True)
         assert (got.headers, got.timestamp) == ({**sent.headers, "x-delivery-count": 1}, 1_700_000_000)

@@ -24,6 +24,7 @@ from fogactors.tasks.events import (
     ThreadAbandoned,
 )
 from fogactors.tasks.executor import limiter
+from fogactors.tasks.executor.crashes import CRASHES_ALLOWED
 from fogactors.tasks.requests import Pause
 from fogactors.tasks.retry import step_for
 from fogactors.wire.topology import RETRY_STEPS_S
@@ -255,6 +256,19 @@ async def test_task_is_stopped_and_rerun_when_permit_renewal_fails():
         fog.store.unavailable = False
         await shop.finish(handles)
     assert shop.started == [0, 0]
+
+
+async def test_permits_lost_in_store_outages_do_not_count_as_crashes():
+    shop = Shop(at_once=1)
+    async with shop.testing(limit_lease_s=1.0, timings=fast(limit_poll_s=0.05)) as fog:
+        handles = await shop.submit(1)
+        for outages in range(1, CRASHES_ALLOWED + 2):
+            await fog.recorder.wait_for(TaskStarted, count=outages, timeout=15)
+            fog.store.unavailable = True
+            await fog.recorder.wait_for(PermitLost, count=outages)
+            await eventually(lambda: not shop.running, "the end of the run")
+            fog.store.unavailable = False
+        await shop.finish(handles)
 
 
 async def test_task_that_always_loses_permit_fails_permanently():

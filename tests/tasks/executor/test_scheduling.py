@@ -123,11 +123,10 @@ async def test_broker_before_4_3_gets_copy_instead_of_counted_requeue():
     async with fog(wrap_bus=broker_version((4, 0))) as system:
         await system.submit(tasks.hold.options(cpu=0.3), "blocker")
         await system.recorder.wait_for(TaskStarted)
-        # This task does not fit but leaves capacity idle, so the worker keeps fetching and returning it.
         handle = await system.submit(tasks.note.options(cpu=0.3), "waiting")
-        await anyio.sleep(TASK_DELIVERY_LIMIT)
-        await system.executor().ask(Pause())
-        await anyio.sleep(0.1)
+        for request in (Resume(), Pause()) * (TASK_DELIVERY_LIMIT + 1):  # Each pause returns the waiting task.
+            await system.executor().ask(request)
+            await anyio.sleep(0.1)
         [delivery] = await system.peek("tasks.normal")
         copy = decode(delivery.body, TaskMessage)
         assert (delivery.delivery_count, copy.attempt, copy.crashes) == (0, 1, 0)
@@ -136,6 +135,30 @@ async def test_broker_before_4_3_gets_copy_instead_of_counted_requeue():
         await system.executor().ask(Resume())
         assert (await handle.outcome(5)).attempts == 1
         assert not system.recorder.of(TaskIsolated)
+
+
+@virtual
+async def test_large_task_is_not_passed_forever_on_broker_before_4_3():
+    async with fog(wrap_bus=broker_version((4, 0))) as system:
+        for number in range(4):
+            await system.submit(tasks.nap, 1 + number / 4)
+        await system.submit(tasks.note.options(cpu=0.5), "large")
+        for _ in range(100):  # This steady load always keeps some small tasks running.
+            await system.submit(tasks.nap, 1.0)
+            await anyio.sleep(0.3)
+        assert tasks.runs["large"] == 1
+
+
+@pytest.mark.asyncio
+async def test_task_that_stuck_thread_keeps_from_starting_does_not_block_others():
+    async with fog(serve=("heavy",)) as system:
+        await (await system.submit(tasks.hang_thread, "stuck")).outcome(5)
+        large = await system.submit(tasks.note.options(cpu=1), "large")
+        for handle in [await system.submit(tasks.add, number, 1) for number in range(30)]:
+            await handle.result(10)
+        assert not tasks.runs["large"]
+        tasks.lock("stuck").set()
+        assert await large.result(10) == "large"
 
 
 # -- order

@@ -2,7 +2,10 @@
 
 import pytest
 
+from fogactors.tasks.capacity import Budget
 from fogactors.tasks.executor.sources import MAX_RETRY_S, CloseChannel, Source, Unsubscribe
+from fogactors.tasks.executor.state import Entry, WorkerState
+from fogactors.tasks.tiers import Amount
 from tests.tasks.executor.model import SLOT, Cluster
 
 
@@ -93,3 +96,21 @@ def test_single_busy_queue_needs_no_further_consumers():
     cluster.run(25.1)
     assert cluster.started == messages
     assert cluster.subscribes == before
+
+
+def test_suspects_that_share_a_budget_do_not_run_together():
+    budget, share, started = Budget(Amount(4, 4096)), Amount(1, 1024), []
+    for name in "ab":
+        state = WorkerState(budget, [Source(name, "light", "normal", share)])
+        state.connected(0)
+        [subscribe] = state.step(0)
+        state.subscribed(subscribe.subscription, 0)
+        state.delivered(task := Entry(name, subscribe.subscription, share, needs_preparation=True), 1)
+        started.append((state, task))
+    for state, _ in started * 2:
+        state.step(1)
+    for state, task in started:
+        state.prepared(task, "isolate", 1)
+    for state, _ in started * 2:
+        state.step(1)
+    assert sorted(task.stage for _, task in started) == ["isolated", "preparing"]
