@@ -51,7 +51,7 @@ async def test_drain_finishes_running_tasks_and_starts_no_others(fog, tmp_path):
     async with connected(fog.services) as bus:
         await eventually(lambda: depth(bus, "tasks.normal", 3), "all three wait in the broker")
     executor.process.terminate()
-    await wait_consumers(fog.services, "tasks.normal", 0)
+    await wait_consumers(fog.services, "tasks.low_priority", 0)  # The drain has begun.
     go_on.touch()
     assert (await executor.wait()).code == 0
     assert (await first.wait()).out == '"done"\n'
