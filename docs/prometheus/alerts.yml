@@ -15,9 +15,15 @@ groups:
             their oldest messages at 100,000. `fogactors queues` estimates how long the backlog will take to clear.
 
       - alert: FogactorsNoConsumer
+        # A full worker stops consuming from a queue whose tasks it cannot start, but not from the queues of the other
+        # priorities. The `family` label groups those queues.
         expr: >-
-          max by (vhost, queue) (rabbitmq_detailed_queue_messages_ready{queue=~"(tasks|work|rpc|events)[.].+"}) > 0
-          unless max by (vhost, queue) (rabbitmq_detailed_queue_consumers) > 0
+          max by (vhost, queue) (
+            label_replace(rabbitmq_detailed_queue_messages_ready{queue=~"(tasks|work|rpc|events)[.].+"} > 0,
+              "family", "$1$2$3$4", "queue", "(work[.].+?)(?:[.]high|[.]low)?|(tasks)[.][a-z_]+(.*)|(.+)")
+            unless on (vhost, family) label_replace(rabbitmq_detailed_queue_consumers > 0,
+              "family", "$1$2$3$4", "queue", "(work[.].+?)(?:[.]high|[.]low)?|(tasks)[.][a-z_]+(.*)|(.+)")
+          )
         for: 5m
         labels: {severity: critical}
         annotations:

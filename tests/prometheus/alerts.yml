@@ -86,6 +86,18 @@ tests:
           - labels: 'ALERTS{alertname="FogactorsNoConsumer",alertstate="firing",severity="critical",vhost="/fog",queue="work.shop"}'
             value: 1
 
+  - name: full workers leave the tasks of one priority in the broker
+    interval: 1m
+    input_series:
+      - *reports
+      - *reaper
+      - {series: 'rabbitmq_detailed_queue_messages_ready{instance="a",vhost="/fog",queue="work.shop.low"}', values: '1x90'}
+      - {series: 'rabbitmq_detailed_queue_consumers{instance="a",vhost="/fog",queue="work.shop"}', values: '1x90'}
+      - {series: 'rabbitmq_detailed_queue_messages_ready{instance="a",vhost="/fog",queue="tasks.normal.heavy"}', values: '1x90'}
+      - {series: 'rabbitmq_detailed_queue_consumers{instance="a",vhost="/fog",queue="tasks.high_priority.heavy"}', values: '1x90'}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 20m, exp_samples: []}
+
   - name: a dead letter of a process that has run for long, and one of a process that has just started
     interval: 1m
     input_series:
