@@ -276,8 +276,9 @@ async def test_task_that_always_loses_permit_fails_permanently():
 
     @shop.task(at_once=1)
     async def block() -> None:
-        time.sleep(0.1)  # noqa: ASYNC251
-        await anyio.sleep_forever()
+        while True:  # A renewal that was already due can save the permit after a single block.
+            time.sleep(0.1)  # noqa: ASYNC251
+            await anyio.sleep(0.05)
 
     async with shop.testing(limit_lease_s=0.1):
         with pytest.raises(WorkerLost):
