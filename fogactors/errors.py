@@ -207,7 +207,7 @@ class StoreUnreachable(StoreUnavailable):
 
 
 class StepStoreUnavailable(StoreUnavailable):
-    """A step timed out waiting for the store. If this error ends a task, the task is requeued and uses no attempt."""
+    """A step timed out waiting for the store. If uncaught, this requeues the task without using an attempt."""
 
 
 class StoreRejected(StoreError, ConfigError):

@@ -269,7 +269,7 @@ class Heartbeat(Struct, kw_only=True, omit_defaults=True):
         unknown: The names of tasks that this worker could not run because it did not recognize the name or signature.
             These tasks are left for other workers.
         stuck: The number of tasks whose threads are still running although their attempts have ended, by task name.
-        quarantined: The queues whose tasks keep failing on this worker although they work on another.
+        quarantined: The queues whose tasks keep failing on this worker but succeed on another.
         too_large: The cores and MiB needed by tasks that this worker left for larger workers, by task name.
         services: The services whose tasks the process runs.
         labels: The worker's labels, apart from the name of its node.

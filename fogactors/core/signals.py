@@ -79,7 +79,7 @@ _handlers = _Handlers()
 
 
 def _block_before_fork() -> None:
-    """Block our signals in the forking thread, so that the child cannot receive one before its handlers are reset."""
+    """Block the stop signals in the forking thread, so that the child receives none until its handlers are reset."""
     if _handlers.stops or _handlers.is_loop_receiving:
         _handlers.masks[threading.get_ident()] = {*signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)}
 

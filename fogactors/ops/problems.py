@@ -186,7 +186,7 @@ def _check_placements(snapshot: SystemStatus) -> Iterator[Problem]:
             _placed_worker_command(service, placement),
         )
 
-    # A task that exceeds its worker circulates through the delay queues, so only the worker's heartbeat reveals it.
+    # A task that is too large for its worker circulates through the delay queues, so only heartbeats reveal it.
     needs = {name: (beat, Amount(*need)) for beat in snapshot.processes for name, need in beat.too_large.items()}
     for name, (beat, need) in needs.items():
         peers = (each for each in snapshot.processes if not beat.services or set(each.services) & set(beat.services))
@@ -367,10 +367,10 @@ def _has_full_worker(queue: QueueState, snapshot: SystemStatus) -> bool:
     """Return whether a queue lacks consumers only because its workers are full.
 
     A full worker cancels its consumer for a queue whose tasks it cannot start. It is still running other tasks, and
-    usually still consumes its other queues. The latter is visible at once, whereas heartbeats lag by a few seconds.
+    usually still consumes its other queues. Consumer counts are current, whereas heartbeats lag by a few seconds.
     """
     if placed := placement_of(queue.name, snapshot.tiers):
-        # An eligible worker that is idle is probably paused. `_check_placements` reports the lack of an eligible one.
+        # An eligible worker that is idle is probably paused. `_check_placements` reports if no worker is eligible.
         workers = _eligible(snapshot, *placed)
         return any(beat.running for beat in workers) if workers else snapshot.processes is not None
     target = _service_and_tier(queue.name, snapshot.tiers)

@@ -37,7 +37,7 @@ class RoleContext:
         create_bus: Returns a dedicated connection for each tree, so that trees cannot interfere with each other.
         history: The task history limits that the reaper applies, or `None` to apply no limits.
         serve_metrics: Starts the metrics server. It is injected because only `observe` may import Prometheus.
-        budget: The capacity that this process's executors share. By default, each executor has a separate one.
+        budget: The capacity that this process's executors share. By default, each executor has a separate budget.
         health: The registry where roles register their health checks.
         request_stop: Asks the program to stop, as SIGTERM does. The `drain` command calls it.
         broker_node: Returns the name of the RabbitMQ node that this process writes heartbeats for, such as

@@ -132,7 +132,7 @@ class BlockingService(Facade["Service"]):
 
     @step_decoder(_restore_handles)
     def submit_each(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> dict[str, BlockingHandle[R]]:
-        """Submit a task once for each node, and block until the broker confirms all. See `TaskDef.submit_each`.
+        """Submit a task once for each node, and wait for the broker's confirms. See `TaskDef.submit_each`.
 
         Args:
             task: The task to submit.

@@ -174,7 +174,7 @@ async def _open_in_process(service: Service, settings: Settings) -> AsyncGenerat
 
 
 def _only(node: Node) -> Callable[[str | None], Awaitable[list[Node]]]:
-    """Return `Link.nodes` for a system that runs entirely in this process, whose node stands in for every label."""
+    """Return `Link.nodes` for a system that runs entirely in this process. Its only node matches every label."""
 
     async def nodes(_: str | None) -> list[Node]:
         return [node]

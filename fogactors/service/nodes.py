@@ -13,7 +13,7 @@ class Node(Struct, frozen=True):
     Attributes:
         name: The name of the node. Pass it as `on=` to run a task there.
         labels: The labels of its workers, sorted. The name is not included.
-        cpu: The cores of its largest worker, or `None` if unknown.
+        cpu: The number of cores of its largest worker, or `None` if unknown.
         memory_mb: The memory of its largest worker in MiB, or `None` if unknown.
     """
 
@@ -24,7 +24,7 @@ class Node(Struct, frozen=True):
 
 
 async def live_nodes(store: Store, service: str, label: str | None) -> list[Node]:
-    """Return the nodes whose heartbeats list the service, sorted by name. If `label` is given, they must have it."""
+    """Return the nodes whose heartbeats list the service, sorted by name and optionally filtered by `label`."""
     nodes: dict[str, Node] = {}
     beats = (beat for beat in await store.heartbeats(prune=False) if service in beat.services)
     for beat in sorted(beats, key=lambda beat: (beat.node, beat.cpu or 0, beat.memory_mb or 0)):

@@ -591,7 +591,7 @@ class Service:
 
     @step_decoder(lambda self, stored, call: call.args[0].restore_handles(stored, self))
     async def submit_each(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> dict[str, Handle[R]]:
-        """Submit a task once for each node. This is equivalent to `task.submit_each(...)`, which lists the errors.
+        """Submit a task once for each node. See `TaskDef.submit_each` for details and exceptions.
 
         Args:
             task: The task to submit.

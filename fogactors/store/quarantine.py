@@ -1,4 +1,6 @@
-"""Evidence that a task works on some worker, which lets a failing worker tell its own faults from bad input.
+"""Records of which tasks succeed on which worker. A failing worker uses them to tell a local fault from bad input.
+
+A worker *vouches* for a task by recording that the task rarely fails there.
 
 | Key | Type | Content |
 |---|---|---|
@@ -32,10 +34,10 @@ return others
 
 
 class QuarantineStore(Operations):
-    """The operations with which workers vouch for tasks."""
+    """The store operations that workers use to vouch for tasks."""
 
     async def vouch(self, worker: str, tasks: Sequence[tuple[str, str]], ttl_s: float) -> None:
-        """Record for `ttl_s` seconds that these tasks work on a worker. Each task is a queue and a task name."""
+        """Record for `ttl_s` seconds that these tasks succeed on a worker. Each is a (queue, task name) pair."""
         keys = [_key(queue, name) for queue, name in tasks]
         await self.transport.run("vouch for tasks", _VOUCH, keys, [worker, ttl_ms(ttl_s)], durable=False)
 

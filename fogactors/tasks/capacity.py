@@ -47,7 +47,7 @@ class Capacity:
         default_cpu = min(size.cpu, max(share.cpu, self.process_cpu if is_process and not self.concurrency else 0.0))
         default_mb = min(size.memory_mb, share.memory_mb)
         if cpu is not None:
-            # On a machine with little memory per core, a default that the task never asked for must not idle cores.
+            # Cap the default memory, which would otherwise leave cores idle on a machine with little memory per core.
             default_mb = min(default_mb, size.memory_mb * max(cpu, share.cpu) / size.cpu)
         return Amount(default_cpu if cpu is None else cpu, default_mb if memory_mb is None else memory_mb)
 
@@ -73,7 +73,7 @@ class Budget:
 
     @property
     def usable(self) -> Amount:
-        """The capacity that will be free once all tasks have finished, apart from those with stuck threads."""
+        """The total capacity minus the reservations of stuck threads."""
         return self.size - sum(self.stuck.values(), Amount(0, 0)) if self.stuck else self.size
 
     def reserve(self, amount: Amount) -> None:
@@ -99,7 +99,7 @@ class Budget:
         if executor not in self._line:
             self._line[executor] = wake
             if len(self._line) > 1:
-                self._wake_first()  # The first executor may be holding its place for a task that no longer exists.
+                self._wake_first()  # The first executor may still be waiting for a task that no longer exists.
 
     def leave_line(self, executor: object) -> None:
         """Stop waiting, and pass the turn to the next executor."""

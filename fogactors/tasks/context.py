@@ -181,8 +181,8 @@ class Context(ProgressReporter):
         Raises:
             TaskDefinitionError: The name is invalid or already in use.
             TaskResultError: The result cannot be encoded as JSON, is too large, or does not match the annotation.
-            StoreError: The store rejected the request or was unavailable for a minute. In the second case, let the
-                error propagate, and the task is requeued without using an attempt.
+            StoreError: The store rejected the request or was unavailable for a minute. If the task does not catch
+                the timeout error, it is requeued without using an attempt.
         """
         return await self._step(name, fn, args, kwargs).run()
 

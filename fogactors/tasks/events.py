@@ -95,8 +95,8 @@ class ThreadAbandoned(TaskEvent, frozen=True, kw_only=True):
 class WorkerStuck(WorkerEvent, frozen=True, kw_only=True):
     """Threads that are well past their time limits hold more than half of the worker's capacity.
 
-    `threads` is their number, and `names` lists their tasks. A worker process drains and exits with code 5, unless it
-    also runs the broker.
+    `threads` is the number of threads, and `names` lists their tasks. A worker process drains and exits with code 5,
+    unless it also runs the broker.
     """
 
     threads: int
@@ -106,7 +106,7 @@ class WorkerStuck(WorkerEvent, frozen=True, kw_only=True):
 
 
 class WorkerQuarantined(WorkerEvent, frozen=True, kw_only=True):
-    """The worker keeps failing tasks that work on another worker, so it takes only occasional tasks from `queue`.
+    """The worker keeps failing tasks that succeed elsewhere, so it takes only occasional tasks from `queue`.
 
     `failures` is the number of consecutive failures, and `names` lists their tasks.
     """
@@ -119,7 +119,7 @@ class WorkerQuarantined(WorkerEvent, frozen=True, kw_only=True):
 
 
 class QuarantineEnded(WorkerEvent, frozen=True, kw_only=True):
-    """The worker consumes from `queue` again, because a task succeeded or no other worker is known to do better."""
+    """The worker consumes from `queue` again, because a task succeeded or the tasks no longer succeed elsewhere."""
 
     queue: str
 

@@ -1,7 +1,7 @@
 """Placement, which restricts a task to the workers that are large enough for it or that have a label.
 
 Every task has a *size*, which is either a tier or a size class. A *size class* groups the tasks that exceed the largest
-tier. Its name, such as `4cpu-8192mb`, states the least that each of those tasks needs. A worker can therefore tell from
+tier. Its name, such as `4cpu-8192mb`, states the minimum requirements of those tasks. A worker can therefore tell from
 the name alone whether to consume the class, and submitters need to know nothing about the workers.
 
 A placement is written as `<size>` or `<size>@<label>`, and is stored in the `tier` field of messages and schedules. An
@@ -38,7 +38,7 @@ class Placement(NamedTuple):
 
     @property
     def least(self) -> Amount | None:
-        """The least that a task of this size class needs, or `None` if the size is not a size class."""
+        """The minimum requirements of a task in this size class, or `None` if the size is not a size class."""
         found = _SIZE_CLASS.fullmatch(self.size)
         return Amount(float(found[1] or 0), float(found[2] or 0)) if found else None
 

@@ -92,7 +92,7 @@ def retry_traceback(error: ErrorInfo, attempt: int) -> str | None:
 
 
 def unwrap_step_outage(error: BaseException) -> BaseException:
-    """Return the first error of an exception group that holds only `StepStoreUnavailable`, or else `error` itself.
+    """Unwrap an exception group that contains only `StepStoreUnavailable` errors. Return any other error unchanged.
 
     A task that runs steps concurrently in a task group raises such a group.
     """

@@ -51,7 +51,7 @@ class TaskRoutes:
 
     @property
     def queues(self) -> tuple[str, ...]:
-        """The names of all queues of the tiers, except the delay queues."""
+        """The names of all tier queues, except the delay queues."""
         return tuple(queue for tier in self.tiers for queue in self.queues_of(tier))
 
     @property

@@ -103,7 +103,10 @@ def _call(function: Callable[[], object]) -> object:
 
 
 def cannot_wait() -> TaskError:
-    """Return the error for a wait in a worker process, which would keep its memory while other tasks use its slot."""
+    """Return the error to raise when a task in a worker process tries to wait.
+
+    The process would keep its memory while other tasks used its slot.
+    """
     return TaskError(
         "a worker process cannot wait for a task, because both may need the same slot; define the waiting task "
         "without process=True, and put a script's top-level code under `if __name__ == '__main__'`"

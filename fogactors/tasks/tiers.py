@@ -114,7 +114,7 @@ class Tiers:
         return self._tiers[: self._tiers.index(self.get(name)) + 1]
 
     def served_by(self, size: Amount) -> tuple[Tier, ...]:
-        """Return the tiers that may contain tasks that fit a worker of this size, smallest first.
+        """Return the tiers that a worker of this size should consume from, smallest first.
 
         A task is routed to a tier only if it exceeds the previous tier, so the worker must exceed that tier too.
         """

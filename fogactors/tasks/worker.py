@@ -66,7 +66,7 @@ def build_worker(
         routes, found = config.routes, placement_of(command.queue or "", tiers.names)
         if routes is None or found is None or found[0] != routes.service:
             return False
-        if command.reply_to:  # The submitter may not declare the queues, and no eligible worker may be running.
+        if command.reply_to:  # The submitter cannot declare queues, and there may be no eligible worker to do so.
             await bus.declare(routes.topology_of(str(found[1])))
         await ask(control, Place(str(found[1])))
         return True

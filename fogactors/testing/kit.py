@@ -80,7 +80,7 @@ NODE: Final = "node"
 TIERS: Final = DEFAULT_TIERS
 
 _SUBSCRIBE_TURNS = 100
-"""How many event loop iterations to wait for executors to subscribe, which a test's wrappers may prevent."""
+"""The maximum number of event loop iterations to wait for executors to subscribe. A test's wrappers may block them."""
 
 
 @dataclass(frozen=True, slots=True)

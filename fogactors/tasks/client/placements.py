@@ -1,4 +1,4 @@
-"""The first use of a size class or label, whose queues do not exist until a task needs them."""
+"""Create the queues for a size class or label when a task first uses it."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ DECLARE_S: Final = 10.0
 
 
 class PlacementClient:
-    """The part of a submitter that makes sure that a placement has queues, and that workers know about them.
+    """The part of a submitter that creates a placement's queues and notifies the workers.
 
     The placement is recorded in the store for workers that start later, and is announced to running workers.
     """
@@ -74,13 +74,13 @@ class PlacementClient:
                 raise
         try:
             await self._bus.declare(self._routes.topology_of(placement))
-        except AccessRefused:  # Submitters usually may not declare queues, since that would grant read access.
+        except AccessRefused:  # Submitters usually lack this permission, because it would grant read access.
             await self._ask_workers(placement, queue)
         else:
             await broadcast(self._bus, "place", queue=queue)
 
     async def _ask_workers(self, placement: str, queue: str) -> None:
-        # Prefer a worker's reply to finding the queues, because only the reply proves that they are already bound.
+        # Prefer a worker's reply. The queues may exist already, but only the reply proves that they are bound.
         missing = await self._bus.check(Topology(queues=tuple(map(Queue, self._routes.queues_of(placement)))))
         wait_s = DECLARE_S if missing else COMMAND_WAIT_S
         replies = await self._commands.ask("place", queue=queue, wait_s=wait_s, enough=_is_declared)

@@ -6,7 +6,7 @@ Decisions are separate from I/O. These modules are pure, so tests and simulation
 * `sources.py` decides when to consume from each queue, and how many tasks to prefetch.
 * `policy.py` selects the next task to start.
 * `track_record.py` decides when a worker that keeps failing tasks is quarantined.
-* `outcomes.py` lists the ways in which the executor can finish with a delivery.
+* `outcomes.py` defines the possible outcomes of a delivery.
 
 `actor.py` feeds events to the state machine and carries out its instructions, using these modules in order:
 

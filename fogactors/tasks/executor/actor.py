@@ -91,9 +91,15 @@ RESULT_BATCH: Final = 200
 """The maximum number of results per store request, so that no request blocks the store for long."""
 COLLECT_S: Final = 0.005
 BUSY_PER_S: Final = 2000
-"""Above this many tasks per second, results are collected for `COLLECT_S`. A request costs as much as ten results."""
+"""The throughput, in tasks per second, above which results are batched for `COLLECT_S` before they are stored.
+
+The overhead of one store request is about the cost of storing ten results.
+"""
 PIN_AFTER: Final = 2
-"""Before RabbitMQ 4.3, a task with declared requirements is no longer returned after this many republishes."""
+"""The number of republishes after which a full worker keeps a task instead of returning it to the broker.
+
+This applies only before RabbitMQ 4.3, and only to tasks that declare `cpu` or `memory_mb`.
+"""
 MIN_SLEEP_S: Final = 0.001
 """The resolution of the event loop's timers, in seconds."""
 
@@ -250,7 +256,7 @@ class TierExecutor(Actor[Any]):
                 cleanup.start_soon(self._limiter.close)
                 if self._history is not None:
                     cleanup.start_soon(self._history.close)
-                if exit.kind != "killed":  # A task may be the reason for the kill, so that counts as a crash.
+                if exit.kind != "killed":  # A task may have caused the kill, so a kill counts as a crash.
                     with suppress(Exception):
                         await self._crashes.release_all()
                 cleanup.start_soon(self._intake.close)  # This comes last, because it hands the tasks to other workers.
@@ -367,11 +373,11 @@ class TierExecutor(Actor[Any]):
             held.outcome = Cancelled()
         elif delivery.redelivered and (delivery.delivery_count or 0) >= RECYCLE_AFTER:
             held.outcome = held.outcome or Recycled()
-        # A returned task goes to the back of an older broker's queue, where a large one could be passed forever.
+        # Before RabbitMQ 4.3, a returned task goes to the back of its queue, so a large task could starve.
         if held.task.hops >= PIN_AFTER and self._bus.version < UNCOUNTED_REQUEUE:
             held.is_pinned = held.task.cpu is not None or held.task.memory_mb is not None
         if delivery.redelivered and (attempt := self._state.attempt_of(held.key)) is not None:
-            held.crashes = attempt.crashes or attempt.task.crashes  # This process has evidently survived it.
+            held.crashes = attempt.crashes or attempt.task.crashes  # The attempt has not crashed this process.
         self._state.delivered(held, now)
         self._schedule_step()
 

@@ -1,4 +1,4 @@
-"""The checks on each delivery: whether it is a valid task, and whether this worker can run it now."""
+"""Check that each delivery is a valid task, and that this worker can run it now."""
 
 from __future__ import annotations
 

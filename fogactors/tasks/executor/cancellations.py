@@ -83,7 +83,7 @@ class Cancellations(Loader):
         self._changed()
 
     def add(self, task_id: str) -> None:
-        """Add a task that a command has cancelled.
+        """Record a cancellation that was received as a command.
 
         The command does not specify the task's generation, so the first is assumed until `look_up` finishes. This
         method cannot wait for the store, because the task may be the very next delivery.

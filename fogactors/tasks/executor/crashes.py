@@ -1,8 +1,8 @@
 """Count how often a task has killed its process.
 
 The broker's delivery count is only an upper bound, because it includes lost connections. Executors therefore register
-each attempt in the store just before it starts. A process that survives releases its registration, so each one that is
-left behind is a crash.
+each attempt in the store just before it starts. A process that survives releases its registration, so each remaining
+registration indicates a crash.
 
 For speed, an ordinary first delivery is not registered. If that delivery fails, it is assumed to have been a crash.
 """
@@ -36,7 +36,7 @@ def is_always_registered(task: TaskMessage) -> bool:
 
 
 def is_suspect(held: HeldTask) -> bool:
-    """Return whether a task may be killing its workers, and with them the other tasks that are running there."""
+    """Return whether a task is suspected of crashing its workers, which would also kill their other tasks."""
     # Without a reply from the store, every failed delivery might have been a crash.
     crashes = held.task.crashes + _failed_deliveries(held) if held.crashes is None else held.crashes
     return crashes >= SUSPECT_AFTER and held.definition.mode != "process"
@@ -54,7 +54,7 @@ def _crashes(held: HeldTask, unreleased: int) -> int:
 
 
 class CrashCounter:
-    """The registrations of one executor's attempts."""
+    """The part of an executor that registers attempts in the store in order to count crashes."""
 
     def __init__(self, store: GuardedStore, worker: str) -> None:
         self._store = store
@@ -95,7 +95,7 @@ class CrashCounter:
             await self._store.start_attempt(self._registered.setdefault(held, self._start_of(held)), held.limit_s)
 
     async def count(self, held: HeldTask) -> int | None:
-        """Return the crashes of a task without registering it, or `None` if the store does not reply."""
+        """Return a task's crash count without registering it, or `None` if the store does not reply."""
         if held.crashes is not None:
             return held.crashes
         if held.started is not None or not _failed_deliveries(held):
@@ -104,7 +104,7 @@ class CrashCounter:
         return None if starts is None else _crashes(held, starts.unreleased)
 
     async def has_started_before(self, held: HeldTask) -> bool:
-        """Return whether any worker has started a task that `is_always_registered`."""
+        """Return whether any worker has started this task. The task must satisfy `is_always_registered`."""
         starts = await self._store.count_starts(self._start_of(held)) if held.may_have_run else None
         return _failed_deliveries(held) > 0 if starts is None else starts.has_started
 

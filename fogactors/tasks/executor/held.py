@@ -38,7 +38,7 @@ class HeldTask(Entry):
         finished: When the attempt finished, or `None` if it has not.
         result: The result of a successful attempt, once it has been sent to the store.
         read_results: Reads the input of a flow step that takes a `Results` argument.
-        permit_deadline: When the task's process must be killed because its permit has expired.
+        permit_deadline: When to kill the task's process unless its permit is renewed.
         resumed: The event that a suspended function is waiting for.
         stuck_threads: The number of the attempt's threads that are still running although they were interrupted.
         is_in_history: Whether the history shows the task as running.

@@ -46,7 +46,7 @@ class Load:
         unknown: The names of the tasks that it has delayed because it does not know their name or signature.
         stuck: The name of each task whose thread is still running although its attempt has ended.
         quarantined: The queues for which it is quarantined.
-        too_large: The name and the needs of each task that it has delayed because the task exceeds its capacity.
+        too_large: The name and requirements of each task that it has delayed because the task exceeds its capacity.
     """
 
     tier: str

@@ -40,11 +40,11 @@ class Intake:
 
     Args:
         bus: The broker connection.
-        state: The state machine, which is told about each reply from the broker.
+        state: The state machine, to which each reply from the broker is reported.
         config: The executor's configuration.
         topology: The queues to declare before consuming, if any.
         deliver: Called for each delivery. It must not block.
-        changed: Called after each event that the state machine has been told about.
+        changed: Called after each event is reported to the state machine.
         emit: Receives log events.
     """
 

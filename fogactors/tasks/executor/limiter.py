@@ -36,7 +36,10 @@ from fogactors.tasks.retry import MIN_STEP_S, backoff_for_hops
 from fogactors.tasks.task import Limit
 
 AHEAD_S: Final = 4.0
-"""How early a delayed task returns, in seconds. It is also the minimum delay, as a delay costs as much as a run."""
+"""How long before its turn a delayed task returns, in seconds.
+
+This is also the minimum delay, because a pass through a delay queue costs as much as running a task.
+"""
 FRONT: Final = 500
 """The number of tasks at the front of a limit's waiting list that may wait in executors."""
 MAX_WAITING: Final = 1000
@@ -97,8 +100,8 @@ class Limiter:
         config: The executor's configuration.
         emit: Receives log events.
         wake: Called when a waiting task should request its permit again.
-        stop: Called to stop a task that has lost its permit. The second argument is whether renewals
-            were failing because of the store.
+        stop: Called to stop a task that has lost its permit. The second argument is true if the last
+            renewal failed with a store error.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""The ways in which an executor can finish with a delivery. `Settler` implements each of them."""
+"""The possible outcomes of a delivery. `Settler` implements each of them."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Recorded(Struct, frozen=True):
 
 
 class Crashed(Struct, frozen=True):
-    """The task's process died or its permit expired. The task is redelivered, and this counts as a crash."""
+    """The task's process died, or its permit expired without a store error. The redelivery counts as a crash."""
 
     error: str
 
@@ -58,7 +58,7 @@ class Returned(Struct, frozen=True):
 
 
 class NotRun(Struct, frozen=True):
-    """The task could not run to completion here, and is requeued after a short delay. This uses no attempt."""
+    """The task could not run to completion here, and is requeued after a short delay. No attempt is used."""
 
     reason: str
 

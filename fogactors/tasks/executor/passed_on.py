@@ -14,7 +14,7 @@ from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.tasks.tiers import Amount
 
 MAX_REMEMBERED: Final = 10_000
-"""The maximum number of names and tasks to remember. They come from outside, so their number must be bounded."""
+"""The maximum number of names and tasks to remember. Submitters control them, so a limit is necessary."""
 REPORTED_NAMES: Final = 5
 """The maximum number of unknown or oversized tasks to include in a heartbeat."""
 
@@ -44,7 +44,7 @@ class PassedOn:
         return True
 
     def add(self, held: HeldTask, reason: str, delay_s: float, at: datetime, now: float, *, is_unknown: bool) -> None:
-        """Remember a task that has entered a delay queue at the time of day `at`."""
+        """Remember a task that entered a delay queue at the wall-clock time `at`."""
         while len(self._delayed) >= MAX_REMEMBERED:
             del self._delayed[next(iter(self._delayed))]
         status = HeldTaskStatus(
@@ -64,7 +64,7 @@ class PassedOn:
         return tuple(sorted(names)[:REPORTED_NAMES])
 
     def too_large(self, now: float) -> dict[str, Amount]:
-        """Return the needs of up to `REPORTED_NAMES` oversized tasks that are still in a delay queue, by name."""
+        """Return the requirements of up to `REPORTED_NAMES` oversized tasks that are still delayed, by name."""
         delayed = (each for each in self._delayed.values() if not each.is_unknown and each.until > now)
         needs = {each.status.name: each.need for each in delayed}
         return {name: needs[name] for name in sorted(needs)[:REPORTED_NAMES]}

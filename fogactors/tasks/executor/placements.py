@@ -82,7 +82,7 @@ class Placements(Loader):
             await self._store.join(key, placement)
 
     async def _search_broker(self) -> None:
-        """Look for the queues of this worker's labels, in case the store has been unavailable since startup."""
+        """Search the broker for this worker's label queues if the store has been unavailable since startup."""
         if self._has_searched:
             return
         with suppress(BusError):

@@ -5,8 +5,8 @@ rules refine that order:
 
 * **No queue starves.** A priority that has been skipped `GUARANTEE_EVERY - 1` times in a row gets the next start. The
   same applies to the queues within a priority.
-* **Priority holds for large tasks.** While a task does not fit, lower priorities start only their guaranteed share.
-* **Large tasks do not wait forever.** Other tasks may pass a task that does not fit only `PASSES` times. After that,
+* **Large tasks keep their priority.** While a task does not fit, lower priorities get only their guaranteed share.
+* **Large tasks do not wait forever.** At most `PASSES` tasks may start ahead of a task that does not fit. After that,
   nothing else starts until it fits.
 """
 
@@ -59,7 +59,7 @@ class Policy:
             free: The capacity that is available.
 
         Returns:
-            The selected queue, or `None` if no task may start. If a task fits but must not pass larger tasks, the
+            The selected queue, or `None` if no task may start. If a task fits but must not overtake larger tasks, the
             second item lists the queues of those larger tasks.
         """
         too_large: list[Source[T]] = []
@@ -75,7 +75,8 @@ class Policy:
     def record_start(self, started: Source[T], sources: Sequence[Source[T]], free: Amount) -> None:
         """Update the counters for a start. `sources` and `free` describe the situation just before it."""
         skipped = [0] * len(PRIORITIES)
-        # Other tasks start while an overdue task is being fetched. Carry those starts over, or its share would shrink.
+        # Other tasks start while an overdue task is being fetched. Count those starts toward its priority's next
+        # turn, or that priority would get less than its guaranteed share.
         skipped[started.level] = max(0, self._skipped[started.level] - (GUARANTEE_EVERY - 1))
         started.skipped = started.passed = 0
         for source in sources:

@@ -45,12 +45,12 @@ class Preparer:
         if outcome := await self._register(held):
             return outcome
         if is_suspect(held):
-            self._crashes.release(held)  # The tasks that it has to wait for may crash the worker first.
+            self._crashes.release(held)  # Another task may crash the worker while this one waits to run alone.
             return "isolate"
         return "start"
 
     async def prepare_isolated(self, held: HeldTask) -> Verdict | Outcome:
-        """Finish preparing a suspect, now that no other task is running."""
+        """Finish preparing an isolated task, now that no other task is running."""
         return await self._check_deadline(held) or await self._register(held) or "start"
 
     async def _finished(self, held: HeldTask) -> Outcome | None:

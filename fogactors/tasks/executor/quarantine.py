@@ -80,7 +80,7 @@ class Quarantine:
                 self._start_review(source)
 
     def tick(self) -> None:
-        """Vouch for the tasks that work here, and review the queues whose tasks do not."""
+        """Vouch for the tasks that succeed on this worker, and review the queues whose tasks keep failing."""
         now, tick_s = self._config.now(), self._timings.executor_tick_s
         running = defaultdict[Source[HeldTask], list[str]](list)
         for held in self._state.tasks:
@@ -114,7 +114,7 @@ class Quarantine:
         self._reviewing.remove(source)
 
     async def _compare(self, source: Source[HeldTask]) -> None:
-        """Gather the evidence about other workers. If a server does not reply, there is none, so the queue resumes."""
+        """Check whether the tasks succeed elsewhere. If the broker or store does not reply, the queue resumes."""
         record, vouched, has_others = self._records[source], list[str](), False
         with anyio.move_on_after(self._timings.store_timeout_s), suppress(StoreError, BusError):
             vouched = await self._store.withdraw_and_read(self._id, source.queue, list(record.streak))

@@ -71,7 +71,7 @@ from fogactors.wire.codec import amend, encode
 from fogactors.wire.topology import DLX, REPLIES, RESULTS, RESULTS_PENDING, RETRY_STEPS_S, retry_exchange
 
 STEP_ARGS_BYTES: Final = 128 * 1024
-"""The largest arguments to copy into a flow step's dead letter. A gather's results may not fit in a message."""
+"""The maximum size of the arguments in a flow step's dead letter. A gather's results may not fit in a message."""
 
 
 class Settler:

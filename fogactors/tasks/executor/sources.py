@@ -109,8 +109,8 @@ class Source(Generic[T]):
         settling: The number of credits that will be restored when pending acknowledgments are sent.
         received: The total number of deliveries.
         is_paused: Whether an operator has paused the queue.
-        is_quarantined: Whether the queue's tasks keep failing on this worker although they work on another.
-        blocks: The reasons for which only this queue is blocked.
+        is_quarantined: Whether the queue's tasks keep failing on this worker but succeed on another.
+        blocks: The reasons for blocking this queue, excluding those that apply to the whole worker.
         refusal: The reason why the executor accepts no tasks from the queue, or `None` if it accepts them.
         must_subscribe: Whether to subscribe even if the worker is full, as it must after a reconnect.
         is_returning: Whether the waiting tasks will be returned as soon as the consumers are cancelled.

@@ -106,7 +106,7 @@ RATE_WINDOW_S: Final = 0.25
 ORPHAN_RETRY_S: Final = 1.0
 """The delay between attempts to record an outcome whose delivery was lost, in seconds."""
 ORPHAN_S: Final = 300.0
-"""How long such an outcome is kept while the worker is connected, in seconds.
+"""How long an outcome whose delivery was lost is kept while the worker is connected, in seconds.
 
 This exceeds the time that the broker needs to detect a dead connection and to redeliver its messages.
 """
@@ -126,7 +126,7 @@ class Entry:
         subscription: The subscription that delivered the task most recently.
         amount: The CPU and memory to reserve.
         needs_preparation: Whether the task must pass through `preparing`.
-        is_pinned: Whether the task stays in this worker once it is the next in its queue, even if it has to wait.
+        is_pinned: Whether a full worker keeps the task, instead of returning it, if it is the next in its queue.
         stage: The current state.
         outcome: The outcome. It is set before the attempt finishes if the executor stops the attempt.
         queued_at: When the task last entered `queued`.
@@ -512,7 +512,7 @@ class WorkerState(Generic[T]):
         usable = self.budget.usable
         if unreachable := [source for source in contenders if not usable.fits(source.need)]:
             self._recheck(unreachable, [], self.budget.free, now)
-            self._wake_by(now + RECHECK_S)  # The thread may belong to another executor.
+            self._wake_by(now + RECHECK_S)  # Poll, because the stuck thread may belong to another executor.
         return [source for source in contenders if source not in unreachable]
 
     def _start_next(self, source: Source[T], now: float) -> None:
@@ -556,7 +556,7 @@ class WorkerState(Generic[T]):
                 self._wake_by(max(source.returned_at + RECHECK_S, source.expected_until))
 
     def _resume_tasks(self, now: float) -> bool:
-        """Give capacity to suspended tasks, in order. Return whether none is left waiting for running tasks."""
+        """Resume suspended tasks in order. Return false if one must wait for running tasks to release capacity."""
         if self.suspect is not None and self.suspect.stage != "isolated":
             return True
         while (task := self._next_to_resume()) is not None:
@@ -566,7 +566,7 @@ class WorkerState(Generic[T]):
             self._reserve(task)
             self._move(task, "start")
         if self._resuming:
-            self._wake_by(now + RECHECK_S)  # A stuck thread is in the way, and it may belong to another executor.
+            self._wake_by(now + RECHECK_S)  # Poll, because the stuck thread may belong to another executor.
         return True
 
     def _next_to_resume(self) -> T | None:
@@ -582,7 +582,7 @@ class WorkerState(Generic[T]):
             return
         if not budget.usable.fits(suspect.amount):
             self._settle(suspect, "stop", NotRun("stuck threads are holding the capacity that it needs"), now)
-        # Suspended tasks may be waiting for the suspect, so it cannot wait for them.
+        # Do not wait for suspended tasks, because they may be waiting for the isolated task.
         elif (
             budget.is_turn_of(self)
             and budget.free.fits(budget.usable)

@@ -74,5 +74,5 @@ class StuckThreads:
             await self._write(self._schedules.keep_thread(held.task.id, name, self._config.limit_lease_s))
 
     async def _write(self, call: Awaitable[None]) -> None:
-        with suppress(StoreError):  # The next check repeats a renewal, and a record that is not removed expires.
+        with suppress(StoreError):  # The next check retries a failed renewal, and leftover records expire.
             await within(self._config.timings.store_timeout_s, call)

@@ -23,7 +23,10 @@ STREAK: Final = 10
 DOUBT: Final = 3
 """The number of consecutive failures after which a worker stops vouching."""
 MAX_FAILURE_SHARE: Final = 0.25
-"""The largest share of failures at which a worker vouches. At this share, one streak in a million is due to chance."""
+"""The highest failure rate at which a worker still vouches for a task.
+
+At this rate, the probability that `STREAK` consecutive attempts fail by chance is about one in a million.
+"""
 FIRST_PAUSE: Final = 3
 MAX_PAUSE: Final = 30
 """The range of the exponential backoff, in ticks. The first pause gives other workers time to vouch."""

@@ -45,7 +45,7 @@ class Channel:
         self._requesting = threading.Lock()
         self._writing = threading.RLock()
         self._progress: Progress | None = None
-        """The progress that is waiting for the end of the interval."""
+        """The latest progress report, which is held back until `PROGRESS_S` has elapsed."""
         self._progress_at = 0.0
 
     def open(self, pipe_in: BinaryIO, pipe_out: BinaryIO) -> None:

@@ -88,7 +88,7 @@ def _raise_oom_score() -> None:
 
 
 def _ignore_stop_signals() -> None:
-    """Ignore SIGINT and SIGTERM, which systemd and Heroku send to every process. The parent drains and then stops us.
+    """Ignore SIGINT and SIGTERM, which systemd and Heroku send to every process. The parent stops this process.
 
     The task's own subprocesses must still respond to `terminate()`. A program resets a handler when it starts, whereas
     it would inherit `SIG_IGN`. A fork resets the handler explicitly, and SIGTERM is blocked until it has done so.

@@ -20,7 +20,7 @@ current_deadline: Final[ContextVar[PermitDeadline | None]] = ContextVar("fogacto
 
 
 class PermitDeadline:
-    """The time at which a task's process is killed unless its permit is renewed, initially in `seconds` from now."""
+    """The time at which a task's process is killed unless its permit is renewed. It starts at `seconds` from now."""
 
     def __init__(self, seconds: float) -> None:
         self.at = time.monotonic() + seconds
@@ -67,7 +67,7 @@ class Guard:
                 process.kill()
 
     def watch(self, pid: int, until: float = inf) -> None:
-        """Have a process killed when this process exits, or when `time.monotonic()` reaches `until`."""
+        """Tell the guard to kill a process when this process exits, or when `time.monotonic()` reaches `until`."""
         self._deadlines[pid] = until
         self._send()
 
@@ -78,7 +78,7 @@ class Guard:
 
     @contextmanager
     def enforcing_permit(self, pid: int) -> Generator[None]:
-        """Have a process killed if the current task's permit expires during the block."""
+        """Tell the guard to kill a process if the current task's permit expires during the block."""
         if (deadline := current_deadline.get()) is None:
             yield
             return

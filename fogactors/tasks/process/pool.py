@@ -125,7 +125,7 @@ class _Child:
         """Return whether the process retains too much memory from earlier tasks to run the next one.
 
         The headroom is the part of the next task's limit, `memory_mb`, that is not used by the imports or by the given
-        resources and caches. The process lacks memory if everything else that it retains exceeds half of the headroom.
+        resources and caches. The result is true if all other retained memory exceeds half of the headroom.
         """
         if memory_mb is None:
             return False

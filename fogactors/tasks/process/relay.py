@@ -57,7 +57,7 @@ class Relay:
         keep(self._about.id, self._reporter)
 
     async def respond(self, request: Request) -> Response:
-        """Perform a request in the task's trace. An error is returned, so that it is raised in the task."""
+        """Perform a request in the task's trace. Errors are sent in the response and raised in the task."""
         try:
             with correlated(self._about.correlation_id, self._about.id), traced(request.traceparent):
                 return Response(request.number, to_json(await self._perform(request.operation)))
