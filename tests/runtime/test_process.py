@@ -4,7 +4,7 @@ import shutil
 import subprocess
 import sys
 
-import pytest
+from tests.services.errors import ServiceUnavailable, skip_or_fail
 
 CONTAINER = ["unshare", "--map-root-user", "--pid", "--fork", "--kill-child"]
 
@@ -30,5 +30,5 @@ fogactors.__main__.main()
 
 def test_pid_1_reaps_orphans_and_forwards_signals_and_exit_code():
     if not shutil.which("unshare") or subprocess.run([*CONTAINER, "true"], capture_output=True).returncode:
-        pytest.skip("PID namespaces are unavailable")
+        skip_or_fail(ServiceUnavailable("PID namespaces are unavailable"))
     assert subprocess.run([*CONTAINER, sys.executable, "-c", PROGRAM], timeout=20).returncode == 7
