@@ -202,7 +202,7 @@ class Stack:
 
     def wait_whole(self, timeout: float) -> None:
         """Wait until the cluster is healthy. Raise `SwarmFailed` with the remaining problems on a timeout."""
-        problems, seen = ["nobody looked"], set[tuple[str, str]]()
+        problems, seen = ["not checked yet"], set[tuple[str, str]]()
 
         def whole() -> bool:
             try:

@@ -61,7 +61,7 @@ def test_worker_of_a_tier_also_serves_smaller_tiers():
     ("cpu", "memory_mb", "count"),
     [(0.1, 64, 1), (0.5, 512, 1), (0.6, 64, 2), (0.1, 513, 2), (0.8, 64, 3), (8, 9999, 3)],
 )
-def test_worker_serves_each_tier_whose_tasks_may_fit(cpu, memory_mb, count):
+def test_worker_size_determines_served_tiers(cpu, memory_mb, count):
     assert TIERS.served_by(Amount(cpu, memory_mb)) == tuple(TIERS)[:count]
 
 

@@ -23,7 +23,7 @@ MACHINE = Amount(4, 8192)
         (Capacity(Amount(16, 1024)), {"cpu": 1}, Amount(1, 64)),
     ],
 )
-def test_task_reserves_what_it_declares_or_a_default(capacity, options, need):
+def test_reservation_uses_declared_requirements_or_defaults(capacity, options, need):
     assert capacity.need(LIGHT, **options) == need
 
 

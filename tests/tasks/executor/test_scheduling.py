@@ -221,7 +221,7 @@ async def test_tasks_are_packed_by_cpu_and_memory(needs, running):
 
 
 @pytest.mark.asyncio
-async def test_task_that_is_too_large_waits_for_larger_worker():
+async def test_oversized_task_waits_for_larger_worker():
     async with fog(serve=("light", "heavy"), skip_delays=False) as system:
         await system.executor("heavy").ask(Pause())
         await publish(system, message(tasks.note, b'{"name": "large"}', cpu=0.9))
