@@ -21,7 +21,8 @@ def command():
     except ProcessLookupError:
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
         os.kill(1, signal.SIGTERM)
-        time.sleep(60)
+        while True:  # Python does not wake up for a signal that arrives just before a sleep starts.
+            time.sleep(0.01)
 
 fogactors.cli = types.SimpleNamespace(main=command)
 fogactors.__main__.main()
