@@ -28,6 +28,7 @@ from pathlib import Path
 
 import psutil
 import redis
+import report
 
 from fogactors.bus.amqp import AmqpBus
 from fogactors.wire import fog_topology
@@ -36,9 +37,6 @@ from fogactors.wire.topology import Queue, Topology
 HERE = Path(__file__).parent
 ROOT = HERE.parent
 THEIR_PYTHON = ROOT / ".venv-bench/bin/python"
-PAGE = ROOT / "docs/performance.md"
-PICTURE = ROOT / "docs/performance.svg"
-START, END = "<!-- bench/compare.py writes this -->\n", "<!-- until here -->\n"
 DEADLINE_S = 120.0
 
 
@@ -167,10 +165,10 @@ async def compare(rivals: list[Rival], rounds: int) -> dict[str, list[Figure]]:
 
 def versions() -> dict[str, str]:
     """Return the version of each package, including fogactors."""
-    ask = "import sys; from importlib.metadata import version; print(*map(version, sys.argv[1:]))"
+    script = "import sys; from importlib.metadata import version; print(*map(version, sys.argv[1:]))"
     theirs = [rival.package for rival in RIVALS if not rival.is_ours]
-    said = subprocess.run([THEIR_PYTHON, "-c", ask, *theirs], capture_output=True, text=True, check=True).stdout
-    return dict(zip(theirs, said.split(), strict=True)) | {"fogactors": version("fogactors")}
+    output = subprocess.check_output([THEIR_PYTHON, "-c", script, *theirs], text=True)
+    return dict(zip(theirs, output.split(), strict=True)) | {"fogactors": version("fogactors")}
 
 
 def table(figures: dict[str, list[Figure]]) -> str:
@@ -184,35 +182,18 @@ def table(figures: dict[str, list[Figure]]) -> str:
             name = f"{rival.package} {known[rival.package]}"
             records = "in Redis" if rival.records else "none"
             lines.append(f"| {name} | {records} | {statistics.median(rates):,.0f} | {spread} | {cpu:,.0f} |")
-    return "\n".join(lines) + "\n"
-
-
-def picture(figures: dict[str, list[Figure]]) -> str:
-    """Draw a bar chart of the throughput."""
-    rates = {who: statistics.median(each.per_s for each in found) for who, found in figures.items() if found}
-    most, height = max(rates.values()), 28
-    rows: list[str] = []
-    for number, (who, rate) in enumerate(rates.items()):
-        y, width, fill = number * height + 8, 420 * rate / most, "#1f7a5c" if who == "fogactors" else "#8a94a0"
-        rows += [
-            f'<text x="92" y="{y + 14}" text-anchor="end">{who}</text>',
-            f'<rect x="100" y="{y}" width="{width:.1f}" height="20" rx="2" fill="{fill}"/>',
-            f'<text x="{106 + width:.1f}" y="{y + 14}">{rate:,.0f}</text>',
-        ]
-    head = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 600 {len(rates) * height + 12}" role="img"'
-    style = "<style>text{font:13px system-ui,sans-serif;fill:#6b7480}</style>"
-    return "\n".join([f'{head} aria-label="Tasks a second">', style, *rows, "</svg>", ""])
+    return "\n".join(lines)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--rounds", type=int, default=3, help="rounds of which the median is taken")
-    parser.add_argument("--only", action="append", default=[], help="a package to measure; by default all")
+    parser.add_argument("--rounds", type=int, default=3, help="report the medians of this many runs (default: 3)")
+    parser.add_argument("--only", action="append", default=[], help="a package to measure (default: all)")
     parser.add_argument("--json", action="store_true", help="machine-readable output")
-    parser.add_argument("--write", action="store_true", help=f"write the table and the picture to {PAGE.parent.name}/")
+    parser.add_argument("--write", action="store_true", help="update the table and the chart in docs/performance.md")
     options = parser.parse_args()
     if "FOGACTORS_TEST_AMQP_URL" not in os.environ or not THEIR_PYTHON.exists():
-        print("no broker or no environment of the others: make bench", file=sys.stderr)
+        print("RabbitMQ or .venv-bench is missing; run `make bench`", file=sys.stderr)
         return 2
     rivals = [rival for rival in RIVALS if not options.only or rival.package in options.only]
     figures = asyncio.run(compare(rivals, options.rounds))
@@ -221,10 +202,9 @@ def main() -> int:
     else:
         print(table(figures))
     if options.write:
-        page = PAGE.read_text()
-        before, rest = page.split(START)
-        PAGE.write_text(before + START + table(figures) + END + rest.split(END)[1])
-        PICTURE.write_text(picture(figures))
+        report.write_table("compare.py", table(figures))
+        rates = {package: statistics.median(each.per_s for each in runs) for package, runs in figures.items()}
+        report.write_chart("performance.svg", {"Tasks per second": rates}, ",.0f")
     return 0
 
 
