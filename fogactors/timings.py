@@ -21,7 +21,14 @@ class Timings:
     """Timeout for loading all cancellations or paused queues. Loading 100,000 cancellations takes about 0.3 s."""
 
     result_poll_s: float = 1.0
-    """How often a handle polls the store while waiting for a result, in case the result notification was lost."""
+    """How often a submitter looks for the results that its handles are waiting for, in case notifications were lost."""
+    status_s: float = 0.2
+    """How long an executor holds a task before it writes the task's status, and how often it writes changes.
+
+    Twice this time must be well below the second for which a client waits for a status to appear.
+    """
+    status_ttl_s: float = 10.0
+    """How long the status of an unfinished task stays in the store after its worker stops renewing it."""
     claim_wait_s: float = 1.0
     """How long to wait for another submitter to confirm its claim on an idempotency key."""
     executor_tick_s: float = 1.0

@@ -382,7 +382,7 @@ class TaskQueue(Connected, TaskQueueOptions):
 
         Raises:
             StoreUnavailable: No worker is holding the task, and the store is unavailable.
-            BusUnavailable: The task has no result, and the workers could not be queried.
+            BusUnavailable: Neither the store nor the workers can be reached.
         """
         return await self.submitter.where(task_id)
 

@@ -687,7 +687,7 @@ class Service:
 
         Raises:
             StoreUnavailable: No worker is holding the task, and the store is unavailable.
-            BusUnavailable: The task has no result, and the workers could not be queried.
+            BusUnavailable: Neither the store nor the workers can be reached.
             ConfigError: The service is not connected.
         """
         return await self.connection.run(lambda link: link.submitter.where(task_id))

@@ -20,6 +20,7 @@ from fogactors.store.limits import LimitStore
 from fogactors.store.quarantine import QuarantineStore
 from fogactors.store.results import ResultOperations
 from fogactors.store.schedules import ScheduleStore
+from fogactors.store.statuses import StatusStore
 from fogactors.store.steps import StepStore
 from fogactors.store.transport import Notifications, Transport
 
@@ -45,6 +46,7 @@ class Store(
         self.dlq = DeadLetterIndex(transport)
         self.limits = LimitStore(transport)
         self.schedules = ScheduleStore(transport)
+        self.statuses = StatusStore(transport)
         self.steps = StepStore(transport)
 
     async def open(self, timeout: float = 10.0) -> None:

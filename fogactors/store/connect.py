@@ -18,6 +18,7 @@ from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.store.embedded.local import LocalTransport
 from fogactors.store.idempotency import Claim
 from fogactors.store.results import CANCEL_KEEP_S, RESULT_TTL_S, Recorded
+from fogactors.store.statuses import StatusStore, StatusUpdate
 from fogactors.wire.url import MEMORY, with_quoted_login
 
 CLOSE_S: Final = 3.0
@@ -71,6 +72,14 @@ async def close_store(store: Store) -> None:
         await store.close()
 
 
+class _NoStatuses(StatusStore):
+    async def update(self, updates: Sequence[StatusUpdate], ttl_s: float) -> None:
+        pass
+
+    async def get(self, task_id: str) -> bytes | None:
+        raise ConfigError(NO_STORE)
+
+
 class Storeless(Store):
     """A stand-in for task queues that are configured without a store.
 
@@ -79,6 +88,7 @@ class Storeless(Store):
 
     def __init__(self, name: str) -> None:
         super().__init__(LocalTransport(Keyspace(), Clock()))
+        self.statuses = _NoStatuses(self.transport)
         self._name = name
 
     async def record(self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S) -> Recorded:

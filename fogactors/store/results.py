@@ -27,6 +27,8 @@ The lifetime is long because a task can be delayed for days.
 CANCELLED: Final = "fog:cancelled"
 CANCELLED_BATCH: Final = 2000
 """The number of cancellations to read per request, so that no request blocks the store for long."""
+FINISHED_BATCH: Final = 200
+"""The number of tasks that `finished` looks up per request."""
 
 Recorded = Literal["recorded", "duplicate"]
 
@@ -152,6 +154,15 @@ class ResultOperations(Operations):
         """Return a task's result, or `None` if there is none."""
         body = await self.transport.command("read a result", "GET", result_key(task_id))
         return None if body is None else decode(body, TaskResult)
+
+    async def finished(self, task_ids: Sequence[str]) -> list[str]:
+        """Return the IDs of those tasks that have a result."""
+        found: list[str] = []
+        for start in range(0, len(task_ids), FINISHED_BATCH):
+            batch = task_ids[start : start + FINISHED_BATCH]
+            bodies = await self.transport.command("look for results", "MGET", *map(result_key, batch))
+            found += (id_ for id_, body in zip(batch, bodies, strict=True) if body is not None)
+        return found
 
     async def cancel(
         self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S, keep_s: float = CANCEL_KEEP_S

@@ -25,7 +25,7 @@ R = TypeVar("R")
 F = TypeVar("F", bound="Callable[..., Any]")
 
 NOTE_LIMIT: Final = 500
-"""The maximum length of a progress note, in characters. The note is included in every status reply."""
+"""The maximum length of a progress note, in characters. The note is part of the task's status."""
 
 current_node: Final = ContextVar("fogactors node", default="")
 """The name of the node whose executor is running the current task."""
@@ -60,7 +60,8 @@ class ProgressReporter:
     def progress(self, value: float, note: str = "") -> None:
         """Report progress, which callers can read from the task's status.
 
-        Progress is only kept in memory, so you can call this method from any thread and as often as you like.
+        This method does no I/O, so you can call it from any thread and as often as you like. The worker copies the
+        latest progress to the store in the background.
 
         Args:
             value: The fraction of the work that is complete, from 0 to 1.
@@ -71,7 +72,8 @@ class ProgressReporter:
         """
         if not 0 <= value <= 1:
             raise ValueError(f"progress must be a number from 0 to 1, not {value!r}")
-        self.progress_value, self.note = float(value), note[:NOTE_LIMIT]
+        # Replace surrogates, as in some file names, because they cannot be encoded as JSON.
+        self.progress_value, self.note = float(value), note[:NOTE_LIMIT].encode(errors="replace").decode()
 
 
 class AttemptInfo(Struct, frozen=True, array_like=True):

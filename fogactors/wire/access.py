@@ -137,11 +137,11 @@ _EXECUTE: Final = (
     "~fog:limit:* +hset +pexpire +zadd +zrem +zremrangebyrank +zremrangebyscore",
     "&fog:limit:* +publish +subscribe",
     "~fog:paused +smembers",
-    "~fog:healthy:* +get +del +set",
+    "~fog:healthy:* ~fog:status:* +get +del +set",
     _READ_CANCELLED,
     *_HEARTBEATS,
 )
-_AWAIT_RESULTS: Final = "&fog:done:* +subscribe"
+_AWAIT_RESULTS: Final = ("&fog:done:* +subscribe", "~fog:result:* +mget")
 _CLAIM: Final = "~fog:once:* +get +type +set"
 _GET_DEAD_LETTER: Final = "~fog:dlq:* +hget +type +zscore"
 _MANAGE_DEAD_LETTERS: Final = (_GET_DEAD_LETTER, "~fog:dlq:* +get +hmget +zrange +del +hdel +hset +zadd +zrem")
@@ -162,7 +162,7 @@ _SUBMITTER: Final = Grant(
     write=(TASKS, *_RETRY, TASK_CONTROL),
     read=(REPLIES,),
     control=True,
-    redis=(*_RECORD, _AWAIT_RESULTS, _CANCEL, _CLAIM, _GET_DEAD_LETTER),
+    redis=(*_RECORD, *_AWAIT_RESULTS, _CANCEL, _CLAIM, _GET_DEAD_LETTER, "~fog:status:* +get"),
 )
 
 GRANTS: Final[Mapping[AccessRole, Grant]] = {
@@ -222,7 +222,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         read=(CONTROL, TASK_CONTROL, TASK_QUEUES),
         declares=(WORK_PREFIX, due_queue(WORK_PREFIX)),
         control=True,
-        redis=(*_EXECUTE, _AWAIT_RESULTS, _CANCEL, _SCHEDULES, _PLACEMENTS),
+        redis=(*_EXECUTE, *_AWAIT_RESULTS, _CANCEL, _SCHEDULES, _PLACEMENTS),
     ),
     "event-publisher": Grant(write=(EVENTS,)),
     "event-subscriber": Grant(

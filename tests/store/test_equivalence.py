@@ -26,6 +26,7 @@ from fogactors.store.embedded import keyspace
 from fogactors.store.embedded.commands import COMMANDS
 from fogactors.store.flows import END, FlowHead, FlowNode
 from fogactors.store.limits import Permit
+from fogactors.store.statuses import StatusUpdate
 from fogactors.store.transport import LuaScript, Operations
 from tests.store.mirror import Mirror
 from tests.store.test_contract_schedules import stored
@@ -103,6 +104,7 @@ dead_letter = st.builds(
     last=date,
 )
 update = st.builds(DeadLetterUpdate, id=task, generation=small, state=one("replayed", "purged"), at=date, by=name)
+status = st.builds(StatusUpdate, task, one("set", "renew", "remove"), one(b"1", b"2"))
 schedule_id = one("s/a", "s/b", "t/a")
 head = one(FlowHead(id=FLOW, name="flow", created=AT, correlation_id="c"))
 
@@ -112,6 +114,7 @@ FEATURES = [
         call("record", result, ttl_s=seconds),
         call("record_new", st.lists(result, max_size=3), ttl_s=seconds),
         call("result", task),
+        call("finished", st.lists(task, max_size=2)),
         call("cancel", results(task, "cancelled"), ttl_s=seconds, keep_s=seconds),
         call("cancelled"),
         call("start_attempt", start, ttl_s=seconds),
@@ -162,6 +165,7 @@ FEATURES = [
         call("quarantine.vouch", name, st.lists(st.tuples(one("queue"), name), max_size=2), seconds),
         call("quarantine.withdraw_and_read", name, one("queue"), st.lists(name, max_size=2)),
     ],
+    [call("statuses.update", st.lists(status, max_size=3), seconds), call("statuses.get", task)],
     [call("limits.acquire", permit), call("limits.renew", permit), call("limits.release", permit, one(0, 0.3, 1e-7))],
     [
         call("dlq.apply", one(None, 1), st.lists(dead_letter | update, max_size=3), one(1)),

@@ -24,6 +24,7 @@ from fogactors.store import (
     done_channel,
 )
 from fogactors.store.limits import Permit
+from fogactors.store.statuses import StatusUpdate
 from fogactors.wire.access import ACCESS_ROLES
 from tests.store import test_contract_flows as flows
 from tests.store.far import client
@@ -49,9 +50,10 @@ LETTERS = {"position", "mark", "get", "scan"}
 REAPS = LETTERS | {"apply", "sweep", "due_flows"}
 RUNS = ENDS | {
     *("start_attempt", "release_start", "cancelled", "paused", "put_step", "vouch", "withdraw"),
+    *("write_status", "read_status"),
     *("acquire_permit", "renew_permit", "release_permit", "listen_limits"),
 }
-SUBMITS = ENDS | {"cancel", "listen_done", "get", "claim", "confirm"}
+SUBMITS = ENDS | {"cancel", "listen_done", "finished", "read_status", "get", "claim", "confirm"}
 LOOKS = {"holder", "holder_stopping"}
 OPERATES = SUBMITS | LETTERS | LOOKS | {"cancelled", "paused", "pause", "listen_events"}
 CLUSTER = LOOKS | {
@@ -67,7 +69,7 @@ MAY = {
     "heartbeat": BEATS,
     "submitter": SUBMITS,
     "task-submitter": SUBMITS | {"beats"},
-    "task-worker": BEATS | RUNS | {"cancel", "listen_done"},
+    "task-worker": BEATS | RUNS | {"cancel", "listen_done", "finished"},
     "event-publisher": set(),
     "event-subscriber": {"claim", "confirm"},
     "rpc-caller": set(),
@@ -113,6 +115,9 @@ def operations(store: Store) -> dict[str, Callable[[], Awaitable[object]]]:
         "pause": lambda: store.join("fog:paused", "work.shop"),
         "record": lambda: store.record(RESULT),
         "result": lambda: store.result("me-1"),
+        "finished": lambda: store.finished(["me-1", "me-2"]),
+        "write_status": lambda: store.statuses.update([StatusUpdate("me-3", it, b"{}") for it in ("set", "remove")], 9),
+        "read_status": lambda: store.statuses.get("me-3"),
         "cancel": lambda: store.cancel(CANCELLED),
         "cancelled": store.cancelled,
         "release_start": lambda: store.release_start(AttemptStart("me-3", 0, 1, "m", 0, "n:a")),

@@ -22,7 +22,8 @@ FLOW = "exists hdel hexists hget hincrby hmget hset hsetnx pexpire zadd zrem zsc
 
 # A key or channel of each family, then roles and their commands.
 ALLOWED = {
-    "fog:result:a": {RECORDERS: "get pttl set", EXECUTORS: "type"},
+    "fog:result:a": {RECORDERS: "get pttl set", EXECUTORS: "type", f"{SUBMITTERS} task-worker": "mget"},
+    "fog:status:a": {EXECUTORS: "del get set", SUBMITTERS: "get"},
     "fog:attempt:0:a": {RECORDERS: "pexpire", EXECUTORS: "del get sadd scard set sismember srem type"},
     "fog:cancelled": {f"{SUBMITTERS} task-worker": "del type zadd zrange zrem", f"{EXECUTORS} operator": "type zscan"},
     "fog:once:a": {f"{SUBMITTERS} event-subscriber": "get set type"},

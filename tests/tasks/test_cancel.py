@@ -112,7 +112,7 @@ async def test_task_cancelled_during_delay_never_runs():
 async def test_closed_submitter_stops_listening():
     async with listening() as system:
         async with Submitter(system.bus, local_store(system.store), system.tiers) as submitter:
-            await submitter.where("a-1")
+            await submitter._tracker.cancel("a-1", wait_s=0.01)
         assert [d.consumers for name, d in system.broker.depths().items() if name.startswith("ctl.guest.order.")] == [0]
 
 
@@ -276,10 +276,12 @@ async def test_executors_provide_task_status_during_store_outage():
         await handle.result(5)
 
 
-async def test_stored_result_provides_task_status_during_broker_outage():
+async def test_store_provides_task_status_during_broker_outage():
     async with alone() as it:
         await it.record("expired")
         await it.bus.close()
         assert (await it.tracker.where("a-1")).state == "expired"
+        assert (await it.tracker.where("a-2", wait_s=0.01)).state == "queued or unknown"
+        it.store.unavailable = True
         with anyio.fail_after(4), pytest.raises(BusUnavailable):
             await it.tracker.where("a-2")

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 POLL_S: Final = 1.0
-"""The interval at which `progress` polls the worker, in seconds."""
+"""The interval at which `progress` reads the status, in seconds."""
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -157,14 +157,15 @@ class Handle(str, Generic[R]):
     async def status(self) -> TaskStatus:
         """Look up the current status of the task.
 
-        If the task is unfinished and no worker holds it, the lookup takes about a second. In that case, the task is
-        queued, is delayed or does not exist. If a worker holds the task, the lookup works even during a store outage.
+        The status is read from the store, and may be about a second old. If the task is unfinished and no worker
+        reports it, the lookup takes about a second. In that case, the task is queued, is delayed or does not exist.
+        During a store outage, the workers are asked instead.
 
         Returns:
             The task's state and progress.
 
         Raises:
-            BusUnavailable: The workers cannot be reached.
+            BusUnavailable: Neither the store nor the workers can be reached.
             StoreUnavailable: No worker holds the task, and the store is unavailable.
         """
         return await self._submitter.where(self.id)
@@ -181,7 +182,7 @@ class Handle(str, Generic[R]):
             The current status, and then the new status each time a change is seen. The last item has the final state.
 
         Raises:
-            BusUnavailable: The workers cannot be reached.
+            BusUnavailable: Neither the store nor the workers can be reached.
             StoreUnavailable: No worker holds the task, and the store is unavailable.
             SubmitterClosed: The connection was closed during the wait.
             ConfigError: The task belongs to a task queue that has no store.

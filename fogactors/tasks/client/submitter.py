@@ -24,6 +24,7 @@ from fogactors.errors import (
     PartiallySubmitted,
     ResultTimeout,
     StoreError,
+    StoreUnavailable,
     SubmitterClosed,
     TaskDefinitionError,
     WireError,
@@ -128,6 +129,8 @@ class Submitter:
         self._ids = (f"{self.id}-{number:x}" for number in itertools.count(1))
         self._waiting: dict[str, dict[asyncio.Event, anyio.CancelScope]] = {}
         """The callers that are waiting for results, keyed by task ID. Each has a wakeup event and a cancel scope."""
+        self._store_error = ""
+        """The error of the most recent request that found no result, or an empty string if the store replied."""
         self._is_closed = False
 
     async def __aenter__(self) -> Submitter:
@@ -137,6 +140,7 @@ class Submitter:
         self._group = OwnedTaskGroup("submitter")
         tasks = await self._group.__aenter__()
         tasks.start_soon(self._listen, name=f"results of {self.id}")
+        tasks.start_soon(self._poll, name=f"result poll of {self.id}")
         tasks.start_soon(self._read_clock, name=f"clock of {self.id}")
         tasks.start_soon(self._keys.retry_confirms, name=f"idempotency keys of {self.id}")
         if self._history is not None:
@@ -147,7 +151,7 @@ class Submitter:
         self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
     ) -> bool | None:
         self._is_closed = True
-        for waits in self._waiting.values():  # Otherwise, waiters would poll the closed store until they time out.
+        for waits in self._waiting.values():  # Otherwise, the callers would wait until they time out.
             for scope in waits.values():
                 scope.cancel()
         with anyio.move_on_after(CLOSE_S, shield=True):
@@ -406,7 +410,7 @@ class Submitter:
 
         Raises:
             StoreUnavailable: No executor holds the task, and the store is unavailable.
-            BusUnavailable: The task has no stored result, and the executors cannot be reached.
+            BusUnavailable: Neither the store nor the workers can be reached.
         """
         return await self._tracker.where(task_id)
 
@@ -430,28 +434,27 @@ class Submitter:
         return await waiting(lambda: self._wait(task_id, timeout))
 
     async def _wait(self, task_id: str, timeout: float) -> TaskResult:
-        event, unavailable = asyncio.Event(), ""
+        event, unreadable = asyncio.Event(), ""
         waits = self._waiting.setdefault(task_id, {})
         scope = waits[event] = anyio.move_on_after(0 if self._is_closed else timeout)
         try:
             with scope:
                 while True:
                     try:
-                        result = await self._store.result(task_id)
-                        unavailable = ""
+                        if (result := await self._store.result(task_id)) is not None:
+                            return result
+                        self._store_error = unreadable = ""
                     except StoreError as error:
-                        result, unavailable = None, f"; the store is unavailable: {error}"
+                        self._store_error = str(error)
                     except WireError as error:
-                        result, unavailable = None, f"; its record cannot be read: {error}"
-                    if result is not None:
-                        return result
-                    with anyio.move_on_after(self._timings.result_poll_s):
-                        await event.wait()
+                        unreadable = f"; its record cannot be read: {error}"
+                    await event.wait()
                     event.clear()  # The notification may arrive before a replica of the store has the result.
             if self._is_closed:
                 text = "the task is unaffected and can be looked up by ID from another client"
                 raise SubmitterClosed(f"no result for {task_id}: the client was closed; {text}")
-            raise ResultTimeout(f"no result for {task_id} within {timeout:g} s; it may still run{unavailable}")
+            why = f"; the store is unavailable: {self._store_error}" if self._store_error else unreadable
+            raise ResultTimeout(f"no result for {task_id} within {timeout:g} s; it may still run{why}")
         finally:
             del waits[event]
             if not waits:
@@ -523,11 +526,28 @@ class Submitter:
             try:
                 async with self._store.listen(done_channel(f"{self.id}-")) as notifications:
                     async for task_ids in notifications:
-                        for event in (event for id_ in task_ids.split(" ") for event in self._waiting.get(id_, ())):
-                            event.set()
+                        self._wake(task_ids.split(" "))
             except StoreError:
-                pass  # The store is unavailable or denied permission. Handles fall back to polling.
+                pass  # The store is unavailable or denied permission. `_poll` still finds the results.
             await anyio.sleep(self._timings.retry_s)
+
+    async def _poll(self) -> None:
+        """Look for all awaited results at once, in case a notification was lost or went to another submitter."""
+        while True:
+            await anyio.sleep(self._timings.result_poll_s)
+            task_ids = list(self._waiting)
+            try:
+                self._wake(await self._store.finished(task_ids))
+                self._store_error = ""
+            except StoreUnavailable as error:
+                self._store_error = str(error)
+            except StoreError:  # The Redis ACL of an earlier version only allows reading one result at a time.
+                self._wake(task_ids)
+
+    def _wake(self, task_ids: Iterable[str]) -> None:
+        for task_id in task_ids:
+            for event in self._waiting.get(task_id, ()):
+                event.set()
 
 
 def _correlate(task: TaskMessage) -> TaskMessage:

@@ -1,7 +1,9 @@
 """Task status lookup and cancellation.
 
-The store holds the results of finished tasks. The state of an unfinished task is known only to the executor that holds
-it, so all executors are queried. If no executor holds the task, then it is queued, delayed or nonexistent.
+The store holds the results of finished tasks, and the statuses that executors report for unfinished ones. A task that
+has neither is queued, delayed or nonexistent. The executors are asked for a status only if the store cannot be read.
+
+A cancellation is sent to all executors, because any of them may receive the task later.
 """
 
 from __future__ import annotations
@@ -10,18 +12,22 @@ from collections.abc import Awaitable, Callable
 from datetime import datetime
 from typing import Any, Final, Literal, get_args
 
+import anyio
 import msgspec
 from msgspec import Struct
 
 from fogactors.bus.base import Bus
-from fogactors.errors import BusError, StoreError, StoreUnavailable, WireError
+from fogactors.errors import BusError, ConfigError, StoreError, StoreUnavailable, WireError
 from fogactors.messages import UTC, Command, ControlReply, TaskResult, TaskState
 from fogactors.store import CANCEL_KEEP_S, RESULT_TTL_S, Store
 from fogactors.store.flows import FLOW
 from fogactors.tasks.commands import COMMAND_WAIT_S, CommandClient
 from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.tasks.times import utc_now
+from fogactors.wire.codec import decode
 
+REREAD_S: Final = 0.2
+"""How often to read the store while waiting for a task's status to appear, in seconds."""
 THREAD: Final = "it runs in a thread, which cannot be stopped, so it may still run (process=True allows killing it)"
 
 
@@ -160,14 +166,27 @@ class Tracker:
 
         Args:
             task_id: The ID of the task.
-            wait_s: How long to wait for a reply from the executor that holds the task, in seconds.
+            wait_s: How long to wait for an executor to report the task, in seconds.
 
         Raises:
-            StoreError: No executor holds the task, and its result cannot be read.
-            BusError: The task has no stored result, and the executors cannot be reached.
+            StoreError: The store cannot be read, and no executor holds the task.
+            BusError: The store cannot be read, and the executors cannot be reached.
         """
-        record, unreadable = None, None
         try:
+            return await self._read_status(task_id, wait_s)
+        except (StoreError, WireError, ConfigError) as error:
+            if (held := await self._ask("where", task_id, wait_s)) is not None:
+                return _unfinished(task_id, held)
+            if not isinstance(error, StoreError | WireError):  # The task queue has no store, so nothing is missing.
+                return TaskStatus(task_id=task_id, state="queued or unknown")
+            kind = type(error) if isinstance(error, StoreError) else StoreUnavailable
+            raise kind(f"{task_id} is not on any executor and its record is unreadable: {error}") from error
+
+    async def _read_status(self, task_id: str, wait_s: float) -> TaskStatus:
+        """Read a status from the store. Wait for it to appear, because executors report new tasks after a delay."""
+        deadline = anyio.current_time() + wait_s
+        while True:
+            rest_s = deadline - anyio.current_time()
             record = await self._store.result(task_id)
             if record is not None and not await self._is_replayed(record):
                 return TaskStatus(
@@ -187,24 +206,11 @@ class Tracker:
                     progress=flow.finished / flow.steps,
                     note=f"{flow.finished} of {flow.steps} steps have finished",
                 )
-        except (StoreError, WireError) as error:
-            unreadable = error
-        held = await self._ask("where", task_id, wait_s)
-        if held is not None:
-            return TaskStatus(
-                task_id=task_id,
-                state=held.state,
-                name=held.name,
-                worker=held.worker,
-                attempts=held.attempt,
-                since=held.since,
-                progress=held.progress,
-                note=held.note,
-            )
-        if unreadable is not None:
-            kind = type(unreadable) if isinstance(unreadable, StoreError) else StoreUnavailable
-            raise kind(f"{task_id} is not on any executor and its record is unreadable: {unreadable}") from unreadable
-        return TaskStatus(task_id=task_id, state="queued or unknown", name=record.name if record else "")
+            if (body := await self._store.statuses.get(task_id)) is not None:
+                return _unfinished(task_id, decode(body, HeldTaskStatus))
+            if rest_s <= 0:
+                return TaskStatus(task_id=task_id, state="queued or unknown", name=record.name if record else "")
+            await anyio.sleep(min(rest_s, REREAD_S))
 
     async def _record(self, task_id: str, name: str) -> TaskResult:
         """Record a task as cancelled unless it has already finished, and return its current result.
@@ -230,6 +236,19 @@ class Tracker:
             await self._open_bus()
         replies = await self._commands.ask(command, task_id=task_id, wait_s=wait_s, enough=enough)
         return next((held for held in map(_held, replies) if held is not None), None)
+
+
+def _unfinished(task_id: str, held: HeldTaskStatus) -> TaskStatus:
+    return TaskStatus(
+        task_id=task_id,
+        state=held.state,
+        name=held.name,
+        worker=held.worker,
+        attempts=held.attempt,
+        since=held.since,
+        progress=held.progress,
+        note=held.note,
+    )
 
 
 def _held(reply: ControlReply) -> HeldTaskStatus | None:

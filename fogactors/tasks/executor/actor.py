@@ -55,6 +55,7 @@ from fogactors.tasks.executor.quarantine import Quarantine
 from fogactors.tasks.executor.settle import Settler
 from fogactors.tasks.executor.sources import Source, Subscription
 from fogactors.tasks.executor.state import WAITING, Action, WorkerState
+from fogactors.tasks.executor.statuses import StatusWriter
 from fogactors.tasks.executor.store import GuardedStore
 from fogactors.tasks.executor.stuck import StuckThreads
 from fogactors.tasks.executor.watchdog import Watchdog
@@ -203,6 +204,7 @@ class TierExecutor(Actor[Any]):
         self._flows = FlowSteps(advancer, guarded, self._jobs)
         self._preparer = Preparer(config, guarded, self._flows, self._limiter, self._crashes)
         self._reporter = Reporter(state, config, self._tiers, guarded, self._settler.passed_on, self.ctx.now)
+        self._statuses = StatusWriter(self._reporter, self._store, config.timings)
         self._intake = Intake(
             self._bus, state, config, self._routes.topology, deliver=self._admit, changed=self._schedule_step, emit=emit
         )
@@ -245,6 +247,7 @@ class TierExecutor(Actor[Any]):
         tasks.start_soon(self._follow_connection)
         tasks.start_soon(self._watchdog.run)
         tasks.start_soon(self._limiter.listen)
+        tasks.start_soon(self._statuses.run)
         if self._history is not None:
             tasks.start_soon(self._history.run)
 
@@ -254,6 +257,7 @@ class TierExecutor(Actor[Any]):
             async with anyio.create_task_group() as cleanup:
                 cleanup.start_soon(self._pool.close)
                 cleanup.start_soon(self._limiter.close)
+                cleanup.start_soon(self._statuses.close)
                 if self._history is not None:
                     cleanup.start_soon(self._history.close)
                 if exit.kind != "killed":  # A task may have caused the kill, so a kill counts as a crash.
@@ -347,6 +351,8 @@ class TierExecutor(Actor[Any]):
                 actions[instruction[0]](instruction[1])
             else:
                 self._jobs.start(self._intake.carry_out(instruction))
+        if state.tasks:
+            self._statuses.wake()
         if state.wake_at < self._timer_at:
             if self._timer is not None:
                 self._timer.cancel()

@@ -33,6 +33,7 @@ class HeldTask(Entry):
         limit_s: The time limit, in seconds.
         crashes: How many processes are known to have died during this attempt. It is `None` until the store has been
             asked.
+        received: The value of `since` on the wall clock. It is computed when the task's status is first needed.
         job: The asyncio task that runs the function, while it is running.
         started: When the attempt started, or `None` if it has not.
         finished: When the attempt finished, or `None` if it has not.
@@ -50,6 +51,7 @@ class HeldTask(Entry):
     since: float
     limit_s: float
     crashes: int | None = None
+    received: datetime | None = None
     job: Job | None = None
     started: datetime | None = None
     finished: datetime | None = None

@@ -6,7 +6,7 @@ The console requests them with the `inspect` and `describe` commands, so it does
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any, Final, Literal
@@ -127,6 +127,10 @@ class Reporter:
         self._passed_on = passed_on
         self._clock = clock
 
+    @property
+    def has_tasks(self) -> bool:
+        return bool(self._state.tasks or self._state.stuck)
+
     def load(self) -> Load:
         state = self._state
         return Load(
@@ -158,13 +162,38 @@ class Reporter:
         held = next(filter(_is_running, copies), None) or next((each for each in copies if not each.outcome), None)
         return self._passed_on.status_of(task_id, self._clock()) if held is None else self._status(held)
 
+    def statuses(
+        self, known: Mapping[str, HeldTaskStatus], min_age_s: float, *, review_suspended: bool
+    ) -> dict[str, HeldTaskStatus]:
+        """Return the statuses of all tasks by ID, with the same precedence as `status_of`.
+
+        Args:
+            known: The statuses that were returned previously.
+            min_age_s: How long ago a task must have been delivered, unless it is in `known`.
+            review_suspended: Whether to update the known statuses of suspended tasks, instead of reusing them.
+        """
+        now = self._clock()
+        waiting, running = self._passed_on.statuses(now), dict[str, HeldTaskStatus]()
+        for held in self._state.tasks | self._state.stuck:
+            id_ = held.task.id
+            if (previous := known.get(id_)) is None and now - held.since < min_age_s:
+                continue
+            if previous is not None and held.stage == "suspended" and not review_suspended:
+                running.setdefault(id_, previous)
+            elif _is_running(held):
+                running.setdefault(id_, self._status(held))
+            elif not held.outcome:
+                waiting[id_] = self._status(held)
+        return waiting | running
+
     def _status(self, held: HeldTask) -> HeldTaskStatus:
+        held.received = held.received or self._config.now() - timedelta(seconds=self._clock() - held.since)
         progress, note = (None, "waiting for a limit permit") if held.stage == "limited" else progress_of(held.task.id)
         return HeldTaskStatus(
             state="running" if _is_running(held) else "waiting",
             name=held.task.name,
             attempt=held.task.attempt,
-            since=held.started or self._config.now() - timedelta(seconds=self._clock() - held.since),
+            since=held.started or held.received,
             mode=held.definition.mode,
             worker=self._config.worker,
             progress=progress,

@@ -73,3 +73,8 @@ class PassedOn:
         """Return the status of a task that is still in its delay queue, or `None` for any other task."""
         delayed = self._delayed.get(task_id)
         return delayed.status if delayed is not None and delayed.until > now else None
+
+    def statuses(self, now: float) -> dict[str, HeldTaskStatus]:
+        """Return the statuses of the tasks that are still in a delay queue, by ID, and forget the other tasks."""
+        self._delayed = {id_: each for id_, each in self._delayed.items() if each.until > now}
+        return {id_: each.status for id_, each in self._delayed.items()}

@@ -1,0 +1,80 @@
+"""Copy the statuses of an executor's tasks to the store, so that clients do not have to ask every worker.
+
+The executor compares its tasks with the stored statuses at short intervals, and writes the differences in batches. A
+task that finishes within one interval is never written. The statuses of a dead worker expire.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Mapping
+from contextlib import suppress
+
+import anyio
+
+from fogactors.errors import StoreError, WireError
+from fogactors.store import Store
+from fogactors.store.breaker import within
+from fogactors.store.statuses import StatusUpdate
+from fogactors.tasks.executor.inspection import Reporter
+from fogactors.tasks.requests import HeldTaskStatus
+from fogactors.timings import Timings
+from fogactors.wire.codec import encode
+
+
+class StatusWriter:
+    """The part of an executor that keeps the statuses of its tasks in the store."""
+
+    def __init__(self, reporter: Reporter, store: Store, timings: Timings) -> None:
+        self._reporter = reporter
+        self._store = store.statuses
+        self._timings = timings
+        self._written: Mapping[str, HeldTaskStatus] = {}
+        self._has_work = asyncio.Event()
+        self._review_at = self._renew_at = -math.inf
+
+    def wake(self) -> None:
+        """Record that the executor holds tasks. An idle executor does not check for changes."""
+        self._has_work.set()
+
+    async def run(self) -> None:
+        """Keep the statuses up to date until cancelled."""
+        while True:
+            await self._has_work.wait()
+            await anyio.sleep(self._timings.status_s)
+            self._has_work.clear()
+            statuses = self._collect()
+            if statuses or self._reporter.has_tasks:
+                self.wake()
+            try:
+                await self._write(statuses)
+            except (StoreError, WireError):
+                # It is unknown what the store has now, so write everything again. Obsolete statuses expire.
+                self._written = {}
+                await anyio.sleep(self._timings.retry_s)
+
+    async def close(self) -> None:
+        """Remove all statuses when the executor stops."""
+        with suppress(StoreError):
+            await within(self._timings.store_timeout_s, self._write({}))
+
+    def _collect(self) -> Mapping[str, HeldTaskStatus]:
+        # Thousands of tasks may be suspended, so review them less often than the others.
+        now = anyio.current_time()
+        if is_review_due := now >= self._review_at:
+            self._review_at = now + self._timings.executor_tick_s
+        return self._reporter.statuses(self._written, self._timings.status_s, review_suspended=is_review_due)
+
+    async def _write(self, statuses: Mapping[str, HeldTaskStatus]) -> None:
+        now, written, ttl_s = anyio.current_time(), self._written, self._timings.status_ttl_s
+        if is_renewal_due := now >= self._renew_at:
+            self._renew_at = now + ttl_s / 3
+        updates = [StatusUpdate(id_, "remove", encode(old)) for id_, old in written.items() if id_ not in statuses]
+        for id_, status in statuses.items():
+            if status != written.get(id_):
+                updates.append(StatusUpdate(id_, "set", encode(status)))
+            elif is_renewal_due:
+                updates.append(StatusUpdate(id_, "renew", encode(status)))
+        await self._store.update(updates, ttl_s)
+        self._written = statuses

@@ -1,0 +1,146 @@
+"""Tests for the statuses that executors write to the store, and for the cost of looking up and awaiting tasks."""
+
+import anyio
+import pytest
+
+from fogactors import Context
+from fogactors.store import local_store
+from fogactors.store.statuses import StatusStore, StatusUpdate
+from fogactors.tasks.client.submitter import Submitter
+from fogactors.tasks.events import TaskStarted
+from fogactors.tasks.task import Registry, task
+from fogactors.testing import eventually
+from fogactors.testing.kit import fog as any_fog
+from tests.support.timings import fast
+from tests.tasks import fog_tasks as tasks
+from tests.tasks.harness import Hanging, Refusing, fog
+
+pytestmark = pytest.mark.asyncio
+
+EXECUTOR = ("tier-executor",)
+QUICK = fast(status_s=0.02)
+
+
+def stored(system):
+    return system.store.keys("fog:status:*")
+
+
+@pytest.mark.parametrize("tiers", [("light",), ("light", "medium", "heavy")], ids=["one worker", "three workers"])
+async def test_status_sends_no_broker_messages(tiers):
+    buses = []
+
+    def remember(_role, bus):
+        buses.append(bus)
+        return bus
+
+    def messages():
+        return sum(bus.stats.published + bus.stats.delivered for bus in (*buses, system.bus))
+
+    async with fog(QUICK, roles=EXECUTOR, serve=tiers, wrap_bus=remember) as system:
+        handle = await system.submit(tasks.hold, "a")
+        await system.recorder.wait_for(TaskStarted, task_id=handle.id)
+        before = messages()
+        assert (await handle.status()).state == "running"
+        assert (await system.submitter._tracker.where("a-1", wait_s=0.05)).state == "queued or unknown"
+        assert (len(buses), messages()) == (len(tiers), before)
+        tasks.gate("a").set()
+
+
+async def test_short_tasks_write_no_status(monkeypatch):
+    written = set()
+
+    async def update(_self, updates, _ttl_s):
+        written.update(each.task_id for each in updates)
+
+    monkeypatch.setattr(StatusStore, "update", update)
+    async with fog(fast(status_s=0.5), roles=EXECUTOR) as system:
+        long = await system.submit(tasks.hold, "a")
+        with anyio.fail_after(5):
+            while not written:  # A short task is nearly always running when the executor looks for changes.
+                await (await system.submit(tasks.nap, 0.02)).result(5)
+        assert written == {long.id}
+        tasks.gate("a").set()
+
+
+async def test_status_is_removed_when_task_finishes_or_worker_stops():
+    async with fog(fast(status_s=0.02, status_ttl_s=60), roles=EXECUTOR, drain_s=0) as system:
+        await system.submit(tasks.hold, "a")
+        second = await system.submit(tasks.hold, "b")
+        await eventually(lambda: len(stored(system)) == 2, "both statuses")
+        tasks.gate("a").set()
+        await eventually(lambda: stored(system) == [f"fog:status:{second}"], "only the unfinished task's status")
+        await system.stop()
+        assert not stored(system)
+
+
+async def test_status_expires_unless_its_worker_renews_it(monkeypatch):
+    async with fog(fast(status_s=0.02, status_ttl_s=0.3), roles=EXECUTOR) as system:
+        handle = await system.submit(tasks.hold, "a")
+        await eventually(lambda: stored(system), "the status")
+        await anyio.sleep(0.5)
+        assert (await handle.status()).state == "running"
+        monkeypatch.setattr(StatusStore, "update", lambda *_: anyio.sleep_forever())  # The worker is frozen.
+        await eventually(lambda: not stored(system), "the status expires")
+        assert (await system.submitter._tracker.where(handle.id, wait_s=0)).state == "queued or unknown"
+        tasks.gate("a").set()
+
+
+async def test_status_is_written_after_store_recovers():
+    async with fog(fast(status_s=0.02, status_ttl_s=60), roles=EXECUTOR) as system:
+        system.store.unavailable = True
+        await system.submit(tasks.hold, "a")
+        await anyio.sleep(0.1)
+        system.store.unavailable = False
+        await eventually(lambda: stored(system), "the status")
+        tasks.gate("a").set()
+
+
+async def test_previous_worker_does_not_overwrite_or_remove_newer_status():
+    async with fog(roles=()) as system:
+        statuses = local_store(system.store).statuses
+        for action, body in [("set", b"old"), ("set", b"new"), ("renew", b"old"), ("remove", b"old")]:
+            await statuses.update([StatusUpdate("a-1", action, body)], 60)
+        assert await statuses.get("a-1") == b"new"
+
+
+async def test_status_follows_progress_of_suspended_task():
+    registry, contexts = Registry(), []
+
+    @task(name="parent", registry=registry)
+    async def parent(ctx: Context = Context()) -> None:
+        contexts.append(ctx)
+        await system.submitter.wait("child-1", 30)
+
+    async def has_progress():
+        status = await handle.status()
+        return (status.progress, status.note) == (0.5, "caf?")
+
+    async with any_fog(registry=registry, timings=QUICK, roles=EXECUTOR, drain_s=0) as system:
+        handle = await system.submit(parent)
+        assert (await handle.status()).progress is None
+        contexts[0].progress(0.5, "caf\udce9")  # A file name may contain surrogates.
+        await eventually(has_progress, "the new progress")
+
+
+async def test_waiting_callers_share_one_poll():
+    async with fog(roles=()) as system:
+        store = Hanging(Hanging(local_store(system.store), "result"), "finished")
+        polls, reads = store, store._store
+        polls.hangs = reads.hangs = False
+        async with (
+            Submitter(system.bus, store, system.tiers, timings=fast(result_poll_s=0.01)) as submitter,
+            anyio.create_task_group() as waits,
+        ):
+            for number in range(50):
+                waits.start_soon(submitter.wait, f"a-{number}", 30)
+            await eventually(lambda: polls.asked >= 10, "ten polls")
+            assert reads.asked == 50
+            waits.cancel_scope.cancel()
+
+
+async def test_result_is_found_if_acl_rejects_shared_poll():
+    async with fog() as system:
+        store = Refusing(local_store(system.store), "finished")
+        async with Submitter(system.bus, store, system.tiers, timings=QUICK) as submitter:
+            handle = await system.submit(tasks.nap, 0.05)  # Only the task's own submitter is notified.
+            assert (await submitter.wait(handle.id, 5)).state == "succeeded"
