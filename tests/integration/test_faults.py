@@ -106,7 +106,7 @@ async def test_consumer_silently_dropped_by_broker_is_replaced(own, record_prope
         rounds.append(anyio.Event())
         rounds[-1].set()
         later = await system.submitter.submit(hold, len(rounds) - 1)
-        assert await later.result(BACK_S) == len(rounds) - 1
+        assert await later.result(2 * BACK_S) == len(rounds) - 1  # The watchdog may have backed off once.
         record_property("seconds_until_replaced", round(time.monotonic() - forgotten, 1))
         assert [event.queue for event in system.recorder.of(ConsumerStalled)] == ["tasks.normal"]
         rounds[-2].set()

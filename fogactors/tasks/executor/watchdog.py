@@ -2,7 +2,8 @@
 
 AMQP does not report this condition, so a badly timed leader change or a broker bug could leave a worker idle forever.
 If a consumer has unused prefetch and receives nothing for `watchdog_s`, the watchdog checks the length of its queue. If
-the queue has messages in two consecutive checks, the consumer is replaced.
+the queue has messages in two consecutive checks, the consumer is replaced. The interval doubles each time that the
+queue is found empty, so that an idle worker rarely queries the broker.
 """
 
 from __future__ import annotations
@@ -21,7 +22,9 @@ from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.sources import Source
 
 CHECKS: Final = 5
-"""The number of checks per `watchdog_s`. A stall is detected within `watchdog_s` plus two more checks."""
+"""The number of checks per `watchdog_s`. A stall is detected within the queue's interval plus two more checks."""
+MAX_BACKOFF: Final = 6
+"""The longest interval for an idle queue, as a multiple of `watchdog_s`."""
 
 
 class Silence(Struct, frozen=True):
@@ -31,11 +34,13 @@ class Silence(Struct, frozen=True):
         received: The total number of deliveries from the queue.
         since: When `received` last changed, or when the queue was last empty.
         suspect: Whether the queue had messages at the previous check.
+        backoff: The queue's interval, as a multiple of `watchdog_s`.
     """
 
     received: int
     since: float
     suspect: bool = False
+    backoff: int = 1
 
 
 def check_silence(
@@ -44,7 +49,7 @@ def check_silence(
     """Return a queue's updated state, and whether to ask the broker for the queue's length."""
     if seen is None or received != seen.received or not has_capacity:
         return Silence(received, now), False
-    return seen, seen.suspect or now - seen.since >= limit_s
+    return seen, seen.suspect or now - seen.since >= limit_s * seen.backoff
 
 
 def check_depth(now: float, ready: int, seen: Silence) -> tuple[Silence, bool]:
@@ -53,7 +58,7 @@ def check_depth(now: float, ready: int, seen: Silence) -> tuple[Silence, bool]:
     One check is not enough to detect a stall, because a message may have been published just before it.
     """
     if not ready:
-        return Silence(seen.received, now), False
+        return Silence(seen.received, now, backoff=min(2 * seen.backoff, MAX_BACKOFF)), False
     return replace(seen, suspect=True), seen.suspect
 
 

@@ -23,6 +23,9 @@ LIMIT_S = 10.0
         pytest.param(99, 3, False, Silence(3, 5), Silence(3, 99), False, id="no room, so nothing is due"),
         pytest.param(7, 3, True, Silence(3, 5, suspect=True), Silence(3, 5, suspect=True), True, id="suspected"),
         pytest.param(7, 4, True, Silence(3, 5, suspect=True), Silence(4, 7), False, id="wrongly suspected"),
+        pytest.param(24, 3, True, Silence(3, 5, backoff=2), Silence(3, 5, backoff=2), False, id="backing off"),
+        pytest.param(25, 3, True, Silence(3, 5, backoff=2), Silence(3, 5, backoff=2), True, id="backoff expired"),
+        pytest.param(9, 4, True, Silence(3, 5, backoff=6), Silence(4, 9), False, id="a delivery resets the backoff"),
     ],
 )
 def test_idle_period_triggers_broker_check(now, received, has_capacity, seen, remembered, asks):
@@ -32,10 +35,11 @@ def test_idle_period_triggers_broker_check(now, received, has_capacity, seen, re
 @pytest.mark.parametrize(
     ("ready", "seen", "remembered", "stalled"),
     [
-        pytest.param(0, Silence(3, 5), Silence(3, 20), False, id="nothing to deliver"),
+        pytest.param(0, Silence(3, 5), Silence(3, 20, backoff=2), False, id="nothing to deliver"),
+        pytest.param(0, Silence(3, 5, backoff=4), Silence(3, 20, backoff=6), False, id="the backoff is limited"),
         pytest.param(2, Silence(3, 5), Silence(3, 5, suspect=True), False, id="it may be on its way"),
         pytest.param(2, Silence(3, 5, suspect=True), Silence(3, 5, suspect=True), True, id="and it still is not here"),
-        pytest.param(0, Silence(3, 5, suspect=True), Silence(3, 20), False, id="somebody else took it"),
+        pytest.param(0, Silence(3, 5, suspect=True), Silence(3, 20, backoff=2), False, id="somebody else took it"),
     ],
 )
 def test_consumer_is_stalled_after_two_checks_find_queued_messages(ready, seen, remembered, stalled):
