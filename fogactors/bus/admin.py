@@ -20,8 +20,9 @@ import anyio
 from aio_pika import exceptions
 from aio_pika.abc import AbstractChannel, AbstractConnection, AbstractExchange
 
-from fogactors.bus.amqp.bus import CLOSE_S, DECLARE_TIMEOUT_S
+from fogactors.bus.amqp.bus import DECLARE_TIMEOUT_S
 from fogactors.bus.amqp.connection import CloseReason, describe
+from fogactors.bus.amqp.connector import CLOSE_S
 from fogactors.bus.amqp.login import CLIENT, connect_any, login_error, login_mechanism, socket_error, tls_context
 from fogactors.bus.base import Message, fits_property
 from fogactors.bus.embedded.channel import WireMessage

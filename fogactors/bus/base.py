@@ -332,7 +332,7 @@ class Bus(Protocol):
     ) -> str:
         """Declare a queue that is exclusive to this connection, and return its name.
 
-        The queue is bound with each `(exchange, key)` pair in `bindings`, and is deleted when the connection closes.
+        The queue is bound with each `(exchange, key)` pair in `bindings`, and is deleted when the bus disconnects.
         If the queue exceeds `max_length` messages, the oldest messages are dropped. The limit is set as a queue
         argument rather than a policy, because it never needs to be changed on such a short-lived queue.
         """

@@ -1,9 +1,7 @@
-"""The RabbitMQ bus, which uses one connection for publishing and another for everything else.
+"""The RabbitMQ bus.
 
-During a memory alarm, the broker stops reading from connections that publish, but consumers must still be able to ack.
-Infrequent operations (declare, inspect, purge) also use the second connection, each on a separate channel. Using a
-client library for these operations would require a third connection. That connection could not declare our exclusive
-queues either, because an exclusive queue belongs to the connection that declares it.
+A bus owns its channels and exclusive queues, but it may share its connections with other buses; see `connector.py`.
+Closing a bus, or an error on one of its channels, does not affect the others.
 
 The bus does not reconnect. When `wait_lost` returns, the `BusLink` actor that owns the bus fails and is restarted by
 its supervisor.
@@ -12,19 +10,19 @@ its supervisor.
 from __future__ import annotations
 
 import asyncio
-import random
 import secrets
 from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from itertools import count
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, TypeVar
+from weakref import WeakSet
 
 import anyio
 from pamqp import commands
 
-from fogactors.bus.amqp.connection import BY_CLIENT, AmqpChannel, AmqpConnection, start_timeout
+from fogactors.bus.amqp.connection import BY_CLIENT, AmqpChannel, AmqpConnection
+from fogactors.bus.amqp.connector import CLOSE_S, HEARTBEAT_S, ConnectionPair, Connector
 from fogactors.bus.amqp.consumer import AmqpConsumer
-from fogactors.bus.amqp.login import connect, connect_any
 from fogactors.bus.amqp.publisher import Publish, Publisher, Sender
 from fogactors.bus.base import (
     MAX_BODY,
@@ -38,35 +36,23 @@ from fogactors.bus.base import (
     check_publish,
     fits_property,
 )
-from fogactors.bus.hosts import parse_hosts
 from fogactors.errors import BusError, BusUnavailable, QueueMissing, Unroutable
 from fogactors.wire.definitions import policy_definition
 from fogactors.wire.topology import Topology
 
-HEARTBEAT_S: Final = 30
-"""The heartbeat interval in seconds.
-
-With this value, the event loop can be blocked for 30 s without losing the connection. Heartbeats detect a frozen broker
-within 90 s. The kernel detects an unreachable host within 7 s.
-"""
-CLOSE_S: Final = 1.0
-"""How long to wait for the broker to confirm that a connection is closed.
-
-`BusLink` allows a total of 3 s for closing the bus.
-"""
 DECLARE_TIMEOUT_S: Final = 60.0
 """The timeout for declaring one queue, exchange or binding. A majority of the nodes must store each declaration."""
 SENDING_MAX: Final = 1000
 """The maximum number of messages that `send` buffers while waiting for the broker. Additional messages are dropped."""
-FIRST_CONFIRM_S: Final = 5.0
-"""The timeout for the first publisher confirm on a new connection.
 
-The timeout is long enough for a queue to elect a leader.
-"""
+C = TypeVar("C", bound=AmqpChannel)
 
 
 class AmqpBus:
-    """An asyncio implementation of `fogactors.bus.base.Bus` for RabbitMQ. `url` may list several cluster hosts."""
+    """An asyncio implementation of `fogactors.bus.base.Bus` for RabbitMQ. `url` may list several cluster hosts.
+
+    If `connector` is given, the bus uses that connector's connections, which have their own name and heartbeat.
+    """
 
     def __init__(
         self,
@@ -76,22 +62,19 @@ class AmqpBus:
         max_body: int = MAX_BODY,
         max_payload: int | None = None,
         heartbeat_s: int = HEARTBEAT_S,
+        connector: Connector | None = None,
     ) -> None:
         self.name = name or f"fogactors-{secrets.token_hex(4)}"
         self.stats = BusStats()
-        self._hosts = parse_hosts(url)
-        self.user = self._hosts.user
+        self._connector = connector or Connector(url, self.name, heartbeat_s)
+        self.user = self._connector.hosts.user
         self._max_body = max_body
         self._max_payload = max_payload
-        self._heartbeat_s = heartbeat_s
-        self._rng = random.Random()  # noqa: S311 - only shuffles the hosts
-        self._last_good: int | None = None
-        self._lost_host: int | None = None
-        self._publishing: AmqpConnection | None = None
-        self._consuming: AmqpConnection | None = None
+        self._pair: ConnectionPair | None = None
+        self._channels: WeakSet[AmqpChannel] = WeakSet()
+        self._exclusive_queues: set[str] = set()
         self._publisher: Publisher | None = None
         self._sender: Sender | None = None
-        self._publisher_lock = anyio.Lock()
         self._message_ids = (f"{prefix}-{number:x}" for prefix in [secrets.token_hex(8)] for number in count(1))
         self._opening: set[anyio.CancelScope] = set()
         self._open_lock = anyio.Lock()
@@ -99,84 +82,52 @@ class AmqpBus:
         self._lost = anyio.Event()
         self._reason = "never connected"
         self.version: tuple[int, int] = (0, 0)
-        self._awaits_first_confirm = False
-        self._dropped_unresponsive = False
         self._sending: set[asyncio.Task[None]] = set()
 
     # -- connections
 
     @property
     def is_open(self) -> bool:
-        return self._publishing is not None and not self._lost.is_set()
+        return self._pair is not None
 
     @property
     def is_blocked(self) -> bool:
-        return self._publishing is not None and self._publishing.is_blocked
+        # Only a bus that publishes is affected by an alarm, even if it shares the blocked connection.
+        return self._publisher is not None and self._publisher.connection.is_blocked
 
     async def open(self, timeout: float = 10.0) -> None:
-        """Connect to one of the hosts, in the order given by `Hosts.order`.
-
-        Raises `AccessRefused` only if every host rejects the login. A single rejection is not conclusive, because a
-        node that has just lost its data has no user accounts, while the other nodes still have them.
-        """
-        deadline = anyio.current_time() + timeout
+        """Connect, unless the connector is already connected. See `Connector.connect` for the errors."""
         with anyio.CancelScope() as scope:
             self._opening.add(scope)
             try:
                 async with self._open_lock:
-                    if self.is_open:
-                        return
-                    await self._disconnect("replaced by a new connection")
-                    await self._open_any(deadline)
+                    if not self.is_open:
+                        self._attach(await self._connector.connect(timeout))
             finally:
                 self._opening.discard(scope)
         if scope.cancelled_caught:
             raise BusUnavailable("the client was closed while connecting")
 
-    async def _open_any(self, deadline: float) -> None:
-        order = self._hosts.order(self._last_good, self._rng, lost=self._lost_host)
-        await connect_any(self._hosts, order, deadline, self._open_host)
+    def _attach(self, pair: ConnectionPair) -> None:
+        self._pair, self._lost = pair, anyio.Event()
+        pair.users.append(self._detach)
+        self.version = pair.publishing.version
         self.stats.connections += 1
         opened, self._opened = self._opened, anyio.Event()
         opened.set()
 
-    async def _open_host(self, index: int, timeout: float) -> None:
-        deadline = anyio.current_time() + timeout
-        pair: list[AmqpConnection] = []
-        try:
-            for purpose in ("publish", "consume"):
-                name, rest = f"{self.name} ({purpose})", max(0.0, deadline - anyio.current_time())
-                pair.append(await connect(self._hosts, index, name, heartbeat_s=self._heartbeat_s, timeout=rest))
-            if (reason := pair[0].close_reason) is not None:
-                raise reason.error(pair[0].control.purpose)
-        except BaseException:
-            for connection in pair:
-                connection.abort(BY_CLIENT.text)
-            raise
-        self._publishing, self._consuming = pair
-        self.version = pair[0].version
-        self._awaits_first_confirm = self._lost_host is not None
-        self._last_good, self._lost_host = index, None
-        self._lost = anyio.Event()
-        for connection in pair:
-            connection.on_closed = self._on_lost
-
-    def _on_lost(self, reason: str) -> None:
-        """Close both connections when one of them is lost."""
-        if self._lost.is_set() or self._publishing is None or self._consuming is None:
-            return
+    def _detach(self, reason: str) -> None:
+        self._pair = self._publisher = self._sender = None
+        self._channels, self._exclusive_queues = WeakSet(), set()
         self._reason = reason
-        self._lost_host = self._last_good
         self._lost.set()
-        self._publishing.abort(reason)
-        self._consuming.abort(reason)
 
     async def wait_open(self) -> None:
         while not self.is_open:
             await self._opened.wait()
 
     async def wait_lost(self) -> str:
-        if self._publishing is not None:
+        if self.is_open:
             await self._lost.wait()
         return self._reason
 
@@ -185,24 +136,16 @@ class AmqpBus:
         for scope in self._opening:
             scope.cancel()
         async with self._open_lock:
-            await self._disconnect(BY_CLIENT.text)
+            if (pair := self._pair) is not None:
+                channels, queues = list(self._channels), self._exclusive_queues
+                pair.users.remove(self._detach)
+                self._detach(BY_CLIENT.text)
+                await (_release(pair.consuming, channels, queues) if pair.users else pair.close())
 
-    async def _disconnect(self, reason: str) -> None:
-        if self._publishing is not None and self._publishing.has_confirmed:
-            self._dropped_unresponsive = False
-        connections = [each for each in (self._publishing, self._consuming) if each is not None]
-        self._publishing = self._consuming = self._publisher = self._sender = None
-        if connections and not self._lost.is_set():
-            self._reason = reason
-            self._lost.set()
-        for connection in connections:
-            connection.start_closing(reason)
-        try:
-            if connections:
-                await asyncio.wait([connection.closed for connection in connections], timeout=CLOSE_S)
-        finally:
-            for connection in connections:
-                connection.abort(reason)
+    def _owned(self, channel: C) -> C:
+        """Register a new channel, so that it is closed with this bus."""
+        self._channels.add(channel)
+        return channel
 
     # -- publishing
 
@@ -239,8 +182,8 @@ class AmqpBus:
     async def _publish_best_effort(self, exchange: str, key: str, message: Message) -> None:
         with suppress(BusError):
             await self.publish(exchange, key, message, mandatory=False)
-            if self._publishing is not None and (self._sender is None or self._sender.close_reason is not None):
-                self._sender = Sender(self._publishing)
+            if self._pair is not None and (self._sender is None or self._sender.close_reason is not None):
+                self._sender = self._owned(Sender(self._pair.publishing))
                 await self._sender.open()
 
     def _timeout_reason(self, pending: Publish) -> str:
@@ -255,46 +198,13 @@ class AmqpBus:
 
         The channel is opened on the first publish and after a channel error. Raises `TimeoutError` at the deadline.
         """
-        rest = pending.due - anyio.current_time()
-        with anyio.fail_after(rest):
-            await self.wait_open()
-            if self._awaits_first_confirm:
-                self._awaits_first_confirm = False
-                self._require_first_confirm()
-            async with self._publisher_lock:
-                publisher, connection = self._publisher, self._publishing
-                if publisher is not None and publisher.close_reason is None:
-                    return publisher
-                if connection is None:
-                    raise pending.unavailable(f"the connection was lost: {self._reason}")
-                publisher = Publisher(connection)
-                try:
-                    await publisher.open(rest)
-                except BusUnavailable as error:
-                    raise pending.unavailable(str(error)) from error
-                except BaseException:
-                    publisher.start_closing()
-                    raise
-                self._publisher = publisher
-                return publisher
-
-    def _require_first_confirm(self) -> None:
-        """Abort a newly reopened connection unless the broker confirms a message within `FIRST_CONFIRM_S` seconds.
-
-        While queues are electing new leaders after a node failure, a broker may accept a connection but not read from
-        it. The stall lasts until the broker marks the failed node as down, which takes up to 14 s. Reconnecting avoids
-        this wait, because a newer connection is served immediately. If the newer connection is also unresponsive, the
-        problem has a different cause, so that connection is not aborted.
-        """
-        connection = self._publishing
-
-        def check_confirmed() -> None:
-            if connection and not (connection.has_confirmed or connection.is_blocked or connection.close_reason):
-                self._dropped_unresponsive = True
-                connection.abort(f"the broker did not confirm any message within {FIRST_CONFIRM_S:g} s")
-
-        if not self._dropped_unresponsive:
-            start_timeout(asyncio.get_running_loop().time() + FIRST_CONFIRM_S, check_confirmed)
+        with anyio.fail_after(pending.due - anyio.current_time()):
+            while (pair := self._pair) is None:
+                await self._opened.wait()
+        if self._publisher is None or self._publisher.close_reason is not None:
+            self._connector.require_first_confirm(pair.publishing)
+            self._publisher = self._owned(Publisher(pair.publishing))
+        return self._publisher
 
     # -- consuming
 
@@ -308,7 +218,8 @@ class AmqpBus:
         on_lost: LostHandler | None = None,
         offset: int | Literal["first", "next"] | None = None,
     ) -> Consumer:
-        consumer = AmqpConsumer(self._connected(f"consume from {queue}"), queue, on_delivery, on_lost, self.stats)
+        connection = self._connected(f"consume from {queue}")
+        consumer = self._owned(AmqpConsumer(connection, queue, on_delivery, on_lost, self.stats))
         try:
             with _written(consumer.purpose):
                 await consumer.start(prefetch, priority, offset)
@@ -318,15 +229,15 @@ class AmqpBus:
         return consumer
 
     def _connected(self, purpose: str) -> AmqpConnection:
-        if self._consuming is None or self._consuming.close_reason is not None:
+        if self._pair is None:
             raise BusUnavailable(f"{purpose}: not connected")
-        return self._consuming
+        return self._pair.consuming
 
     # -- queues
 
     @asynccontextmanager
     async def _channel(self, purpose: str) -> AsyncGenerator[AmqpChannel]:
-        channel = AmqpChannel(self._connected(purpose), purpose)
+        channel = self._owned(AmqpChannel(self._connected(purpose), purpose))
         try:
             with _written(purpose):
                 await channel.open()
@@ -346,6 +257,7 @@ class AmqpBus:
     async def delete(self, queue: str) -> None:
         async with self._channel(f"delete {queue}") as channel:
             await channel.call(commands.Queue.Delete(queue=queue))
+        self._exclusive_queues.discard(queue)
 
     async def declare(self, topology: Topology, *, policies_as_arguments: bool = False) -> None:
         """Declare exchanges, queues and bindings. Call `Management.apply_policies` first to set the queue policies."""
@@ -389,9 +301,23 @@ class AmqpBus:
             arguments = {"x-max-length": max_length, "x-overflow": "drop-head"}
         async with self._channel(f"open the exclusive queue {name}") as channel:
             queue = (await channel.call(commands.Queue.Declare(queue=name, exclusive=True, arguments=arguments))).queue
+            self._exclusive_queues.add(queue)
             for exchange, key in bindings:
                 await channel.call(commands.Queue.Bind(queue=queue, exchange=exchange, routing_key=key))
             return queue
+
+
+async def _release(consuming: AmqpConnection, channels: list[AmqpChannel], exclusive_queues: set[str]) -> None:
+    """Close a bus's channels and delete its exclusive queues, as the broker would if the connections were closed."""
+    for queue in exclusive_queues:
+        channels.append(channel := AmqpChannel(consuming, f"delete {queue}"))
+        channel.pipeline(commands.Channel.Open())
+        channel.pipeline(commands.Queue.Delete(queue=queue))
+    for channel in channels:
+        channel.start_closing()
+    # Do not wait for the publishing connection, because the broker does not read from it during an alarm.
+    if closing := [channel.closed for channel in channels if channel.connection is consuming]:
+        await asyncio.wait(closing, timeout=CLOSE_S)
 
 
 @contextmanager

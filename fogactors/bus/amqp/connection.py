@@ -241,8 +241,8 @@ class AmqpConnection(asyncio.Protocol):
         self.has_confirmed = False
         """Whether the broker has confirmed or rejected any message on this connection."""
         self.on_closed: Callable[[str], None] = _ignore
-        self.on_writable: Callable[[], None] = _ignore
-        """Called when `is_writable` may have become true."""
+        self.writers: deque[Callable[[], None]] = deque()
+        """The functions to call when `is_writable` may have become true."""
         self._transport: asyncio.Transport | None = None
         self._reader = FrameReader()
         self._channels: dict[int, AmqpChannel] = {}
@@ -329,7 +329,12 @@ class AmqpConnection(asyncio.Protocol):
         if frames and self._transport is not None and not self._transport.is_closing():
             self._transport.write(frames)
             self._has_written = True
-        self.on_writable()
+        self._wake_writers()
+
+    def _wake_writers(self) -> None:
+        self.writers.rotate()  # Writers take turns going first, because the first one may fill the buffer.
+        for write in self.writers:
+            write()
 
     @property
     def is_writable(self) -> bool:
@@ -341,11 +346,11 @@ class AmqpConnection(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._is_paused = False
-        self.on_writable()
+        self._wake_writers()
 
     def set_blocked(self, blocked: bool) -> None:
         self.is_blocked = blocked
-        self.on_writable()
+        self._wake_writers()
 
     def _heartbeat_tick(self, pause_s: float) -> None:
         """Send a heartbeat if nothing else was sent, and abort the connection if the broker is unresponsive."""

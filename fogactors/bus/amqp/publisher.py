@@ -56,7 +56,11 @@ class Publish:
 
 
 class Publisher(AmqpChannel):
-    """The shared channel on which a bus publishes messages with confirms."""
+    """The channel on which a bus publishes messages with confirms.
+
+    Messages wait until the broker has opened the channel. If another bus shares the connection, that can take as long
+    as an alarm lasts.
+    """
 
     def __init__(self, connection: AmqpConnection) -> None:
         super().__init__(connection, "open a channel to publish")
@@ -65,11 +69,9 @@ class Publisher(AmqpChannel):
         self._waiting: dict[Publish, None] = {}
         """The unsent publishes, in order. A dict is used so that timed-out publishes can be removed quickly."""
         self._timeouts = Timeouts()
-        connection.on_writable = self._send_waiting
-
-    async def open(self, timeout: float = REPLY_TIMEOUT_S) -> None:
-        await super().open(timeout)
-        await self.call(commands.Confirm.Select(), timeout)
+        connection.writers.append(self._send_waiting)
+        self.pipeline(commands.Channel.Open())
+        self.pipeline(commands.Confirm.Select())
 
     async def publish(self, it: Publish) -> bool:
         """Publish a message, and return true once the broker has confirmed it.
@@ -104,7 +106,7 @@ class Publisher(AmqpChannel):
         return result
 
     def _may_send(self) -> bool:
-        return self.connection.is_writable and len(self._unconfirmed) < UNCONFIRMED_MAX
+        return not self._replies and self.connection.is_writable and len(self._unconfirmed) < UNCONFIRMED_MAX
 
     def _send_waiting(self) -> None:
         while self._waiting and self._may_send():
@@ -132,6 +134,7 @@ class Publisher(AmqpChannel):
             self._method = payload
         else:
             super().on_method(payload)
+            self._send_waiting()  # The channel may have just opened.
 
     def _take_confirmed(self, payload: bytes) -> list[Publish]:
         """Remove and return the pending publishes that the broker has just acked or nacked."""
@@ -157,6 +160,7 @@ class Publisher(AmqpChannel):
                 return
 
     def on_closed(self, reason: CloseReason) -> None:
+        self.connection.writers.remove(self._send_waiting)
         pending = (*self._unconfirmed.values(), *self._waiting)
         self._unconfirmed.clear()
         self._waiting.clear()  # Otherwise, the waiting publishes would be sent on the closed channel.

@@ -19,6 +19,15 @@ from tests.support.polling import eventually
 pytestmark = [pytest.mark.system, pytest.mark.services, pytest.mark.asyncio]
 
 
+async def use_during_alarm(bus: AmqpBus, n: Names) -> None:
+    """Check that a bus can start to share a blocked connection, and that only its publishing fails."""
+    await bus.open()
+    await bus.consume(await bus.open_exclusive("", ()), Inbox(), prefetch=1)
+    [(text, _)] = await each_fails(bus, n, 1, timeout=0.1)
+    assert text == Mentions("alarm")
+    await bus.close()
+
+
 async def test_memory_alarm_blocks_only_publishing(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n) as it:
         inbox, events = Inbox(), []
@@ -41,6 +50,7 @@ async def test_memory_alarm_blocks_only_publishing(rabbit: RabbitMQ, n: Names):
                 assert not any(text == Mentions("arrive") for text, _ in outcomes)  # they were not sent
                 for _ in range(5):
                     await (await inbox.one()).ack()
+                await use_during_alarm(AmqpBus("", connector=it.bus._connector), n)
                 await eventually(lambda: [type(event) for event in events] == [BusBlocked])
                 async with anyio.create_task_group() as tasks:
                     tasks.start_soon(send, it.bus, n, b"patient")

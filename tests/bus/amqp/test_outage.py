@@ -15,7 +15,7 @@ import pytest
 
 from fogactors.bus import Message
 from fogactors.bus.amqp import AmqpBus
-from fogactors.bus.amqp.bus import FIRST_CONFIRM_S
+from fogactors.bus.amqp.connector import FIRST_CONFIRM_S
 from fogactors.bus.amqp.publisher import UNCONFIRMED_MAX
 from fogactors.errors import BusUnavailable, Unroutable
 from tests.bus.amqp.support import each_fails, failing, far, quiet, through, work
@@ -317,7 +317,7 @@ async def test_each_unresponsive_host_delays_connecting_by_two_seconds(rabbit: R
         silent.stall()
         good = f"127.0.0.1:{rabbit.port}"
         bus = AmqpBus(rabbit.amqp_url.replace(good, f"127.0.0.1:{silent.port},{good}"))
-        bus._last_good = 0
+        bus._connector._last_host = 0
         began = anyio.current_time()
         await bus.open(timeout=10)
         assert 1.9 < anyio.current_time() - began < 8

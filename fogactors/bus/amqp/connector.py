@@ -1,0 +1,160 @@
+"""The two connections to RabbitMQ that one or more buses use: one for publishing and one for everything else.
+
+During a memory alarm, the broker stops reading from connections that publish, but consumers must still be able to ack.
+Infrequent operations (declare, inspect, purge) also use the second connection, each on a separate channel. Using a
+client library for these operations would require a third connection. That connection could not declare our exclusive
+queues either, because an exclusive queue belongs to the connection that declares it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable
+from typing import Final
+
+import anyio
+
+from fogactors.bus.amqp.connection import BY_CLIENT, AmqpConnection, start_timeout
+from fogactors.bus.amqp.login import connect, connect_any
+from fogactors.bus.hosts import parse_hosts
+from fogactors.errors import BusUnavailable
+
+HEARTBEAT_S: Final = 30
+"""The heartbeat interval in seconds.
+
+With this value, the event loop can be blocked for 30 s without losing the connection. Heartbeats detect a frozen broker
+within 90 s. The kernel detects an unreachable host within 7 s.
+"""
+CLOSE_S: Final = 1.0
+"""How long to wait for the broker to confirm that a connection or a channel is closed.
+
+`BusLink` allows a total of 3 s for closing the bus.
+"""
+FIRST_CONFIRM_S: Final = 5.0
+"""The timeout for the first publisher confirm on a new connection.
+
+The timeout is long enough for a queue to elect a leader.
+"""
+
+
+class ConnectionPair:
+    """A publishing and a consuming connection to one host. If either is lost, both are closed.
+
+    Attributes:
+        users: One callback for each bus that uses the pair. It receives the reason if the pair is lost.
+        is_lost: Whether the pair was closed by something other than `close`.
+    """
+
+    def __init__(self, publishing: AmqpConnection, consuming: AmqpConnection) -> None:
+        self.publishing = publishing
+        self.consuming = consuming
+        self.users: list[Callable[[str], None]] = []
+        self.is_open = True
+        self.is_lost = False
+        publishing.on_closed = consuming.on_closed = self._on_closed
+
+    async def close(self) -> None:
+        """Close both connections within `CLOSE_S` seconds."""
+        self.is_open = False
+        connections = self.publishing, self.consuming
+        for connection in connections:
+            connection.start_closing(BY_CLIENT.text)
+        try:
+            await asyncio.wait([connection.closed for connection in connections], timeout=CLOSE_S)
+        finally:
+            for connection in connections:
+                connection.abort(BY_CLIENT.text)
+
+    def _on_closed(self, reason: str) -> None:
+        if self.is_open:
+            self.is_open, self.is_lost = False, True
+            for on_lost in self.users:
+                on_lost(reason)
+            self.publishing.abort(reason)
+            self.consuming.abort(reason)
+
+
+class Connector:
+    """The source of a bus's connections. All buses with the same connector share one `ConnectionPair`.
+
+    Args:
+        url: The broker URL, which may list several cluster hosts.
+        name: The connection name that the broker shows.
+        heartbeat_s: The heartbeat interval in seconds.
+
+    Raises:
+        ConfigError: The URL is invalid.
+    """
+
+    def __init__(self, url: str, name: str, heartbeat_s: int = HEARTBEAT_S) -> None:
+        self.hosts = parse_hosts(url)
+        self._name = name
+        self._heartbeat_s = heartbeat_s
+        self._rng = random.Random()  # noqa: S311 - only shuffles the hosts
+        self._lock = anyio.Lock()
+        self._pair: ConnectionPair | None = None
+        self._last_host: int | None = None
+        self._awaits_first_confirm = False
+        self._dropped_unresponsive = False
+
+    async def connect(self, timeout: float) -> ConnectionPair:
+        """Return the open pair. If there is none, connect to one of the hosts, in the order given by `Hosts.order`.
+
+        Raises:
+            BusUnavailable: No host accepted the connection within `timeout` seconds.
+            AccessRefused: Every host rejected the login. A single rejection is not conclusive, because a node that has
+                just lost its data has no user accounts, while the other nodes still have them.
+        """
+        deadline = anyio.current_time() + timeout
+        with anyio.CancelScope(deadline=deadline) as waiting:
+            await self._lock.acquire()  # Another bus may be connecting.
+        if waiting.cancelled_caught:
+            raise BusUnavailable(f"cannot connect to any broker in {self.hosts} within {round(timeout, 2):g} s")
+        try:
+            if self._pair is None or not self._pair.is_open:
+                self._pair = await self._replace(self._pair, deadline)
+            return self._pair
+        finally:
+            self._lock.release()
+
+    async def _replace(self, old: ConnectionPair | None, deadline: float) -> ConnectionPair:
+        if old is not None and old.publishing.has_confirmed:
+            self._dropped_unresponsive = False
+        self._awaits_first_confirm = was_lost = old is not None and old.is_lost
+        order = self.hosts.order(self._last_host, self._rng, lost=self._last_host if was_lost else None)
+        return await connect_any(self.hosts, order, deadline, self._open_host)
+
+    async def _open_host(self, index: int, timeout: float) -> ConnectionPair:
+        deadline = anyio.current_time() + timeout
+        opened: list[AmqpConnection] = []
+        try:
+            for purpose in ("publish", "consume"):
+                name, rest = f"{self._name} ({purpose})", max(0.0, deadline - anyio.current_time())
+                opened.append(await connect(self.hosts, index, name, heartbeat_s=self._heartbeat_s, timeout=rest))
+            if (reason := opened[0].close_reason) is not None:
+                raise reason.error(opened[0].control.purpose)
+        except BaseException:
+            for connection in opened:
+                connection.abort(BY_CLIENT.text)
+            raise
+        self._last_host = index
+        return ConnectionPair(*opened)
+
+    def require_first_confirm(self, connection: AmqpConnection) -> None:
+        """Abort a newly reopened connection unless the broker confirms a message within `FIRST_CONFIRM_S` seconds.
+
+        While queues are electing new leaders after a node failure, a broker may accept a connection but not read from
+        it. The stall lasts until the broker marks the failed node as down, which takes up to 14 s. Reconnecting avoids
+        this wait, because a newer connection is served immediately. If the newer connection is also unresponsive, the
+        problem has a different cause, so that connection is not aborted.
+        """
+
+        def check_confirmed() -> None:
+            if not (connection.has_confirmed or connection.is_blocked or connection.close_reason):
+                self._dropped_unresponsive = True
+                connection.abort(f"the broker did not confirm any message within {FIRST_CONFIRM_S:g} s")
+
+        if self._awaits_first_confirm and not self._dropped_unresponsive:
+            start_timeout(connection.loop.time() + FIRST_CONFIRM_S, check_confirmed)
+        self._awaits_first_confirm = False
