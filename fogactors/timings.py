@@ -83,6 +83,11 @@ class Timings:
     """Timeout for a request to a session's supervisor, which may be busy reconnecting."""
     loop_call_s: float = 5.0
     """How long a call from another thread waits for the service's event loop to start running it."""
+    worker_call_s: float = 90.0
+    """How long such a call waits in a worker process, where another task may be blocking the event loop.
+
+    A worker whose event loop is blocked for this long has also lost its broker connection.
+    """
     event_drain_s: float = 10.0
     """How long running event handlers may continue after their subscription stops."""
 

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Generator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Final
 
 import anyio
+from anyio.lowlevel import RunVar
 
 from fogactors.bus.base import Bus
 from fogactors.bus.embedded.client import MemoryBus
@@ -12,8 +15,34 @@ from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.errors import ConfigError
 from fogactors.wire.url import MEMORY
 
+if TYPE_CHECKING:
+    from fogactors.bus.amqp.connector import Connector
+
 CLOSE_S: Final = 3.0
 ENVELOPE_BYTES: Final = 65_536
+
+_AMQP: Final = ("amqp://", "amqps://")
+_shared: Final[RunVar[dict[str, Connector]]] = RunVar("fogactors shared connections", {})
+
+
+@contextmanager
+def sharing_connections(url: str, name: str) -> Generator[None]:
+    """Make the clients that the running event loop creates for a URL share two connections, until the block exits.
+
+    Args:
+        url: The broker URL. A `memory://` URL is ignored, because its connections cost nothing.
+        name: The connection name that the broker shows, instead of the names of the clients.
+    """
+    connectors: dict[str, Connector] = {}
+    if url.startswith(_AMQP):
+        from fogactors.bus.amqp.connector import Connector  # This import is slow, and `memory://` does not need it.
+
+        connectors[url] = Connector(url, name)
+    token = _shared.set(connectors)
+    try:
+        yield
+    finally:
+        _shared.reset(token)
 
 
 def create_bus(url: str, name: str, max_payload: int) -> Bus:
@@ -21,7 +50,7 @@ def create_bus(url: str, name: str, max_payload: int) -> Bus:
 
     Args:
         url: An `amqp://`, `amqps://` or `memory://` URL.
-        name: The connection name that the broker shows.
+        name: The connection name that the broker shows, unless `sharing_connections` applies.
         max_payload: The size limit for application messages, in bytes. The caller enforces it. The bus itself accepts
             larger messages, because a dead letter contains the original message in base64.
 
@@ -31,11 +60,11 @@ def create_bus(url: str, name: str, max_payload: int) -> Bus:
     max_body = 2 * max_payload + ENVELOPE_BYTES
     if url.startswith(MEMORY):
         return MemoryBus(embedded_broker(url), name=name, max_body=max_body, max_payload=max_payload)
-    if not url.startswith(("amqp://", "amqps://")):
+    if not url.startswith(_AMQP):
         raise ConfigError("the broker URL must start with amqp://, amqps:// or memory://")
     from fogactors.bus.amqp import AmqpBus  # This import is slow, and `memory://` does not need it.
 
-    return AmqpBus(url, name=name, max_body=max_body, max_payload=max_payload)
+    return AmqpBus(url, name=name, max_body=max_body, max_payload=max_payload, connector=_shared.get().get(url))
 
 
 async def close_bus(bus: Bus) -> None:

@@ -16,6 +16,7 @@ from typing import Annotated, Literal
 import anyio
 import typer
 
+from fogactors.bus.connect import sharing_connections
 from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.cli.common import (
     Imports,
@@ -41,7 +42,7 @@ from fogactors.journal import Journal, copy
 from fogactors.messaging.session import Session
 from fogactors.observe.log import Log, log_to_stderr
 from fogactors.observe.probe import probing
-from fogactors.roles import CONSOLE, ROLES, UP
+from fogactors.roles import CONSOLE, ROLES, UP, tier_executor
 from fogactors.runtime.boot import Stopping, notify_ready
 from fogactors.runtime.discovery import data_directory, memory_directory, with_instance
 from fogactors.runtime.instance import INSTANCE_FILE, running_instance
@@ -338,8 +339,13 @@ async def _serve(
     stopping = Stopping(budget_s, None if broker else events)
     if at is None:  # Other processes depend on the broker and store in `up`, so it keeps running.
         events.subscribe(stopping.on_stuck_threads, lambda kind: kind is WorkerStuck)
+    is_executor = "tier-executor" in roles and name != "up"
+    process = tier_executor.name_of(tier, service.name if service else "") if is_executor else name
     async with background(stopping.watch_signals):
-        with probing(settings.probe.host, settings.probe.port, dead_s=settings.heartbeat.loop_dead_s) as health:
+        with (
+            probing(settings.probe.host, settings.probe.port, dead_s=settings.heartbeat.loop_dead_s) as health,
+            sharing_connections(settings.bus.url, f"{settings.node.name}/{process}"),
+        ):
             async with (
                 hosting(settings, hosted, state.config),
                 opened(service.resources, retry_open=True, stop=stopping.event) if service else nullcontext(),

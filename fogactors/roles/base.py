@@ -34,7 +34,7 @@ class RoleContext:
 
     Attributes:
         service: The service whose tasks the executors run. If empty, they consume the tiers' own queues.
-        create_bus: Returns a dedicated connection for each tree, so that trees cannot interfere with each other.
+        create_bus: Returns a dedicated broker client for each tree, so that trees cannot interfere with each other.
         history: The task history limits that the reaper applies, or `None` to apply no limits.
         serve_metrics: Starts the metrics server. It is injected because only `observe` may import Prometheus.
         budget: The capacity that this process's executors share. By default, each executor has a separate budget.

@@ -186,7 +186,7 @@ class Program:
 
     @asynccontextmanager
     async def submitter(self) -> AsyncGenerator[Submitter]:
-        """Provide a submitter on a dedicated, supervised connection."""
+        """Provide a submitter with a dedicated, supervised broker client."""
         bus = self.clients.create_bus("submitter")
         link = await self.system.start(with_link(self.context, "submitter", bus))
         try:

@@ -77,9 +77,7 @@ class BlockingService(Facade["Service"]):
         if loop is None or self.is_connected:
             return super().ask(function)
         check_thread()
-        return LoopCall(loop, function, self._service).result(
-            start_timeout=self._service.connection.timings.loop_call_s
-        )
+        return LoopCall(loop, function, self._service).result(start_timeout=self._service.connection.start_timeout_s)
 
     def _restore_handle(self, stored: bytes, call: partial[Any]) -> BlockingHandle[Any]:
         handle = call.args[0].restore_handle(from_json(stored, str), self._service)

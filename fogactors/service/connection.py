@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
@@ -33,13 +34,16 @@ class Host:
     services: Sequence[object]
     config: Path | None
     stack: AsyncExitStack
+    loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
+    pid: int = field(default_factory=os.getpid)
 
 
 current_host: Final[RunVar[Host | None]] = RunVar("fogactors host of services", None)
 remote_hosts: Final[list[Host]] = []
 """The active `Host` objects that use an external broker rather than an in-memory one.
 
-Any event loop can connect to an external broker, including the background loop of the `blocking` API.
+Calls from other threads, including the `blocking` API, are forwarded to the host's event loop, so that they share its
+connections. A forked process opens separate connections with the host's settings.
 """
 
 
@@ -85,7 +89,8 @@ class ServiceConnection:
     """A service's connection to the broker. It maintains one reference-counted `Link` per event loop.
 
     An in-memory broker can be used from only one event loop. With such a broker, the connection is pinned to the
-    broker's loop, and calls from other loops are forwarded to that loop.
+    broker's loop, and calls from other loops are forwarded to that loop. In a worker process, it is pinned to the
+    worker's loop; see `remote_hosts`.
     """
 
     def __init__(self, name: str, open_link: Callable[[], AbstractAsyncContextManager[Link]]) -> None:
@@ -102,8 +107,14 @@ class ServiceConnection:
 
     @property
     def pinned_loop(self) -> asyncio.AbstractEventLoop | None:
-        """The event loop that runs the service's workers, or `None` if they run in other processes."""
-        return None if self._loop is None or self._loop.is_closed() else self._loop
+        """The event loop that runs this process's workers, or `None` if the workers run in other processes."""
+        loop = self._loop or next((host.loop for host in remote_hosts if host.pid == os.getpid()), None)
+        return None if loop is None or loop.is_closed() else loop
+
+    @property
+    def start_timeout_s(self) -> float:
+        """How long a forwarded call waits for the pinned event loop to start it."""
+        return self.timings.loop_call_s if self._loop else self.timings.worker_call_s
 
     @contextmanager
     def pinned(self) -> Generator[None]:
@@ -162,7 +173,7 @@ class ServiceConnection:
                 link no longer accepts work.
         """
         if (loop := self.pinned_loop) is not None and loop is not asyncio.get_running_loop():
-            return await LoopCall(loop, self.run, function, creates_work).wait(start_timeout=self.timings.loop_call_s)
+            return await LoopCall(loop, self.run, function, creates_work).wait(start_timeout=self.start_timeout_s)
         state = self._state
         if state.link is None and (host := current_host.get()) is not None:
             await self.acquire()
