@@ -75,9 +75,10 @@ class Shop:
             await handle.result(timeout=30)
 
 
-async def wait_limited(handle):
+async def wait_limited(handle, received_after=None):
     async def is_limited():
-        return (await handle.status()).note == Mentions("limit")
+        status = await handle.status()
+        return status.note == Mentions("limit") and (received_after is None or status.since > received_after)
 
     await eventually(is_limited, "a task that waits for its permit")
 
@@ -202,9 +203,10 @@ async def test_worker_crashes_do_not_count_against_waiting_task():
     async with shop.testing(serve=("light", "heavy")) as fog:
         await shop.work.options(cpu=1.0).submit(0)  # This task fills the heavy worker.
         await fog.recorder.wait_for(TaskStarted)
-        handle = await shop.work.submit(1)
+        handle, killed_at = await shop.work.submit(1), None
         for _ in range(5):
-            await wait_limited(handle)
+            await wait_limited(handle, killed_at)
+            killed_at = fog.now()
             fog.kill("tier-executor-light")
         await shop.finish([handle])
         assert not fog.recorder.of(TaskIsolated)
