@@ -73,7 +73,7 @@ def queue_table(queues: Sequence[QueueState], delayed: int) -> PlainTable:
 
 
 def consumer_lines(queues: Sequence[QueueState]) -> list[str]:
-    """Return lines that list each consumer's queues.
+    """Return lines that list each consumer's queues, and the queues whose workers are full.
 
     Consumers are listed separately, because their names are too long to fit in the queue table.
     """
@@ -81,7 +81,10 @@ def consumer_lines(queues: Sequence[QueueState]) -> list[str]:
     for each in queues:
         if each.consumed_by:
             by_consumers.setdefault(each.consumed_by, []).append(each.name)
-    return [f"consumers of {', '.join(names)}: {', '.join(consumers)}" for consumers, names in by_consumers.items()]
+    lines = [f"consumers of {', '.join(names)}: {', '.join(consumers)}" for consumers, names in by_consumers.items()]
+    if full := [each.name for each in queues if each.has_full_workers]:
+        lines.append(f"the workers of {', '.join(full)} are full; they take more tasks when they have capacity")
+    return lines
 
 
 def _done_in(queue: QueueState) -> str:
@@ -91,6 +94,6 @@ def _done_in(queue: QueueState) -> str:
     if not queue.ready or queue.is_feed or (seconds is None and queue.out_per_s is None):
         return ""
     if seconds is None:
-        # If tasks are slow, the measured rate can be zero for minutes even though the queue has consumers.
-        return "?" if queue.consumers else "never"
+        # If tasks are slow, the measured rate can be zero for minutes even though the queue has workers.
+        return "never" if queue.is_unserved else "?"
     return span(seconds)

@@ -12,15 +12,15 @@ from typing import Final
 
 from msgspec import Struct, field
 
-from fogactors.messages import PRIORITIES, Heartbeat
-from fogactors.ops.queues import WORKER, QueueState
+from fogactors.ops.fleet import Fleet, service_and_tier, size_of
+from fogactors.ops.queues import QueueState, with_full_workers
 from fogactors.ops.status import SystemStatus
 from fogactors.store.clock import SKEW_WARNING_S
 from fogactors.tasks.placement import Placement
 from fogactors.tasks.routes import placement_of
 from fogactors.tasks.tiers import Amount
 from fogactors.wire.access import control_queue
-from fogactors.wire.topology import DLQ, RESULTS_PENDING, WORK_PREFIX, task_queue
+from fogactors.wire.topology import DLQ, RESULTS_PENDING
 
 NEAR: Final = 0.8
 """The usage threshold, as a fraction of the limit, at which a queue or the store is considered nearly full."""
@@ -134,8 +134,8 @@ def _check_workers(snapshot: SystemStatus) -> Iterator[Problem]:
 
     # Queues without a consumer are grouped by the command that starts one.
     found: dict[str, list[QueueState]] = {}
-    for queue in _application_queues(snapshot):
-        if _is_unserved(queue) and not _has_full_worker(queue, snapshot):
+    for queue in _unserved_queues(snapshot):
+        if not _lacks_eligible_worker(queue, snapshot):  # Otherwise, `_check_placements` reports the queue.
             found.setdefault(_worker_command(queue, snapshot.tiers), []).append(queue)
     for command, queues in found.items():
         waiting = sum(queue.ready for queue in queues)
@@ -173,8 +173,8 @@ def _check_placements(snapshot: SystemStatus) -> Iterator[Problem]:
     if snapshot.processes is None:
         return
     waiting = Counter[tuple[str, Placement]]()
-    for queue in filter(_is_unserved, _application_queues(snapshot)):
-        if (placed := placement_of(queue.name, snapshot.tiers)) and not _eligible(snapshot, *placed):
+    for queue in _unserved_queues(snapshot):
+        if (placed := placement_of(queue.name, snapshot.tiers)) and _lacks_eligible_worker(queue, snapshot):
             waiting[placed] += queue.ready
     for (service, placement), count in waiting.items():
         size = f"at least {_describe(placement.least)}" if placement.least else f"the {placement.size} tier"
@@ -190,11 +190,11 @@ def _check_placements(snapshot: SystemStatus) -> Iterator[Problem]:
     needs = {name: (beat, Amount(*need)) for beat in snapshot.processes for name, need in beat.too_large.items()}
     for name, (beat, need) in needs.items():
         peers = (each for each in snapshot.processes if not beat.services or set(each.services) & set(beat.services))
-        if not any(_size(each).fits(need) for each in peers):
+        if not any(size_of(each).fits(need) for each in peers):
             yield Problem(
                 "no_eligible_worker",
                 f"{name} is waiting for a worker with at least {need}",
-                f"No running worker is large enough; {beat.node} has {_size(beat)}. The task is offered again later.",
+                f"No running worker is large enough; {beat.node} has {size_of(beat)}. The task is offered again later.",
                 "start a larger worker, or reduce the task's cpu or memory_mb",
             )
 
@@ -304,28 +304,22 @@ def _application_queues(snapshot: SystemStatus) -> list[QueueState]:
     ]
 
 
-def _is_unserved(queue: QueueState) -> bool:
-    return bool(queue.ready) and not queue.consumers and not queue.is_paused
+def _unserved_queues(snapshot: SystemStatus) -> list[QueueState]:
+    """Return the queues whose messages will wait until a worker is started or resumed."""
+    queues = with_full_workers(_application_queues(snapshot), Fleet(snapshot.tiers, snapshot.processes or ()))
+    return [queue for queue in queues if queue.is_unserved]
 
 
-def _size(beat: Heartbeat) -> Amount:
-    return Amount(beat.cpu or 0, beat.memory_mb or 0)
+def _lacks_eligible_worker(queue: QueueState, snapshot: SystemStatus) -> bool:
+    """Return whether the heartbeats show that no worker has the size or label that a queue requires."""
+    if snapshot.processes is None or (placed := placement_of(queue.name, snapshot.tiers)) is None:
+        return False
+    return not Fleet(snapshot.tiers, snapshot.processes).eligible(*placed)
 
 
 def _describe(least: Amount) -> str:
     parts = ((least.cpu, "cores"), (least.memory_mb, "MiB"))
     return " and ".join(f"{amount:.10g} {unit}" for amount, unit in parts if amount)
-
-
-def _eligible(snapshot: SystemStatus, service: str, placement: Placement) -> list[Heartbeat]:
-    """Return the heartbeats of the workers that should consume a placement's tasks."""
-
-    def tiers_of(beat: Heartbeat) -> tuple[str, ...]:
-        own = (beat.tier or "").split(",")
-        return snapshot.tiers[: max((at + 1 for at, tier in enumerate(snapshot.tiers) if tier in own), default=0)]
-
-    workers = (beat for beat in snapshot.processes or () if service in beat.services)
-    return [beat for beat in workers if placement.suits(tiers_of(beat), _size(beat), (beat.node, *beat.labels))]
 
 
 def _placed_worker_command(service: str, placement: Placement) -> str:
@@ -334,26 +328,10 @@ def _placed_worker_command(service: str, placement: Placement) -> str:
     return f"{command}{label}    (on a suitable machine)"
 
 
-def _service_and_tier(queue: str, tiers: tuple[str, ...]) -> tuple[str, str] | None:
-    """Return the service and tier of a task queue, or `None` for any other queue.
-
-    The service is an empty string for tasks that do not belong to a service.
-    """
-    light = tiers[0]
-    if queue.startswith(WORK_PREFIX):
-        name = next((queue.removesuffix(end) for end in (".high", ".low") if queue.endswith(end)), queue).removeprefix(
-            WORK_PREFIX
-        )
-        tier = next((tier for tier in tiers[1:] if name.endswith(f".{tier}")), light)
-        return name.removesuffix(f".{tier}") if tier != light else name, tier
-    targets = {task_queue(priority, tier, light): tier for tier in tiers for priority in PRIORITIES}
-    return ("", targets[queue]) if queue in targets else None
-
-
 def _worker_command(queue: QueueState, tiers: tuple[str, ...]) -> str:
     if placed := placement_of(queue.name, tiers):
         return _placed_worker_command(*placed)
-    target = _service_and_tier(queue.name, tiers)
+    target = service_and_tier(queue.name, tiers)
     if target is None:
         return f"start the program that consumes {queue.name}"
     service, tier = target
@@ -361,36 +339,6 @@ def _worker_command(queue: QueueState, tiers: tuple[str, ...]) -> str:
         return f"fogactors run tier-executor --tier {tier} --import MODULE"
     option = () if tier == tiers[0] else ("--tier", tier)
     return shlex.join(["fogactors", "worker", f"MODULE:{service}", *option])  # Queue names are untrusted.
-
-
-def _has_full_worker(queue: QueueState, snapshot: SystemStatus) -> bool:
-    """Return whether a queue lacks consumers only because its workers are full.
-
-    A full worker cancels its consumer for a queue whose tasks it cannot start. It is still running other tasks, and
-    usually still consumes its other queues. Consumer counts are current, whereas heartbeats lag by a few seconds.
-    """
-    if placed := placement_of(queue.name, snapshot.tiers):
-        # An eligible worker that is idle is probably paused. `_check_placements` reports if no worker is eligible.
-        workers = _eligible(snapshot, *placed)
-        return any(beat.running for beat in workers) if workers else snapshot.processes is not None
-    target = _service_and_tier(queue.name, snapshot.tiers)
-    if target is None:
-        return False
-    service, tier = target
-    suitable = snapshot.tiers[snapshot.tiers.index(tier) :]
-    consumed = {
-        _service_and_tier(each.name, snapshot.tiers) for each in _application_queues(snapshot) if each.consumers
-    }
-    if any((service, each) in consumed for each in suitable):
-        return True
-    roles = {
-        f"{WORKER}{service}",
-        *("-".join(filter(None, ("tier-executor", each, service))) for each in ("", *suitable)),
-    }
-    return any(
-        beat.running and beat.role in roles and not set(suitable).isdisjoint((beat.tier or "").split(","))
-        for beat in snapshot.processes or ()
-    )
 
 
 # -- Pluralization

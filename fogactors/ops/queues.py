@@ -24,10 +24,11 @@ from fogactors.calls import BAD_VALUE
 from fogactors.config.settings import Settings
 from fogactors.config.topology import topology_of
 from fogactors.errors import AccessRefused, BusUnavailable, NoSuchService, QueueMissing, StoreError
-from fogactors.messages import PRIORITIES, UTC
+from fogactors.messages import PRIORITIES, UTC, Heartbeat
 from fogactors.messaging.rpc_client import RPCClient
 from fogactors.messaging.rpc_server import RPCServer
 from fogactors.messaging.session import Session
+from fogactors.ops.fleet import WORKER, Fleet
 from fogactors.ops.topology import open_management
 from fogactors.runtime.connect import Clients, routes_of
 from fogactors.store import PAUSED_QUEUES, Store, placements_key
@@ -41,8 +42,8 @@ QUEUES: Final = "fogactors.queues"
 """The RPC service through which `fogactors up` reports its queue statistics."""
 MEASURE_S: Final = 1.0
 REPLY_TIMEOUT_S: Final = 10.0
-PAUSED_S: Final = 1.0
-"""The timeout for reading the list of paused queues from the store. On timeout, no queue is reported as paused."""
+STORE_S: Final = 1.0
+"""The timeout for reading the paused queues and the heartbeats from the store. On timeout, none are assumed."""
 AGED: Final = 20
 """The maximum number of RabbitMQ queues for which the age of the oldest message is estimated.
 
@@ -50,8 +51,6 @@ The longest queues are chosen. Each estimate takes one or two management API req
 """
 SAMPLES: Final = ((600, 5), (3600, 60))
 """RabbitMQ's default sample retention, as pairs of maximum age and sampling interval in seconds."""
-WORKER: Final = "worker-"
-"""The role name prefix that identifies a service worker's heartbeat."""
 
 
 class QueueState(Struct, frozen=True, kw_only=True):
@@ -69,6 +68,7 @@ class QueueState(Struct, frozen=True, kw_only=True):
         drops_oldest: Whether the queue drops its oldest message when it is full, instead of rejecting the new one.
         is_system: Whether the queue belongs to fogactors rather than to an application.
         has_tasks: Whether this is a task queue. Only task queues can be paused.
+        has_full_workers: Whether the queue has no consumers only because its workers are full.
     """
 
     name: str
@@ -85,6 +85,12 @@ class QueueState(Struct, frozen=True, kw_only=True):
     consumed_by: tuple[str, ...] = ()
     has_tasks: bool = False
     is_paused: bool = False
+    has_full_workers: bool = False
+
+    @property
+    def is_unserved(self) -> bool:
+        """Whether messages are waiting although the queue is not paused, and no worker is going to take them."""
+        return bool(self.ready) and not (self.consumers or self.is_paused or self.has_full_workers)
 
     @property
     def is_idle(self) -> bool:
@@ -136,16 +142,19 @@ async def read_queues(clients: Clients, names: Sequence[str] = ()) -> Queues:
         BusUnavailable: The broker does not respond.
         AccessRefused: The broker rejected the login.
     """
-    settings, paused = clients.settings, frozenset[str]()
+    settings, paused, beats = clients.settings, frozenset[str](), list[Heartbeat]()
+    tiers = tuple(tier.name for tier in settings.tiers)
     try:
         found = await (_read_embedded(settings.bus.url) if settings.uses_up else _read_rabbitmq(settings))
     except (BusUnavailable, AccessRefused, NoSuchService) as error:
         found = replace(await _by_declares(clients, names), note=f"the other columns are unknown: {error}")
-    system = {queue.name for queue in fog_topology(tuple(tier.name for tier in settings.tiers)).queues}
-    with anyio.move_on_after(PAUSED_S), suppress(StoreError):
+    system = {queue.name for queue in fog_topology(tiers).queues}
+    with anyio.move_on_after(STORE_S), suppress(StoreError):
         store = await clients.open_store()
         paused = await store.members(PAUSED_QUEUES)
+        beats = await store.heartbeats(prune=False)
     queues, delayed = merged((replace(queue, is_paused=queue.name in paused) for queue in found.queues), system)
+    queues = with_full_workers(queues, Fleet(tiers, tuple(beats)))
     if names:
         queues = tuple(queue for queue in queues if any(fnmatchcase(queue.name, name) for name in names))
         delayed = 0
@@ -171,6 +180,18 @@ def merged(found: Iterable[QueueState], system: set[str]) -> tuple[tuple[QueueSt
         if not delayed_s(name) and not is_delay_queue(name)
     ]
     return tuple(queues), delayed
+
+
+def with_full_workers(queues: Sequence[QueueState], fleet: Fleet) -> tuple[QueueState, ...]:
+    """Return the queues with `has_full_workers` set."""
+    consumed = [queue.name for queue in queues if queue.consumers]
+    return tuple(
+        # A worker that still holds a queue's messages is alive. This also covers a `TaskQueue`, which has no heartbeat.
+        replace(queue, has_full_workers=True)
+        if queue.is_unserved and ((queue.has_tasks and queue.held) or fleet.has_full_worker(queue.name, consumed))
+        else queue
+        for queue in queues
+    )
 
 
 def unfolded(queues: Sequence[QueueState]) -> list[QueueState]:

@@ -130,6 +130,13 @@ def test_waiting_tasks_are_not_reported_if_their_worker_consumes_another_queue(o
     assert len(told(queues=Queues(queues=(REAPED, *queues)))) == problems
 
 
+@pytest.mark.parametrize("processes", [None, ()], ids=["store unavailable", "no heartbeat yet"])
+def test_labeled_tasks_are_not_reported_if_their_worker_is_full(processes):
+    waiting = QueueState(name="work.shop.light@gpu", ready=3, consumers=0)
+    consumed = QueueState(name="work.shop.light@gpu.high", ready=0, consumers=1)
+    assert told(queues=Queues(queues=(REAPED, waiting, consumed)), processes=processes) == []
+
+
 def test_waiting_tasks_are_reported_if_the_only_suitable_executor_is_paused():
     assert len(with_queue("work.shop", 3, 0, executor("worker-shop", "light,medium,heavy"))) == 1
 

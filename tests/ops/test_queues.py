@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from fogactors.cli.queues import queue_table
+from fogactors.cli.queues import consumer_lines, queue_table
+from fogactors.messages import Heartbeat
 from fogactors.observe.terminal import create_console
-from fogactors.ops.queues import QueueState, merged, oldest_s_of, state_of_row, unfolded
+from fogactors.ops.fleet import Fleet
+from fogactors.ops.queues import QueueState, merged, oldest_s_of, state_of_row, unfolded, with_full_workers
+from fogactors.tasks.times import utc_now
+from tests.support.errors import Mentions
 
 
 def state(name: str, ready: int = 0, consumers: int = 0, **more) -> QueueState:
@@ -64,11 +68,30 @@ def test_idle_system_and_priority_queues_are_collapsed():
         (state("q", 1200, 1, out_per_s=10.0), "2 min"),
         (state("q", 5, 0, out_per_s=0.0), "never"),
         (state("q", 5, 1, out_per_s=0.0), "?"),
+        (state("q", 5, 0, out_per_s=0.0, has_full_workers=True), "?"),
     ],
 )
 def test_last_column_estimates_time_to_clear_backlog(capsys, queue, shown):
     [row] = printed(capsys, queue)
     assert " ".join(row[4:]) == shown
+
+
+@pytest.mark.parametrize(
+    ("queue", "is_full"),
+    [
+        pytest.param(state("work.lab.4cpu", 5), True, id="another priority is consumed"),
+        pytest.param(state("work.lab.8cpu", 5), False, id="only another size class is consumed"),
+        pytest.param(state("work.shop", 5), True, id="a busy process lists the service"),
+        pytest.param(state("work.shop.heavy", 5), False, id="that process is too small"),
+        pytest.param(state("work.mail", 5, held=1, has_tasks=True), True, id="a worker holds a task"),
+        pytest.param(state("work.mail", 5, held=0, has_tasks=True), False, id="there is no worker"),
+    ],
+)
+def test_full_workers_are_distinguished_from_missing_workers(queue, is_full):
+    beat = Heartbeat(node="a", role="up", at=utc_now(), tier="light", running=4, services=("shop",))
+    found, _ = with_full_workers([queue, state("work.lab.4cpu.high", 0, 1)], Fleet(("light", "heavy"), (beat,)))
+    assert found.is_unserved is not is_full
+    assert consumer_lines([found]) == ([Mentions(queue.name, "full")] if is_full else [])
 
 
 def test_untrusted_name_stays_in_one_cell(capsys):

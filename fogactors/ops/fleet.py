@@ -1,0 +1,92 @@
+"""Match task queues with the workers that serve them, using only queue names and heartbeats."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Final
+
+from fogactors.messages import PRIORITIES, Heartbeat
+from fogactors.tasks.placement import Placement
+from fogactors.tasks.routes import placement_of
+from fogactors.tasks.tiers import Amount
+from fogactors.wire.topology import WORK_PREFIX, task_queue
+
+WORKER: Final = "worker-"
+"""The role name prefix that identifies a service worker's heartbeat."""
+
+
+@dataclass(frozen=True, slots=True)
+class Fleet:
+    """The running processes.
+
+    Attributes:
+        tiers: The tier names, lightest first.
+        heartbeats: The latest heartbeat of each process.
+    """
+
+    tiers: tuple[str, ...]
+    heartbeats: tuple[Heartbeat, ...]
+
+    def eligible(self, service: str, placement: Placement) -> list[Heartbeat]:
+        """Return the heartbeats of the workers that should consume a placement's tasks."""
+        # Older workers and the executors of `@task` functions list no services, and consume only plain tiers.
+        is_plain = not placement.label and placement.size in self.tiers
+        return [
+            beat
+            for beat in self.heartbeats
+            if (service in beat.services or (is_plain and _is_named_after(beat, service)))
+            and placement.suits(self._tiers_of(beat), size_of(beat), (beat.node, *beat.labels))
+        ]
+
+    def has_full_worker(self, queue: str, consumed: Iterable[str]) -> bool:
+        """Return whether a queue lacks consumers only because its workers are full.
+
+        A full worker cancels its consumer for a queue whose tasks it cannot start. It is still running other tasks, and
+        usually still consumes its other queues. Consumer counts are current, whereas heartbeats lag by a few seconds.
+
+        Args:
+            queue: The name of a queue that has no consumers.
+            consumed: The names of the queues that have consumers.
+        """
+        if (target := service_and_tier(queue, self.tiers)) is None:
+            return False
+        service, tier = target
+        suitable = {(service, each) for each in self.tiers[self.tiers.index(tier) :]}
+        if any(service_and_tier(each, self.tiers) in suitable for each in consumed):
+            return True
+        # An eligible worker that is idle is probably paused.
+        workers = self.eligible(*placement_of(queue, self.tiers) or (service, Placement(tier)))
+        return any(beat.running for beat in workers)
+
+    def _tiers_of(self, beat: Heartbeat) -> tuple[str, ...]:
+        own = (beat.tier or "").split(",")
+        return self.tiers[: max((at + 1 for at, tier in enumerate(self.tiers) if tier in own), default=0)]
+
+
+def _is_named_after(beat: Heartbeat, service: str) -> bool:
+    tiers = ("", *(beat.tier or "").split(","))
+    executors = ("-".join(filter(None, ("tier-executor", tier, service))) for tier in tiers)
+    return beat.role == f"{WORKER}{service}" or beat.role in executors
+
+
+def size_of(beat: Heartbeat) -> Amount:
+    """Return the capacity that a process reports."""
+    return Amount(beat.cpu or 0, beat.memory_mb or 0)
+
+
+def service_and_tier(queue: str, tiers: tuple[str, ...]) -> tuple[str, str] | None:
+    """Return the service and tier of a task queue, or `None` for any other queue.
+
+    The service is an empty string for tasks that do not belong to a service. The queues of a size class or label are
+    treated as a separate service, such as `shop.light@gpu`.
+    """
+    light = tiers[0]
+    if queue.startswith(WORK_PREFIX):
+        name = next((queue.removesuffix(end) for end in (".high", ".low") if queue.endswith(end)), queue).removeprefix(
+            WORK_PREFIX
+        )
+        tier = next((tier for tier in tiers[1:] if name.endswith(f".{tier}")), light)
+        return name.removesuffix(f".{tier}") if tier != light else name, tier
+    targets = {task_queue(priority, tier, light): tier for tier in tiers for priority in PRIORITIES}
+    return ("", targets[queue]) if queue in targets else None
