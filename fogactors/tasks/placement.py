@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from itertools import product
 from typing import Final, NamedTuple
 
 from fogactors.errors import TaskDefinitionError
@@ -79,6 +80,26 @@ def place(tiers: Tiers, wanted: str | None, cpu: float | None, memory_mb: float 
     size_class = _size_class(tiers.largest.size, cpu or 0, memory_mb or 0) if is_service else ""
     size = size_class if size_class and size in ("", size_class) else tiers.select(size, cpu, memory_mb)
     return str(Placement(size, label))
+
+
+def size_classes(largest: Amount, capacity: Amount) -> list[str]:
+    """Return the names of the size classes that fit a capacity, to a precision of 0.001 cores and 1 MiB.
+
+    Args:
+        largest: The size of the largest tier.
+        capacity: The capacity of a worker.
+    """
+    cpus = (0.0, *_steps(capacity.cpu, largest.cpu, precision=0.001))
+    memories = (0.0, *_steps(capacity.memory_mb, largest.memory_mb, precision=1))
+    return [name for cpu, memory_mb in product(cpus, memories) if (name := _size_class(largest, cpu, memory_mb))]
+
+
+def _steps(value: float, above: float, *, precision: float) -> Iterator[float]:
+    """Yield the results of `_round_down` for this value and all smaller values, in descending order."""
+    while value >= above + precision:
+        value = _round_down(value, above)
+        yield value
+        value = math.nextafter(value, 0)
 
 
 def _size_class(largest: Amount, cpu: float, memory_mb: float) -> str:

@@ -20,7 +20,7 @@ from fogactors.tasks.capacity import Capacity
 from fogactors.tasks.deadletter import replay_of
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.executor.config import ExecutorConfig
-from fogactors.tasks.placement import place
+from fogactors.tasks.placement import place, size_classes
 from fogactors.tasks.requests import GetLoad, Refresh
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.tiers import DEFAULT_TIERS, Amount, Tiers
@@ -250,9 +250,17 @@ async def test_in_process_mode_runs_any_label_and_size():
 
 
 @pytest.mark.asyncio
-async def test_worker_that_starts_during_store_outage_finds_its_label_queue():
+@pytest.mark.parametrize("options", [{"on": "gpu"}, {"cpu": 3}, {"on": "gpu", "cpu": 1.1, "memory_mb": 7000}], ids=str)
+async def test_worker_that_starts_during_store_outage_finds_its_queues(options):
     async with fleet() as fog:
-        await where.options(on="gpu").submit()
+        await where.options(**options).submit()
         fog.store.unavailable = True
-        await start(fog, "large", "gpu")
+        await start(fog, "large", "gpu", cpu=4, memory_mb=8192)
         await fog.recorder.wait_for(TaskStarted, worker="large", timeout=10)
+
+
+def test_size_classes_include_every_class_that_fits():
+    names = size_classes(TIERS.largest.size, Amount(5, 7000))
+    by_cpu = {place(TIERS, None, millicores / 1000, None, is_service=True) for millicores in range(1001, 5001)}
+    by_memory = {place(TIERS, None, None, memory_mb, is_service=True) for memory_mb in range(1025, 7001)}
+    assert sorted(names) == sorted({*by_cpu, *by_memory, *(f"{cpu}-{mb}" for cpu in by_cpu for mb in by_memory)})

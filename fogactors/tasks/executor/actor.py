@@ -244,6 +244,7 @@ class TierExecutor(Actor[Any]):
         tasks.start_soon(self._paused_queues.run)
         tasks.start_soon(self._placements.run)
         tasks.start_soon(self._placements.poll)
+        tasks.start_soon(self._placements.search_broker)
         tasks.start_soon(self._follow_connection)
         tasks.start_soon(self._watchdog.run)
         tasks.start_soon(self._limiter.listen)

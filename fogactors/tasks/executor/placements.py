@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
-from itertools import product
+from itertools import chain, product
 
 import anyio
 
 from fogactors.bus.base import Bus
-from fogactors.errors import BusError, QueueMissing, StoreError
+from fogactors.errors import AccessRefused, BusError, QueueMissing, StoreError
 from fogactors.store import Store, placements_key
 from fogactors.tasks.executor.cancellations import Loader
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.sources import Source
-from fogactors.tasks.placement import Placement
+from fogactors.tasks.placement import Placement, size_classes
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.tiers import Amount, Tiers
 from fogactors.wire.topology import Topology
@@ -43,7 +42,8 @@ class Placements(Loader):
         self._capacity = config.capacity_in(tiers)
         self._served = tuple(tier.name for tier in config.tiers_in(tiers))
         self._known: set[str] = set()
-        self._has_searched = False
+        self._has_loaded = False
+        self._load_failed = anyio.Event()
 
     def tier_sources(self) -> list[Source[HeldTask]]:
         """Return the queues of the worker's tiers, which it always consumes from."""
@@ -66,6 +66,30 @@ class Placements(Loader):
             await anyio.sleep(self._timings.placement_poll_s)
             self.refresh()
 
+    async def search_broker(self) -> None:
+        """Find the placements on the broker if the store has been unavailable since startup.
+
+        AMQP cannot list queues, so this tries each placement that the worker is eligible for, until the store replies.
+        """
+        await self._load_failed.wait()
+        labels = (self._config.node, *self._config.labels)
+        classes = size_classes(self._tiers.largest.size, self._capacity.size)
+        for size, label in chain(product(self._served, labels), product(classes, ("", *labels))):
+            if await self._exists(placement := str(Placement(size, label))):
+                self.add(placement)
+
+    async def _exists(self, placement: str) -> bool:
+        while not self._has_loaded:
+            try:
+                await self._bus.inspect(self._routes.of("normal", placement).queue)
+            except (QueueMissing, AccessRefused):
+                break
+            except BusError:
+                await anyio.sleep(self._timings.retry_s)
+            else:
+                return True
+        return False
+
     async def _load(self) -> None:
         if not self._routes.service:
             return
@@ -73,25 +97,13 @@ class Placements(Loader):
         try:
             stored = await self._store.members(key)
         except StoreError:
-            await self._search_broker()
+            self._load_failed.set()
             raise
-        self._has_searched = True
+        self._has_loaded = True
         for placement in sorted(stored):
             self.add(placement)
         for placement in self._known - stored:
             await self._store.join(key, placement)
-
-    async def _search_broker(self) -> None:
-        """Search the broker for this worker's label queues if the store has been unavailable since startup."""
-        if self._has_searched:
-            return
-        with suppress(BusError):
-            for label, tier in product((self._config.node, *self._config.labels), self._served):
-                placement = str(Placement(tier, label))
-                with suppress(QueueMissing):
-                    await self._bus.inspect(self._routes.of("normal", placement).queue)
-                    self.add(placement)
-            self._has_searched = True
 
     def _sources(self, placement: Placement, *, is_own: bool = True) -> list[Source[HeldTask]]:
         size, least = self._capacity.size, placement.least or Amount(0, 0)
