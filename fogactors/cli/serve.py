@@ -11,7 +11,7 @@ from dataclasses import replace
 from difflib import get_close_matches
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Literal, cast
 
 import anyio
 import typer
@@ -337,8 +337,8 @@ async def _serve(
     # only an operator should stop a broker.
     budget_s = settings.cluster.stop_budget_s if broker else _stop_budget_s(settings, [service, *others])
     stopping = Stopping(budget_s, None if broker else events)
-    if at is None:  # Other processes depend on the broker and store in `up`, so it keeps running.
-        events.subscribe(stopping.on_stuck_threads, lambda kind: kind is WorkerStuck)
+    # Other processes depend on the broker and store in `up`, so it keeps running.
+    events.subscribe(_explain_stuck_threads if at else stopping.on_stuck_threads, lambda kind: kind is WorkerStuck)
     is_executor = "tier-executor" in roles and name != "up"
     process = tier_executor.name_of(tier, service.name if service else "") if is_executor else name
     async with background(stopping.watch_signals):
@@ -374,6 +374,14 @@ async def _serve(
                 _announce(settings, name)
                 await stopping.event.wait()
     return stopping.finish()
+
+
+def _explain_stuck_threads(event: object) -> None:
+    print_stderr(
+        f"threads of {cast('WorkerStuck', event).names} are stuck past their time limits and cannot be stopped; "
+        "other tasks continue, but these tasks may have to wait until you restart `fogactors up`; "
+        "add timeouts to their blocking calls, or define them with process=True"
+    )
 
 
 def _stop_budget_s(settings: Settings, services: Sequence[Service | None]) -> float:

@@ -206,8 +206,8 @@ def _check_threads(snapshot: SystemStatus) -> Iterator[Problem]:
                 "stuck_threads",
                 f"{beat.role} on {beat.node} has {count_of(sum(beat.stuck.values()), 'stuck thread')}: "
                 f"{', '.join(sorted(beat.stuck))}",
-                "These tasks timed out or were cancelled, but their threads cannot be stopped. They keep their slots "
-                "and permits, and their schedules start no new runs.",
+                "These tasks timed out or were cancelled, but their threads cannot be stopped. They keep their "
+                "permits, their schedules start no new runs, and their other runs may have to wait.",
                 "restart the process; add timeouts to the tasks' blocking calls, or define them with process=True",
             )
 

@@ -30,7 +30,7 @@ from fogactors.roles.base import RoleContext
 from fogactors.roles.metrics.loads import loads_of
 from fogactors.store.clock import SKEW_WARNING_S, skew_text
 from fogactors.tasks.event_log import log_event
-from fogactors.tasks.events import QuarantineEnded, WorkerQuarantined
+from fogactors.tasks.events import QuarantineEnded, WorkerQuarantined, WorkerStuck
 from fogactors.tasks.executor.inspection import Load
 
 TICK_S: Final = 0.2
@@ -142,9 +142,9 @@ class _HeartbeatThread:
             now = time.monotonic()
             silent_s = now - self.last_tick
             self._check_loop(silent_s)
-            # Send a heartbeat as soon as the node's capacity is known, and whenever a quarantine starts or ends.
-            if (quarantined := [load.quarantined for load in self.loads]) and quarantined != reported:
-                next_beat, reported = now, quarantined
+            # Send a heartbeat as soon as the node's capacity is known, and whenever its problems change.
+            if (problems := [load.quarantined + load.stuck for load in self.loads]) and problems != reported:
+                next_beat, reported = now, problems
             if now >= next_beat and silent_s < config.loop_dead_s:
                 written = self._beat(max(0.0, silent_s - TICK_S))
                 next_beat = now + (config.interval_s if written else min(config.interval_s, RETRY_S))
@@ -242,7 +242,7 @@ class HeartbeatActor(Actor[Any]):
     async def _ask_executors(self) -> None:
         changed = asyncio.Event()
         unsubscribe = self.ctx.system.events.subscribe(
-            lambda _: changed.set(), lambda kind: kind in (WorkerQuarantined, QuarantineEnded)
+            lambda _: changed.set(), lambda kind: kind in (WorkerQuarantined, QuarantineEnded, WorkerStuck)
         )
         try:
             while self._context.executors:

@@ -96,7 +96,7 @@ class WorkerStuck(WorkerEvent, frozen=True, kw_only=True):
     """Threads that are well past their time limits hold more than half of the worker's capacity.
 
     `threads` is the number of threads, and `names` lists their tasks. A worker process drains and exits with code 5,
-    unless it also runs the broker.
+    unless it also runs the broker. Any worker that keeps running reclaims the capacity for other tasks.
     """
 
     threads: int

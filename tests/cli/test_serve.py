@@ -38,7 +38,7 @@ async def test_stuck_actor_stops_process_unless_process_hosts_broker(monkeypatch
 
 
 @pytest.mark.parametrize("hosts_broker", [False, True])
-async def test_stuck_threads_stop_process_unless_process_hosts_broker(monkeypatch, hosts_broker):
+async def test_stuck_threads_stop_process_unless_process_hosts_broker(monkeypatch, capsys, hosts_broker):
     @asynccontextmanager
     async def start(settings, roles, *, events, stop, request_stop, **_):
         events.emit(WorkerStuck(at=datetime.now(UTC), worker="a", threads=3, names="shop.poll"))
@@ -54,3 +54,4 @@ async def test_stuck_threads_stop_process_unless_process_hosts_broker(monkeypatc
     await serve._serve(Settings(), ("heartbeat",), "", "worker", at=object() if hosts_broker else None)
 
     assert exits == ([] if hosts_broker else [EXIT_STUCK])
+    assert ("threads of shop.poll are stuck" in capsys.readouterr().err) is hosts_broker

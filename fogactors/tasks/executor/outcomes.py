@@ -85,7 +85,7 @@ class Mismatch(Struct, frozen=True):
 
 
 class TooLarge(Struct, frozen=True):
-    """The task needs more CPU or memory than this worker has, so it waits for a larger worker."""
+    """The task needs more CPU or memory than this worker can provide, so it waits for another worker."""
 
     reason: str
 

@@ -187,7 +187,7 @@ class WorkerState(Generic[T]):
 
     Attributes:
         tasks: The tasks that are not `done`, as an ordered set.
-        stuck: The tasks whose threads kept running after the attempt ended. They still hold capacity.
+        stuck: The tasks whose threads kept running after the attempt ended. They hold capacity until `reclaim`.
         suspect: The task that must run alone, if any.
         rate: The recent number of task starts per second.
         wake_at: The time at which `step` must run again if no event occurs first.
@@ -268,8 +268,7 @@ class WorkerState(Generic[T]):
     def close(self) -> None:
         """Release all capacity, because other executors may share the budget."""
         for task in (*self.tasks, *self.stuck):
-            self.budget.stuck.pop(task, None)
-            self._release(task)
+            self.reclaim(task)
         self.budget.leave_line(self)
 
     # -- events about consumers
@@ -405,11 +404,15 @@ class WorkerState(Generic[T]):
             self._forget(task)
 
     def thread_exited(self, task: T) -> None:
-        """Release the capacity of a stuck task."""
+        """Forget a stuck task, and release its capacity."""
         if task in self.stuck:
             del self.stuck[task]
-            self.budget.stuck.pop(task, None)
-            self._release(task)
+            self.reclaim(task)
+
+    def reclaim(self, task: T) -> None:
+        """Release the capacity of a stuck task, even if its thread is still running."""
+        self.budget.stuck.pop(task, None)
+        self._release(task)
 
     def settled(self, task: T, now: float, *, is_recorded: bool = True) -> None:
         """Record that a `settle` instruction is complete. `is_recorded` is false if the outcome could not be saved."""

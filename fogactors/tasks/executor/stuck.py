@@ -1,7 +1,10 @@
 """Stuck threads, which keep running after their attempt has ended because a thread cannot be killed.
 
 The state machine keeps their capacity reserved, and the limiter keeps their permits. This module covers the rest: it
-keeps their schedules from starting another run, and reports when only a new process can recover the capacity.
+keeps their schedules from starting another run, and reports when they hold most of the capacity.
+
+A worker process then drains and exits. A process that cannot exit, such as `fogactors up`, reclaims the capacity
+instead. To bound the number of threads, it starts no more runs of a task whose hung threads would fill the worker.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from fogactors.tasks.events import WorkerStuck
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.jobs import Jobs
+from fogactors.tasks.executor.outcomes import TooLarge
 from fogactors.tasks.executor.state import WorkerState
 from fogactors.tasks.tiers import Amount
 
@@ -40,6 +44,8 @@ class StuckThreads:
         self._runs: dict[HeldTask, str] = {}
         """The scheduled runs that are stuck, and the name under which each is recorded in the store."""
         self._is_reported = False
+        self._reclaimed: dict[str, Amount] = {}
+        """The capacity that has been reclaimed from hung threads, by task name."""
 
     async def add(self, held: HeldTask) -> None:
         """Record a stuck task. Call this before settling it, because its result would let the next run start."""
@@ -53,7 +59,7 @@ class StuckThreads:
             self._jobs.start(self._write(self._schedules.remove_thread(held.task.id, name)))
 
     def check(self) -> None:
-        """Renew the records in the store, and emit `WorkerStuck` if hung threads hold most of the capacity."""
+        """Renew the records in the store, and react if hung threads hold most of the process's capacity."""
         for held in self._runs:
             self._jobs.start(self._renew(held))
         # A thread that was cancelled, or that has only just exceeded its time limit, may still finish.
@@ -63,11 +69,25 @@ class StuckThreads:
             for held in self._state.stuck
             if held.started and (now - held.started).total_seconds() > held.limit_s + config.timings.stuck_grace_s
         ]
-        is_stuck = not self._state.budget.size.fits(sum((held.amount for held in hung), Amount(0, 0)) * 2)
+        budget = self._state.budget
+        of_others = (amount for task, amount in budget.stuck.items() if task not in self._state.stuck)
+        is_stuck = bool(hung) and not budget.size.fits(_total(*of_others, *(held.amount for held in hung)) * 2)
+        self._reclaimed = {}
         if is_stuck and not self._is_reported:
             names = ", ".join(sorted({held.task.name for held in hung}))
             self._emit(WorkerStuck(at=now, worker=config.worker, threads=len(hung), names=names))
+        elif is_stuck:  # A worker that is going to exit has started to drain since the previous check.
+            for held in hung:
+                self._state.reclaim(held)
+                self._reclaimed[held.task.name] = self._reclaimed.get(held.task.name, _total()) + held.amount
         self._is_reported = is_stuck
+
+    def check_start(self, held: HeldTask) -> TooLarge | None:
+        """Return the outcome of a delivered task that must wait because too many of its earlier runs have hung."""
+        reclaimed = self._reclaimed.get(held.task.name)
+        if reclaimed is None or self._state.budget.size.fits(reclaimed + held.amount):
+            return None
+        return TooLarge("too many earlier runs of this task are stuck in this worker")
 
     async def _renew(self, held: HeldTask) -> None:
         if (name := self._runs.get(held)) is not None:
@@ -76,3 +96,7 @@ class StuckThreads:
     async def _write(self, call: Awaitable[None]) -> None:
         with suppress(StoreError):  # The next check retries a failed renewal, and leftover records expire.
             await within(self._config.timings.store_timeout_s, call)
+
+
+def _total(*amounts: Amount) -> Amount:
+    return sum(amounts, Amount(0, 0))
