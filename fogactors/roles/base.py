@@ -21,7 +21,7 @@ from fogactors.tasks.commands import ControlActor, control_child
 from fogactors.tasks.deadletter import DlqConfig
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.history import HistoryConfig
-from fogactors.tasks.process.pool import ProcessPool
+from fogactors.tasks.process.pool import IdleLimit, ProcessPool
 from fogactors.tasks.task import Registry
 from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import utc_now
@@ -56,7 +56,7 @@ class RoleContext:
     registry: Registry
     store: Store
     create_bus: Callable[[str], Bus]
-    create_pool: Callable[[int], ProcessPool]
+    create_pool: Callable[[int, IdleLimit], ProcessPool]
     executor: Callable[[str], ExecutorConfig]
     heartbeat: HeartbeatConfig = field(default_factory=HeartbeatConfig)
     dlq: DlqConfig = field(default_factory=DlqConfig)

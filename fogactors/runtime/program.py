@@ -44,7 +44,7 @@ from fogactors.store.schedules import Definition
 from fogactors.tasks.capacity import Budget
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.executor.config import ExecutorConfig
-from fogactors.tasks.process.pool import ProcessPool
+from fogactors.tasks.process.pool import IdleLimit, ProcessPool
 from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.tasks.schedules.scheduler import Scheduler, SchedulerActor
 from fogactors.tasks.task import Registry, default_registry
@@ -220,8 +220,8 @@ def role_context(
     """Build the context for the roles from the settings. `is_alone` means that no other worker can join."""
     settings, store, tasks = clients.settings, clients.store, clients.settings.tasks
 
-    def create_pool(size: int) -> ProcessPool:
-        return ProcessPool(size, recycle_after=tasks.recycle_after, start_s=tasks.process_start_timeout_s)
+    def create_pool(size: int, idle_limit: IdleLimit) -> ProcessPool:
+        return ProcessPool(size, idle_limit, recycle_after=tasks.recycle_after, start_s=tasks.process_start_timeout_s)
 
     def serve(reports: Reports) -> MetricsServer:
         from fogactors.observe.metrics import serve_metrics  # Only one role needs the Prometheus library.

@@ -14,7 +14,7 @@ from fogactors.tasks.capacity import Budget
 from fogactors.tasks.commands import CommandHandler, ControlActor, control_child
 from fogactors.tasks.executor.actor import TierExecutor
 from fogactors.tasks.executor.config import DRAIN_MARGIN_S, ExecutorConfig
-from fogactors.tasks.process.pool import ProcessPool
+from fogactors.tasks.process.pool import IdleLimit, ProcessPool
 from fogactors.tasks.requests import Cancel, GetStatus, Inspect, Pause, PauseState, Place, Refresh, Resume
 from fogactors.tasks.routes import placement_of
 from fogactors.tasks.task import Registry
@@ -32,7 +32,7 @@ def build_worker(
     registry: Registry,
     tiers: Tiers,
     *,
-    create_pool: Callable[[int], ProcessPool] = ProcessPool,
+    create_pool: Callable[[int, IdleLimit], ProcessPool] = ProcessPool,
     budget: Budget | None = None,
     commands: Mapping[Command, CommandHandler] | None = None,
     can_pause: bool = False,
@@ -47,7 +47,7 @@ def build_worker(
         store: The store client.
         registry: The tasks to run.
         tiers: All tiers, including those that this worker does not serve.
-        create_pool: A function that creates a process pool of the given size.
+        create_pool: A function that creates a process pool with the given size and idle limit.
         budget: The capacity shared with other executors in this process.
         commands: Handlers for additional commands.
         can_pause: Whether the worker accepts the `pause` and `resume` commands.
@@ -82,8 +82,11 @@ def build_worker(
     if can_pause:
         handlers["pause"] = lambda control, _: ask(control, Pause())
         handlers["resume"] = lambda control, _: ask(control, Resume())
-    config.tiers_in(tiers)  # Reject an unknown tier now, instead of at every restart of the executor.
-    pool = partial(create_pool, MAX_SLOTS)  # The executor limits the number of running tasks.
+    capacity, served = config.capacity_in(tiers), config.tiers_in(tiers)
+    budget = budget or Budget(capacity.size)
+    slots = max(capacity.size.count(capacity.need(tier)) for tier in served)
+    # The executor limits the running tasks. The pool must not, because a suspended task keeps its process.
+    pool = partial(create_pool, MAX_SLOTS, IdleLimit(slots, budget))
     factory = partial(TierExecutor, config, bus, store, registry, tiers, pool, PauseState(), budget)
     return (
         ChildSpec(id=EXECUTOR, factory=factory, shutdown_s=config.drain_s + DRAIN_MARGIN_S),

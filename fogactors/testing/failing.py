@@ -7,7 +7,7 @@ import functools
 from collections import deque
 from typing import Any
 
-from fogactors.tasks.process.pool import Outcome, ProcessPool
+from fogactors.tasks.process.pool import IdleLimit, Outcome, ProcessPool
 from fogactors.tasks.task import Registry, TaskDef
 from fogactors.timings import Timings
 
@@ -73,8 +73,8 @@ class FailingRegistry(Registry):
 class FailingPool(ProcessPool):
     """A process pool that checks for an injected failure before it runs a task."""
 
-    def __init__(self, size: int, failures: Failures, *, timings: Timings) -> None:
-        super().__init__(size, timings=timings)
+    def __init__(self, size: int, idle_limit: IdleLimit, failures: Failures, *, timings: Timings) -> None:
+        super().__init__(size, idle_limit, timings=timings)
         self._failures = failures
 
     async def run(self, module: str, name: str, args: bytes, **options: Any) -> Outcome:

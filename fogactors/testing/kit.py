@@ -441,7 +441,7 @@ async def fog(
             registry=registry,
             store=wrap_store(role_clients.store),
             create_bus=create_bus,
-            create_pool=lambda size: FailingPool(size, failures, timings=timings),
+            create_pool=lambda size, idle_limit: FailingPool(size, idle_limit, failures, timings=timings),
             executor=configure,
             heartbeat=heartbeat,
             broker_node=broker_node,

@@ -12,13 +12,14 @@ import signal
 import sys
 from math import inf
 from subprocess import PIPE
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 import anyio
 from anyio import BrokenResourceError, CancelScope, ClosedResourceError, IncompleteRead
 from anyio.streams.buffered import BufferedByteReceiveStream
 
 from fogactors.errors import ChildCrashed, MemoryLimitExceeded, StartFailed, TaskError, TimeLimitExceeded
+from fogactors.tasks.capacity import Budget
 from fogactors.tasks.context import AttemptInfo
 from fogactors.tasks.logs import log_style
 from fogactors.tasks.process import RECYCLE_AFTER, START_TIMEOUT_S, is_worker_process
@@ -62,6 +63,19 @@ A killed process normally exits almost immediately, but it can be stuck in the k
 """
 
 
+class IdleLimit(NamedTuple):
+    """The limits on the processes that a pool keeps for later tasks.
+
+    Attributes:
+        processes: The maximum number of idle processes.
+        budget: The worker's capacity. Idle processes must fit its memory, and its unreserved memory when a new process
+            starts.
+    """
+
+    processes: int
+    budget: Budget
+
+
 class _Child:
     """A worker process and the pipes used to communicate with it."""
 
@@ -74,6 +88,8 @@ class _Child:
         self.jobs = 0
         self.fresh_mb = 0.0
         """The process's memory usage in MiB after startup and imports."""
+        self.idle_mb = 0.0
+        """The process's memory usage in MiB after its last task."""
         self.resource_mb: dict[str, float] = {}
         """The memory that each open resource added, by resource name."""
         self.cache_mb: dict[str, float] = {}
@@ -164,6 +180,7 @@ class ProcessPool:
 
     Args:
         size: The maximum number of processes.
+        idle_limit: The limits on idle processes. By default, only `size` limits them.
         recycle_after: The number of tasks after which a process is replaced, in case its libraries leak memory.
         start_s: The timeout in seconds for starting a process. It also applies separately to importing a task's module.
         timings: Internal timeouts and intervals.
@@ -172,12 +189,14 @@ class ProcessPool:
     def __init__(
         self,
         size: int,
+        idle_limit: IdleLimit | None = None,
         *,
         recycle_after: int = RECYCLE_AFTER,
         start_s: float = START_TIMEOUT_S,
         timings: Timings = DEFAULT_TIMINGS,
     ) -> None:
         self._size = size
+        self._idle_limit = idle_limit
         self._timings = timings
         self._recycle_after = recycle_after
         self._start_s = start_s
@@ -254,7 +273,7 @@ class ProcessPool:
             if self._closed or child.jobs >= self._recycle_after:
                 await self._retire(child)
             else:
-                self._idle.append(child)
+                await self._keep(child)
             return outcome
 
     async def close(self) -> None:
@@ -287,10 +306,22 @@ class ProcessPool:
             elif child.lacks_memory(memory_mb, child.resource_mb, child.cache_mb.keys() - self._leaking):
                 self._idle.remove(child)
                 await self._retire(child)
-        # The remaining idle processes hold memory for other tasks, so keep them unless the pool is full.
-        if self._idle and len(self._idle) > self._slots.value:
-            await self._retire(self._idle.pop(0))
+        # The remaining idle processes hold memory for other tasks, so keep as many as fit alongside the new one.
+        free_mb = self._idle_limit.budget.free.memory_mb if self._idle_limit else inf
+        await self._trim(self._slots.value, free_mb)
         return await self._start()
+
+    async def _keep(self, child: _Child) -> None:
+        """Keep a process for later tasks, in place of older ones if necessary."""
+        self._idle.append(child)
+        if (limit := self._idle_limit) is not None:
+            child.idle_mb = child.tree.resident_mb()
+            await self._trim(limit.processes, max(limit.budget.size.memory_mb, child.idle_mb))
+
+    async def _trim(self, processes: int, memory_mb: float) -> None:
+        """Stop the least recently used idle processes until the rest are within both limits."""
+        while self._idle and (len(self._idle) > processes or sum(each.idle_mb for each in self._idle) > memory_mb):
+            await self._retire(self._idle.pop(0))
 
     def _start_guard(self) -> None:
         try:

@@ -15,14 +15,16 @@ import pytest
 
 from fogactors.errors import MemoryLimitExceeded, StartFailed
 from fogactors.messages import TaskMessage
+from fogactors.tasks.capacity import Budget
 from fogactors.tasks.executor.attempt import Attempt
 from fogactors.tasks.executor.jobs import Job, TimeLimits
 from fogactors.tasks.executor.outcomes import FailedPermanently, Outcome, RetryLater
 from fogactors.tasks.process import memory
 from fogactors.tasks.process.frames import Done
-from fogactors.tasks.process.pool import ProcessPool
+from fogactors.tasks.process.pool import IdleLimit, ProcessPool
 from fogactors.tasks.task import TaskDef
 from fogactors.tasks.threads import ThreadPool
+from fogactors.tasks.tiers import Amount
 from fogactors.timings import Timings
 from tests.support.errors import Mentions, raises
 from tests.support.polling import eventually
@@ -113,6 +115,23 @@ async def test_task_keeps_its_cache_between_runs() -> None:
         first = await run(pool, tasks.cache, memory_mb=limit, mb=100)
         assert await run(pool, tasks.pid, memory_mb=limit) != first
         assert await run(pool, tasks.cache, memory_mb=limit, mb=100) == first
+
+
+@pytest.mark.parametrize(
+    ("processes", "reserved_mb", "is_kept"),
+    [
+        pytest.param(2, 0, True, id="within the limits"),
+        pytest.param(1, 0, False, id="too many processes"),
+        pytest.param(2, 1000, False, id="too little free memory"),
+    ],
+)
+async def test_idle_processes_are_limited_by_capacity(processes: int, reserved_mb: int, is_kept: bool) -> None:
+    limit, budget = 100 + BASE_MB, Budget(Amount(1, 1024))
+    budget.reserve(Amount(0, reserved_mb))
+    async with ProcessPool(10, IdleLimit(processes, budget)) as pool:
+        cached = await run(pool, tasks.cache, memory_mb=limit, mb=100)
+        other = await run(pool, tasks.pid, memory_mb=limit)
+        assert set(pool.pids()) == ({cached, other} if is_kept else {other})
 
 
 async def test_leak_mistaken_for_cache_requeues_task_only_once() -> None:
