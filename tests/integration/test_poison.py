@@ -68,7 +68,9 @@ async def test_only_poison_task_is_dead_lettered(fog):
             await poison.result(5)
         assert {(await each.outcome(5)).state for each in innocents} == {"succeeded"}
         assert (await letter(poison.id)).reason == "worker_lost"
-        assert deaths == trace.read_text().splitlines().count("poison") == CRASHES_ALLOWED + 1
+        assert deaths == trace.read_text().splitlines().count("poison")
+        # Older brokers get a copy of a returned task, and the copy does not carry the unrecorded first crash.
+        assert deaths in (CRASHES_ALLOWED + 1, CRASHES_ALLOWED + 2)
         async with connected(fog.services) as bus:
             assert (await bus.inspect("dlq")).ready == 0
     assert (await executor.stop()).code == 0

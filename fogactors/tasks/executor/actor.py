@@ -29,7 +29,7 @@ from fogactors.tasks.executor.admission import Admission, Rejection, waited_s
 from fogactors.tasks.executor.attempt import Attempt, error_of
 from fogactors.tasks.executor.cancellations import Cancellations, Loader
 from fogactors.tasks.executor.config import ExecutorConfig
-from fogactors.tasks.executor.crashes import RECYCLE_AFTER, CrashCounter
+from fogactors.tasks.executor.crashes import RECYCLE_AFTER, CrashCounter, possible_crashes
 from fogactors.tasks.executor.flows import FlowSteps, flow_of
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.inspection import Inspection, Load, Reporter
@@ -54,7 +54,7 @@ from fogactors.tasks.executor.preparation import Preparer
 from fogactors.tasks.executor.quarantine import Quarantine
 from fogactors.tasks.executor.settle import Settler
 from fogactors.tasks.executor.sources import Source, Subscription
-from fogactors.tasks.executor.state import WAITING, Action, WorkerState
+from fogactors.tasks.executor.state import STARTED, WAITING, Action, WorkerState
 from fogactors.tasks.executor.statuses import StatusWriter
 from fogactors.tasks.executor.store import GuardedStore
 from fogactors.tasks.executor.stuck import StuckThreads
@@ -170,7 +170,7 @@ class TierExecutor(Actor[Any]):
             "interrupt": self._interrupt,
             "resume": self._resume,
             "detach": self._detach,
-            "rejoin": self._rejoin,
+            "rejoin": self._register_started,
             "settle": self._start_settling,
             "forget": self._forget,
         }
@@ -305,6 +305,8 @@ class TierExecutor(Actor[Any]):
         for held in tuple(self._state.tasks):
             if held.stage in WAITING and now - held.since > self._config.max_wait_s(held.limit_s):
                 self._state.stop(held, Returned("it would exceed the broker's consumer timeout"), now)
+            elif held.stage in STARTED and now - held.since >= self._config.timings.executor_tick_s:
+                self._register_started(held)
         self._settler.record_running(self._state.tasks)
         self._stuck.check()
         self._quarantine.tick()
@@ -412,7 +414,7 @@ class TierExecutor(Actor[Any]):
         if held.stage == "limited":
             self._limiter.wait(held)
         elif held.stage == "isolated":
-            crashes = held.delivery.delivery_count or 0 if held.crashes is None else held.crashes
+            crashes = possible_crashes(held)
             self.ctx.emit(TaskIsolated(**held.event_fields(self._config.worker, self._config.now()), crashes=crashes))
             self._flush_crashes()
 
@@ -482,7 +484,8 @@ class TierExecutor(Actor[Any]):
 
     def _start_settling(self, held: HeldTask) -> None:
         outcome = held.outcome
-        if not isinstance(outcome, Succeeded) or held.needs_preparation or held.result is not None:
+        is_ordinary = not (held.needs_preparation or self._crashes.is_registered(held))
+        if not (isinstance(outcome, Succeeded) and is_ordinary and held.result is None):
             self._jobs.start(self._settle(held))
             return
         self._succeeded.append((held, outcome))
@@ -514,6 +517,8 @@ class TierExecutor(Actor[Any]):
         outcome, limit = cast("Outcome", held.outcome), held.definition.limit
         if limit is not None:
             self._limiter.forget(held)
+        if held.started is not None:
+            await self._crashes.recount(held)
         is_recorded = await self._settler.settle(held, outcome)
         if limit is not None and held.started is None and isinstance(outcome, NEVER_RUNS):
             self._jobs.start(self._limiter.withdraw(held, limit))
@@ -523,7 +528,7 @@ class TierExecutor(Actor[Any]):
         self._schedule_step()
 
     def _forget(self, held: HeldTask) -> None:
-        if held.needs_preparation or held.subscription.is_lost or held.task.hops:
+        if held.needs_preparation or held.subscription.is_lost or self._crashes.is_registered(held):
             (self._detach if held.subscription.is_lost else self._crashes.forget)(held)
             self._limiter.forget(held)
         if held.task.id in self._steps.users:
@@ -537,8 +542,9 @@ class TierExecutor(Actor[Any]):
         self._crashes.release(held)
         self._jobs.call_soon(self._flush_crashes)
 
-    def _rejoin(self, held: HeldTask) -> None:
-        self._jobs.start(self._crashes.register_again(held))
+    def _register_started(self, held: HeldTask) -> None:
+        if held.finished is None and not self._crashes.is_registered(held):
+            self._jobs.start(self._crashes.register_started(held))
 
     def _flush_crashes(self) -> None:
         if self._crashes.needs_flush:

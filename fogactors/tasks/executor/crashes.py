@@ -1,10 +1,13 @@
 """Count how often a task has killed its process.
 
-The broker's delivery count is only an upper bound, because it includes lost connections. Executors therefore register
-each attempt in the store just before it starts. A process that survives releases its registration, so each remaining
-registration indicates a crash.
+The broker's delivery count is only an upper bound, because it includes lost connections. Before RabbitMQ 4.3, it also
+includes messages that were in transit when their consumer was cancelled, which the broker requeues without delivering
+them. Executors therefore register each attempt in the store just before it starts. A process that survives releases its
+registration, so each remaining registration indicates a crash.
 
-For speed, an ordinary first delivery is not registered. If that delivery fails, it is assumed to have been a crash.
+For speed, an ordinary first delivery is registered only once it has run for a while, so an immediate crash leaves no
+record. Such an unexplained failure is not counted as a crash. It only makes a task that goes on to crash its workers
+reach the thresholds for isolation and permanent failure one crash earlier.
 """
 
 from __future__ import annotations
@@ -26,6 +29,8 @@ SUSPECT_AFTER: Final = 2
 """The number of crashes after which a task runs alone."""
 RECYCLE_AFTER: Final = TASK_DELIVERY_LIMIT // 2
 """The delivery count at which a message is replaced by a copy, so that the broker does not dead-letter it."""
+RECYCLE_DELAY_S: Final = 16.0
+"""How long to delay that copy if the store cannot tell whether the task has crashed its workers, in seconds."""
 RECHECK_S: Final = 1.0
 """How long to wait before counting again when a task seems to have crashed too often, in seconds."""
 
@@ -37,9 +42,13 @@ def is_always_registered(task: TaskMessage) -> bool:
 
 def is_suspect(held: HeldTask) -> bool:
     """Return whether a task is suspected of crashing its workers, which would also kill their other tasks."""
-    # Without a reply from the store, every failed delivery might have been a crash.
-    crashes = held.task.crashes + _failed_deliveries(held) if held.crashes is None else held.crashes
-    return crashes >= SUSPECT_AFTER and held.definition.mode != "process"
+    return possible_crashes(held) >= SUSPECT_AFTER and held.definition.mode != "process"
+
+
+def possible_crashes(held: HeldTask) -> int:
+    """Return an upper bound on a task's crashes, which includes the failed deliveries that left no record."""
+    most = held.task.crashes + _failed_deliveries(held)
+    return most if held.crashes is None else min(most, held.crashes + (not is_always_registered(held.task)))
 
 
 def _failed_deliveries(held: HeldTask) -> int:
@@ -48,9 +57,12 @@ def _failed_deliveries(held: HeldTask) -> int:
 
 def _crashes(held: HeldTask, unreleased: int) -> int:
     failed = _failed_deliveries(held)
-    if unreleased != UNCOUNTED:
-        failed = min(failed, unreleased + (not is_always_registered(held.task)))
-    return held.task.crashes + failed
+    return held.task.crashes + (failed if unreleased == UNCOUNTED else min(failed, unreleased))
+
+
+def _update(held: HeldTask, starts: int | None) -> None:
+    if starts:
+        held.crashes = _crashes(held, starts if starts == UNCOUNTED else starts - 1)
 
 
 class CrashCounter:
@@ -71,11 +83,12 @@ class CrashCounter:
         """
         start = self._registered.setdefault(held, self._start_of(held))
         starts = await self._store.start_attempt(start, held.limit_s)
-        if starts is not None and starts > 1 and _crashes(held, starts - 1) > CRASHES_ALLOWED:
+        _update(held, starts)
+        if starts is not None and starts > 1 and possible_crashes(held) > CRASHES_ALLOWED:
+            held.crashes = None
             await anyio.sleep(RECHECK_S)  # A worker that has only lost its connection may be about to release a start.
             starts = await self._store.start_attempt(start, held.limit_s)
-        if starts:
-            held.crashes = _crashes(held, starts if starts == UNCOUNTED else starts - 1)
+            _update(held, starts)
         return starts != 0
 
     async def claim(self, held: HeldTask) -> bool:
@@ -88,11 +101,25 @@ class CrashCounter:
             self._to_release[start] = None
         return starts != 0
 
-    async def register_again(self, held: HeldTask) -> None:
-        """Register a running attempt that has been joined by a redelivery."""
-        # An unregistered first delivery is already assumed to have been a crash.
-        if held.finished is None and (held.crashes is not None or held.task.hops):
-            await self._store.start_attempt(self._registered.setdefault(held, self._start_of(held)), held.limit_s)
+    def is_registered(self, held: HeldTask) -> bool:
+        return held in self._registered
+
+    async def register_started(self, held: HeldTask) -> None:
+        """Register an attempt that has already started, unless it is registered or its delivery has been lost."""
+        is_held = held.stage != "done" and not held.subscription.is_closed
+        if is_held and held.started is not None and held not in self._registered:
+            self._registered[held] = start = self._start_of(held)
+            await self._store.start_attempt(start, held.limit_s)
+
+    async def recount(self, held: HeldTask) -> None:
+        """Lower the crash count of a finished attempt if another worker has released its registration meanwhile.
+
+        A redelivery can start before the worker that lost the connection has reached the store.
+        """
+        if held.crashes is not None and held.crashes > held.task.crashes and held in self._registered:
+            starts = await self._store.count_starts(self._start_of(held))
+            if starts is not None and starts.unreleased > 0:
+                held.crashes = min(held.crashes, _crashes(held, starts.unreleased - 1))
 
     async def count(self, held: HeldTask) -> int | None:
         """Return a task's crash count without registering it, or `None` if the store does not reply."""

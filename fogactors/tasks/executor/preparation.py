@@ -8,7 +8,13 @@ from fogactors.messages import TaskMessage
 from fogactors.tasks.deadletter import DIED
 from fogactors.tasks.executor.admission import expired_outcome
 from fogactors.tasks.executor.config import ExecutorConfig
-from fogactors.tasks.executor.crashes import CRASHES_ALLOWED, CrashCounter, is_always_registered, is_suspect
+from fogactors.tasks.executor.crashes import (
+    CRASHES_ALLOWED,
+    CrashCounter,
+    is_always_registered,
+    is_suspect,
+    possible_crashes,
+)
 from fogactors.tasks.executor.flows import FlowSteps
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.limiter import Limiter
@@ -90,7 +96,8 @@ class Preparer:
     async def _register(self, held: HeldTask) -> Outcome | None:
         if not await self._crashes.register(held):
             return Duplicate()
-        if (held.crashes or 0) > CRASHES_ALLOWED:
+        if held.crashes is not None and (crashes := possible_crashes(held)) > CRASHES_ALLOWED:
+            held.crashes = crashes
             return FailedPermanently("worker_lost", error_info(WorkerLost(DIED)))
         return None
 

@@ -42,7 +42,7 @@ from fogactors.tasks.events import (
 )
 from fogactors.tasks.executor.admission import expired_outcome
 from fogactors.tasks.executor.config import ExecutorConfig
-from fogactors.tasks.executor.crashes import CrashCounter
+from fogactors.tasks.executor.crashes import RECYCLE_DELAY_S, CrashCounter
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.outcomes import (
     Cancelled,
@@ -106,7 +106,9 @@ class Settler:
 
     async def settle(self, held: HeldTask, outcome: Outcome) -> bool:
         """Carry out an outcome. Return false if the broker did not accept a message that the outcome requires."""
-        return await self._persist(held.delivery, partial(self._settle, held, outcome))
+        if not (is_settled := await self._persist(held.delivery, partial(self._settle, held, outcome))):
+            await self._requeue_as_crash(held)  # A task that can never be settled must not run forever.
+        return is_settled
 
     async def settle_successes(
         self, batch: Sequence[tuple[HeldTask, Succeeded]], on_settled: Callable[[HeldTask], None]
@@ -129,7 +131,8 @@ class Settler:
 
     async def reject(self, delivery: Delivery, dead_letter: DeadLetter, task: TaskMessage | None) -> None:
         """Dead-letter a message that no worker could run."""
-        await self._persist(delivery, partial(self._reject, delivery, dead_letter, task))
+        if not await self._persist(delivery, partial(self._reject, delivery, dead_letter, task)):
+            await delivery.requeue()
 
     def record_running(self, held_tasks: Iterable[HeldTask]) -> None:
         """Add a `running` record to the history for each new running task. Short tasks never get such a record."""
@@ -141,9 +144,8 @@ class Settler:
     async def _persist(self, delivery: Delivery, step: Callable[[], Awaitable[None]]) -> bool:
         """Run a step that settles a delivery, retrying while the broker rejects its publish.
 
-        After `publish_timeout_s`, the delivery is requeued and the result is false. This counts as a crash, so that a
-        task that can never be settled does not run forever. Any error other than a `BusError` would recur on the next
-        worker, so the message becomes a dead letter.
+        After `publish_timeout_s`, the result is false, and the caller must requeue the delivery. Any error other than
+        a `BusError` would recur on the next worker, so the message becomes a dead letter.
         """
         try:
             try:
@@ -154,7 +156,6 @@ class Settler:
                 reject = partial(self._reject, delivery, unhandled(delivery, error, self._now()), None)
                 await retry_publish(self._bus, reject, self._publish_timeout_s)
         except BusError:
-            await delivery.requeue()
             return False
         except Exception:
             await delivery.reject()  # The broker dead-letters the message, but without the reason.
@@ -181,7 +182,7 @@ class Settler:
             case Crashed(error):
                 self._emit(WorkerCrashed(**self._event_fields(held), error=error))
                 self._add_history(held, "crashed", ErrorInfo(type="WorkerCrashed", message=error))
-                return await held.delivery.requeue()
+                return await self._requeue_as_crash(held)
             case Returned(reason):
                 return await self._return(held, reason)
             case NotRun(reason):
@@ -192,9 +193,8 @@ class Settler:
             case Early(rest_s):
                 await self._delay(held, rest_s)
             case Recycled():
-                # Without the store, assume one crash, so that a task that kills its workers still fails eventually.
-                crashes = await self._crashes.count(held)
-                await self._requeue_copy(held, 0, crashes=held.task.crashes + 1 if crashes is None else crashes)
+                held.crashes = await self._crashes.count(held)
+                await self._requeue_copy(held, RECYCLE_DELAY_S if held.crashes is None else 0)
             case Mismatch() | TooLarge():
                 if (instead := await self._pass_on(held, outcome)) is not None:
                     return await self._settle(held, instead)
@@ -246,6 +246,10 @@ class Settler:
             if task is not None and self._history is not None:
                 self._history.add(task, delivery.queue, result.state, result.finished, error=result.error)
         await delivery.ack()
+
+    async def _requeue_as_crash(self, held: HeldTask) -> None:
+        await self._crashes.register_started(held)
+        await held.delivery.requeue()
 
     async def _return(self, held: HeldTask, reason: str) -> None:
         self._crashes.release(held)

@@ -1,15 +1,18 @@
 """A task that crashes its executors does not cause other tasks to fail."""
 
+import anyio
 import pytest
 
 from fogactors.errors import WorkerLost
 from fogactors.messages import DeadLetter, TaskMessage
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE
 from fogactors.tasks.events import TaskIsolated, TaskRequeued, TaskStarted
-from fogactors.tasks.executor.crashes import CRASHES_ALLOWED
+from fogactors.tasks.executor.crashes import CRASHES_ALLOWED, RECYCLE_AFTER
+from fogactors.tasks.requests import Pause, Resume
 from fogactors.testing.kit import eventually
 from fogactors.wire import decode
 from fogactors.wire.topology import DLQ_STREAM
+from tests.support.timings import fast
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.executor.connection import reconnect
 from tests.tasks.harness import fog, message, nothing_in_hand, publish
@@ -22,6 +25,55 @@ EXECUTOR = "tier-executor-light"
 async def letters(system):
     parked = [each for each in await system.peek(DLQ_STREAM) if each.type == DEAD_LETTER_TYPE]
     return [decode(each.body, DeadLetter) for each in parked]
+
+
+async def registered(system):
+    await eventually(lambda: system.store.keys("fog:attempt:starts:*"), "the registration of the attempt")
+
+
+async def submit_with_failed_deliveries(system, count):
+    """Submit a task, and fail its first deliveries without starting it. Return its handle."""
+    await system.executor().ask(Pause())
+    await eventually(lambda: not system.broker.depths()["tasks.normal"].consumers, "the pause")
+    handle = await system.submit(tasks.note, "a")
+    for _ in range(count):
+        consumer = await system.bus.consume("tasks.normal", lambda _: None, prefetch=1)
+        await eventually(lambda: not system.ready("tasks.normal"), "the delivery")
+        await consumer.close()
+    return handle
+
+
+async def test_delivery_that_never_started_is_not_an_attempt():
+    async with fog() as system:
+        handle = await submit_with_failed_deliveries(system, 1)
+        await system.executor().ask(Resume())
+        assert (await handle.outcome(5)).attempts == 1
+
+
+async def test_lost_deliveries_during_store_outage_are_not_crashes():
+    async with fog() as system:
+        await submit_with_failed_deliveries(system, RECYCLE_AFTER)
+        system.store.unavailable = True
+        await system.executor().ask(Resume())
+        await eventually(lambda: system.ready("retry.16"), "the delayed copy")
+        (copy,) = await system.peek("retry.16")
+        assert decode(copy.body, TaskMessage).crashes == 0
+
+
+@pytest.mark.parametrize(("fault", "attempts"), [("crash", 2), ("disconnect", 1)])
+async def test_long_first_attempt_counts_only_if_its_worker_dies(fault, attempts):
+    async with fog(serve=("light", "heavy"), timings=fast()) as system:
+        await eventually(lambda: system.broker.depths()["tasks.normal"].consumers == 2, "both workers")
+        handle = await system.submit(tasks.hold, "a")
+        await registered(system)
+        (system.kill if fault == "crash" else system.cut)(EXECUTOR)
+        await eventually(lambda: tasks.runs["a"] == 2, "the second run")
+        await anyio.sleep(0.1)  # A worker that has survived releases its registration.
+        if fault == "disconnect":
+            system.kill(EXECUTOR)  # The result must come from the second run.
+        tasks.gate("a").set()
+        result = await handle.outcome(5)
+        assert result.attempts == attempts
 
 
 async def test_only_poison_task_among_fifty_fails_permanently():
@@ -147,8 +199,9 @@ async def test_isolation_requeues_waiting_tasks_without_counting_attempt():
 
 
 async def test_requeue_preserves_crash_count():
-    async with fog(drain_s=0.1) as system:
+    async with fog(drain_s=0.1, timings=fast()) as system:
         handle = await system.submit(tasks.hold, "a")
+        await registered(system)
         for runs in (1, 2):
             await eventually(lambda n=runs: tasks.runs["a"] == n, "it runs")
             system.kill(EXECUTOR)
