@@ -273,6 +273,7 @@ class Heartbeat(Struct, kw_only=True, omit_defaults=True):
         too_large: The cores and MiB needed by tasks that this worker left for larger workers, by task name.
         services: The services whose tasks the process runs.
         labels: The worker's labels, apart from the name of its node.
+        instance: A random ID that distinguishes workers with the same node and role. It is empty for other processes.
     """
 
     schema: str = _schema("beat/1")
@@ -293,6 +294,7 @@ class Heartbeat(Struct, kw_only=True, omit_defaults=True):
     too_large: dict[Text, tuple[Number, Number]] = {}
     services: tuple[Text, ...] = ()
     labels: tuple[Text, ...] = ()
+    instance: Text = ""
 
 
 ClusterCondition = Literal[

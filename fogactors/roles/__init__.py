@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from secrets import token_hex
 from typing import Final
 
 from fogactors.core import SupervisorSpec
@@ -79,7 +80,9 @@ def up_tree(
     executors = tuple(f"{ROOT}/{name}/{EXECUTOR}" for name in running)
     services = (context.service, *added_later) if context.service and "tier-executor" in names else added_later
     process = _process(names, running, context.service)
-    context = replace(context, executors=executors, services=services, process=process)
+    # A process ID would not be unique, because the containers of one node can all have the same one.
+    instance = token_hex(4) if executors or context.service else ""
+    context = replace(context, executors=executors, services=services, process=process, instance=instance)
     children = (
         *reporter.trees(context, names, tiers if executors else ()),
         *(tree for name, role in ROLES.items() if name in names for tree in role.trees(context, tiers)),

@@ -46,6 +46,7 @@ class RoleContext:
         services: The services whose tasks those executors run.
         labels: The labels of those executors.
         process: The process name used in heartbeats. It distinguishes processes that run on the same node.
+        instance: The ID that distinguishes workers with the same node and process name.
         cluster: The configuration of `node-sentinel`.
         definitions: Returns the RabbitMQ definitions to import. Its argument specifies whether to include queues.
     """
@@ -75,6 +76,7 @@ class RoleContext:
     services: tuple[str, ...] = ()
     labels: tuple[str, ...] = ()
     process: str = "heartbeat"
+    instance: str = ""
     cluster: ClusterConfig = field(default_factory=ClusterConfig)
     definitions: Callable[[bool], Mapping[str, Any]] | None = None
 

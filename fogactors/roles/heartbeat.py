@@ -156,6 +156,7 @@ class _HeartbeatThread:
         node, ttl_s = self._context.node, self._context.heartbeat.ttl_s
         beat = Heartbeat(node=node, role=self._context.process, at=self._clock.now(), lag_s=round(lag_s, 3))
         beat.services, beat.labels = self._context.services, self._context.labels
+        beat.instance = self._context.instance
         if loads := self.loads:
             beat.tier = ",".join(load.tier for load in loads)
             beat.cpu = round(sum(load.size.cpu for load in loads), 3)
@@ -230,6 +231,7 @@ class HeartbeatActor(Actor[Any]):
     async def run(self) -> None:
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._ask_executors)
+            tasks.start_soon(self._prune_index)
             while self._heartbeat.thread.is_alive() and not self.ctx.stop_requested:
                 self._heartbeat.last_tick = time.monotonic()
                 with anyio.move_on_after(TICK_S):
@@ -238,6 +240,12 @@ class HeartbeatActor(Actor[Any]):
         if self.ctx.stop_requested:
             raise StopRequested
         raise ActorError(f"the heartbeat thread exited: {self._heartbeat.error!r}") from self._heartbeat.error
+
+    async def _prune_index(self) -> None:
+        """Remove expired heartbeats from the store's index, which would otherwise grow with every crashed worker."""
+        if self._context.instance:
+            with suppress(StoreError):
+                await self._context.store.heartbeats(prune=True)
 
     async def _ask_executors(self) -> None:
         changed = asyncio.Event()

@@ -3,6 +3,7 @@
 | Key | Type | Content |
 |---|---|---|
 | `fog:beat:<node>:<role>` | string | The JSON of a `Heartbeat` |
+| `fog:beat:<node>:<role>:<instance>` | string | The same for a worker, because a node can run several |
 | `fog:beats` | set | The keys of those heartbeats |
 | `rabbitmq:node:<node>:heartbeat` | string | The Unix time of a RabbitMQ node's last heartbeat |
 
@@ -86,7 +87,7 @@ class HeartbeatWriter:
         self._transact("write a broker heartbeat", ["SET", broker_key(node), now, "PX", ttl_ms(ttl_s)])
 
     def withdraw(self, heartbeat: Heartbeat) -> None:
-        """Delete a heartbeat, unless another process with the same node and role has replaced it."""
+        """Delete a heartbeat, unless another process with the same key has replaced it."""
         if self._transact("withdraw a heartbeat", ["GET", _key(heartbeat)]) == encode(heartbeat):
             self._transact("withdraw a heartbeat", ["DEL", _key(heartbeat)])
 
@@ -106,4 +107,5 @@ def broker_key(node: str) -> str:
 
 
 def _key(heartbeat: Heartbeat) -> str:
-    return f"{_PREFIX}{heartbeat.node}:{heartbeat.role}"
+    key = f"{_PREFIX}{heartbeat.node}:{heartbeat.role}"
+    return f"{key}:{heartbeat.instance}" if heartbeat.instance else key

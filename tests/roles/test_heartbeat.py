@@ -113,6 +113,15 @@ async def test_node_writes_heartbeats():
         assert beat.lag_s < 1
 
 
+async def test_workers_with_same_node_and_role_have_separate_heartbeats():
+    async with fog(ttl_s=600.0) as (system, watched):
+        await eventually(lambda: watched.beats, "the first worker's beat")
+        async with any_fog(registry=registry, roles=("heartbeat", "tier-executor"), wrap_store=lambda _: watched):
+            await eventually(lambda: len(stored_heartbeats(system)) == 2, "both beats")
+            assert len({(beat.node, beat.role) for beat in stored_heartbeats(system)}) == 1
+        assert len(stored_heartbeats(system)) == 1
+
+
 async def test_graceful_stop_deletes_heartbeat():
     async with fog(ttl_s=600.0) as (system, _):
         await eventually(lambda: stored_heartbeats(system), "a beat")
