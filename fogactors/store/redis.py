@@ -32,6 +32,12 @@ CONNECT_TIMEOUT_S: Final = 1.0
 REPLY_TIMEOUT_S: Final = 2.0
 CALL_TIMEOUT_S: Final = 3.0
 """The total request timeout in seconds, including waiting for a connection, logging in and retrying once."""
+QUEUE_TIMEOUT_S: Final = 2.0
+"""The longest wait for a free connection after which a request is still sent, in seconds.
+
+A request that is sent just before its timeout is interrupted, which closes its connection. Under overload, this would
+happen to every request, and the client would do nothing but reconnect.
+"""
 
 RETRIES: Final = 1
 """The number of times redis-py retries a request. A retry is needed when the server has closed a pooled connection."""
@@ -138,8 +144,12 @@ class RedisTransport(Transport):
     async def _request(self, operation: str) -> AsyncGenerator[None]:
         """Wait for a free connection, apply the request timeout and translate errors."""
         self.check_open(operation)
+        queued_at = anyio.current_time()
         with self._monitor.watch(operation), _request_timeout(operation), _translated(operation):
             async with self._slots:
+                if anyio.current_time() - queued_at > QUEUE_TIMEOUT_S:
+                    text = f"Redis did not reply to earlier requests within {QUEUE_TIMEOUT_S:g} s"
+                    raise StoreUnreachable(f"{operation}: {text}")
                 yield
 
 
