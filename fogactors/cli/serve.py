@@ -9,6 +9,7 @@ from collections.abc import AsyncGenerator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from dataclasses import replace
 from difflib import get_close_matches
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Literal, cast
@@ -42,8 +43,8 @@ from fogactors.journal import Journal, copy
 from fogactors.messaging.session import Session
 from fogactors.observe.log import Log, log_to_stderr
 from fogactors.observe.probe import probing
-from fogactors.roles import CONSOLE, ROLES, UP, tier_executor
-from fogactors.runtime.boot import Stopping, notify_ready
+from fogactors.roles import CONSOLE, ROLES, UP, Health, tier_executor
+from fogactors.runtime.boot import Stopping, notify_ready, retry_start
 from fogactors.runtime.discovery import data_directory, memory_directory, with_instance
 from fogactors.runtime.instance import INSTANCE_FILE, running_instance
 from fogactors.runtime.program import Program
@@ -341,6 +342,29 @@ async def _serve(
     events.subscribe(_explain_stuck_threads if at else stopping.on_stuck_threads, lambda kind: kind is WorkerStuck)
     is_executor = "tier-executor" in roles and name != "up"
     process = tier_executor.name_of(tier, service.name if service else "") if is_executor else name
+
+    @asynccontextmanager
+    async def start(health: Health) -> AsyncGenerator[Program]:
+        async with (
+            Program.start(
+                settings,
+                roles,
+                tier=tier,
+                events=events,
+                request_stop=stopping.request,
+                stop=stopping.event,
+                health=health,
+                registry=service.registry if service else default_registry,
+                needs=_needs(service),
+                service=service.name if service else "",
+                added_later=tuple(each.name for each in others),
+                journal=journal,
+                is_shared=name == "up",
+            ) as program,
+            serve(service, program, settings.store.url) if service else nullcontext(),
+        ):
+            yield program
+
     async with background(stopping.watch_signals):
         with (
             probing(settings.probe.host, settings.probe.port, dead_s=settings.heartbeat.loop_dead_s) as health,
@@ -349,22 +373,7 @@ async def _serve(
             async with (
                 hosting(settings, hosted, state.config),
                 opened(service.resources, retry_open=True, stop=stopping.event) if service else nullcontext(),
-                Program.start(
-                    settings,
-                    roles,
-                    tier=tier,
-                    events=events,
-                    request_stop=stopping.request,
-                    stop=stopping.event,
-                    health=health,
-                    registry=service.registry if service else default_registry,
-                    needs=_needs(service),
-                    service=service.name if service else "",
-                    added_later=tuple(each.name for each in others),
-                    journal=journal,
-                    is_shared=name == "up",
-                ) as program,
-                serve(service, program, settings.store.url) if service else nullcontext(),
+                retry_start(partial(start, health), settings.bus.boot_wait_s) as program,
                 _share_servers(program, at, others) if at else nullcontext(settings) as client_settings,
                 _console(program, client_settings, name) if name in ("up", CONSOLE) else nullcontext(),
                 anyio.create_task_group() as workers,

@@ -21,8 +21,8 @@ import socket
 import sys
 import threading
 import traceback
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from importlib.util import find_spec
 from typing import Any, Final, TypeVar
 
@@ -36,10 +36,13 @@ from fogactors.text import printable
 
 T = TypeVar("T")
 
+EXIT_NO_BROKER: Final = 3
 EXIT_STUCK: Final = 5
 EXIT_PIPE: Final = 141
 GC_AFTER: Final = 20_000
 """The number of new objects that triggers a garbage collection."""
+START_RETRY_S: Final = 0.5
+"""The delay before a program starts again after losing the broker during startup, in seconds."""
 
 
 class Stopping:
@@ -97,6 +100,25 @@ class Stopping:
         timer = threading.Timer(self._budget_s, _exit_now, (EXIT_STUCK, text))
         timer.daemon = True
         timer.start()
+
+
+@asynccontextmanager
+async def retry_start(start: Callable[[], AbstractAsyncContextManager[T]], wait_s: float) -> AsyncGenerator[T]:
+    """Enter the context that `start` returns, retrying for `wait_s` seconds while the broker is unavailable.
+
+    A program opens several connections, and its supervisors reconnect them only once they have all started.
+    """
+    deadline = anyio.current_time() + wait_s
+    async with AsyncExitStack() as stack:
+        while True:
+            try:
+                started = await stack.enter_async_context(start())
+                break
+            except Exception as error:
+                if exit_code(error) != EXIT_NO_BROKER or anyio.current_time() >= deadline:
+                    raise
+            await anyio.sleep(START_RETRY_S)
+        yield started
 
 
 def run(main: Callable[[], Awaitable[int]], *, debug: bool = False) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import socket
+from contextlib import asynccontextmanager
 from dataclasses import replace
 
 import anyio
@@ -21,10 +22,11 @@ from fogactors.errors import (
     StoppedAtBoot,
     TaskArgumentError,
 )
-from fogactors.runtime.boot import exit_code, report, run
+from fogactors.runtime.boot import START_RETRY_S, exit_code, report, retry_start, run
 from fogactors.runtime.connect import wait_for_servers
 from fogactors.wire import Topology
 from tests.support.errors import Mentions
+from tests.tasks.crash_points import run_virtual
 
 
 def caused(error: Exception, by: Exception) -> Exception:
@@ -72,6 +74,27 @@ async def test_stop_interrupts_wait_for_broker():
             tasks.start_soon(stop_soon, stop)
             with pytest.raises(StoppedAtBoot):
                 await wait_for_servers(settings, Topology(), stop)
+
+
+@pytest.mark.parametrize(
+    ("cause", "starts"), [(BusUnavailable("reset"), 3), (AccessRefused("wrong password"), 1)], ids=["outage", "login"]
+)
+def test_only_broker_outage_is_retried_until_boot_wait_expires(cause, starts):
+    errors = []
+
+    @asynccontextmanager
+    async def start():
+        errors.append(caused(StartFailed("the link"), cause))
+        raise errors[-1]
+        yield
+
+    async def scenario():
+        with pytest.raises(StartFailed):
+            async with retry_start(start, 1.5 * START_RETRY_S):
+                pass
+
+    run_virtual(scenario())
+    assert len(errors) == starts
 
 
 async def stop_soon(stop: anyio.Event) -> None:
