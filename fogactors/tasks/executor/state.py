@@ -339,7 +339,7 @@ class WorkerState(Generic[T]):
         elif reason or task.subscription.is_closed:
             self.finished(task, Returned(reason or ""), now)
         elif verdict == "start":
-            self._run(task)
+            self._run(task, now)
         else:
             self._release(task)
             self._move(task, verdict)
@@ -527,7 +527,7 @@ class WorkerState(Generic[T]):
             self._move(task, "prepare")
             self._instructions.append(("prepare", task))
         else:
-            self._run(task)
+            self._run(task, now)
 
     def _request(self, source: Source[T], free: Amount, now: float) -> Amount:
         """Ask the broker for a queue's presumed tasks. Return the capacity that is left for other queues meanwhile."""
@@ -666,10 +666,13 @@ class WorkerState(Generic[T]):
         except KeyError:
             raise RuntimeError(f"invalid transition: {trigger!r} in the state {task.stage!r}") from None
 
-    def _run(self, task: T) -> None:
-        self._move(task, "start")
-        self._attempts.setdefault(task.key, task)
-        self._instructions.append(("run", task))
+    def _run(self, task: T, now: float) -> None:
+        if self._attempts.setdefault(task.key, task) is task:
+            self._move(task, "start")
+            self._instructions.append(("run", task))
+        else:  # Another copy of the attempt has started since this one was delivered.
+            self._release(task)
+            self._settle(task, "stop" if task.stage == "queued" else "finish", Postponed(DUPLICATE_DELAY_S), now)
 
     def _settle(self, task: T, trigger: str, outcome: Outcome, now: float) -> None:
         self._move(task, trigger)

@@ -11,7 +11,7 @@ from fogactors.messages import PRIORITIES
 from fogactors.tasks.capacity import Budget
 from fogactors.tasks.executor.outcomes import Cancelled, Crashed, NotRun
 from fogactors.tasks.executor.sources import MAX_RETRY_S
-from fogactors.tasks.executor.state import MAX_HOLD_S, ORPHAN_S, TRANSITIONS
+from fogactors.tasks.executor.state import MAX_HOLD_S, ORPHAN_S, STARTED, TRANSITIONS
 from fogactors.tasks.tiers import Amount
 from tests.tasks.executor.model import SIZE, SLOT, SUCCESS, Cluster
 
@@ -200,6 +200,7 @@ class Workers(RuleBasedStateMachine):
     def check(self):
         self.capacity_is_never_exceeded()
         self.running_suspect_is_alone()
+        self.no_attempt_runs_twice_in_one_worker()
         self.no_task_is_lost()
         self.credit_matches_broker()
         if not self.cluster.actions():
@@ -236,6 +237,11 @@ class Workers(RuleBasedStateMachine):
         for worker in self.workers:
             if (suspect := worker.state.suspect) is not None and suspect.stage == "running":
                 assert [task for task in worker.state.tasks if task.stage == "running"] == [suspect]
+
+    def no_attempt_runs_twice_in_one_worker(self):
+        for worker in self.workers:
+            keys = [task.key for task in worker.state.tasks if task.stage in STARTED]
+            assert len(keys) == len(set(keys))
 
     def no_task_is_lost(self):
         cluster = self.cluster
