@@ -17,6 +17,8 @@ class Timings:
     """Delay before retrying a store call or publish that failed."""
     placement_poll_s: float = 60.0
     """How often workers and submitters check that the store lists the size classes and labels that they use."""
+    cancel_poll_s: float = 2.0
+    """How often an executor reloads the cancellations while it has no broker connection to receive them on."""
     store_load_s: float = 30.0
     """Timeout for loading all cancellations or paused queues. Loading 100,000 cancellations takes about 0.3 s."""
 

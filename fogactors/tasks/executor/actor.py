@@ -319,7 +319,10 @@ class TierExecutor(Actor[Any]):
         """Tell the state machine whenever the broker connection is opened or lost."""
         await self._guarded.read_clock()
         while True:
-            await self._bus.wait_open()
+            async with anyio.create_task_group() as outage:
+                outage.start_soon(self._cancelled.poll)  # Running tasks continue, but no command can reach them.
+                await self._bus.wait_open()
+                outage.cancel_scope.cancel()
             # Commands may have been missed during the outage, so read the store before taking any tasks.
             with anyio.move_on_after(self._config.timings.store_timeout_s):
                 async with anyio.create_task_group() as loading:

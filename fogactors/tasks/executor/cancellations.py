@@ -1,8 +1,9 @@
 """An executor's local copy of the set of cancelled tasks.
 
 A cancellation is stored and then sent to all executors as a command. Executors remember it, because the task may still
-be queued or delayed, and they reload the whole set whenever they connect. Checking a delivery therefore needs no store
-request. If a task starts before the executor learns of its cancellation, the task is interrupted.
+be queued or delayed. They reload the whole set whenever they connect, and poll it while they are disconnected. Checking
+a delivery therefore needs no store request. If a task starts before the executor learns of its cancellation, the task
+is interrupted.
 """
 
 from __future__ import annotations
@@ -21,6 +22,11 @@ from fogactors.timings import Timings
 
 MAX_NOTIFIED: Final = 100_000
 """The maximum number of cancellations to remember from commands. The store keeps the complete set."""
+POLL_BACKOFF: Final = 20
+"""The minimum ratio of the polling interval to the time that a load takes.
+
+All executors poll during a broker outage. If they slow the store down, they poll less often.
+"""
 
 
 class Loader:
@@ -67,6 +73,7 @@ class Cancellations(Loader):
         self._changed = changed
         self._recorded: dict[str, int] = {}
         self._notified: dict[str, int] = {}
+        self._load_s = 0.0
 
     def __contains__(self, task: TaskMessage) -> bool:
         return task.generation <= max(self._recorded.get(task.id, -1), self._notified.get(task.id, -1))
@@ -78,8 +85,16 @@ class Cancellations(Loader):
         flow_id = flow_of(task) if FLOW in task.id and not task.generation else None
         return flow_id in self._recorded or flow_id in self._notified
 
+    async def poll(self) -> None:
+        """Reload periodically until cancelled."""
+        while True:
+            await anyio.sleep(max(self._timings.cancel_poll_s, self._load_s * POLL_BACKOFF))
+            await self.reload()
+
     async def _load(self) -> None:
+        began = anyio.current_time()
         self._recorded = await self._store.cancelled()
+        self._load_s = anyio.current_time() - began
         self._changed()
 
     def add(self, task_id: str) -> None:

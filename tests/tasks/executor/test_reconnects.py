@@ -16,15 +16,19 @@ from fogactors.tasks.events import (
     TaskIsolated,
     TaskStarted,
 )
+from fogactors.tasks.executor.cancellations import POLL_BACKOFF, Cancellations
 from fogactors.tasks.requests import Cancel, Pause, Resume
 from fogactors.testing import kit
 from fogactors.testing.kit import eventually
+from fogactors.timings import DEFAULT_TIMINGS
 from fogactors.wire.topology import DLQ_STREAM
-from tests.support.timings import FAST
+from tests.support.timings import FAST, fast
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.crash_points import run_virtual
 from tests.tasks.executor.connection import reconnect
+from tests.tasks.executor.model import SIZE, SLOT, Cluster
 from tests.tasks.executor.process_tasks import limited_process, registry
+from tests.tasks.executor.test_cancellations import cancel
 from tests.tasks.harness import fog, nothing_in_hand
 
 WORKER = "tier-executor-light"
@@ -44,6 +48,17 @@ async def test_redelivery_joins_running_attempt(function):
         assert (result.state, result.attempts, tasks.runs["a"]) == ("succeeded", 1, 1)
         assert not system.ready("tasks.normal")
         assert not system.recorder.of(DuplicateResult)
+
+
+@pytest.mark.parametrize("verdict", [None, "start"], ids=["queued", "preparing"])
+def test_copies_that_arrive_together_do_not_run_concurrently(verdict):
+    cluster = Cluster()
+    worker = cluster.add_worker()
+    [message] = cluster.publish(run_s=0.5, verdict=verdict)
+    cluster.queues[message.queue].append(message)
+    cluster.run(0.1)
+    assert cluster.started == [message]
+    assert worker.state.budget.free == SIZE - SLOT
 
 
 @pytest.mark.asyncio
@@ -119,6 +134,61 @@ async def test_deadline_expires_task_that_was_only_waiting_during_crash():
         tasks.gate("large").set()
         assert (await handle.outcome(5)).error.type == "TaskExpired"
         assert not tasks.runs["late"]
+
+
+# -- cancellations during a broker outage
+
+
+def test_running_task_is_cancelled_while_executor_cannot_reach_broker():
+    async def scenario():
+        async with fog(fast(cancel_poll_s=0.1), intensity=Intensity(1000), roles=("tier-executor",)) as system:
+            handle = await system.submit(tasks.hold, "a")
+            await system.recorder.wait_for(TaskStarted)
+            system.broker.faults.down()
+            await cancel(system, handle.id)
+            await system.recorder.wait_for(TaskFinished, task_id=handle.id, state="cancelled", timeout=5)
+            system.broker.faults.up()
+
+    run_virtual(scenario())
+
+
+def test_cancellation_during_broker_outage_survives_later_store_outage():
+    async def scenario():
+        async with fog(fast(cancel_poll_s=0.1), intensity=Intensity(1000), roles=("tier-executor",)) as system:
+            await system.executor().ask(Pause())
+            pending = await system.submit(tasks.note, "pending")
+            system.broker.faults.down()
+            await cancel(system, pending.id)
+            await anyio.sleep(0.2)
+            system.store.unavailable = True
+            system.broker.faults.up()
+            await system.executor().ask(Resume())
+            finished = await system.recorder.wait_for(TaskFinished, task_id=pending.id, timeout=60)
+            system.store.unavailable = False
+            assert (finished.state, tasks.runs["pending"]) == ("cancelled", 0)
+
+    run_virtual(scenario())
+
+
+def test_slow_loads_are_polled_less_often():
+    class Slow:
+        loads = 0
+
+        async def cancelled(self):
+            self.loads += 1
+            await anyio.sleep(1)
+            return {}
+
+    async def scenario():
+        store = Slow()
+        known = Cancellations(store, lambda: None, DEFAULT_TIMINGS)
+        with anyio.move_on_after(2.5 * POLL_BACKOFF):
+            async with anyio.create_task_group() as group:
+                group.start_soon(known.run)
+                group.start_soon(known.poll)
+        assert store.loads == 3
+
+    run_virtual(scenario())
 
 
 # -- store outages
