@@ -1,0 +1,137 @@
+"""Every check reports a bad ledger, and the exemptions are no wider than the guarantees allow."""
+
+from typing import get_args
+
+import pytest
+
+from tests.chaos import checks
+from tests.chaos.faults import SLOTS, is_internal_error, plan_faults
+from tests.chaos.ledger import (
+    Alive,
+    Cancelled,
+    Exited,
+    Fault,
+    FaultKind,
+    Finished,
+    Handled,
+    Healed,
+    Ledger,
+    Published,
+    Snapshot,
+    Started,
+    StepReturned,
+    Submitted,
+    Unexpected,
+)
+
+
+def run(task, task_id, at, *, seconds=0.0, node="worker-1", **fields):
+    name = f"{task_id} {node} {at}"
+    return [Started(name, task, task_id, node, **fields, at=at), Alive(name, at=at + seconds)]
+
+
+def fault(kind, target, since, until, node="worker-1"):
+    return Fault(kind, node, target, since, at=until)
+
+
+def violated(*entries):
+    """Return the checks that fail for a correct ledger with additional entries."""
+    correct = [
+        Submitted("good", ["succeeded"], 2, not_before=5),
+        *run("plain", "good", 5),
+        Finished("good", "succeeded", 2),
+        Published(1),
+        Handled(1),
+        Healed(at=100),
+        *run("tick", "tick-100", 101, key=100),
+        *run("slow_tick", "slow-100", 101),
+        *run("added_tick", "added-100", 101),
+        Snapshot(queues={"work.chaos": 0, "dlq.parked": 3}, permanent_keys=["fog:cancelled"], at=102),
+    ]
+    ledger = Ledger([*correct, *entries])
+    return [check for check in checks.ALL if list(check(ledger))]
+
+
+BAD_LEDGERS = [
+    (checks.outcomes_are_correct, [Submitted("a", ["succeeded"]), Finished("a", "worker_lost"), *run("plain", "a", 1)]),
+    (checks.outcomes_are_correct, [Submitted("good", ["succeeded"], 3)]),
+    (checks.outcomes_are_correct, [Submitted("a", ["succeeded"], 2), Finished("a", "succeeded", 2)]),
+    (checks.outcomes_are_correct, [Cancelled("good", since=4, at=4)]),
+    (checks.outcomes_never_change, [Finished("good", "succeeded", 2, recorded=9)]),
+    (checks.steps_keep_their_results, [StepReturned("a", "first"), StepReturned("a", "second")]),
+    (checks.unique_arguments_create_one_task, run("unique", "a", 1) + run("unique", "b", 2)),
+    (checks.due_times_create_one_task, run("tick", "another", 102, key=100)),
+    (checks.attempts_are_limited, run("flaky", "a", 1, attempt=4)),
+    (checks.delays_are_respected, run("plain", "good", 3)),
+    (checks.cancelled_tasks_do_not_start, [Cancelled("a.flow", since=1, at=1), *run("plain", "a.flow.2", 7)]),
+    (checks.capacity_is_respected, [each for n in range(SLOTS + 1) for each in run("plain", f"a{n}", 1, seconds=1)]),
+    (checks.redeliveries_join_running_attempts, run("lengthy", "a", 1, seconds=3) + run("lengthy", "a", 2)),
+    (checks.at_once_is_respected, run("one_thread", "a", 1, seconds=3) + run("one_thread", "b", 2, node="worker-2")),
+    (checks.rate_is_respected, [each for n in range(30) for each in run("rated", f"a{n}", n / 6)]),
+    (checks.scheduled_runs_do_not_overlap, run("slow_tick", "a", 1, seconds=3) + run("slow_tick", "b", 2)),
+    (checks.processes_exit_cleanly, [Exited("reaper", None, 0)]),
+    (checks.processes_exit_cleanly, [Exited("reaper", "term", 5)]),
+    (checks.no_unexpected_errors, [Unexpected("client", "KeyError")]),
+    (checks.confirmed_tasks_finish, [Submitted("a", ["succeeded"])]),
+    (checks.confirmed_events_are_handled, [Published(2)]),
+    (checks.failed_tasks_have_dead_letters, [Finished("a", "failed")]),
+    (checks.schedules_continue, [Healed(at=101.5)]),
+    (checks.no_due_time_is_missed, run("tick", "tick-96", 97, key=96)),
+    (checks.queues_are_empty, [Snapshot(queues={"retry.4": 1})]),
+    (checks.keys_expire, [Snapshot(permanent_keys=["fog:result:a"])]),
+]
+
+
+def test_correct_ledger_has_no_violations():
+    assert not violated()
+
+
+@pytest.mark.parametrize(("check", "entries"), BAD_LEDGERS, ids=[check.__name__ for check, _ in BAD_LEDGERS])
+def test_bad_ledger_violates_its_check(check, entries):
+    assert violated(*entries) == [check]
+
+
+def test_every_check_has_a_bad_ledger():
+    assert {check for check, _ in BAD_LEDGERS} == set(checks.ALL)
+
+
+@pytest.mark.parametrize(
+    ("faults", "is_exempt"),
+    [
+        pytest.param([fault("down", "broker", 9, 12), fault("down", "store", 9, 30)], True, id="both servers"),
+        pytest.param([fault("freeze", "process", 9, 29)], True, id="frozen"),
+        pytest.param([fault("stall", "broker", 9, 29)], True, id="unaware of the outage"),
+        pytest.param([fault("kill", "process", 9, 25), fault("down", "store", 20, 35)], True, id="new without store"),
+        pytest.param([fault("kill", "process", 9, 29)], False, id="new with store"),
+        pytest.param([fault("down", "broker", 9, 29)], False, id="only the broker"),
+        pytest.param([fault("down", "store", 9, 35)], False, id="only the store"),
+        pytest.param([fault("down", "broker", 9, 29), fault("down", "store", 20, 35)], False, id="store fails later"),
+        pytest.param([fault("down", "broker", 9, 29), fault("down", "store", 9, 20)], False, id="store recovers"),
+        pytest.param([fault("cut", "broker", 20, 20), fault("down", "store", 9, 35)], False, id="broker fails later"),
+        pytest.param([fault("freeze", "process", 9, 29, "worker-2")], False, id="another worker"),
+    ],
+)
+def test_only_workers_that_could_not_learn_of_cancellation_are_exempt(faults, is_exempt):
+    found = violated(Cancelled("a", since=10, at=10), *run("plain", "a", 30), *faults)
+    assert found == ([] if is_exempt else [checks.cancelled_tasks_do_not_start])
+
+
+@pytest.mark.parametrize(
+    ("task", "frozen_s", "is_exempt"), [("one_thread", 8, True), ("one_thread", 1, False), ("one_process", 8, False)]
+)
+def test_long_freeze_excuses_overlap_unless_task_runs_in_process(task, frozen_s, is_exempt):
+    runs = run(task, "a", 10, seconds=9) + run(task, "b", 18, node="worker-2")
+    found = violated(*runs, fault("freeze", "process", 10.1, 10.1 + frozen_s))
+    assert found == ([] if is_exempt else [checks.at_once_is_respected])
+
+
+def test_actor_crash_is_an_internal_error_unless_caused_by_outage():
+    line = {"level": "warning", "event": "ActorExited"}
+    assert is_internal_error(line | {"error": "RuntimeError: invalid transition"})
+    assert not is_internal_error(line | {"error": "BusUnavailable: the connection to the broker was lost"})
+
+
+def test_plan_is_repeatable_and_includes_every_kind_of_fault():
+    plan = list(plan_faults(1, 15, [1, 2]))
+    assert plan == list(plan_faults(1, 15, [1, 2])) != list(plan_faults(2, 15, [1, 2]))
+    assert {each.kind for each in plan} == set(get_args(FaultKind))
