@@ -18,6 +18,7 @@ from fogactors.config.tables import BusSettings
 from fogactors.core import ActorExited
 from fogactors.errors import BusUnavailable
 from fogactors.messages import DeadLetter, TaskMessage, TaskResult
+from fogactors.store import AttemptStart
 from fogactors.store.connect import create_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.events import TaskStarted
@@ -27,7 +28,7 @@ from fogactors.tasks.task import default_registry
 from fogactors.wire import decode
 from fogactors.wire.topology import DLQ
 from tests.integration import worker_tasks as tasks
-from tests.integration.fog import Services, apply_topology, connected, submitting
+from tests.integration.fog import Services, apply_topology, connected, open_store, submitting
 from tests.integration.own import running, through
 from tests.support.errors import Mentions
 from tests.support.polling import eventually
@@ -67,10 +68,15 @@ async def notices(services: Services, feed: str = "results.success") -> list[str
 @pytest.mark.versions
 async def test_tasks_of_killed_executor_rerun_and_are_recorded_once(fog, tmp_path):
     first = await fog.executor()
-    async with submitting(fog.services) as submitter:
+    async with submitting(fog.services) as submitter, open_store(fog.services) as store:
         handle = await submitter.submit(tasks.wait_once, tmp_path)
         await eventually((tmp_path / "run 1").exists, "the first run")
         await fog.executor()
+
+        async def is_registered() -> bool:  # An earlier crash would not count as an attempt.
+            return (await store.count_starts(AttemptStart(handle.id, 0, 1, "", 0))).has_started
+
+        await eventually(is_registered, "the registration of the first run")
         killed = time.monotonic()
         first.kill9()
         await eventually((tmp_path / "run 2").exists, "the second run", AGAIN_S)
