@@ -259,12 +259,15 @@ class AmqpConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
         self._transport.set_write_buffer_limits(high=BACKLOG_BYTES)
-        sock = transport.get_extra_info("socket")
+        self._set_tcp_timeouts(TCP_USER_TIMEOUT_MS)
+
+    def _set_tcp_timeouts(self, user_timeout_ms: int) -> None:
+        sock = self._transport.get_extra_info("socket") if self._transport and not self.close_reason else None
         if sock is not None and hasattr(socket, "TCP_USER_TIMEOUT"):  # Linux only
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_IDLE_S)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_INTERVAL_S)
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, TCP_USER_TIMEOUT_MS)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, user_timeout_ms)
 
     def tune(self, frame_max: int, channel_max: int, heartbeat_s: int) -> None:
         """Apply the negotiated limits. A value of 0 means no limit."""
@@ -350,6 +353,9 @@ class AmqpConnection(asyncio.Protocol):
 
     def set_blocked(self, blocked: bool) -> None:
         self.is_blocked = blocked
+        # The kernel also applies its timeout to data that a live broker does not read. During an alarm, only the
+        # consuming connection keeps the timeout, which is enough to detect an unreachable host.
+        self._set_tcp_timeouts(0 if blocked else TCP_USER_TIMEOUT_MS)
         self._wake_writers()
 
     def _heartbeat_tick(self, pause_s: float) -> None:
