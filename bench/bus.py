@@ -64,7 +64,10 @@ LEAST = {
     ("drain", "executor, memory store"): 1.9,
     ("drain", "executor, Redis"): 1.5,
 }
-"""The minimum ratio of aio-pika's CPU time to ours for `--check`. Each is about two thirds of the measured ratio."""
+"""The minimum ratios of aio-pika's CPU time to ours that `--check` accepts.
+
+Each is about two thirds of the measured ratio.
+"""
 
 # Bind dedicated queues to the system's exchanges, so that the benchmark does not disturb queues that are in use.
 TIER = f"bench-{secrets.token_hex(3)}"
@@ -272,8 +275,8 @@ async def bench(amqp_url: str, redis_url: str, rounds: int, count: int) -> dict[
 def report(figures: dict[tuple[str, str], list[Figure]]) -> dict[str, dict[str, Any]]:
     """Return the median results.
 
-    `ratio` compares throughput, and `cpu_ratio` compares CPU time, with plain aio-pika in the same round. For both, a
-    value above 1 is better than aio-pika.
+    `ratio` compares the throughput with that of plain aio-pika in the same round, and `cpu_ratio` does the same for CPU
+    time. For both, a value above 1 is better than aio-pika.
     """
     rows: dict[str, dict[str, Any]] = {}
     for (what, who), each in figures.items():

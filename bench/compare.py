@@ -6,8 +6,8 @@ Each worker is configured as its documentation recommends (see `bench/rivals/`),
 starts with a queue full of no-op tasks. Libraries that can record results do so. The workers run in turn, and the
 results are medians, because the speed of a shared machine varies more than some of the libraries do.
 
-Measurement starts once a third of the tasks have finished, and stops when all have. `rate` is in tasks per second, and
-`CPU` is the CPU time per task, summed over all of the worker's processes.
+Measurement starts once a third of the tasks have finished, and stops when the last one finishes. `rate` is in tasks per
+second, and `CPU` is the CPU time per task, summed over all of the worker's processes.
 """
 
 from __future__ import annotations

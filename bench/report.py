@@ -11,7 +11,7 @@ ROW_HEIGHT = 28
 
 
 def write_table(script: str, table: str) -> None:
-    """Replace the part of the page that belongs to a script."""
+    """Replace a script's table in docs/performance.md."""
     start, end = f"<!-- bench/{script} writes this -->\n", "<!-- until here -->\n"
     before, rest = PAGE.read_text().split(start)
     PAGE.write_text(before + start + table + "\n" + end + rest.split(end, 1)[1])

@@ -135,7 +135,7 @@ def main() -> None:
         parser.error("FOGACTORS_TEST_AMQP_URL is not set; run `make bench-scheduling`, or pass --simulate")
     if set(systems) != {"fogactors"} and not options.peer_python.exists():
         parser.error(f"{options.peer_python} does not exist; run `make bench-scheduling`, or pass --only fogactors")
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop the workers in this case too.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop the workers on SIGTERM, as on Ctrl-C.
     gc.set_threshold(1_000_000)  # Collections would otherwise take a third of the time of a large simulation.
     results = [result for name in options.workloads for result in compare(name, systems, options)]
     print(json.dumps(results, indent=2) if options.json else table(results))

@@ -107,7 +107,7 @@ def queued(tasks: int) -> dict[str, float]:
         words = ("up", "--data", f"{folder}/data", "--sync", "normal")
         with running(*words, until="up is up") as up:
             with running("worker", "ours:bench", until="is up"):
-                pass  # Clients submit to `fogactors up` only if the service has had a worker there.
+                pass  # `fogactors up` accepts a service's tasks only after one of its workers has connected.
             anyio.run(submit, tasks, backend_options={"use_uvloop": True})
             used = memory_mib(up)
             up.kill()

@@ -18,7 +18,7 @@ class Timings:
     placement_poll_s: float = 60.0
     """How often workers and submitters check that the store lists the size classes and labels that they use."""
     cancel_poll_s: float = 2.0
-    """How often an executor reloads the cancellations while it has no broker connection to receive them on."""
+    """How often an executor reloads cancellations from the store while it is disconnected from the broker."""
     store_load_s: float = 30.0
     """Timeout for loading all cancellations or paused queues. Loading 100,000 cancellations takes about 0.3 s."""
 
@@ -27,7 +27,7 @@ class Timings:
     status_s: float = 0.2
     """How long an executor holds a task before it writes the task's status, and how often it writes changes.
 
-    Twice this time must be well below the second for which a client waits for a status to appear.
+    A client waits one second for a status to appear, so this value must be well below half a second.
     """
     status_ttl_s: float = 10.0
     """How long the status of an unfinished task stays in the store after its worker stops renewing it."""
@@ -86,7 +86,7 @@ class Timings:
     loop_call_s: float = 5.0
     """How long a call from another thread waits for the service's event loop to start running it."""
     worker_call_s: float = 90.0
-    """How long such a call waits in a worker process, where another task may be blocking the event loop.
+    """How long a call from another thread waits in a worker process, where a task may be blocking the event loop.
 
     A worker whose event loop is blocked for this long has also lost its broker connection.
     """

@@ -1,1 +1,1 @@
-"""The parts of `bench/scheduling.py`: workloads, metrics, the simulation and the runs on real workers."""
+"""Support code for `bench/scheduling.py`: workloads, metrics, the simulator and the runner for real workers."""

@@ -1,7 +1,8 @@
-"""Runs of a workload on real worker processes.
+"""Run a workload on real worker processes.
 
-Each system has a module in `bench/rivals/` that defines its task. Run as a script, that module submits the jobs that it
-reads from standard input, so the peers need not be installed alongside fogactors. See `sleeping.py` for the protocol.
+Each system has a module in `bench/rivals/` that defines its task. When run as a script, that module submits the jobs
+that it reads from standard input, so the other systems do not have to be installed alongside fogactors. See
+`sleeping.py` for the protocol.
 """
 
 from __future__ import annotations
@@ -32,7 +33,10 @@ DEADLINE_S = 120.0
 """How long to wait for the workers to start, and for the jobs to finish after the last one has arrived, in seconds."""
 POLL_S = 0.25
 DASK_THREADS_PER_CORE = 8
-"""With sizes, Dask needs enough threads that only the declared resources limit it."""
+"""The number of Dask threads per core when jobs declare sizes.
+
+It is high enough that only the declared resources limit concurrency.
+"""
 
 
 def worker_command(system: str, node: Node, scheduler: str, *, is_sized: bool) -> str:

@@ -32,9 +32,10 @@ def measure(workload: Workload, runs: Sequence[Run]) -> dict[str, float]:
 
 
 def lower_bound_s(workload: Workload) -> float:
-    """Return a time before which no scheduler can finish.
+    """Return a lower bound on the time at which any scheduler can finish the workload.
 
-    After a job arrives, it must run on the fastest node, and the whole fleet must do its work and all later work.
+    After a job arrives, the workload cannot finish until the fastest node could have run that job, or until the whole
+    fleet could have run that job and all later ones, whichever takes longer.
     """
     throughput = sum(node.cpu * node.speed for node in workload.nodes)
     top_speed = max(node.speed for node in workload.nodes)

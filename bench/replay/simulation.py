@@ -26,7 +26,7 @@ from fogactors.tasks.tiers import DEFAULT_TIERS, Amount, Tier, Tiers
 from .workloads import Job, Run, Workload
 
 CONSUME_ROUND_TRIPS = 3
-"""Starting a consumer takes `channel.open`, `basic.qos` and `basic.consume`."""
+"""The round trips needed to start a consumer: `channel.open`, `basic.qos` and `basic.consume`."""
 WARM_UP_S = 1.0
 """How long the workers run before the first job arrives, in seconds."""
 
@@ -54,7 +54,10 @@ class Consumer:
 
 
 class Queue:
-    """A quorum queue. It serves consumers with credit in turn, by consumer priority, and requeued jobs come first."""
+    """A model of a quorum queue.
+
+    Consumers that have credit are served by priority, and then in turn. Requeued jobs are delivered first.
+    """
 
     def __init__(self, simulation: Simulation) -> None:
         self._simulation = simulation
@@ -171,9 +174,8 @@ class Worker:
                 elif action == "settle":
                     is_returned = isinstance(task.outcome, Returned)
                     simulation.counts["returns"] += is_returned
-                    simulation.after(
-                        0 if is_returned else round_trip_s, self._settle, task
-                    )  # A result is stored first.
+                    # Storing a result takes one round trip before the task is settled.
+                    simulation.after(0 if is_returned else round_trip_s, self._settle, task)
                 continue
             subscription = instruction.subscription
             queue = simulation.queues[subscription.source.queue]

@@ -11,13 +11,16 @@ from pathlib import Path
 from typing import NamedTuple
 
 LONGEST_S = 4.0
-"""The maximum duration of a task at full speed, in seconds. Otherwise, one task would determine the makespan."""
+"""The maximum duration of a task at full speed, in seconds.
+
+Without this cap, a single task would determine the makespan (the total time to finish the workload).
+"""
 MB_PER_CORE = 2048
 GENERATED = ("steady", "mixed", "bursts")
 
 
 class Node(NamedTuple):
-    """A worker with `cpu` cores, or slots. A task takes `duration_s / speed` seconds on it."""
+    """A worker with `cpu` cores (or slots). A task takes `duration_s / speed` seconds on it."""
 
     cpu: int
     speed: float
@@ -38,7 +41,7 @@ class Job(NamedTuple):
 
 
 class Run(NamedTuple):
-    """The index of the node that ran a job, and the times, in seconds since the start of the workload."""
+    """One run of a job: the index of its node, and its times in seconds since the start of the workload."""
 
     node: int
     started_s: float
@@ -59,7 +62,7 @@ SIZED_FLEET = (Node(16, 1.0), Node(8, 1.0), Node(4, 0.5), Node(4, 0.5))
 
 
 def fleet(count: int, *, is_sized: bool) -> list[Node]:
-    """Return `count` nodes, repeating a pattern of four unequal ones."""
+    """Return `count` nodes by repeating a pattern of four different nodes."""
     return list(islice(cycle(SIZED_FLEET if is_sized else SLOT_FLEET), count))
 
 

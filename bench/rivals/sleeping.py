@@ -1,4 +1,4 @@
-"""The task of `bench/scheduling.py`, and the code that all systems share.
+"""The task that `bench/scheduling.py` runs, and the code that all systems share.
 
 A submitter reads batches of jobs from standard input, one JSON array per line. A task sleeps, and then appends its key,
 node, start time and finish time to the file `$BENCH_LOG`.

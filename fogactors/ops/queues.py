@@ -43,7 +43,10 @@ QUEUES: Final = "fogactors.queues"
 MEASURE_S: Final = 1.0
 REPLY_TIMEOUT_S: Final = 10.0
 STORE_S: Final = 1.0
-"""The timeout for reading the paused queues and the heartbeats from the store. On timeout, none are assumed."""
+"""The timeout for reading the paused queues and the heartbeats from the store.
+
+After a timeout, both are treated as empty.
+"""
 AGED: Final = 20
 """The maximum number of RabbitMQ queues for which the age of the oldest message is estimated.
 
@@ -89,7 +92,7 @@ class QueueState(Struct, frozen=True, kw_only=True):
 
     @property
     def is_unserved(self) -> bool:
-        """Whether messages are waiting although the queue is not paused, and no worker is going to take them."""
+        """Whether the queue has messages and is not paused, but has no worker to consume them."""
         return bool(self.ready) and not (self.consumers or self.is_paused or self.has_full_workers)
 
     @property

@@ -80,7 +80,7 @@ def up_tree(
     executors = tuple(f"{ROOT}/{name}/{EXECUTOR}" for name in running)
     services = (context.service, *added_later) if context.service and "tier-executor" in names else added_later
     process = _process(names, running, context.service)
-    # A process ID would not be unique, because the containers of one node can all have the same one.
+    # A process ID would not be unique, because processes in different containers on a node can have the same ID.
     instance = token_hex(4) if executors or context.service else ""
     context = replace(context, executors=executors, services=services, process=process, instance=instance)
     children = (

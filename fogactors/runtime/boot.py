@@ -42,7 +42,7 @@ EXIT_PIPE: Final = 141
 GC_AFTER: Final = 20_000
 """The number of new objects that triggers a garbage collection."""
 START_RETRY_S: Final = 0.5
-"""The delay before a program starts again after losing the broker during startup, in seconds."""
+"""The delay before a program retries its startup after losing the broker connection, in seconds."""
 
 
 class Stopping:
@@ -106,7 +106,7 @@ class Stopping:
 async def retry_start(start: Callable[[], AbstractAsyncContextManager[T]], wait_s: float) -> AsyncGenerator[T]:
     """Enter the context that `start` returns, retrying for `wait_s` seconds while the broker is unavailable.
 
-    A program opens several connections, and its supervisors reconnect them only once they have all started.
+    A program opens several connections, and its supervisors handle reconnection only after startup is complete.
     """
     deadline = anyio.current_time() + wait_s
     async with AsyncExitStack() as stack:

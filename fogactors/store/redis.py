@@ -33,10 +33,10 @@ REPLY_TIMEOUT_S: Final = 2.0
 CALL_TIMEOUT_S: Final = 3.0
 """The total request timeout in seconds, including waiting for a connection, logging in and retrying once."""
 QUEUE_TIMEOUT_S: Final = 2.0
-"""The longest wait for a free connection after which a request is still sent, in seconds.
+"""How long a request may wait for a free connection and still be sent, in seconds.
 
-A request that is sent just before its timeout is interrupted, which closes its connection. Under overload, this would
-happen to every request, and the client would do nothing but reconnect.
+If a request is sent just before its timeout, it is interrupted, which closes its connection. Without this limit, that
+would happen to every request under overload, and the client would do nothing but reconnect.
 """
 
 RETRIES: Final = 1

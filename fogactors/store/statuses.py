@@ -32,7 +32,7 @@ return 1
 class StatusUpdate(NamedTuple):
     """A change to the stored status of a task.
 
-    `renew` and `remove` have no effect if the store has a different body, because the task has moved to another worker.
+    `renew` and `remove` have no effect if the stored body differs, which means that another worker now has the task.
     """
 
     task_id: str

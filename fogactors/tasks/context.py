@@ -72,7 +72,7 @@ class ProgressReporter:
         """
         if not 0 <= value <= 1:
             raise ValueError(f"progress must be a number from 0 to 1, not {value!r}")
-        # Replace surrogates, as in some file names, because they cannot be encoded as JSON.
+        # Replace surrogate characters, which occur in some file names, because they cannot be encoded as JSON.
         self.progress_value, self.note = float(value), note[:NOTE_LIMIT].encode(errors="replace").decode()
 
 

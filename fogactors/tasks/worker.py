@@ -85,7 +85,8 @@ def build_worker(
     capacity, served = config.capacity_in(tiers), config.tiers_in(tiers)
     budget = budget or Budget(capacity.size)
     slots = max(capacity.size.count(capacity.need(tier)) for tier in served)
-    # The executor limits the running tasks. The pool must not, because a suspended task keeps its process.
+    # The executor limits the number of running tasks. The pool must not apply that limit too, because a suspended task
+    # keeps its process.
     pool = partial(create_pool, MAX_SLOTS, IdleLimit(slots, budget))
     factory = partial(TierExecutor, config, bus, store, registry, tiers, pool, PauseState(), budget)
     return (

@@ -156,7 +156,7 @@ async def stepped(x: int, ctx: Context = Context()) -> int:
 
 @service.task(retry=attempts(100))
 async def parent(x: int, ctx: Context = Context()) -> int:
-    """Wait for a flow. Submitting the flow fails during an outage, which uses an attempt."""
+    """Submit a flow and wait for it. During an outage, the submission fails and the task uses up an attempt."""
 
     async def submit() -> str:
         return (await gather([plain.call(x), plain.call(-1)], into=total).submit()).id

@@ -31,7 +31,7 @@ from tests.chaos.ledger import (
 CANCEL_S = 5.0
 """The documented time within which a cancellation takes effect."""
 RECONNECT_S = 5.0
-"""How long a process may take to use a server again after a fault. It covers a request timeout and a retry delay."""
+"""How long a process may take to reconnect to a server after a fault, including a request timeout and a retry delay."""
 DELAY_TOLERANCE_S = 1.0
 RATE_WINDOW_S = 5
 
@@ -107,7 +107,7 @@ def cancelled_tasks_do_not_start(ledger: Ledger) -> Iterator[str]:
 
 
 def _may_have_missed_command(faults: list[Fault], cancellation: Cancelled) -> bool:
-    """Return whether a worker was out of the broker's reach at some point while the command was in transit."""
+    """Return whether the broker could not reach a worker at some point while the command was in transit."""
     return any(
         fault.target != "store" and fault.since <= cancellation.at + 1 and cancellation.since <= fault.at + RECONNECT_S
         for fault in faults
@@ -117,7 +117,8 @@ def _may_have_missed_command(faults: list[Fault], cancellation: Cancelled) -> bo
 def _could_not_read_store(faults: list[Fault], cancellation: Cancelled, run: Started) -> bool:
     """Return whether a worker had no chance to find a cancellation in the store before it started the task.
 
-    A stalled or deaf broker connection counts too, because the worker cannot tell that it is missing commands.
+    A `stall` or `deaf` fault on the broker connection also counts, because the worker cannot detect that it is missing
+    commands.
     """
     excused_until = cancellation.at + CANCEL_S
     for fault in faults:
@@ -138,7 +139,8 @@ def capacity_is_respected(ledger: Ledger) -> Iterator[str]:
 
 
 def redeliveries_join_running_attempts(ledger: Ledger) -> Iterator[str]:
-    # An attempt that runs on two workers publishes two distinct retries, and only the store can tell that they match.
+    # Check only first attempts. An attempt that runs on two workers publishes two separate retries, and only the store
+    # can detect that they are duplicates.
     runs = [run for run in ledger[Started] if run.attempt == 1]
     for group in _overlaps(ledger, runs, lambda run: (run.node, run.id), 1):
         yield _describe(ledger, *group)
@@ -269,7 +271,7 @@ ALL = (*SAFETY, *LIVENESS, *CLEANUP)
 
 
 def _submission_of(run: Started) -> str:
-    """Return the ID that the client knows a run by. For a flow's step, this is the ID of the flow."""
+    """Return the ID under which the client submitted a run. For a flow's step, this is the ID of the flow."""
     step = node_of(run.id)
     return step[0] if step else run.id
 

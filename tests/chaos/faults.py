@@ -9,7 +9,7 @@
 | `down` | The connections are reset, and new ones are refused. |
 | `deaf` | Requests arrive, but replies are lost. The connections are then reset. |
 
-Each process reaches each server through a separate proxy. Faults overlap, unless they have the same target.
+Each process reaches each server through a separate proxy. Faults can overlap unless they have the same target.
 """
 
 from __future__ import annotations
@@ -110,7 +110,7 @@ class Link:
             case "deaf":
                 proxy.half_open()
                 await anyio.sleep(min(seconds, MAX_DEAF_S))
-                proxy.cut()  # TCP never continues a stream that has a gap.
+                proxy.cut()  # Data was dropped, and a real TCP connection cannot continue after a gap.
         proxy.refusing = False
         proxy.resume()
 

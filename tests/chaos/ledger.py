@@ -1,4 +1,4 @@
-"""A file to which every process of a chaos test appends what it did and saw. Times are Unix timestamps."""
+"""A file in which every process of a chaos test records its actions and observations. Times are Unix timestamps."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Submitted(Entry):
 
 
 class Cancelled(Entry):
-    """A call to `cancel`, which began at `since`, reported that the task or flow was cancelled."""
+    """A call to `cancel`, which started at `since`, reported that the task or flow was cancelled."""
 
     id: str
     since: float
@@ -62,7 +62,7 @@ class Started(Entry):
 
 
 class Alive(Entry):
-    """A task's function was still running. A killed function cannot report its exit, so it reports this instead."""
+    """A task's function was still running. This is recorded periodically, because a killed task cannot log its exit."""
 
     run: str
 
@@ -94,7 +94,7 @@ class Healed(Entry):
 
 
 class Exited(Entry):
-    """A process exited, either after the fault in `cause` or, if that is `None`, by itself."""
+    """A process exited. `cause` is the fault that stopped it, or `None` if it exited on its own."""
 
     node: str
     cause: FaultKind | None

@@ -1,4 +1,4 @@
-"""Every check reports a bad ledger, and the exemptions are no wider than the guarantees allow."""
+"""Test that each check detects a violation, and that its exemptions are no broader than the guarantees allow."""
 
 from typing import get_args
 
@@ -87,11 +87,11 @@ def test_correct_ledger_has_no_violations():
 
 
 @pytest.mark.parametrize(("check", "entries"), BAD_LEDGERS, ids=[check.__name__ for check, _ in BAD_LEDGERS])
-def test_bad_ledger_violates_its_check(check, entries):
+def test_check_detects_its_violation(check, entries):
     assert violated(*entries) == [check]
 
 
-def test_every_check_has_a_bad_ledger():
+def test_every_check_is_tested_with_a_violation():
     assert {check for check, _ in BAD_LEDGERS} == set(checks.ALL)
 
 

@@ -18,7 +18,7 @@ from tests.chaos.ledger import Cancelled, Finished, Published, Submitted, Unexpe
 
 OPERATIONS_PER_S = 6
 RATE_BACKLOG = 40
-"""The number of rate-limited tasks to submit at once. The random ones alone would stay below the limit."""
+"""The number of rate-limited tasks to submit at once. The randomly chosen tasks alone would not reach the limit."""
 RESULT_TIMEOUT_S = 3600
 
 INCREMENTS = {

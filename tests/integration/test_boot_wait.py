@@ -1,4 +1,4 @@
-"""A worker whose broker connections fail while it is starting: `[bus] boot_wait_s`."""
+"""Tests for `[bus] boot_wait_s`, which applies when a worker's broker connections fail during startup."""
 
 from dataclasses import replace
 from urllib.parse import urlsplit
@@ -19,7 +19,7 @@ class FlakyProxy(TcpProxy):
         await super()._serve(client)
 
 
-async def test_worker_starts_although_broker_fails_after_first_check(fog: Fog):
+async def test_worker_starts_even_if_broker_fails_after_first_check(fog: Fog):
     broker = urlsplit(fog.services.amqp_url)
     async with FlakyProxy.to(broker.hostname, broker.port) as proxy:
         url = fog.services.amqp_url.replace(fog.services.address, f"127.0.0.1:{proxy.port}")

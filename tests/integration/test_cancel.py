@@ -234,7 +234,7 @@ async def test_commands_report_unavailable_broker_and_fall_back_to_redis(fog):
         waiting = await it.submit("once", not_before=datetime.now(UTC) + timedelta(hours=1))
         elsewhere = replace(fog.services, amqp_url="amqp://a:b@127.0.0.1:1/x")
         quick = {"services": elsewhere, "BUS__BOOT_WAIT_S": "1"}
-        found = await fog.run("where", done.id, **quick)  # The store is sufficient.
+        found = await fog.run("where", done.id, **quick)  # This lookup needs only the store.
         assert (found.code, found.err) == (0, "")
         unknown = await fog.run("where", waiting.id, **quick)
         assert (unknown.code, unknown.out) == (0, f"{waiting.id}: queued or unknown\n")

@@ -69,7 +69,7 @@ async def test_only_poison_task_is_dead_lettered(fog):
         assert {(await each.outcome(5)).state for each in innocents} == {"succeeded"}
         assert (await letter(poison.id)).reason == "worker_lost"
         assert deaths == trace.read_text().splitlines().count("poison")
-        # Older brokers get a copy of a returned task, and the copy does not carry the unrecorded first crash.
+        # On older brokers, a returned task is republished, and the copy does not carry the unrecorded first crash.
         assert deaths in (CRASHES_ALLOWED + 1, CRASHES_ALLOWED + 2)
         async with connected(fog.services) as bus:
             assert (await bus.inspect("dlq")).ready == 0

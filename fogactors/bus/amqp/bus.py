@@ -51,7 +51,7 @@ C = TypeVar("C", bound=AmqpChannel)
 class AmqpBus:
     """An asyncio implementation of `fogactors.bus.base.Bus` for RabbitMQ. `url` may list several cluster hosts.
 
-    If `connector` is given, the bus uses that connector's connections, which have their own name and heartbeat.
+    If `connector` is given, the bus uses that connector's connections, including their name and heartbeat interval.
     """
 
     def __init__(
@@ -92,7 +92,7 @@ class AmqpBus:
 
     @property
     def is_blocked(self) -> bool:
-        # Only a bus that publishes is affected by an alarm, even if it shares the blocked connection.
+        # An alarm affects a bus only if that bus publishes, even when it shares a blocked connection.
         return self._publisher is not None and self._publisher.connection.is_blocked
 
     async def open(self, timeout: float = 10.0) -> None:

@@ -335,7 +335,7 @@ class AmqpConnection(asyncio.Protocol):
         self._wake_writers()
 
     def _wake_writers(self) -> None:
-        self.writers.rotate()  # Writers take turns going first, because the first one may fill the buffer.
+        self.writers.rotate()  # Rotate the writers, because the first one may fill the buffer.
         for write in self.writers:
             write()
 

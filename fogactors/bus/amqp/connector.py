@@ -76,7 +76,7 @@ class ConnectionPair:
 
 
 class Connector:
-    """The source of a bus's connections. All buses with the same connector share one `ConnectionPair`.
+    """A provider of broker connections. All buses with the same connector share one `ConnectionPair`.
 
     Args:
         url: The broker URL, which may list several cluster hosts.

@@ -58,8 +58,8 @@ class Publish:
 class Publisher(AmqpChannel):
     """The channel on which a bus publishes messages with confirms.
 
-    Messages wait until the broker has opened the channel. If another bus shares the connection, that can take as long
-    as an alarm lasts.
+    Messages are buffered until the broker has opened the channel. If another bus shares the connection, a broker alarm
+    can delay this until the alarm clears.
     """
 
     def __init__(self, connection: AmqpConnection) -> None:

@@ -130,7 +130,7 @@ class Submitter:
         self._waiting: dict[str, dict[asyncio.Event, anyio.CancelScope]] = {}
         """The callers that are waiting for results, keyed by task ID. Each has a wakeup event and a cancel scope."""
         self._store_error = ""
-        """The error of the most recent request that found no result, or an empty string if the store replied."""
+        """The store error from the most recent result lookup, or an empty string if the store replied."""
         self._is_closed = False
 
     async def __aenter__(self) -> Submitter:
@@ -532,7 +532,7 @@ class Submitter:
             await anyio.sleep(self._timings.retry_s)
 
     async def _poll(self) -> None:
-        """Look for all awaited results at once, in case a notification was lost or went to another submitter."""
+        """Poll for all awaited results together, in case a notification was lost or went to another submitter."""
         while True:
             await anyio.sleep(self._timings.result_poll_s)
             task_ids = list(self._waiting)

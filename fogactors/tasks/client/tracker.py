@@ -177,7 +177,8 @@ class Tracker:
         except (StoreError, WireError, ConfigError) as error:
             if (held := await self._ask("where", task_id, wait_s)) is not None:
                 return _unfinished(task_id, held)
-            if not isinstance(error, StoreError | WireError):  # The task queue has no store, so nothing is missing.
+            # The task queue has no store, so the executors' replies are conclusive.
+            if not isinstance(error, StoreError | WireError):
                 return TaskStatus(task_id=task_id, state="queued or unknown")
             kind = type(error) if isinstance(error, StoreError) else StoreUnavailable
             raise kind(f"{task_id} is not on any executor and its record is unreadable: {error}") from error

@@ -108,7 +108,7 @@ PAUSED: Final = "paused"
 DRAINING: Final = "draining"
 LOST_PERMIT: Final = "its permit expired"
 NEVER_RUNS: Final = (Cancelled, Duplicate, FailedPermanently, Mismatch)
-"""The outcomes after which a task that has not started gives up its position on a limit's waiting list."""
+"""The outcomes that remove a task from a limit's waiting list if the task has not started."""
 
 _TICK = object()
 """The message that triggers periodic housekeeping."""
@@ -181,7 +181,7 @@ class TierExecutor(Actor[Any]):
         config, emit, state = self._config, self.ctx.emit, self._state
         self._steps = StepClient(self._store, config.step_ttl_s, config.result_inline_bytes, config.timings)
         current_node.set(config.node)
-        current_store.set(self._steps)  # These must precede `Jobs`, which copies the context.
+        current_store.set(self._steps)  # Set these context variables before creating `Jobs`, which copies the context.
         self._jobs = Jobs(self.ctx.mailbox.put_system)
         self._limits = TimeLimits()
         self._pool = self._create_pool()
@@ -264,7 +264,8 @@ class TierExecutor(Actor[Any]):
                 if exit.kind != "killed":  # A task may have caused the kill, so a kill counts as a crash.
                     with suppress(Exception):
                         await self._crashes.release_all()
-                cleanup.start_soon(self._intake.close)  # This comes last, because it hands the tasks to other workers.
+                # Close the consumers last, because the broker then redelivers their tasks to other workers.
+                cleanup.start_soon(self._intake.close)
         self._state.close()
 
     async def handle(self, message: Any) -> Load | Inspection | HeldTaskStatus | None:
@@ -344,7 +345,7 @@ class TierExecutor(Actor[Any]):
     # -- the state machine's instructions
 
     def _schedule_step(self) -> None:
-        """Run one step for all the events in this iteration of the event loop."""
+        """Schedule a single state machine step for all the events in this iteration of the event loop."""
         if not self._is_step_scheduled:
             self._is_step_scheduled = True
             self._jobs.call_soon(self._step)
@@ -497,7 +498,7 @@ class TierExecutor(Actor[Any]):
             self._jobs.start(self._record_results())
 
     async def _record_results(self) -> None:
-        """Record successes in batches. Those that arrive during one request form the next batch."""
+        """Record successful results in batches. Results that arrive during one request form the next batch."""
         state, is_busy = self._state, self._state.rate > BUSY_PER_S
         while self._succeeded:
             if is_busy:
@@ -577,7 +578,8 @@ class TierExecutor(Actor[Any]):
 
         def on_exit() -> None:
             held.stuck_threads -= 1
-            if not held.stuck_threads and held.finished is not None:  # A task can continue after abandoning a step.
+            # A task can keep running after it abandons a step's thread, so check that the task has finished.
+            if not held.stuck_threads and held.finished is not None:
                 self._release(held, slot)
                 self._stuck.remove(held)
                 self._state.thread_exited(held)

@@ -152,7 +152,8 @@ class Admission:
     def _check(self, task: TaskMessage, delivery: Delivery) -> None:
         size = len(delivery.body)
         if size > self._max_body + GROWTH_BYTES:
-            # Other clients may exceed the limit. Such a task could run, but could not be retried or dead-lettered.
+            # Other clients may publish larger messages. Such a task could run, but could not be retried or
+            # dead-lettered.
             text = f"the body is {size} bytes (limit {self._max_body}, [bus] max_body_bytes); submit a reference"
             raise MessageTooLarge(text)
         if task.crashes > CRASHES_ALLOWED:

@@ -173,7 +173,8 @@ class Attempt:
         requested_s: float | None,
         reason: Reason = "failed",
     ) -> AttemptOutcome:
-        if error.type == StepStoreUnavailable.__name__:  # A long outage must not use up the attempts of a backlog.
+        # A long store outage must not use up the attempts of every queued task.
+        if error.type == StepStoreUnavailable.__name__:
             return NotRun(error.message)
         # The submitter sets the number of attempts; the definition sets the delays and the errors to retry.
         allowed = replace(policy, attempts=max(1, task.max_attempts))

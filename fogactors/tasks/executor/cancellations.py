@@ -23,9 +23,9 @@ from fogactors.timings import Timings
 MAX_NOTIFIED: Final = 100_000
 """The maximum number of cancellations to remember from commands. The store keeps the complete set."""
 POLL_BACKOFF: Final = 20
-"""The minimum ratio of the polling interval to the time that a load takes.
+"""The minimum ratio of the polling interval to the time that it takes to load the cancellations.
 
-All executors poll during a broker outage. If they slow the store down, they poll less often.
+All executors poll during a broker outage. This ratio makes them poll less often if the store slows down.
 """
 
 
@@ -100,8 +100,8 @@ class Cancellations(Loader):
     def add(self, task_id: str) -> None:
         """Record a cancellation that was received as a command.
 
-        The command does not specify the task's generation, so the first is assumed until `look_up` finishes. This
-        method cannot wait for the store, because the task may be the very next delivery.
+        The command does not specify the task's generation, so the first generation is assumed until `look_up` finishes.
+        This method cannot wait for the store, because the task may be the very next delivery.
         """
         self._notified.setdefault(task_id, 0)
         while len(self._notified) > MAX_NOTIFIED:

@@ -31,7 +31,7 @@ class ExecutorConfig:
 
     node: str
     tier: str = ""
-    """The tier whose size the worker has. If it is empty, the worker serves every tier that suits `capacity`."""
+    """The tier that determines the worker's size. If empty, the worker serves every tier that suits `capacity`."""
     capacity: Capacity | None = None
     """The worker's CPU and memory. Defaults to the size of `tier`."""
     labels: tuple[str, ...] = ()

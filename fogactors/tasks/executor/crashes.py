@@ -5,9 +5,9 @@ includes messages that were in transit when their consumer was cancelled, which 
 them. Executors therefore register each attempt in the store just before it starts. A process that survives releases its
 registration, so each remaining registration indicates a crash.
 
-For speed, an ordinary first delivery is registered only once it has run for a while, so an immediate crash leaves no
-record. Such an unexplained failure is not counted as a crash. It only makes a task that goes on to crash its workers
-reach the thresholds for isolation and permanent failure one crash earlier.
+For speed, an ordinary first delivery is registered only after it has run for a while, so an immediate crash leaves no
+record. A failed delivery without a record is not counted as a crash. However, if the task later crashes its workers, it
+reaches the thresholds for isolation and permanent failure one crash earlier.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ SUSPECT_AFTER: Final = 2
 RECYCLE_AFTER: Final = TASK_DELIVERY_LIMIT // 2
 """The delivery count at which a message is replaced by a copy, so that the broker does not dead-letter it."""
 RECYCLE_DELAY_S: Final = 16.0
-"""How long to delay that copy if the store cannot tell whether the task has crashed its workers, in seconds."""
+"""The delay for that copy, in seconds, if the store cannot confirm whether the task has crashed its workers."""
 RECHECK_S: Final = 1.0
-"""How long to wait before counting again when a task seems to have crashed too often, in seconds."""
+"""How long to wait before rechecking the count when a task seems to have crashed too often, in seconds."""
 
 
 def is_always_registered(task: TaskMessage) -> bool:
@@ -86,13 +86,17 @@ class CrashCounter:
         _update(held, starts)
         if starts is not None and starts > 1 and possible_crashes(held) > CRASHES_ALLOWED:
             held.crashes = None
-            await anyio.sleep(RECHECK_S)  # A worker that has only lost its connection may be about to release a start.
+            # A worker that has only lost its connection may be about to release its registration.
+            await anyio.sleep(RECHECK_S)
             starts = await self._store.start_attempt(start, held.limit_s)
             _update(held, starts)
         return starts != 0
 
     async def claim(self, held: HeldTask) -> bool:
-        """Exclude other copies of an attempt without counting a start. Return false if another copy came first."""
+        """Prevent other copies of an attempt from running, without counting a start.
+
+        Return false if another copy claimed the attempt first.
+        """
         if self._store.is_unavailable:
             return True
         start = self._start_of(held)
@@ -105,14 +109,14 @@ class CrashCounter:
         return held in self._registered
 
     async def register_started(self, held: HeldTask) -> None:
-        """Register an attempt that has already started, unless it is registered or its delivery has been lost."""
+        """Register a started attempt, unless it is already registered or its delivery has been lost."""
         is_held = held.stage != "done" and not held.subscription.is_closed
         if is_held and held.started is not None and held not in self._registered:
             self._registered[held] = start = self._start_of(held)
             await self._store.start_attempt(start, held.limit_s)
 
     async def recount(self, held: HeldTask) -> None:
-        """Lower the crash count of a finished attempt if another worker has released its registration meanwhile.
+        """Lower a finished attempt's crash count if another worker has since released its registration.
 
         A redelivery can start before the worker that lost the connection has reached the store.
         """
@@ -149,7 +153,7 @@ class CrashCounter:
         return bool(self._to_release) and not self._is_flushing
 
     async def flush(self) -> None:
-        """Remove the released registrations from the store. Those that cannot be removed remain for the next call."""
+        """Remove the released registrations from the store. Failed removals are retried on the next call."""
 
         async def remove(start: AttemptStart) -> None:
             if await self._store.release_start(start):

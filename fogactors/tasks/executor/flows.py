@@ -43,7 +43,7 @@ class FlowSteps:
         task = held.task
         if (flow_id := flow_of(task)) is None:
             return task
-        # A replayed step runs even though its earlier failure has finished the flow.
+        # A replayed step must run even though the flow finished when that step originally failed.
         if not task.generation and await self._is_finished(flow_id):
             return Cancelled()
         if task.after is None or task.parameter is None:

@@ -31,9 +31,9 @@ class HeldTask(Entry):
         delivery: The most recent delivery of the message.
         since: When the task was delivered, on the event loop's clock.
         limit_s: The time limit, in seconds.
-        crashes: How many processes are known to have died during this attempt. It is `None` until the store has been
-            asked.
-        received: The value of `since` on the wall clock. It is computed when the task's status is first needed.
+        crashes: The number of processes that are known to have died during this attempt, or `None` until the store has
+            been queried.
+        received: The wall-clock equivalent of `since`. It is computed when the task's status is first needed.
         job: The asyncio task that runs the function, while it is running.
         started: When the attempt started, or `None` if it has not.
         finished: When the attempt finished, or `None` if it has not.

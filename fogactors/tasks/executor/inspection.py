@@ -169,7 +169,7 @@ class Reporter:
 
         Args:
             known: The statuses that were returned previously.
-            min_age_s: How long ago a task must have been delivered, unless it is in `known`.
+            min_age_s: The minimum time since a task was delivered. Newer tasks are omitted unless they are in `known`.
             review_suspended: Whether to update the known statuses of suspended tasks, instead of reusing them.
         """
         now = self._clock()

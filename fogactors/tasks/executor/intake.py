@@ -26,7 +26,10 @@ from fogactors.tasks.executor.state import WorkerState
 from fogactors.wire.topology import Topology
 
 OWN_PRIORITY: Final = 10
-"""The consumer priority for a worker's own tier. The broker serves larger workers only if these consumers are full."""
+"""The consumer priority for a worker's own tier.
+
+The broker delivers to larger workers only if the consumers with this priority are full.
+"""
 
 
 @dataclass(slots=True)

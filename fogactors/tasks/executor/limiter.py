@@ -49,16 +49,28 @@ STORE_TIMEOUT_S: Final = 2.0
 
 MIN_INTERVAL_S: Final = 0.004
 MAX_INTERVAL_S: Final = 0.5
-"""The range of the estimated time between starts, in seconds. The maximum limits delays in case runs become shorter."""
+"""The range of the estimated time between task starts, in seconds.
+
+The maximum keeps delays from being too long if later runs are shorter.
+"""
 SAFE_ESTIMATE_S: Final = 16.0
-"""Delays up to this length are half of the estimated wait, and longer ones a fifth. Overestimates waste permits."""
+"""The longest delay that is set to half of the estimated wait, in seconds.
+
+Longer delays are a fifth of the estimated wait, because an overestimate leaves permits unused.
+"""
 MAX_ESTIMATE_S: Final = 64.0
 MAX_DELAY_S: Final = 1024.0
-"""The maximum delays based on run times and on a rate, in seconds. Earlier tasks may finish early or be cancelled."""
+"""The maximum delays, in seconds, for waits that are estimated from run times and from a rate limit, respectively.
+
+Delays are capped because the tasks ahead in the list may finish early or be cancelled.
+"""
 
 RENEW_AFTER: Final = 0.2
 STOP_AFTER: Final = 0.8
-"""Fractions of a lease. If renewal fails, a task is stopped in time to exit before another task gets its permit."""
+"""The fractions of a lease after which a permit is renewed and, if renewal fails, its task is stopped.
+
+This gives the task time to exit before another task gets its permit.
+"""
 KILL_AFTER: Final = 0.9
 """The fraction of a lease after which the guard process kills a task's process, in case this event loop is blocked."""
 
@@ -226,9 +238,13 @@ class Limiter:
         return request
 
     def _call(self, waiting: _Waiting, ticket: str) -> None:
-        """Wake the task with this ticket. Also wake earlier tickets, which must be missing from the store's list."""
+        """Wake the task with this ticket.
+
+        Also wake the tasks with earlier tickets, because the store's waiting list has evidently lost them.
+        """
         first = waiting.requests[0]
-        first.retry_at = min(first.retry_at, self._loop.time() + SKIP_NEXT_S)  # That task may miss its turn.
+        # Retry the first request soon, in case the notified task misses its turn.
+        first.retry_at = min(first.retry_at, self._loop.time() + SKIP_NEXT_S)
         self._set_timer(waiting)
         for request in waiting.requests:
             if request.permit.ticket > ticket:

@@ -1,4 +1,4 @@
-"""The queues that an executor consumes from: those of its tiers, and those of the size classes and labels in use."""
+"""Select the queues that an executor consumes from, based on its tiers and the size classes and labels in use."""
 
 from __future__ import annotations
 
@@ -69,7 +69,8 @@ class Placements(Loader):
     async def search_broker(self) -> None:
         """Find the placements on the broker if the store has been unavailable since startup.
 
-        AMQP cannot list queues, so this tries each placement that the worker is eligible for, until the store replies.
+        AMQP cannot list queues, so this method checks each placement that the worker is eligible for. It stops when the
+        store replies.
         """
         await self._load_failed.wait()
         labels = (self._config.node, *self._config.labels)
@@ -109,7 +110,8 @@ class Placements(Loader):
         size, least = self._capacity.size, placement.least or Amount(0, 0)
         tier = self._tiers.largest if placement.least else self._tiers.get(placement.size)
         need = self._capacity.need(tier, least.cpu or None, least.memory_mb or None)
-        # Fewer workers can run a labeled or larger task, so it comes first. The size classes follow the largest tier.
+        # Labeled and larger tasks take precedence, because fewer workers can run them. Size classes rank above the
+        # largest tier.
         names, share = self._tiers.names, min(1.0, max(least.cpu / size.cpu, least.memory_mb / size.memory_mb))
         precedence = names.index(tier.name) + share + (len(names) + 1 if placement.label else 0)
         return [

@@ -78,7 +78,8 @@ class Preparer:
 
     async def _acquire_permit(self, held: HeldTask, limit: Limit) -> Verdict | Outcome | None:
         # A scheduled run or a retry can be published twice. The second copy must not wait for a permit, because the
-        # first copy's result may expire meanwhile. A claim looks like a start, so it must not precede a deadline check.
+        # first copy's result may expire in the meantime. The store cannot distinguish a claim from a start, so a task
+        # must not be claimed before its deadline is checked.
         task = held.task
         may_have_twin = task.not_before is not None and (task.deadline is None or task.attempt > 1)
         if may_have_twin and not await self._crashes.claim(held):

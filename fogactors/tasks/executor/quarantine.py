@@ -25,7 +25,10 @@ from fogactors.tasks.executor.track_record import FIRST_PAUSE, MEMORY, STREAK, T
 
 FAILING: Final = "this worker keeps failing tasks"
 RECHECK_S: Final = 0.1
-"""How soon a new pause is reviewed, in seconds. All of a queue's workers may have paused it at the same moment."""
+"""The delay before a new pause is reviewed, in seconds.
+
+All of a queue's workers may have paused it at the same moment.
+"""
 
 
 class Quarantine:
@@ -76,7 +79,7 @@ class Quarantine:
                 self._apply(source)
         elif isinstance(outcome, (RetryLater, FailedPermanently, Crashed)):
             record.failed(held.task.name)
-            if record.streak.total() == STREAK:  # Waiting for the next tick could cost thousands of tasks.
+            if record.streak.total() == STREAK:  # Thousands of tasks could fail before the next tick.
                 self._start_review(source)
 
     def tick(self) -> None:
@@ -118,7 +121,8 @@ class Quarantine:
         record, vouched, has_others = self._records[source], list[str](), False
         with anyio.move_on_after(self._timings.store_timeout_s), suppress(StoreError, BusError):
             vouched = await self._store.withdraw_and_read(self._id, source.queue, list(record.streak))
-            # The broker's count includes cancelled consumers with unsettled tasks, and any that start meanwhile.
+            # The broker's count includes cancelled consumers that still have unsettled tasks, and consumers that start
+            # during the request.
             own = set(source.subscriptions)
             consumers = (await self._bus.inspect(source.queue)).consumers
             has_others = consumers > len(own.union(source.subscriptions))

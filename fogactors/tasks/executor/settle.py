@@ -144,8 +144,9 @@ class Settler:
     async def _persist(self, delivery: Delivery, step: Callable[[], Awaitable[None]]) -> bool:
         """Run a step that settles a delivery, retrying while the broker rejects its publish.
 
-        After `publish_timeout_s`, the result is false, and the caller must requeue the delivery. Any error other than
-        a `BusError` would recur on the next worker, so the message becomes a dead letter.
+        If the step has not succeeded after `publish_timeout_s`, return false. The caller must then requeue the
+        delivery. Any error other than a `BusError` would recur on the next worker, so the message becomes a dead
+        letter.
         """
         try:
             try:
@@ -268,7 +269,8 @@ class Settler:
 
     async def _delay(self, held: HeldTask, rest_s: float) -> None:
         due: dict[str, Any] = {"wait_s": min(rest_s, MAX_DELAY_S)}
-        if held.task.not_before is None and self._store.clock.is_shared:  # A full queue then cannot extend the delay.
+        # Set an absolute start time, so that time spent waiting for space in a full queue does not extend the delay.
+        if held.task.not_before is None and self._store.clock.is_shared:
             due["not_before"] = self._now() + timedelta(seconds=rest_s)
         await self._requeue_copy(held, rest_s, **due)
 

@@ -98,7 +98,7 @@ class Source(Generic[T]):
         queue: The name of the queue.
         tier: The tier of the queue's tasks.
         priority: The priority of the queue's tasks.
-        need: The amount that the next task presumably needs, based on the most recent task.
+        need: The CPU and memory that the next task is presumed to need, based on the most recent task.
         precedence: Among queues of the same priority, those with a higher value are served first.
         is_own: Whether the broker should prefer this worker to workers of larger tiers.
         level: The index of `priority`, where 0 is the highest priority.
@@ -114,12 +114,12 @@ class Source(Generic[T]):
         refusal: The reason why the executor accepts no tasks from the queue, or `None` if it accepts them.
         must_subscribe: Whether to subscribe even if the worker is full, as it must after a reconnect.
         is_returning: Whether the waiting tasks will be returned as soon as the consumers are cancelled.
-        expected_until: The time until which a delivery may be on its way.
+        expected_until: The time until which a delivery is expected to arrive.
         returned_at: When tasks were last returned, which proves that the queue was not empty.
         started_at: When a task from this queue last started.
         starts: The number of tasks started since `rate` was last updated.
         rate: The recent number of task starts per second.
-        lookahead: The part of the prefetch that hides the round trip to the broker.
+        lookahead: The part of the prefetch that compensates for the round trip to the broker.
         skipped: How many other tasks of the same priority have started while this queue was waiting.
         passed: How many other tasks have started while this queue's next task did not fit.
         failures: The number of consecutive failures to subscribe.

@@ -95,7 +95,8 @@ HOLD_S: Final = 0.02
 BUSY_HOLD_S: Final = 0.1
 """How long a queue's tasks may wait without any of them starting before they are returned to the broker, in seconds.
 
-The longer time applies if the worker's recent throughput suggests that capacity will become free within that time.
+`BUSY_HOLD_S` applies instead of `HOLD_S` if the worker's recent throughput suggests that capacity will become free
+within that time.
 """
 MAX_HOLD_S: Final = 1.0
 """How long a task may wait for capacity even while the tasks ahead of it are starting, in seconds."""
@@ -317,7 +318,8 @@ class WorkerState(Generic[T]):
             if attempt.subscription.is_closed and attempt.redelivery is None:
                 self._move(task, "join")
                 return self._join(attempt, task, now)
-            # Do not just acknowledge this copy. It may be the same message, if a lost channel has not been noticed yet.
+            # Do not simply acknowledge this copy. It may be a redelivery of the same message from a channel whose loss
+            # has not been detected yet.
             task.outcome = Postponed(DUPLICATE_DELAY_S)
         self.tasks[task] = None
         if task.outcome is not None:
@@ -396,7 +398,7 @@ class WorkerState(Generic[T]):
             self._release(task)
         is_conclusive = task.stage != "preparing" and isinstance(outcome, CONCLUSIVE)
         if not is_conclusive:
-            self._unlist(task)  # Another delivery of this task must run, so it must not join.
+            self._unlist(task)  # A redelivery of this task must run again instead of joining this attempt.
         if is_conclusive or not task.subscription.is_closed:
             self._settle(task, "finish", outcome, now)
         else:
@@ -530,7 +532,7 @@ class WorkerState(Generic[T]):
             self._run(task, now)
 
     def _request(self, source: Source[T], free: Amount, now: float) -> Amount:
-        """Ask the broker for a queue's presumed tasks. Return the capacity that is left for other queues meanwhile."""
+        """Request a queue's presumed tasks from the broker. Return the capacity that remains for other queues."""
         room = min(free.count(source.need), self._policy.starts_due(source) or MAX_SLOTS)
         if source.credit <= 0 and room > source.settling and source.can_subscribe(now):
             # Grow geometrically, so that thousands of suspended tasks do not need thousands of channels.
@@ -604,7 +606,7 @@ class WorkerState(Generic[T]):
             if now < (due := min(max(since, source.started_at) + hold_s, since + MAX_HOLD_S)):
                 return self._wake_by(due)
             self._start_returning(source)
-        # Wait for the cancellations, because the broker would otherwise deliver the tasks straight back.
+        # Wait until the consumers are cancelled, or the broker would immediately redeliver the tasks to them.
         if source.is_returning and not source.is_cancelling:
             source.is_returning = False
             self._return_tasks(source, now)

@@ -50,7 +50,7 @@ class StatusWriter:
             try:
                 await self._write(statuses)
             except (StoreError, WireError):
-                # It is unknown what the store has now, so write everything again. Obsolete statuses expire.
+                # The stored statuses are now unknown, so write them all again. Obsolete statuses will expire.
                 self._written = {}
                 await anyio.sleep(self._timings.retry_s)
 
@@ -60,7 +60,7 @@ class StatusWriter:
             await within(self._timings.store_timeout_s, self._write({}))
 
     def _collect(self) -> Mapping[str, HeldTaskStatus]:
-        # Thousands of tasks may be suspended, so review them less often than the others.
+        # Thousands of tasks may be suspended, so check their statuses less often than those of other tasks.
         now = anyio.current_time()
         if is_review_due := now >= self._review_at:
             self._review_at = now + self._timings.executor_tick_s

@@ -1,10 +1,12 @@
 """Stuck threads, which keep running after their attempt has ended because a thread cannot be killed.
 
-The state machine keeps their capacity reserved, and the limiter keeps their permits. This module covers the rest: it
-keeps their schedules from starting another run, and reports when they hold most of the capacity.
+The state machine keeps their capacity reserved, and the limiter keeps their permits. This module prevents their
+schedules from starting another run, and reports when threads that are well past their time limits (*hung* threads) hold
+most of the capacity.
 
-A worker process then drains and exits. A process that cannot exit, such as `fogactors up`, reclaims the capacity
-instead. To bound the number of threads, it starts no more runs of a task whose hung threads would fill the worker.
+After that report, a worker process drains and exits. A process that cannot exit, such as `fogactors up`, reclaims the
+capacity instead. To limit the number of threads, it stops starting a task if that task's hung threads would fill the
+worker.
 """
 
 from __future__ import annotations
@@ -76,7 +78,7 @@ class StuckThreads:
         if is_stuck and not self._is_reported:
             names = ", ".join(sorted({held.task.name for held in hung}))
             self._emit(WorkerStuck(at=now, worker=config.worker, threads=len(hung), names=names))
-        elif is_stuck:  # A worker that is going to exit has started to drain since the previous check.
+        elif is_stuck:  # If the worker were going to exit, it would have started draining after the previous check.
             for held in hung:
                 self._state.reclaim(held)
                 self._reclaimed[held.task.name] = self._reclaimed.get(held.task.name, _total()) + held.amount

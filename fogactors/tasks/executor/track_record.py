@@ -1,7 +1,7 @@
 """The rules for quarantine, which keeps a broken worker from using up a queue's tasks. This module does no I/O.
 
 A worker that fails every task immediately is always free, so the broker gives it most of the tasks. Failures alone do
-not show whether the worker or the input is at fault, so workers compare:
+not show whether the worker or the input is at fault, so workers compare their outcomes:
 
 * A worker *vouches* for a task name if it takes those tasks from a queue and they rarely fail.
 * After `STREAK` consecutive failures, a worker pauses the queue if another worker vouches for the tasks that failed.
@@ -31,7 +31,10 @@ FIRST_PAUSE: Final = 3
 MAX_PAUSE: Final = 30
 """The range of the exponential backoff, in ticks. The first pause gives other workers time to vouch."""
 MEMORY: Final = 60
-"""How long an outcome counts as recent, in ticks. This is also the minimum interval between pauses without evidence."""
+"""How long an outcome counts as recent, in ticks.
+
+This is also the minimum interval between pauses that start before any other worker has vouched.
+"""
 DECAY: Final = 0.9
 """The factor by which the weight of past outcomes shrinks with each tick."""
 

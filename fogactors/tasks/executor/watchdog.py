@@ -34,7 +34,7 @@ class Silence(Struct, frozen=True):
         received: The total number of deliveries from the queue.
         since: When `received` last changed, or when the queue was last empty.
         suspect: Whether the queue had messages at the previous check.
-        backoff: The queue's interval, as a multiple of `watchdog_s`.
+        backoff: The interval between checks of the queue's length, as a multiple of `watchdog_s`.
     """
 
     received: int

@@ -68,8 +68,8 @@ class IdleLimit(NamedTuple):
 
     Attributes:
         processes: The maximum number of idle processes.
-        budget: The worker's capacity. Idle processes must fit its memory, and its unreserved memory when a new process
-            starts.
+        budget: The worker's capacity. Idle processes must fit within its total memory. When a new process starts, they
+            must also fit within its unreserved memory.
     """
 
     processes: int
@@ -312,7 +312,7 @@ class ProcessPool:
         return await self._start()
 
     async def _keep(self, child: _Child) -> None:
-        """Keep a process for later tasks, in place of older ones if necessary."""
+        """Keep a process for later tasks, stopping older idle processes if necessary."""
         self._idle.append(child)
         if (limit := self._idle_limit) is not None:
             child.idle_mb = child.tree.resident_mb()

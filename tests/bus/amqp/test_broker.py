@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.system, pytest.mark.services, pytest.mark.asyncio]
 
 
 async def use_during_alarm(bus: AmqpBus, n: Names) -> None:
-    """Check that a bus can start to share a blocked connection, and that only its publishing fails."""
+    """Check that a bus can open on a shared connection that is blocked, and that only publishing fails."""
     await bus.open()
     await bus.consume(await bus.open_exclusive("", ()), Inbox(), prefetch=1)
     [(text, _)] = await each_fails(bus, n, 1, timeout=0.1)

@@ -84,7 +84,7 @@ async def test_lost_connection_is_reported_to_each_bus_and_replaced_once():
         assert proxy.accepted == 4
 
 
-async def test_open_keeps_its_deadline_while_another_bus_is_connecting():
+async def test_open_respects_its_timeout_while_another_bus_is_connecting():
     async with sharing() as (first, second, proxy), anyio.create_task_group() as tasks:
         await first.close()
         await second.close()
