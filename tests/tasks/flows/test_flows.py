@@ -121,10 +121,16 @@ async def test_limit_key_can_come_from_previous_step_result():
 
 
 async def test_steps_wait_for_limit_in_member_order():
-    seen.append("open turn")
-    async with shop.testing():
-        await run(gather(map(in_turn.call, range(25))))
-    assert [int(line) for line in seen if line.isdigit()] == list(range(25))
+    def waiting():
+        return sum(system.store.execute("ZCARD", key) for key in system.store.keys("fog:limit:waiting:*"))
+
+    async with shop.testing() as system:
+        handle = await gather(map(in_turn.call, range(25))).submit()
+        await eventually(lambda: waiting() == 24, "the other steps to wait for the permit")
+        seen.append("open turn")
+        await handle.result(30)
+    first, *others = (int(line) for line in seen if line.isdigit())  # Any step may acquire the free permit.
+    assert others == [number for number in range(25) if number != first]
 
 
 async def test_step_starts_nested_flow_once_and_awaits_it():
