@@ -94,7 +94,9 @@ class Storeless(Store):
     async def record(self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S) -> Recorded:
         return "recorded"
 
-    async def record_new(self, results: Sequence[TaskResult], *, ttl_s: float = RESULT_TTL_S) -> list[int]:
+    async def record_new(
+        self, results: Sequence[TaskResult], *, registered: Sequence[TaskResult] = (), ttl_s: float = RESULT_TTL_S
+    ) -> list[int]:
         return []
 
     async def start_attempt(self, start: AttemptStart, *, ttl_s: float) -> int:

@@ -53,15 +53,17 @@ return 1
 """)
 
 _RECORD_NEW: Final = LuaScript(f"""{ON_RECORDED}
--- KEYS: results. ARGV: ttl in ms, a body for each result, and then pairs of a channel and the ids to publish there.
+-- KEYS: results, and then attempts, which expire with the results as in RECORD. ARGV: ttl in ms, the number of results,
+-- a body for each result, and then pairs of a channel and the ids to publish there.
 -- Writes each result where there is none. Returns the positions of the others, which need RECORD.
-local others = {{}}
-for i, key in ipairs(KEYS) do
-  local set = redis.pcall('SET', key, ARGV[i + 1], 'NX', 'PX', ARGV[1])
-  if set and set.ok then flow_on_recorded(key, ARGV[i + 1]) else others[#others + 1] = i end
+local count, others = tonumber(ARGV[2]), {{}}
+for i = 1, count do
+  local set = redis.pcall('SET', KEYS[i], ARGV[i + 2], 'NX', 'PX', ARGV[1])
+  if set and set.ok then flow_on_recorded(KEYS[i], ARGV[i + 2]) else others[#others + 1] = i end
 end
-if #others < #KEYS then
-  for i = #KEYS + 2, #ARGV, 2 do redis.call('PUBLISH', ARGV[i], ARGV[i + 1]) end
+for i = count + 1, #KEYS do redis.call('PEXPIRE', KEYS[i], ARGV[1]) end
+if #others < count then
+  for i = count + 3, #ARGV, 2 do redis.call('PUBLISH', ARGV[i], ARGV[i + 1]) end
 end
 return others
 """)
@@ -131,10 +133,17 @@ class ResultOperations(Operations):
         args = [encode(result), result.generation, ttl_ms(ttl_s), done_channel(task_id), task_id]
         return "recorded" if await self.transport.run("record a result", _RECORD, keys, args) else "duplicate"
 
-    async def record_new(self, results: Sequence[TaskResult], *, ttl_s: float = RESULT_TTL_S) -> list[int]:
-        """Store several results in one request, for tasks whose attempts were not registered with `start_attempt`.
+    async def record_new(
+        self, results: Sequence[TaskResult], *, registered: Sequence[TaskResult] = (), ttl_s: float = RESULT_TTL_S
+    ) -> list[int]:
+        """Store several results in one request.
 
         Each channel receives a single notification that lists the IDs of its finished tasks, separated by spaces.
+
+        Args:
+            results: The results to store.
+            registered: Those of the results whose attempts were registered with `start_attempt`.
+            ttl_s: How long to keep the results, in seconds.
 
         Returns:
             The indexes of the results that were not stored. Pass each of those results to `record`.
@@ -144,7 +153,8 @@ class ResultOperations(Operations):
             finished.setdefault(done_channel(each.task_id), []).append(each.task_id)
         notifications = [text for channel, ids in finished.items() for text in (channel, " ".join(ids))]
         keys = [result_key(each.task_id) for each in results]
-        args = [ttl_ms(ttl_s), *map(encode, results), *notifications]
+        keys += (attempt_key(each.generation, each.task_id) for each in registered)
+        args = [ttl_ms(ttl_s), len(results), *map(encode, results), *notifications]
         try:
             return [at - 1 for at in await self.transport.run("record results", _RECORD_NEW, keys, args)]
         except MessageTooLarge:

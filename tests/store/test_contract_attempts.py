@@ -71,14 +71,18 @@ async def record_with_others(store):
         group.start_soon(partial(store.record, result("me-3"), ttl_s=60))
 
 
-async def record_behind_its_end(store):
+async def record_in_batch(store):
+    assert await store.record_new([result(), result("me-3")], registered=[result()], ttl_s=1) == []
+
+
+async def record_twice(store):
     """Start an attempt after the result is recorded, then record a second result."""
     await store.record(result(), ttl_s=1)
     assert await store.start_attempt(COPY, ttl_s=60)
     assert await store.record(result(state="failed"), ttl_s=60) == "duplicate"
 
 
-async def begin_behind_its_end(store):
+async def start_after_result(store):
     """Start an attempt after the result is recorded, then crash before recording a second result."""
     await store.record(result(), ttl_s=1)
     assert await store.start_attempt(COPY, ttl_s=60)
@@ -88,7 +92,7 @@ async def cancel(store):
     await store.cancel(result(state="cancelled"), ttl_s=1)
 
 
-@pytest.mark.parametrize("end", [record, record_with_others, record_behind_its_end, begin_behind_its_end, cancel])
+@pytest.mark.parametrize("end", [record, record_with_others, record_in_batch, record_twice, start_after_result, cancel])
 async def test_attempt_record_expires_together_with_the_task_result(store, other, harness, end):
     others = [replace(COPY, task_id="me-2", generation=1), replace(COPY, task_id="me-2"), replace(COPY, task_id="me-3")]
     for each in (COPY, replace(COPY, generation=1), *others):

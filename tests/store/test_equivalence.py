@@ -112,7 +112,7 @@ FAULTS = [call("transport.advance", one(0.125, 1, 3, 200)), call("transport.set_
 FEATURES = [
     [
         call("record", result, ttl_s=seconds),
-        call("record_new", st.lists(result, max_size=3), ttl_s=seconds),
+        call("record_new", st.lists(result, max_size=3), registered=st.lists(result, max_size=1), ttl_s=seconds),
         call("result", task),
         call("finished", st.lists(task, max_size=2)),
         call("cancel", results(task, "cancelled"), ttl_s=seconds, keep_s=seconds),

@@ -488,8 +488,7 @@ class TierExecutor(Actor[Any]):
 
     def _start_settling(self, held: HeldTask) -> None:
         outcome = held.outcome
-        is_ordinary = not (held.needs_preparation or self._crashes.is_registered(held))
-        if not (isinstance(outcome, Succeeded) and is_ordinary and held.result is None):
+        if not isinstance(outcome, Succeeded) or held.needs_preparation or held.result is not None:
             self._jobs.start(self._settle(held))
             return
         self._succeeded.append((held, outcome))

@@ -33,6 +33,11 @@ RECYCLE_DELAY_S: Final = 16.0
 """The delay for that copy, in seconds, if the store cannot confirm whether the task has crashed its workers."""
 RECHECK_S: Final = 1.0
 """How long to wait before rechecking the count when a task seems to have crashed too often, in seconds."""
+BACKGROUND_REQUESTS: Final = 8
+"""The maximum number of concurrent store requests for attempts that have already started.
+
+Thousands of tasks can be due at once. Without a limit, their requests would time out and look like a store outage.
+"""
 
 
 def is_always_registered(task: TaskMessage) -> bool:
@@ -74,6 +79,7 @@ class CrashCounter:
         self._registered: dict[HeldTask, AttemptStart] = {}
         self._to_release: dict[AttemptStart, None] = {}
         self._is_flushing = False
+        self._background = anyio.Semaphore(BACKGROUND_REQUESTS)
 
     async def register(self, held: HeldTask) -> bool:
         """Register an attempt that is about to start, and update `held.crashes` if the store replies.
@@ -113,7 +119,9 @@ class CrashCounter:
         is_held = held.stage != "done" and not held.subscription.is_closed
         if is_held and held.started is not None and held not in self._registered:
             self._registered[held] = start = self._start_of(held)
-            await self._store.start_attempt(start, held.limit_s)
+            async with self._background:
+                if self._registered.get(held) is start and held.result is None:  # It may have finished meanwhile.
+                    await self._store.start_attempt(start, held.limit_s)
 
     async def recount(self, held: HeldTask) -> None:
         """Lower a finished attempt's crash count if another worker has since released its registration.
@@ -156,8 +164,9 @@ class CrashCounter:
         """Remove the released registrations from the store. Failed removals are retried on the next call."""
 
         async def remove(start: AttemptStart) -> None:
-            if await self._store.release_start(start):
-                self._to_release.pop(start, None)
+            async with self._background:
+                if await self._store.release_start(start):
+                    self._to_release.pop(start, None)
 
         self._is_flushing = True
         try:

@@ -122,7 +122,8 @@ class Settler:
         for held, outcome in batch:
             held.result = self._result(held, "succeeded", outcome)
             results.append(held.result)
-        others = await self._store.record_new(results)
+        registered = [held.result for held, _ in batch if held.result and self._crashes.is_registered(held)]
+        others = await self._store.record_new(results, registered)
         for at, (held, _) in enumerate(batch):
             if at not in others:
                 self._announce_result(held, results[at])

@@ -64,9 +64,11 @@ class GuardedStore:
         """Store a result. Return `None` if the store is unavailable."""
         return await self._breaker.try_call(lambda: self._store.record(result, ttl_s=self._result_ttl_s))
 
-    async def record_new(self, results: Sequence[TaskResult]) -> list[int]:
+    async def record_new(self, results: Sequence[TaskResult], registered: Sequence[TaskResult]) -> list[int]:
         """Store a batch of results with `Store.record_new`. Return the indexes of the results that were not stored."""
-        others = await self._breaker.try_call(lambda: self._store.record_new(results, ttl_s=self._result_ttl_s))
+        others = await self._breaker.try_call(
+            lambda: self._store.record_new(results, registered=registered, ttl_s=self._result_ttl_s)
+        )
         return list(range(len(results))) if others is None else others
 
     async def earlier_outcome(self, task: TaskMessage) -> Cancelled | Duplicate | None:

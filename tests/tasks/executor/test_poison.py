@@ -7,8 +7,9 @@ from fogactors.errors import WorkerLost
 from fogactors.messages import DeadLetter, TaskMessage
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE
 from fogactors.tasks.events import TaskIsolated, TaskRequeued, TaskStarted
-from fogactors.tasks.executor.crashes import CRASHES_ALLOWED, RECYCLE_AFTER
+from fogactors.tasks.executor.crashes import BACKGROUND_REQUESTS, CRASHES_ALLOWED, RECYCLE_AFTER
 from fogactors.tasks.requests import Pause, Resume
+from fogactors.tasks.tiers import Tier
 from fogactors.testing.kit import eventually
 from fogactors.wire import decode
 from fogactors.wire.topology import DLQ_STREAM
@@ -37,8 +38,9 @@ async def submit_with_failed_deliveries(system, count):
     await eventually(lambda: not system.broker.depths()["tasks.normal"].consumers, "the pause")
     handle = await system.submit(tasks.note, "a")
     for _ in range(count):
-        consumer = await system.bus.consume("tasks.normal", lambda _: None, prefetch=1)
-        await eventually(lambda: not system.ready("tasks.normal"), "the delivery")
+        deliveries = []
+        consumer = await system.bus.consume("tasks.normal", deliveries.append, prefetch=1)
+        await eventually(deliveries.copy, "the delivery")
         await consumer.close()
     return handle
 
@@ -51,7 +53,7 @@ async def test_delivery_that_never_started_is_not_an_attempt():
 
 
 async def test_lost_deliveries_during_store_outage_are_not_crashes():
-    async with fog() as system:
+    async with fog(skip_delays=False) as system:
         await submit_with_failed_deliveries(system, RECYCLE_AFTER)
         system.store.unavailable = True
         await system.executor().ask(Resume())
@@ -74,6 +76,38 @@ async def test_long_first_attempt_counts_only_if_its_worker_dies(fault, attempts
         tasks.gate("a").set()
         result = await handle.outcome(5)
         assert result.attempts == attempts
+
+
+async def test_many_long_tasks_do_not_flood_the_store():
+    class Counting:
+        """A store that counts the registrations in progress, and accepts results only in batches."""
+
+        def __init__(self, store):
+            self._store = store
+
+        def __getattr__(self, name):
+            assert name != "record", "the results must be stored in batches"
+            return getattr(self._store, name)
+
+        async def start_attempt(self, start, **options):
+            in_progress.append(start)
+            peaks.append(len(in_progress))
+            await anyio.sleep(0.001)
+            in_progress.remove(start)
+            return await self._store.start_attempt(start, **options)
+
+    in_progress, peaks = [], []
+    options = {
+        "tiers": (Tier("light", cpu=1, memory_mb=1000, slots=100),),
+        "roles": ("tier-executor",),
+        "timings": fast(store_timeout_s=10.0),
+    }
+    async with fog(wrap_store=Counting, **options) as system:
+        handles = [await system.submit(tasks.hold, str(number), "all") for number in range(100)]
+        await eventually(lambda: len(system.store.keys("fog:attempt:starts:*")) == 100, "all registrations")
+        tasks.gate("all").set()
+        assert [await each.result(10) for each in handles] == [str(number) for number in range(100)]
+    assert max(peaks) <= BACKGROUND_REQUESTS
 
 
 async def test_only_poison_task_among_fifty_fails_permanently():
