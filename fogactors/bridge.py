@@ -43,7 +43,7 @@ class LoopCall(Generic[T]):
         self._loop = loop
 
         async def run() -> T:
-            if started.set_running_or_notify_cancel():  # This is false if the caller has stopped waiting.
+            if started.set_running_or_notify_cancel():  # Skip the call if the caller has stopped waiting.
                 with anyio.CancelScope() as scope:
                     started.set_result(scope)
                     return await function(*args)

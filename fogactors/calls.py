@@ -375,7 +375,7 @@ class Decoder:
         try:
             received = self.decode(raw)
         except Exception:  # A user's validator may raise any error.
-            return raw  # Decoding will fail for the reader too, but the reader can choose a different type.
+            return raw  # The reader may still be able to decode the value as a different type.
         check_unchanged("result", value, received, self._type)
         return raw
 
@@ -447,7 +447,7 @@ class Arguments:
         return Raw(raw)
 
     def encode_partial(self, kwargs: dict[str, Any]) -> Raw:
-        """Encode some of the arguments of a call. Raises `ValueError` if they are invalid."""
+        """Encode a subset of a call's arguments. Raises `ValueError` if they are invalid."""
         self.ready()
         for name, value in kwargs.items():
             if name not in self.parameters:
@@ -522,7 +522,7 @@ def _explain(error: Exception) -> str:
 
 
 def _unsupported_type(node: object, seen: set[int] | None = None) -> type[Any] | None:
-    """Return the first type in a msgspec type description that is not JSON serializable."""
+    """Search a msgspec type description, and return the first type that is not JSON serializable."""
     seen = set() if seen is None else seen
     if isinstance(node, msgspec.inspect.CustomType):
         kind = cast("type[Any]", node.cls)
@@ -573,8 +573,8 @@ def release_locals(error: BaseException) -> None:
         if isinstance(current, BaseExceptionGroup):
             pending += cast("BaseExceptionGroup[BaseException]", current).exceptions
         while trace is not None:
-            # Only finished frames are cleared, and these are the frames that the garbage collector tracks. Before
-            # Python 3.13, clearing a suspended frame closes its coroutine, which could be a connection's read loop.
+            # Clear only finished frames, which are the ones that the garbage collector tracks. Before Python 3.13,
+            # clearing a suspended frame closes its coroutine, which could be a connection's read loop.
             if gc.is_tracked(trace.tb_frame):
                 with suppress(RuntimeError):
                     trace.tb_frame.clear()

@@ -247,7 +247,10 @@ class Journal:
         self._now().entries[kind, key] = None
 
     def mark_upgraded(self, convert_chunk: Callable[[bytes], bytes]) -> None:
-        """Convert all history chunks and update the schema version in the same transaction as the pending changes."""
+        """Schedule a schema upgrade, which converts all history chunks and updates the schema version.
+
+        The upgrade is committed in the same transaction as the pending changes.
+        """
         self._now().upgrade_chunk = convert_chunk
         self.needs_upgrade = False
 
@@ -270,7 +273,7 @@ class Journal:
     # -- messages that are not kept in memory
 
     def read(self, ids: Sequence[int], found: ReadCallback) -> None:
-        """Read messages in order, up to `READ_BYTES` in total, and pass them to `found`."""
+        """Read up to `READ_BYTES` bytes of messages, in order, and pass them to the `found` callback."""
         # Wait for the next loop iteration, because the newest messages may not have reached the writer thread yet.
         self._loop.call_soon(self._inbox.put, _Read(ids, found))
 
@@ -373,7 +376,7 @@ class Journal:
             del reads[0]
 
     def _commit(self, all_changes: list[_Changes]) -> None:
-        """Write the changes from several event loop iterations in one transaction."""
+        """Commit, in a single transaction, the changes made during several event loop iterations."""
         if not all_changes:
             return
         removed = {id_ for changes in all_changes for id_ in changes.removed}
@@ -416,7 +419,7 @@ class Journal:
 
 
 def copy(folder: Path, target: Path) -> int:
-    """Copy the journal to another directory, even while it is in use, and return its size in bytes.
+    """Copy the journal to another directory and return the copy's size in bytes. The journal may be in use.
 
     Raises:
         ConfigError: The source has no journal, or the target already has one or is not writable.
@@ -438,7 +441,7 @@ def copy(folder: Path, target: Path) -> int:
 
 
 def lock(file: IO[Any], *, shared: bool = False) -> bool:
-    """Lock a file until it is closed. Return `False` if it is already locked.
+    """Acquire a file lock that is held until the file is closed. Return `False` if the file is already locked.
 
     Raises:
         ConfigError: The platform does not support file locks.

@@ -1,4 +1,4 @@
-"""A TCP listener that limits how many connections may be unauthenticated, for how long, and how much they may send.
+"""A TCP listener that limits the number, lifetime and input size of unauthenticated connections.
 
 A connection is *pending* until its client has logged in, and the number of pending connections is limited. If the
 listener rejected new connections at the limit, idle connections could lock everyone out. If it always evicted the
@@ -188,7 +188,8 @@ class _Connection(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
         else:
-            with suppress(OSError):  # Shutting down the socket aborts the handshake. The event loop then closes it.
+            # Shutting down the socket aborts the handshake. The event loop then closes the socket.
+            with suppress(OSError):
                 self._sock.shutdown(socket.SHUT_RDWR)
 
     def _release_slot(self) -> None:

@@ -31,7 +31,7 @@ create a dead letter that is too large to publish.
 """
 
 DeadLetterId = Annotated[str, Meta(max_length=1300)]
-"""The ID of a dead letter. This is the message ID, followed for events by the name of the consumer group's queue."""
+"""The ID of a dead letter, which is the message ID. For an event, the consumer group's queue name is appended."""
 
 Count = Annotated[int, Meta(ge=0, le=2**53)]
 """A non-negative integer that a double can represent exactly.
@@ -80,7 +80,8 @@ def _schema(name: str) -> Any:
 if TYPE_CHECKING:
     MaybeRaw = Raw | None
 else:
-    # The runtime type is plain `Raw`, because msgspec can decode only null as `Raw | None` (msgspec issue 659). The
+    # The runtime type is plain `Raw`, because msgspec accepts only null for a `Raw | None` field (msgspec issue 659).
+    # The
     # default can still be None, so an explicit null (a task that returned None) differs from a missing value.
     MaybeRaw = Raw
 

@@ -73,7 +73,9 @@ def _is_identical(sent: Any, received: Any) -> bool:
     if kind is not dict and kind is not list:
         return sent is received or (kind in _SCALARS and kind is type(received) and sent == received)
     try:
-        marshal.dumps(sent, 2)  # This fails for all other classes, including enums that are equal to their values.
+        # `marshal` rejects anything that is not a built-in type, including enum members that compare equal to their
+        # values.
+        marshal.dumps(sent, 2)
         return sent == received
     except (ValueError, AttributeError):  # A user's `__eq__` may expect an instance of its own class.
         return False

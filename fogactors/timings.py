@@ -16,7 +16,7 @@ class Timings:
     retry_s: float = 1.0
     """Delay before retrying a store call or publish that failed."""
     placement_poll_s: float = 60.0
-    """How often workers and submitters check that the store lists the size classes and labels that they use."""
+    """How often workers and submitters check that their size classes and labels are listed in the store."""
     cancel_poll_s: float = 2.0
     """How often an executor reloads cancellations from the store while it is disconnected from the broker."""
     store_load_s: float = 30.0
@@ -36,7 +36,7 @@ class Timings:
     executor_tick_s: float = 1.0
     """Interval between an executor's periodic checks."""
     limit_poll_s: float = 2.0
-    """How often the first task that is waiting on a limit polls the store, in case a wake-up notification was lost."""
+    """How often the first task in line for a limit polls the store, in case a wake-up notification was lost."""
     step_wait_s: float = 60.0
     """How long `ctx.step` waits for the store to become available before the task is requeued."""
     stuck_grace_s: float = 15.0
@@ -91,7 +91,7 @@ class Timings:
     A worker whose event loop is blocked for this long has also lost its broker connection.
     """
     event_drain_s: float = 10.0
-    """How long running event handlers may continue after their subscription stops."""
+    """The grace period for running event handlers after their subscription stops."""
 
     login_timeout_s: float = 10.0
     """How long a client has to complete the TLS handshake and log in before its connection is closed."""

@@ -79,7 +79,8 @@ class _OpenContext(Generic[A]):
         future = self._call.future
         if future.done() and not future.cancelled():
             return _unwrap(future.exception() or BusUnavailable("the connection was closed"))
-        if future.cancelled() or not self.loop.is_alive:  # During shutdown, the loop cancels its calls one at a time.
+        # Check the loop too: during shutdown it cancels calls one at a time and may not have reached this one.
+        if future.cancelled() or not self.loop.is_alive:
             return BusUnavailable("the event loop has stopped")
         return None
 
@@ -245,7 +246,7 @@ class Facade(Generic[A]):
                     if held.error is None:
                         held.loop.call(stop, held.inner)
             except (FogError, RuntimeError):
-                if not self._was_disconnected(held):  # It is not an error if another thread called `disconnect()`.
+                if not self._was_disconnected(held):  # Ignore the error if another thread called `disconnect()`.
                     raise
             finally:
                 self._waits.discard(wait)

@@ -110,7 +110,7 @@ class BlockingFlowHandle(BlockingHandle[R]):
     """A synchronous handle for a submitted flow. Its methods behave like those of `fogactors.FlowHandle`."""
 
     def steps(self) -> list[StepStatus]:
-        """Return the state of each step."""
+        """Return the state of each step in the flow."""
 
         async def read(handle: tasks.Handle[R]) -> list[StepStatus]:
             return [step async for step in cast("flows.FlowHandle[R]", handle).steps()]

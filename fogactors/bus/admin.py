@@ -42,7 +42,7 @@ Forward = Callable[[str, Message], Awaitable[None]]
 """A function that publishes a message with a routing key and waits for the broker to confirm it."""
 
 _REPLY_CODES: Final = {"ACCESS_REFUSED": 403, "NOT_FOUND": 404, "RESOURCE_LOCKED": 405, "PRECONDITION_FAILED": 406}
-"""Maps the first word of a reply text to its reply code, because aio-pika's channel errors include only the text."""
+"""Reply codes, keyed by the first word of the reply text. aio-pika's channel errors include only the text."""
 
 # aio-pika's AMQP engine logs errors in addition to raising them. The log filter drops those records only for our
 # connections, since the application may use aio-pika too. The engine's background tasks inherit this context variable.

@@ -135,7 +135,7 @@ class Delivery(Protocol):
         ...
 
     async def release(self) -> None:
-        """Return the message to the front of its queue, because the consumer has not used it.
+        """Return an unprocessed message to the front of its queue.
 
         This sends `basic.nack(requeue=true)`. Before `UNCOUNTED_REQUEUE`, it has the same effect as `requeue`.
         """
@@ -208,7 +208,7 @@ class Bus(Protocol):
 
     @property
     def version(self) -> tuple[int, int]:
-        """The version of the most recently connected broker, such as `(4, 3)`, or `(0, 0)` before connecting."""
+        """The broker version on the latest connection, such as `(4, 3)`, or `(0, 0)` if the bus has never connected."""
         ...
 
     @property
@@ -226,7 +226,7 @@ class Bus(Protocol):
     def stats(self) -> BusStats: ...
 
     async def open(self, timeout: float = 10.0) -> None:
-        """Connect to the broker. Raises `BusUnavailable`, or `AccessRefused` if retrying cannot help."""
+        """Connect to the broker. Raises `AccessRefused` for a permanent failure, and `BusUnavailable` otherwise."""
         ...
 
     async def wait_open(self) -> None:

@@ -31,7 +31,7 @@ def sharing_connections(url: str, name: str) -> Generator[None]:
 
     Args:
         url: The broker URL. A `memory://` URL is ignored, because its connections cost nothing.
-        name: The connection name that the broker shows, instead of the names of the clients.
+        name: The connection name that the broker shows in place of the individual client names.
     """
     connectors: dict[str, Connector] = {}
     if url.startswith(_AMQP):

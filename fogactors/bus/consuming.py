@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 
 async def retry_publish(bus: Bus, publish: Callable[[], Awaitable[T]], timeout_s: float = math.inf) -> T:
-    """Call `publish` with exponential backoff until the broker accepts the message, and return its result.
+    """Retry `publish` with exponential backoff until the broker accepts the message, and return the call's result.
 
     Consumers retry the publish instead of requeuing the delivery that they are handling. A requeue would be counted as
     a crash and would run the handler again.
@@ -81,7 +81,8 @@ class ConsumerActor(Actor[Any]):
 
     def put(self, message: object) -> None:
         """Put a message into the mailbox. If the actor is stopping, drop the message; the broker will redeliver it."""
-        with suppress(ActorError):  # Avoid the actor ref, which could already point to a restarted instance.
+        # Use the mailbox directly, because the actor ref could already point to a restarted instance.
+        with suppress(ActorError):
             self.ctx.mailbox.put_nowait(message)
 
     async def handle(self, message: Any) -> None:

@@ -27,7 +27,7 @@ extend the outage.
 
 OPEN_TIMEOUT_S: Final = 10.0
 POLL_S: Final = 1.0
-"""Seconds between checks for a broker alarm."""
+"""The interval between checks for a broker alarm, in seconds."""
 
 
 class BusBlocked(Struct, frozen=True, kw_only=True):

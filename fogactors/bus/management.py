@@ -112,7 +112,7 @@ class Management:
             await self._call("PUT", f"/api/policies/{self._vhost}/{quote(name, safe='')}", json=policy)
 
     async def diff(self, topology: Topology) -> list[Difference]:
-        """Return the missing or different parts of a topology. Other applications' exchanges and queues are ignored."""
+        """Return how the broker differs from a topology, ignoring other applications' exchanges and queues."""
         found: list[Difference] = []
         exchanges = {each["name"]: each for each in await self._list("exchanges")}
         for exchange in topology.exchanges:
@@ -246,7 +246,7 @@ def _policy_differences(queue: Queue, policies: list[dict[str, Any]]) -> Iterato
     for key in sorted(wanted.keys() | actual.keys()):
         if wanted.get(key) != actual.get(key):
             yield Difference(f"policy {name} {key}", _format(wanted.get(key)), _format(actual.get(key)))
-    # Only one policy applies to a queue, so another policy with a higher priority removes all of our limits.
+    # Only one policy applies to a queue, so a policy with a higher priority than ours disables all of our limits.
     in_force = max(
         (each for each in policies if _applies(each, queue)),
         key=lambda each: (each["priority"], each is not ours),  # The broker breaks ties arbitrarily; assume the worst.

@@ -81,7 +81,7 @@ async def recover(
 
 
 async def _read_view(settings: Settings, config: ClusterConfig, data: DataDir, abandoned: frozenset[str]) -> View:
-    """Return the cluster state to pass to `recovery_blocker`. The sentinel repeats this check before it recovers."""
+    """Return the cluster state for the `recovery_blocker` check, which the sentinel repeats before recovery."""
     ctl = Ctl(config.node, config.command, environment(config, os.environ))
     try:
         members = (await ctl.status()).members

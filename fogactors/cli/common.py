@@ -195,7 +195,7 @@ def print_json(value: Any) -> None:
 
 
 def print_result(json: bool, value: Any, *lines: str) -> None:
-    """Print a command's result: `value` with `--json`, otherwise `lines`."""
+    """Print `value` as JSON if `--json` was given. Otherwise, print `lines`."""
     if json:
         print_json(value)
     else:

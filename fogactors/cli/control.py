@@ -166,7 +166,7 @@ async def cancel(
     results = [found[id_] for id_ in dict.fromkeys(ids) if id_ in found]
     print_result(json, results, *map(_cancelled, results))
     if errors:
-        raise ExceptionGroup("cannot cancel all tasks", errors)
+        raise ExceptionGroup("some tasks could not be cancelled", errors)
     return 0 if all(each.state == "cancelled" for each in results) else EXIT_NOT_CANCELLED
 
 

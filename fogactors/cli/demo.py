@@ -91,16 +91,17 @@ async def run_demo(
     events, ledger = Events(), Ledger(found, tuple(tier.name for tier in settings.tiers))
     stopping = Stopping(settings.shutdown.timeout_s, events)
     embedded = settings.bus.is_embedded
-    # On shutdown, subtract the executors' drain time from the timeout, and give running tasks half of the remainder.
+    # The grace period for running tasks is half of the shutdown time that remains after the executors have drained.
     grace_s = (settings.shutdown.timeout_s - settings.executor.drain_s) / 2
     log_format = "json" if settings.log.format == "json" else "text"  # Default to text even if the output is piped.
     with JobProgress(ledger, create_console(stderr=True), plain=no_live) as progress:
         # Create the log handler inside this block so that its output appears above the progress bars.
         log_to_stderr("warning", log_format, node=settings.node.name, role="demo")
-        Log().attach(events, exclude=(TaskDeadLettered,))  # The report lists failed tasks.
+        Log().attach(events, exclude=(TaskDeadLettered,))  # The final report already lists the failed tasks.
         async with (
             background(stopping.watch_signals),
-            _journal() if embedded and sys.platform != "win32" else nullcontext() as journal,  # Requires POSIX locks.
+            # The journal requires POSIX file locks.
+            _journal() if embedded and sys.platform != "win32" else nullcontext() as journal,
             Program.start(
                 settings,
                 WORK if embedded else (),

@@ -48,7 +48,7 @@ from fogactors.wire.codec import encode
 
 EXIT_FAILED: Final = 1
 LAG_S: Final = 3.0
-"""The broker timeout for `dlq list`, in seconds. The broker is used only to check that the index is up to date."""
+"""How long `dlq list` waits for the broker, in seconds. It uses the broker only to check that the index is current."""
 _UNITS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 Id = Annotated[str, typer.Argument(metavar="ID", help="The dead letter's ID. For a task, this is the task ID.")]

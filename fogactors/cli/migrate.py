@@ -26,7 +26,7 @@ from fogactors.runtime.instance import running_instance
 from fogactors.wire.url import MEMORY
 
 STEP_TIMEOUT_S: Final = 3600.0
-"""The timeout for each step. It must be long enough to copy the whole store."""
+"""The timeout for each migration step. It must be long enough to copy the whole store."""
 EXIT_INCOMPLETE: Final = 1
 
 RunStep = Callable[[MigrationStep], Awaitable[MigrationProgress]]

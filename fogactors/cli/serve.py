@@ -245,7 +245,7 @@ def backup(
 
 @asynccontextmanager
 async def _without_data() -> AsyncGenerator[tuple[Path, None]]:
-    """Yield the directory for the instance file, and `None` in place of a journal, since `--memory` has no journal."""
+    """Yield `(directory, None)`, where `directory` holds the instance file. With `--memory`, there is no journal."""
     directory = memory_directory()
     if other := running_instance(directory / INSTANCE_FILE):
         raise ConfigError(
@@ -295,7 +295,7 @@ def _with_labels(settings: Settings, labels: list[str] | None) -> Settings:
 
 
 def _largest(settings: Settings, wanted: list[str] | None) -> str:
-    """Return the largest of the given tiers, which also serves the others, or an empty string if there are none."""
+    """Return the largest of the given tiers, or "" if none are given. Its workers also serve the smaller tiers."""
     names = [tier.name for tier in settings.tiers]
     unknown = next((name for name in wanted or () if name not in names), None)
     if unknown is not None:
@@ -334,11 +334,11 @@ async def _serve(
     log_to_stderr(settings.log.level, settings.log.format, node=settings.node.name, role=name)
     Log().attach(events)
     broker = any(ROLES[role].runs_broker for role in roles)
-    # An unrecoverable actor failure normally stops the process. A process that runs a broker is an exception, because
-    # only an operator should stop a broker.
+    # An unrecoverable actor failure stops the process unless the process runs a broker. Only an operator should stop
+    # a broker.
     budget_s = settings.cluster.stop_budget_s if broker else _stop_budget_s(settings, [service, *others])
     stopping = Stopping(budget_s, None if broker else events)
-    # Other processes depend on the broker and store in `up`, so it keeps running.
+    # `fogactors up` keeps running even if threads are stuck, because other processes depend on its broker and store.
     events.subscribe(_explain_stuck_threads if at else stopping.on_stuck_threads, lambda kind: kind is WorkerStuck)
     is_executor = "tier-executor" in roles and name != "up"
     process = tier_executor.name_of(tier, service.name if service else "") if is_executor else name
@@ -394,7 +394,7 @@ def _explain_stuck_threads(event: object) -> None:
 
 
 def _stop_budget_s(settings: Settings, services: Sequence[Service | None]) -> float:
-    """Return the shutdown timeout in seconds. Events and calls are drained after the tasks."""
+    """Return the shutdown timeout in seconds, including the time to drain events and calls after the tasks."""
     return settings.shutdown.timeout_s + (
         DEFAULT_TIMINGS.event_drain_s if any(each and each.has_messaging for each in services) else 0.0
     )

@@ -25,7 +25,7 @@ from fogactors.text import printable
 
 EXIT_PROBLEM: Final = 1
 WATCH_S: Final = 2.0
-"""Seconds between refreshes."""
+"""The refresh interval for `--watch`, in seconds."""
 
 
 @in_loop

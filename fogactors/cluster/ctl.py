@@ -105,7 +105,7 @@ class Ctl:
         await self.run("rabbitmqctl", "-n", via, "-q", "forget_cluster_node", member, timeout=LONG_S, concurrent=True)
 
     async def grow(self, vhost: str) -> None:
-        """Add a replica of each quorum queue and stream in `vhost` to the local node. This is idempotent.
+        """Give the local node a replica of each quorum queue and stream in `vhost`. This method is idempotent.
 
         Raises `CtlFailed` if a command fails, or if a queue still has no local replica after the last attempt. The
         replicas are checked explicitly, because RabbitMQ's tool reports success even if some are missing.
@@ -183,7 +183,8 @@ class Ctl:
         """Query `node` (the local node by default) with rabbitmqctl and parse the JSON reply. Raises `CtlFailed`."""
         asked = ("-n", node or self._node, "-q", *words, "--formatter", "json")
         text = await self.run("rabbitmqctl", *asked, timeout=timeout)
-        start = min((at for at in (text.find("{"), text.find("[")) if at >= 0), default=0)  # Warnings may come first.
+        # Skip any warnings that precede the JSON output.
+        start = min((at for at in (text.find("{"), text.find("[")) if at >= 0), default=0)
         try:
             return json.loads(text[start:])
         except ValueError:
@@ -211,7 +212,7 @@ class Ctl:
             stdout=PIPE,
             stderr=STDOUT,
             env=self._environment,
-            start_new_session=True,  # This lets us kill its child processes too.
+            start_new_session=True,  # A new session lets us kill the tool's child processes too.
         )
         output = bytearray()
         try:

@@ -77,11 +77,11 @@ class DataDir:
         return self._mark(mark).exists()
 
     def named(self, mark: Mark) -> tuple[str, ...]:
-        """Return the nodes listed in a marker, or an empty tuple if the marker does not exist."""
+        """Return the nodes listed in a marker file, or an empty tuple if the file does not exist."""
         return tuple(_read(self._mark(mark)).split())
 
     def mark(self, mark: Mark, *nodes: str) -> None:
-        """Write a marker that lists `nodes`.
+        """Write a marker file that lists `nodes`.
 
         The marker is synced to disk. Otherwise a new node could be mistaken for an existing one after a power failure.
         """
@@ -89,7 +89,7 @@ class DataDir:
 
     @_data_errors()
     def unmark(self, mark: Mark) -> None:
-        """Remove a marker.
+        """Remove a marker file.
 
         The removal is synced to disk. Otherwise an existing node could be mistaken for a new one after a power failure.
         """

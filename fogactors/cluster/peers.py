@@ -1,4 +1,4 @@
-"""Inspect the other nodes by first checking that their Erlang VM is running, and then querying their cluster status."""
+"""Inspect each of the other nodes: check that its Erlang VM is running, and then query its cluster status."""
 
 from __future__ import annotations
 

@@ -186,7 +186,7 @@ def majority(count: int) -> int:
 
 
 def plan(view: View) -> Action:
-    """Return the next action."""
+    """Return the sentinel's next action for the given cluster state."""
     if view.abandoned is not None and (view.members == frozenset((view.node,)) or recovery_blocker(view) is None):
         return Recover("an operator requested recovery of the cluster from this node's data")
     if view.server == "up":
@@ -321,7 +321,7 @@ def _forget_blocker(view: View) -> str | None:
 
 
 def _wipe_blocker(view: View) -> str | None:
-    """Check that the local data is of no further use to any cluster.
+    """Check that no cluster still needs the local node's data.
 
     A majority of all nodes must be running as one cluster that excludes this node. In addition, this node must either
     fail to start with its data, or start and wrongly consider itself a member.

@@ -35,7 +35,7 @@ _OTHERS: Final = (
 
 
 async def recover(ctl: Ctl, server: ServerProcess, *, khepri: bool) -> None:
-    """Remove all other members, discarding any data stored only on them. Raises `CtlFailed` or `OSError`."""
+    """Remove all other cluster members, discarding data stored only on them. Raises `CtlFailed` or `OSError`."""
     if khepri:
         await server.start()
         await _until_done(ctl, "force_standalone_khepri_boot")

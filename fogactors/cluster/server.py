@@ -124,7 +124,7 @@ class ServerProcess:
 
     @property
     def returncode(self) -> int | None:
-        """The exit code of the last process, or `None` if it is still running or was never started."""
+        """The latest server process's exit code, or `None` if it is still running or was never started."""
         return self._process.returncode if self._process is not None else None
 
     async def start(self, *, join: str | None = None) -> None:
@@ -136,7 +136,7 @@ class ServerProcess:
             return
         arguments = "-noinput"
         if join is not None:
-            # Use peer discovery, which joins the cluster before the client ports open. List only the chosen peer.
+            # Use peer discovery so that the node joins before it opens its client ports. List only the chosen peer.
             arguments += f" -rabbit cluster_nodes {{['{join}','{self._config.node}'],disc}}"
         known = self._environment.get("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", "")
         self.started_at = time.monotonic()

@@ -45,7 +45,8 @@ def _machine_size() -> Amount:
 
 def task_memory_mb(total_mb: int) -> int:
     """Return how much of a machine's or container's memory is available to tasks, in MiB."""
-    return total_mb - min(OWN_MB, total_mb // 4)  # Small containers run small tasks, so reserve less.
+    # Reserve less memory in small containers, because they run only small tasks.
+    return total_mb - min(OWN_MB, total_mb // 4)
 
 
 def low_memory_warning(largest: str, largest_mb: int, limit_mb: int | None) -> str:
@@ -65,7 +66,7 @@ def low_memory_warning(largest: str, largest_mb: int, limit_mb: int | None) -> s
 
 
 def memory_limit_mb(root: Path = Path("/")) -> int | None:
-    """Return the smallest memory limit among this process's control groups in MiB, or `None` if there is no limit.
+    """Return the smallest memory limit (in MiB) of this process's control groups, or `None` if there is no limit.
 
     Args:
         root: The directory that contains `proc` and `sys`.
@@ -76,7 +77,7 @@ def memory_limit_mb(root: Path = Path("/")) -> int | None:
 
 
 def cpu_limit(root: Path = Path("/")) -> float | None:
-    """Return the smallest CPU quota among this process's control groups in cores, or `None` if there is no quota.
+    """Return the smallest CPU quota (in cores) of this process's control groups, or `None` if there is no quota.
 
     Args:
         root: The directory that contains `proc` and `sys`.
@@ -96,7 +97,7 @@ def _groups(root: Path, controller: str) -> Iterator[Path]:
     """Yield the directories of this process's cgroup and its ancestors. Some of them may not exist."""
     try:
         lines = (root / "proc/self/cgroup").read_text().splitlines()
-    except OSError:  # This is not Linux.
+    except OSError:  # Control groups exist only on Linux.
         return
     for line in lines:
         _, controllers, path = line.split(":", 2)

@@ -185,7 +185,7 @@ class _Reader:
             for row in default:
                 yield self._table(kind, dotted(name, row.name), row, {}, row.name)
             return
-        # Tables in the file replace the default tables entirely, because merging the two sets would be surprising.
+        # Tables defined in the file replace all of the default tables, because merging the two would be surprising.
         rows = self._content(name, content)
         if not rows and default:
             raise setting_error(
@@ -197,7 +197,7 @@ class _Reader:
             yield self._table(kind, dotted(name, row), None, table, row)
 
     def _table(self, kind: Any, name: str, default: object, content: object, row: str = "") -> Any:
-        """Build one table.
+        """Build the dataclass instance for one configuration table.
 
         Args:
             default: An instance with the default values. If `None`, the dataclass's defaults apply, and some keys may
@@ -235,7 +235,7 @@ class _Reader:
         return cast("dict[str, object]", content)
 
     def _given(self, full: str, hint: Any, table: Mapping[str, object], key: str) -> tuple[Any, str] | None:
-        """Return a value and its source, or `None` if it is not set."""
+        """Return a setting's value and source, or `None` if it is not set in the environment or the file."""
         self.variables[env_name(full)] = None
         found = list(self._from_env(full, hint)) or list(self._from_file(full, hint, table.get(key)))
         for value, source in found[1:]:
@@ -372,7 +372,7 @@ def _word(name: str) -> str:
 
 
 def _hint(name: str, here: Iterable[str], elsewhere: Iterable[str] = ()) -> str:
-    """Return a hint for an unknown name.
+    """Return a hint to append to the error message for an unknown name.
 
     The hint suggests the most similar valid name, preferring names in the current table. If no name is similar, it
     lists all valid names in that table.

@@ -107,7 +107,7 @@ def with_urls(env: Mapping[str, str], *, bus: str | None = None, store: str | No
 
 
 def _with_url(settings: Settings, url: str) -> Settings:
-    """Return settings in which `url` is used for the broker and the store, unless they are already configured.
+    """Return settings that use `url` as the fallback for an unconfigured broker or store.
 
     `memory://` is treated as unconfigured if it comes from the defaults or a copy of the sample file. If it is set by
     an environment variable or in code, it is kept. A named URL such as `memory://shop` is always kept.
@@ -177,7 +177,7 @@ def with_tls(url: str, tls: TlsSettings) -> str:
 
 
 def users_of(settings: Settings) -> tuple[User, ...]:
-    """Return all users, even those without a password, and their permissions on application exchanges and queues."""
+    """Return all users (even those without a password) with their permissions on application exchanges and queues."""
     return tuple(
         User(
             user.login_name,
@@ -213,7 +213,7 @@ def _writes(user: str, exchanges: Sequence[ExchangeSettings], queues: Sequence[Q
 
 
 def conflicts(settings: Settings) -> Iterator[Conflict]:
-    """Yield a `Conflict` for each contradiction, and for each invalid value that type validation cannot detect."""
+    """Yield a `Conflict` for each set of contradictory settings, and for each invalid value that type checks miss."""
     yield from _url_conflicts(settings)
     for smaller, larger in zip(settings.tiers, settings.tiers[1:], strict=False):
         for key in ("cpu", "memory_mb"):

@@ -238,7 +238,7 @@ class ScheduleSettings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UserSettings:
-    """A broker and Redis user account. `fogactors.wire.access` derives the user's permissions from its roles.
+    """A user account for the broker and Redis. `fogactors.wire.access` derives its permissions from its roles.
 
     `login` defaults to the name of the table. A user without a password is not created, although `password_sha256` is
     sufficient to generate the Redis ACL file.

@@ -149,7 +149,7 @@ def topology_conflicts(settings: Tables) -> Iterator[Conflict]:
 
 
 def _reserved_names(settings: Tables) -> Iterator[Conflict]:
-    """Find names that are reserved by the system or the broker, or that map to the same environment variables."""
+    """Find names that the system or the broker reserves, and names whose environment variables would collide."""
     system = _system(settings)
     kinds = {each.name: each.type for each in system.exchanges}
     for each in settings.exchanges:

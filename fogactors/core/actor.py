@@ -187,7 +187,8 @@ class ActorContext(Generic[M]):
 
     def _put(self, message: M) -> None:
         if not self.mailbox.closed:
-            with suppress(MailboxFull):  # The mailbox already reported the overflow, and a timer has no caller.
+            # The mailbox has already reported the overflow, and a timer has no caller to receive the exception.
+            with suppress(MailboxFull):
                 self.mailbox.put_nowait(message)
 
 

@@ -22,7 +22,8 @@ def failure_of(error: BaseException) -> BaseException | None:
     if isinstance(error, Exception):
         return error
     if isinstance(error, GeneratorExit):
-        # `close()` raises a fresh `GeneratorExit` in each coroutine, so its traceback contains only the caller's frame.
+        # `close()` raises a new `GeneratorExit` in each coroutine, so a `GeneratorExit` that comes from `close()` has
+        # only the caller's frame in its traceback.
         return error if error.__traceback__ and error.__traceback__.tb_next else None
     causes = leaves(error)
     if any(isinstance(cause, KeyboardInterrupt) for cause in causes):

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 KILLED_CLEANUP_S = 1.0
-"""The time limit in seconds for `on_stop` after the actor was cancelled."""
+"""The time limit in seconds for running `on_stop` after the actor has been cancelled."""
 
 
 class Incarnation:
@@ -160,7 +160,7 @@ class Incarnation:
                     f"{self.ref.path}: the mailbox is full; this request was the oldest and was dropped", code="dropped"
                 )
             )
-        if total & (total - 1) == 0:  # Emit only at powers of two, to avoid a flood of events.
+        if total & (total - 1) == 0:  # To avoid a flood of events, emit one only when `total` is a power of two.
             self._emit(MailboxOverflow, policy=self.spec.overflow, total=total)
 
     def _emit(self, event: Callable[..., Any], **fields: Any) -> None:

@@ -26,7 +26,7 @@ With `block`, `tell` waits for space and `tell_nowait` raises `MailboxFull`. Wit
 """
 
 _MESSAGES_PER_TURN = 64
-"""How many messages an actor reads before it yields to other tasks.
+"""The number of messages that an actor reads before it yields to other tasks.
 
 This limit prevents a fast sender from monopolizing the event loop.
 """

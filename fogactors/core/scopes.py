@@ -10,7 +10,7 @@ import anyio
 
 @asynccontextmanager
 async def background(*functions: Callable[[], Coroutine[object, None, object]]) -> AsyncGenerator[None]:
-    """Run coroutine functions until the block exits, then cancel them.
+    """Run coroutine functions in the background, and cancel them when the `async with` block exits.
 
     If a function fails, the block is cancelled. Unlike a task group, this does not wrap a single error in an
     `ExceptionGroup`.
@@ -29,7 +29,10 @@ async def background(*functions: Callable[[], Coroutine[object, None, object]]) 
 
 @asynccontextmanager
 async def move_on_when(wait: Callable[[], Awaitable[object]]) -> AsyncGenerator[None]:
-    """Cancel the block when `wait` returns. As with `anyio.move_on_after`, execution continues after the block."""
+    """Cancel the `async with` block when `wait` returns.
+
+    As with `anyio.move_on_after`, execution continues after the block.
+    """
 
     async def watch() -> None:
         await wait()

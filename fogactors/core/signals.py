@@ -20,7 +20,7 @@ from typing import Any, Final
 import anyio
 
 REPEAT_S: Final = 0.2
-"""The interval, in seconds, within which a repeated signal is ignored.
+"""The time in seconds after a signal during which a repeat of the signal is ignored.
 
 This is needed because the `timeout` command sends each signal twice.
 """
@@ -163,7 +163,7 @@ def stop_signal() -> Generator[anyio.Event]:
 
 
 def ctrl_c_raises() -> bool:
-    """Return whether the first Ctrl-C raises `KeyboardInterrupt` in this thread. It does not under `asyncio.run`."""
+    """Return whether the first Ctrl-C raises `KeyboardInterrupt` in this thread. Under `asyncio.run`, it does not."""
     in_main = threading.current_thread() is threading.main_thread()
     return in_main and signal.getsignal(signal.SIGINT) is signal.default_int_handler
 

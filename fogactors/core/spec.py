@@ -105,7 +105,7 @@ class Backoff:
             raise SpecError(f"backoff jitter must be between 0 and 1, got {self.jitter}")
 
     def delay(self, tries: int, rng: random.Random) -> float:
-        """Calculate the next delay.
+        """Calculate the next backoff delay.
 
         Args:
             tries: The number of previous delays.

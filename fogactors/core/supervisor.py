@@ -226,7 +226,7 @@ class Supervisor(Actor[Any]):
                         started()
                     await self.run()
                 except Exception as error:
-                    failure = error  # Raise it below, because the task group would wrap it in an ExceptionGroup.
+                    failure = error  # Raise the error outside the task group, which would wrap it in an ExceptionGroup.
                 finally:
                     # The children are shielded from cancellation, so they must be stopped explicitly. This applies
                     # whether the supervisor was asked to stop, failed or was cancelled.

@@ -24,7 +24,7 @@ TIMED_OUT: Final = object()
 
 _BUCKETS_PER_S: Final = 100
 _MIN_SWEEP_SIZE: Final = 1024
-"""The minimum heap size at which cancelled entries are removed."""
+"""The size that the heap must reach before cancelled entries are removed from it."""
 
 
 class Waiter(Protocol):

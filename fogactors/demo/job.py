@@ -38,7 +38,10 @@ _SMALL: Final = 4 * 1024
 _LARGE: Final = 32 * 1024
 _TOP: Final = 5
 _RATIO_FROM: Final = 1024
-"""The minimum file size in bytes for the compression ratio ranking. In smaller files, codec headers skew the ratio."""
+"""The minimum size in bytes for a file to be ranked by compression ratio.
+
+In smaller files, codec headers skew the ratio.
+"""
 _IN_FLIGHT: Final = 256
 """The maximum number of tasks in flight.
 

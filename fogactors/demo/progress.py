@@ -16,7 +16,7 @@ LINE_INTERVAL_S: Final = 5.0
 
 
 class JobProgress(Progress):
-    """A progress display for a ledger. While the bars are visible, text written to `sys.stderr` appears above them.
+    """Progress bars for a `Ledger`. While the bars are visible, text written to `sys.stderr` appears above them.
 
     Args:
         ledger: The source of the counts.
@@ -59,7 +59,8 @@ class JobProgress(Progress):
             counts = {"failed": sum(each.failed for each in groups), "retried": sum(each.retried for each in groups)}
             problems = ", ".join(f"{count:,} {name}" for name, count in counts.items() if count)
             done = sum(each.count for each in groups)
-            rate = done / (bar.finished_time or bar.elapsed or 1)  # `bar.speed` is stale while no task finishes.
+            # `bar.speed` is updated only when a task finishes, so it can be stale.
+            rate = done / (bar.finished_time or bar.elapsed or 1)
             self.update(bar.id, completed=done, rate=rate, problems=problems)
         self.refresh()
 

@@ -92,7 +92,7 @@ class ConcurrentConsumer(ConsumerActor):
 
     @contextmanager
     def waiting(self, timeout: float = math.inf) -> Generator[anyio.CancelScope]:
-        """Cancel the block when the actor is stopped, or after `timeout` seconds."""
+        """Cancel the `with` block when the actor is stopped, or after `timeout` seconds."""
         with anyio.move_on_after(timeout) as scope:
             if self.is_stopping:
                 scope.cancel()
@@ -115,7 +115,8 @@ class ConcurrentConsumer(ConsumerActor):
                 raise
             finally:
                 self.is_stopping = True
-                for scope in tuple(self._working):  # Threaded handlers detect cancellation only through their scope.
+                # A handler in a thread can detect cancellation only through its cancel scope.
+                for scope in tuple(self._working):
                     scope.cancel()
                 with anyio.CancelScope(shield=True), closing(self.pool):
                     await self._jobs.close(CLOSE_S)

@@ -156,7 +156,8 @@ class EventBus(Connected, EventBusOptions):
     async def _close(self) -> None:
         if isinstance(self.broker, Session) or self.session.bus.is_open:
             await self.unsubscribe_all()
-        # Handlers cannot drain without a connection, so in that case the subscriptions stop when the session closes.
+        # If there is no connection, handlers cannot drain, so the subscriptions are left to stop when the session
+        # closes.
 
     async def unsubscribe_all(self) -> None:
         """Stop all subscriptions concurrently.

@@ -108,7 +108,7 @@ class RPCClient(Connected):
             await session.bus.wait_open()
         await session.require_exchanges(self.exchange, REPLIES)
         self._served: dict[str, str] = {}
-        """A mapping from each service to the reply routing key that was current when its server was last found running.
+        """The client's reply routing key at the time of the last successful server check, keyed by service.
 
         The reply key changes on each reconnect, which causes the check to be repeated.
         """
@@ -239,7 +239,7 @@ class RPCClient(Connected):
         raise CallTimeout(f"call to {service}: timed out while checking for a server; the request was not sent")
 
     async def _watch_servers(self, session: Session) -> None:
-        """Periodically check the calls that are slow to get a reply, and fail those whose service is not running."""
+        """Periodically check the calls that are still waiting for a reply, and fail any that have no running server."""
         while True:
             await anyio.sleep(TICK_S)
             now = session.actors.clock()

@@ -61,7 +61,7 @@ BAD_REPLY: Final = "BadAnswer"
 TICK_S: Final = 0.25
 """The interval, in seconds, between checks that the event loop is responsive."""
 STALL_S: Final = 1.5 * TICK_S
-"""The stall threshold, in seconds. The event loop is considered stalled if two checks are this far apart."""
+"""The gap, in seconds, between two consecutive checks at which the event loop is considered stalled."""
 UNREAD_S: Final = 1.0
 """The period, in seconds, after an event loop stall during which incoming requests are treated as delayed.
 
@@ -280,7 +280,8 @@ class RequestHandler:
             raise function.definition_error("the handler must take one request parameter, or one parameter per field")
         else:
             self._takes = Decoder(function, lambda: function.typed("request", function.hint(first.annotation)))
-        with suppress(NameError):  # The server only encodes replies, so the return type may be undefined at run time.
+        # The server never decodes replies, so the return type need not be defined at run time.
+        with suppress(NameError):
             function.typed("return value", function.hint(function.returns))
         # `RemoteFunction.call` decodes the reply as the annotated return type. Other callers choose the type.
         self.result_codec = Decoder(

@@ -190,7 +190,8 @@ class Session:
         """
         fix = "declare it in actors.toml and run `fogactors topology apply`"
         if (topology := routes.topology) is not None:
-            with suppress(AccessRefused):  # Submitters may not declare queues, since that would grant read access.
+            # Submitters lack permission to declare queues, because that permission would also give them read access.
+            with suppress(AccessRefused):
                 await self.bus.declare(topology)
                 return
             fix = f"user {self.bus.user} lacks permission to create it; start a worker first"
@@ -241,7 +242,7 @@ class Session:
         await self._root.ask(RemoveChild(id), timeout=self.timings.supervisor_timeout_s + drain_s)
 
     async def start_independent(self, child: ChildSpec) -> None:
-        """Start an actor that keeps running while the connection is lost. It must handle reconnects itself.
+        """Start an actor that keeps running even if the connection is lost. The actor must handle reconnects itself.
 
         Args:
             child: The actor's specification.
@@ -249,11 +250,11 @@ class Session:
         Raises:
             StartFailed: The ID is already in use, or the actor failed to start.
         """
-        # Like the session's other actors, it inherits the context variables of the session, not those of the caller.
+        # Like the session's other actors, the new actor inherits the session's context variables, not the caller's.
         await self.actors.start(_recovering(f"{self._root.path}-{child.id}", child), context=self._context)
 
     def independent_ref(self, id: str) -> Ref[Any]:  # noqa: A002
-        """Look up an actor that `start_independent` starts. The actor does not need to be running yet.
+        """Return a reference to an independent actor (see `start_independent`), even if it is not running yet.
 
         Args:
             id: The ID in the actor's `ChildSpec`.
@@ -264,7 +265,7 @@ class Session:
         return self.actors.ref(f"{self._root.path}-{id}/{id}")
 
     async def stop_independent(self, id: str) -> None:  # noqa: A002
-        """Stop an actor that `start_independent` has started, and wait for it. Do nothing if it is not running.
+        """Stop an actor started with `start_independent`, and wait for it to exit. Do nothing if it is not running.
 
         Args:
             id: The ID in the actor's `ChildSpec`.

@@ -350,7 +350,8 @@ class Subscriber(ConcurrentConsumer):
             error = ErrorInfo(type="WorkerLost", message=f"the worker crashed or disconnected {crashes} times")
             return await self._fail_permanently(delivery, wire, "worker_lost", error)
         while (other := self._in_progress.get(wire.event_id)) is not None:
-            await other.wait()  # Another copy of the event is running. If it succeeds, this copy is a duplicate.
+            # Another copy of the event is being handled. If that succeeds, this copy is a duplicate.
+            await other.wait()
         done = self._in_progress[wire.event_id] = anyio.Event()
         try:
             if await self._spec.seen.handled(wire.event_id):
@@ -374,7 +375,8 @@ class Subscriber(ConcurrentConsumer):
             return await self._republish_unknown(delivery, wire, str(error))
         slot: ThreadSlot | None = None
         if not spec.function.is_async:
-            # A handler that timed out may still occupy the thread. Waiting for it does not count toward the time limit.
+            # A handler that timed out may still occupy the thread. Time spent waiting for the thread does not count
+            # toward the time limit.
             with self.waiting(start_by - anyio.current_time()) as waiting:
                 slot = await spec.threads.acquire(self.pool, wire.event_id)
             if waiting.cancelled_caught:
@@ -435,7 +437,7 @@ class Subscriber(ConcurrentConsumer):
         return await self._retry_later(delivery, wire, step, wire.attempt, wire.unknown_s + step)
 
     async def _postpone(self, delivery: Delivery, wire: EventMessage) -> None:
-        """Return an event to the group's queue. This does not count as an attempt.
+        """Requeue an event on the consumer group's queue. This does not count as an attempt.
 
         This is used when all local slots are occupied by timed-out threads. Another process may have a free slot.
         """

@@ -139,7 +139,7 @@ def _missing_error(id_: str) -> str:
 PREFETCH: Final = 32
 """The number of dead letters to read ahead. The value is low because each dead letter can be a megabyte in size."""
 NEAR: Final = 256
-"""The largest gap, in records, that the reader skips by reading through it instead of seeking.
+"""The maximum number of records that the reader will read and discard to reach an offset instead of seeking.
 
 Seeking is avoided for small gaps because it costs several round trips.
 """
@@ -166,7 +166,7 @@ class _Id(msgspec.Struct):
 
 
 class StreamReader:
-    """A reader for dead letters at given offsets of the stream.
+    """A reader that fetches dead letters from the stream by offset.
 
     Sequential reads share one consumer. Seeking backward opens a new consumer.
     """
@@ -176,7 +176,7 @@ class StreamReader:
         self._timeout = timeout
         self._consumer: Consumer | None = None
         self._incoming: asyncio.Queue[Delivery | str]
-        """A buffer of incoming deliveries, whose size is limited by the prefetch count.
+        """A buffer of incoming deliveries. The prefetch count limits the size of the buffer.
 
         If the consumer is lost, a string that describes the reason is added as the last item.
         """
@@ -229,7 +229,8 @@ class StreamReader:
                 self._next = offset + 1
                 return delivery
             if at > offset:
-                # The stream has dropped the requested offset. Keep this later record, because it may be requested next.
+                # The requested record is no longer in the stream. Keep the later record that arrived instead, because
+                # it may be requested next.
                 self._ahead, self._next, self._gone = delivery, at, range(offset, at)
                 return None
 
@@ -328,7 +329,7 @@ PURGE_CONCURRENCY: Final = 50
 
 @dataclass(slots=True)
 class Tally:
-    """The outcome of an operation on a selection.
+    """The outcome of an operation on a selection of dead letters.
 
     Attributes:
         failed: The error message for each ID that failed.
@@ -464,7 +465,7 @@ class Operator:
         return self.tally
 
     async def save(self, entry: DeadLetterEntry, new: DeadLetter, *, replay: bool, timeout: float = 5.0) -> None:
-        """Store an edited dead letter, then replay it or wait until it is indexed.
+        """Store an edited dead letter, and then either replay it or wait until it is indexed.
 
         Args:
             entry: The index entry from before the edit.

@@ -163,7 +163,7 @@ def _check_topology(setup: Installation) -> Iterator[Problem]:
 
 
 def _group_by_fix(setup: Installation, kind: Literal["operator", "other"]) -> dict[str, list[Difference]]:
-    """Group differences of one kind by the command that fixes them.
+    """Return the topology differences of the given kind, grouped by the command that fixes them.
 
     `topology apply` never removes policies that were created outside fogactors. Removing them takes another command.
     """

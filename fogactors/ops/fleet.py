@@ -29,8 +29,9 @@ class Fleet:
     heartbeats: tuple[Heartbeat, ...]
 
     def eligible(self, service: str, placement: Placement) -> list[Heartbeat]:
-        """Return the heartbeats of the workers that should consume a placement's tasks."""
-        # Older workers and the executors of `@task` functions list no services, and consume only plain tiers.
+        """Return the heartbeats of the workers that are eligible to run a service's tasks with the given placement."""
+        # Older workers and the executors of `@task` functions list no services in their heartbeats. They consume only
+        # tasks whose placement is a tier without a label.
         is_plain = not placement.label and placement.size in self.tiers
         return [
             beat
@@ -40,7 +41,7 @@ class Fleet:
         ]
 
     def has_full_worker(self, queue: str, consumed: Iterable[str]) -> bool:
-        """Return whether a queue lacks consumers only because its workers are full.
+        """Return whether the only reason that a queue has no consumers is that its workers are full (at capacity).
 
         A full worker cancels its consumer for a queue whose tasks it cannot start. It is still running other tasks, and
         usually still consumes its other queues. Consumer counts are current, whereas heartbeats lag by a few seconds.

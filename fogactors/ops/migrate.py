@@ -64,7 +64,7 @@ class MigrationStep(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class MigrationProgress(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The result of a step.
+    """The result of a migration step.
 
     Attributes:
         counts: The number of moved or copied items, by queue or by kind.
@@ -233,7 +233,7 @@ async def _wait_for_messages(broker: MemoryBroker, queue: str, waiting: list[Del
 
 
 async def _run_all(function: Callable[[T], Awaitable[object]], items: Iterable[T]) -> None:
-    """Call a function for all items concurrently, and raise the first error after all calls have finished."""
+    """Call a function on each item concurrently, and raise the first error after all calls have finished."""
     for result in await asyncio.gather(*map(function, items), return_exceptions=True):
         if isinstance(result, BaseException):
             raise result

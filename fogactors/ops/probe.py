@@ -61,7 +61,7 @@ def plain_address(env: Mapping[str, str]) -> tuple[str, int] | None:
 
 
 def _table() -> dict[str, Any] | None:
-    import tomllib  # Needed only if the environment variables are not set.
+    import tomllib  # Import lazily, because the file is read only if the environment variables are not set.
 
     try:
         table: Any = tomllib.loads(Path(_FILE).read_text(encoding="utf-8-sig")).get("probe", {})

@@ -132,10 +132,11 @@ def _check_workers(snapshot: SystemStatus) -> Iterator[Problem]:
             "fogactors topology apply",
         )
 
-    # Queues without a consumer are grouped by the command that starts one.
+    # Group the queues that have no consumer by the command that would start a worker for them.
     found: dict[str, list[QueueState]] = {}
     for queue in _unserved_queues(snapshot):
-        if not _lacks_eligible_worker(queue, snapshot):  # Otherwise, `_check_placements` reports the queue.
+        # `_check_placements` reports the queues that have no eligible worker.
+        if not _lacks_eligible_worker(queue, snapshot):
             found.setdefault(_worker_command(queue, snapshot.tiers), []).append(queue)
     for command, queues in found.items():
         waiting = sum(queue.ready for queue in queues)

@@ -186,7 +186,7 @@ def merged(found: Iterable[QueueState], system: set[str]) -> tuple[tuple[QueueSt
 
 
 def with_full_workers(queues: Sequence[QueueState], fleet: Fleet) -> tuple[QueueState, ...]:
-    """Return the queues with `has_full_workers` set."""
+    """Return all the queues, setting `has_full_workers` on those whose workers are at capacity."""
     consumed = [queue.name for queue in queues if queue.consumers]
     return tuple(
         # A worker that still holds a queue's messages is alive. This also covers a `TaskQueue`, which has no heartbeat.
@@ -216,7 +216,7 @@ def unfolded(queues: Sequence[QueueState]) -> list[QueueState]:
 def _with_consumers(queues: Iterable[QueueState], consumers: Iterable[tuple[str, str]]) -> list[QueueState]:
     names: dict[str, set[str]] = {}
     for queue, name in consumers:
-        # Each fogactors client has a publishing and a consuming connection. List both under one name.
+        # Each fogactors client has one connection for publishing and one for consuming. List both under one name.
         names.setdefault(queue, set()).add(name.removesuffix(" (consume)"))
     return [replace(it, consumed_by=tuple(sorted(names.get(it.name, ())))) if it.consumers else it for it in queues]
 
@@ -295,7 +295,7 @@ def _rate(row: Mapping[str, Any], what: str) -> float:
 
 
 async def _by_declares(clients: Clients, names: Sequence[str]) -> Queues:
-    """Inspect queues with passive declares.
+    """Inspect queues by declaring them in AMQP's passive mode, which does not create them.
 
     This requires the queue names, so it covers only configured queues and those of services with a running worker.
     """

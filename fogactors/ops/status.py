@@ -205,7 +205,8 @@ async def _read_store(clients: Clients, status: SystemStatus, known: DeadLetterS
         await store.check_writable()
     except StoreUnavailable as error:
         status.store.write_error = str(error)
-    with suppress(StoreUnavailable):  # A replica may reject the removal of old heartbeats.
+    # Reading the heartbeats also removes old ones, and a replica may reject that write.
+    with suppress(StoreUnavailable):
         status.processes = tuple(await store.heartbeats())
         status.letters = await _read_dead_letters(store, known)
 

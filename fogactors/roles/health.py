@@ -67,7 +67,10 @@ class Health:
         self._results = {name: _run_check(check) for name, check in self._checks.items()}
 
     def report(self, question: ProbeKind, silent_s: float) -> Report:
-        """Return the latest results. This is thread-safe. `silent_s` is the time in seconds since the loop last ran."""
+        """Return the latest check results. This method is thread-safe.
+
+        `silent_s` is the time in seconds since the event loop last ran.
+        """
         checks = {LOOP: OK if silent_s < self.dead_s else f"blocked for {silent_s:.0f} s"}
         if question == "readyz":
             # A check that has not run yet must not count as passed.

@@ -18,7 +18,7 @@ def name_of(tier: str, service: str = "") -> str:
 
 
 def tree(context: RoleContext, tier: str) -> SupervisorSpec:
-    """Return the supervision tree for an executor. It has the size of `tier`, or of the machine if `tier` is empty.
+    """Return the supervision tree for an executor with the capacity of `tier`, or of the machine if `tier` is empty.
 
     The executor is a sibling of the `connection` supervisor, so its tasks keep running while the link restarts.
 

@@ -80,12 +80,15 @@ class Stopping:
             self.event.set()
 
     def on_stuck_threads(self, _: object) -> None:
-        """Request a shutdown, because only a new process can recover the capacity that stuck threads hold."""
+        """Request a shutdown, because the capacity held by stuck threads can be freed only by a process restart."""
         self._has_stuck_threads = True
         self.request(EXIT_STUCK)
 
     def finish(self) -> int:
-        """Return the exit code after the shutdown. If threads are stuck, exit now, because Python would join them."""
+        """Return the exit code once the shutdown is complete.
+
+        If any threads are stuck, exit immediately instead, because a normal exit would wait for them.
+        """
         if self._has_stuck_threads:
             _exit_now(EXIT_STUCK, "too many tasks are stuck in threads; add timeouts to them, or set process=True")
         return self.code

@@ -189,7 +189,7 @@ async def embedded_servers(
 
 
 async def wait_for_servers(settings: Settings, required: Topology, stop: anyio.Event | None = None) -> None:
-    """Wait until the required topology exists and neither the broker nor the store rejects the login.
+    """Wait until the required topology exists and the broker and the store no longer reject the credentials.
 
     An unavailable store does not delay startup, because results are kept on the broker until it recovers.
 

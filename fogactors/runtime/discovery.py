@@ -53,7 +53,7 @@ _log: Final = logging.getLogger("fogactors.service")
 
 
 def find(service: str = "", origin: Path = Path()) -> Path | None:
-    """Return the link to a service's instance, or `None` if neither the service nor its project has used `up`.
+    """Return the link to the `fogactors up` instance of a service or its project, or `None` if there is none.
 
     Args:
         service: The name of the service, or an empty string for the project's instance.
@@ -305,7 +305,7 @@ def _all_service_links(directory: Path) -> list[Path]:
 
 
 def _link_service(service: str, path: Path, instance: Instance) -> None:
-    """Link a service to an instance in each link directory that does not have such a link yet."""
+    """Create a service's link to an instance in each link directory where the link is missing."""
     directories = _link_directories(Path(instance.project))
     links = _service_links(directories, service)
     if (first := next(filter(_exists, links), None)) and (previous := _target(first)) != path and _is_durable(previous):

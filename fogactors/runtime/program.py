@@ -58,7 +58,7 @@ START_S: Final = 30.0
 
 @dataclass(slots=True)
 class Program:
-    """A running program. Its executors have the size of `tier`, or of the machine if `tier` is empty."""
+    """A running program. Its executors are sized for `tier`, or for the whole machine if `tier` is empty."""
 
     settings: Settings
     system: ActorSystem

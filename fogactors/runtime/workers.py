@@ -94,7 +94,7 @@ def stop_with(parent: int) -> None:
     """Arrange for this process to receive SIGTERM when its parent exits or is killed. This works only on Linux."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGTERM), 0, 0, 0)
-    if os.getppid() != parent:  # The parent exited before the call.
+    if os.getppid() != parent:  # The parent may have exited before the `prctl` call.
         raise WorkerExited(f"the parent process {parent} has exited")
 
 

@@ -93,7 +93,7 @@ async def settings_of(service: Service) -> Settings:
 
 
 async def discover(service: Service, settings: Settings) -> Settings:
-    """Return settings that point to the service's `fogactors up` instance, if it has one and no broker is configured.
+    """Return settings for the `fogactors up` instance of a service, if one exists and no broker is configured.
 
     Raises:
         BusUnavailable: The instance did not start within `[bus] boot_wait_s`.

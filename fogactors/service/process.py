@@ -54,7 +54,7 @@ class ProcessLink:
         )
 
     def check(self) -> None:
-        """Accept all work, because the worker checks its own link."""
+        """Do nothing, because the parent worker performs this check on its own `Link`."""
 
     async def submit(self, task: TaskDef[..., Any], /, *args: Any, **kwargs: Any) -> Handle[Any]:
         if not isinstance(task, TaskDef):  # pyright: ignore[reportUnnecessaryIsInstance]

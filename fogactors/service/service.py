@@ -224,7 +224,7 @@ class Service:
 
     @property
     def resources(self) -> list[Resource[Any]]:
-        """The resources that a worker opens. This excludes those that only tasks with `process=True` use."""
+        """The resources that a worker opens, excluding those used only by tasks with `process=True`."""
         handlers = (*self.event_handlers, *self.functions.values())
         in_worker = {each.resource for handler in handlers for each in handler.uses.values()}
         in_processes: set[Resource[Any]] = set()

@@ -73,7 +73,7 @@ async def serve_messages(
 
 
 def _inject(fn: Callable[..., Any], uses: dict[str, Use]) -> Callable[..., Any]:
-    """Return a handler that receives the current value of each resource, which changes when it is reopened."""
+    """Wrap a handler so that each call gets the current resource values, which change when a resource is reopened."""
 
     async def resources() -> dict[str, Any]:
         with anyio.move_on_after(MAX_RETRY_S):

@@ -46,7 +46,7 @@ class AttemptStart:
 
 
 class Starts(NamedTuple):
-    """The earlier starts of a task.
+    """A summary of a task's previous starts.
 
     Attributes:
         has_started: Whether any attempt of the task has been recorded as started.

@@ -33,7 +33,7 @@ def embedded_store(url: str = MEMORY) -> Keyspace:
 
 
 def register_keyspace(url: str, keyspace: Keyspace) -> None:
-    """Make a `memory://` URL refer to an existing keyspace in the running event loop."""
+    """Register an existing keyspace under a `memory://` URL for the running event loop."""
     per_loop(_keyspaces)[url] = keyspace
 
 

@@ -385,7 +385,7 @@ class FlowStore(Operations):
         return FlowWork(steps, bool(has_more), bool(is_finished), in_flight)
 
     async def confirm(self, flow_id: str, numbers: Sequence[int]) -> None:
-        """Mark taken steps as published."""
+        """Mark the steps that were leased with `take` as published."""
         await self._run("confirm the steps of a flow", _CONFIRM, flow_id, *numbers)
 
     async def close(self, flow_id: str, ttl_s: float) -> None:
@@ -393,7 +393,7 @@ class FlowStore(Operations):
         await self._run("close a flow", _CLOSE, flow_id, round(ttl_s * 1000))
 
     async def due(self, limit: int) -> list[str]:
-        """Return the IDs of up to `limit` flows for which `take` may have work, most overdue first."""
+        """Return the IDs of up to `limit` flows that may have pending work for `take`, most overdue first."""
         return [each.decode(errors="replace") for each in await self._run("find due flows", _DUE, "due", limit)]
 
     async def state(self, flow_id: str) -> FlowState | None:

@@ -103,7 +103,7 @@ class HistoryStore(Operations):
         await self.transport.run("write the history", _APPEND, [], [chunk])
 
     async def limit(self, keep_s: float, max_bytes: int) -> None:
-        """Set the limits, and delete the chunks that exceed them."""
+        """Set the history's age and size limits, and delete the chunks that exceed them."""
         await self.transport.run("limit the history", _LIMIT, [], [keep_s, max_bytes])
 
     async def read(self, after: int) -> Page:

@@ -37,7 +37,7 @@ During this period, a free permit is reserved for `SKIP_NEXT_S` instead of `SKIP
 stale tickets from stalling the waiting list.
 """
 STAGGER_S: Final = 0.1
-"""The factor that staggers the retries of waiting tasks, in seconds.
+"""The scale factor, in seconds, used to stagger the retries of waiting tasks.
 
 It is multiplied by the logarithm of a ticket's position in the waiting list and added to the retry delay. As a result,
 earlier tickets are served first.
@@ -200,7 +200,8 @@ class LimitStore(Operations):
         their tasks retry. Repeating a successful call does not acquire a second permit. If `at_once` is 0, the repeated
         call waits for the next allowed start. This can lower the actual rate, but the limit is never exceeded.
         """
-        durable = permit.at_once > 0 or permit.interval_s >= 1  # Intervals under 1 s need not survive a restart.
+        # A rate limit with an interval under 1 s does not need to survive a restart.
+        durable = permit.at_once > 0 or permit.interval_s >= 1
         reply = await self._run("acquire a permit", ACQUIRE, permit, durable=durable)
         return None if reply is None else PermitWait(reply[0], *map(float, reply[1:]))
 

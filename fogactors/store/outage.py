@@ -19,9 +19,12 @@ from msgspec import Struct
 from fogactors.errors import StoreError, StoreUnreachable
 
 SILENCE_S: Final = 0.9
-"""The seconds after which a cancelled request counts as a timeout. Callers' timeouts expire before the transport's."""
+"""How many seconds a request must wait before its cancellation counts as a timeout.
+
+Callers' timeouts expire before the transport's timeout does.
+"""
 EXPLAINS_S: Final = 1.0
-"""The seconds after a failed request during which a component's failure is attributed to the outage."""
+"""How long after a failed request a component's failure is still attributed to the outage, in seconds."""
 
 
 class StoreOutageStarted(Struct, frozen=True):
@@ -42,7 +45,10 @@ class StoreOutageEnded(Struct, frozen=True):
 
 
 class StoreRequestFailed(Struct, frozen=True):
-    """The store's first error reply after an outage. Components that are still failing do not report the new cause."""
+    """The store's first error reply after an outage.
+
+    This event reports the new cause, because components that are still failing do not report it themselves.
+    """
 
     error: str
 
@@ -91,7 +97,8 @@ class OutageMonitor:
             return
         with self._lock:
             now, is_down = time.monotonic(), isinstance(error, StoreUnreachable)
-            if is_down != self._is_down and started >= self._changed_at:  # An older request's outcome is out of date.
+            # Ignore requests that started before the last state change, because their outcomes are out of date.
+            if is_down != self._is_down and started >= self._changed_at:
                 report(
                     StoreOutageStarted(str(error)) if is_down else StoreOutageEnded(round(now - self._changed_at, 1))
                 )

@@ -1,4 +1,4 @@
-"""Records of which tasks succeed on which worker. A failing worker uses them to tell a local fault from bad input.
+"""Records of which tasks succeed on each worker, used to distinguish a faulty worker from bad input.
 
 A worker *vouches* for a task by recording that the task rarely fails there.
 

@@ -166,7 +166,7 @@ class ResultOperations(Operations):
         return None if body is None else decode(body, TaskResult)
 
     async def finished(self, task_ids: Sequence[str]) -> list[str]:
-        """Return the IDs of those tasks that have a result."""
+        """Return the IDs in `task_ids` that have a stored result."""
         found: list[str] = []
         for start in range(0, len(task_ids), FINISHED_BATCH):
             batch = task_ids[start : start + FINISHED_BATCH]

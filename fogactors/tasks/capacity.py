@@ -87,7 +87,7 @@ class Budget:
         self._wake_first()
 
     def is_turn_of(self, executor: object) -> bool:
-        """Return whether an executor may start a task, because no other executor has been waiting longer."""
+        """Return whether it is this executor's turn to start a task. The longest-waiting executor goes first."""
         return next(iter(self._line), executor) is executor
 
     def is_wanted_by_others(self, executor: object) -> bool:

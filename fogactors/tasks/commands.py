@@ -228,7 +228,7 @@ class ControlActor(ConsumerActor):
             try:
                 await self.bus.publish(REPLIES, control.reply_to, message, mandatory=False, timeout=REPLY_TIMEOUT_S)
             except BusError:
-                return  # The client will time out.
+                return  # The reply could not be sent, so the client will time out.
 
     def _is_addressed(self, control: Control) -> bool:
         # `tier-executor` matches the executors of every tier, and `tier-executor-light` matches those of one tier. Both

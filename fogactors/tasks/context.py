@@ -130,7 +130,7 @@ class Context(ProgressReporter):
         due: datetime | None = None,
         node: str = "",
     ) -> None:
-        """Create a context. Use the defaults in a task's signature, and pass values to simulate an attempt in a test.
+        """Create a context. Omit the arguments in a task's signature, or pass them to simulate an attempt in a test.
 
         Args:
             id: The ID of the task.

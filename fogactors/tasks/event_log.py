@@ -102,7 +102,7 @@ class Log:
             _log(logger, level, event, **extra)
 
     def _is_explained(self, event: object) -> bool:
-        """Return whether the event reports a failure that a store outage caused, or the recovery from one."""
+        """Return whether an event reports a failure caused by a store outage, or a recovery from such a failure."""
         if (component := getattr(event, "store_component", None)) is None:
             return False
         key = component, getattr(event, "worker", "")

@@ -106,7 +106,7 @@ class WorkerStuck(WorkerEvent, frozen=True, kw_only=True):
 
 
 class WorkerQuarantined(WorkerEvent, frozen=True, kw_only=True):
-    """The worker keeps failing tasks that succeed elsewhere, so it takes only occasional tasks from `queue`.
+    """Tasks keep failing on this worker but succeed elsewhere, so it takes only occasional tasks from `queue`.
 
     `failures` is the number of consecutive failures, and `names` lists their tasks.
     """
@@ -119,7 +119,10 @@ class WorkerQuarantined(WorkerEvent, frozen=True, kw_only=True):
 
 
 class QuarantineEnded(WorkerEvent, frozen=True, kw_only=True):
-    """The worker consumes from `queue` again, because a task succeeded or the tasks no longer succeed elsewhere."""
+    """The worker has resumed consuming from `queue`.
+
+    Either a task succeeded on this worker, or the failing tasks no longer succeed elsewhere.
+    """
 
     queue: str
 

@@ -18,7 +18,7 @@ CHECK_INTERVAL_S: Final = 0.05
 MIN_GROWTH_BYTES: Final = 32 << 20
 GROWTH_RATIO: Final = 0.25
 BACKOFF_FACTOR: Final = 50
-"""The factor by which memory checks are slowed down after a garbage collection that frees little memory.
+"""The backoff factor for memory checks after a garbage collection that frees little memory.
 
 The next check is postponed by the collection's CPU time multiplied by this factor.
 """

@@ -47,7 +47,7 @@ def add_ids(record: logging.LogRecord) -> bool:
         Always `True`, so that no record is filtered out.
     """
     current = {"message_id": causation_id(), "correlation_id": correlation_id()}
-    # Keep a `trace_id` that the application set on the record if there is no current trace.
+    # If there is no current trace, keep any `trace_id` that the application set on the record.
     current["trace_id"] = trace_id(traceparent()) or getattr(record, "trace_id", "")
     fields = _event_fields(record) or {}
     for name, value in current.items():

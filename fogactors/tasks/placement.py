@@ -1,4 +1,4 @@
-"""Placement, which restricts a task to the workers that are large enough for it or that have a label.
+"""Task placement, which restricts a task to workers that have enough capacity or a required label.
 
 Every task has a *size*, which is either a tier or a size class. A *size class* groups the tasks that exceed the largest
 tier. Its name, such as `4cpu-8192mb`, states the minimum requirements of those tasks. A worker can therefore tell from
@@ -44,7 +44,7 @@ class Placement(NamedTuple):
         return Amount(float(found[1] or 0), float(found[2] or 0)) if found else None
 
     def suits(self, tiers: Collection[str], size: Amount, labels: Collection[str]) -> bool:
-        """Return whether a worker with these tiers, this capacity and these labels should consume the tasks."""
+        """Return whether a worker with the given tiers, capacity and labels should consume this placement's tasks."""
         least = self.least
         is_large_enough = self.size in tiers if least is None else size.fits(least)
         return is_large_enough and (not self.label or self.label in labels)
@@ -59,7 +59,7 @@ def check_label(label: object) -> None:
 
 
 def place(tiers: Tiers, wanted: str | None, cpu: float | None, memory_mb: float | None, *, is_service: bool) -> str:
-    """Return a task's placement. The result is a valid value for `wanted`.
+    """Return a task's placement. The result can be passed back to this function as `wanted`.
 
     Args:
         tiers: All tiers.
@@ -113,7 +113,7 @@ def _size_class(largest: Amount, cpu: float, memory_mb: float) -> str:
 
 
 def _round_down(value: float, above: float) -> float:
-    """Round down to the series 1, 1.5, 2, 3, 4, 6, 8, 12 and so on, using finer steps if needed to stay `above`.
+    """Round down to the series 1, 1.5, 2, 3, 4, 6, 8, ..., using finer steps if needed to keep the result > `above`.
 
     Rounding up would hide a task from workers that can run it. Rounding down delivers it to a worker that is too small
     only if the task and the worker are between the same two steps, and that worker then passes the task on.

@@ -57,7 +57,7 @@ class Refresh(Struct, frozen=True):
 
 
 class Place(Struct, frozen=True):
-    """A request to consume the tasks of a size class or label if this executor is eligible for them."""
+    """A request for an executor to start consuming the tasks of a size class or label, if it is eligible."""
 
     placement: str
 

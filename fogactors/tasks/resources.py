@@ -60,7 +60,7 @@ class Resource(Generic[T]):
         # Keep one value per event loop, because most network clients are bound to a single loop.
         self._values: WeakKeyDictionary[AbstractEventLoop, T] = WeakKeyDictionary()
         self._reopened: dict[AbstractEventLoop, anyio.Event] = {}
-        """For each event loop in which the resource has failed, an event that is set when it is open again."""
+        """The events that signal that a failed resource has been reopened, keyed by event loop."""
 
     def __repr__(self) -> str:
         return f"<resource {self.name}>"
@@ -149,8 +149,8 @@ class Resource(Generic[T]):
         loop, wait_s = asyncio.get_running_loop(), 0.0
         while True:
             opened_at = loop.time()
-            # If a task group inside the generator fails, it cancels this task. A cancellation from outside is raised
-            # again by the sleep below.
+            # If a task group inside the generator fails, it cancels this asyncio task, so suppress the cancellation. An
+            # external cancellation is not lost, because the sleep below raises it again.
             with suppress(asyncio.CancelledError):
                 return await close.wait()
             reopened = self._reopened[loop] = anyio.Event()

@@ -70,7 +70,7 @@ class TaskRoutes:
         return tuple(self.of(priority, placement).queue for priority in self.priorities)
 
     def is_fixed(self, placement: str) -> bool:
-        """Return whether a placement uses the queues of a tier, which exist before the first task is submitted."""
+        """Return whether a placement uses a tier's fixed queues, which exist before the first task is submitted."""
         return not self.service or placement in self.tiers
 
     def is_on_demand(self, placement: Placement) -> bool:

@@ -79,7 +79,10 @@ class TaskSlot:
         return found
 
     def abandon_thread(self) -> Callable[[], None]:
-        """Keep the slot for an interrupted thread, even after the task ends. Return the callback for its exit."""
+        """Keep the slot for an interrupted thread, even after the task ends.
+
+        Return a callback to call when the thread exits.
+        """
         if self.is_over or asyncio.get_running_loop() is not self._loop:
             return lambda: None
         return self._abandon(self._held, self)

@@ -74,7 +74,8 @@ class StepClient:
         return await _with_retry(name, self._timings, partial(self._put, task_id, name, value))
 
     async def _get(self, task_id: str, name: str) -> str | None:
-        # A full store still allows reads. A step would then run again after every requeue, and never be stored.
+        # A full store still allows reads. Without this check, a step would rerun after every requeue but never be
+        # stored.
         if not self._is_writable:
             await self._store.check_writable()
             self._is_writable = True
@@ -120,7 +121,7 @@ async def _retry(name: str, wait_s: float, call: Callable[[], Awaitable[T]]) -> 
 
 
 class _RelayedSteps:
-    """The replacement for `StepClient` in a worker process, which asks the worker to access the store."""
+    """The stand-in for `StepClient` in a worker process. It accesses the store through the worker."""
 
     def __init__(self) -> None:
         self.max_bytes = channel.job.step_bytes if channel.job else MAX_FRAME

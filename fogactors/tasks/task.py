@@ -540,7 +540,7 @@ class TaskDef(Generic[P, R]):
             return ""
         try:
             return self.limit.key(self._arguments.by_name(raw))
-        except Exception as error:  # A property of an argument may raise any exception.
+        except Exception as error:  # Reading a property of an argument may raise any exception.
             raise TaskArgumentError(f"task {self.name}: per={'.'.join(self.limit.per)!r}: {reason(error)}") from error
 
     def bind(self, task: TaskMessage) -> tuple[tuple[Any, ...], dict[str, Any]]:

@@ -276,7 +276,7 @@ class ThreadScope:
         raise asyncio.CancelledError  # The scope was cancelled before the thread started.
 
     def cancel(self) -> None:
-        """Cancel the thread's current call into the event loop and all later ones."""
+        """Cancel the thread's current and future calls into the event loop."""
         loop = asyncio.get_running_loop()
         if not isinstance(factory := loop.get_task_factory(), _TaskFactory):
             loop.set_task_factory(_TaskFactory(factory))

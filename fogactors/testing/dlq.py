@@ -16,7 +16,7 @@ from fogactors.wire.topology import DLQ_STREAM
 
 
 class DeadLetters(Sequence[DeadLetter]):
-    """A live sequence of the stored dead letters, oldest first.
+    """A live view of the stored dead letters, as a sequence with the oldest first.
 
     For example::
 

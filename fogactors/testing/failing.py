@@ -1,4 +1,4 @@
-"""Inject task failures through a registry and a process pool that raise a pending error instead of running the task."""
+"""Wrappers for the registry and the process pool that raise an injected error instead of running a task."""
 
 from __future__ import annotations
 

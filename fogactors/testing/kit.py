@@ -80,7 +80,10 @@ NODE: Final = "node"
 TIERS: Final = DEFAULT_TIERS
 
 _SUBSCRIBE_TURNS = 100
-"""The maximum number of event loop iterations to wait for executors to subscribe. A test's wrappers may block them."""
+"""The maximum number of event loop iterations to wait for executors to subscribe.
+
+The wait is limited because a test's wrappers may prevent the executors from subscribing.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,11 +154,11 @@ class Fog:
         self.failures.arm(task.name, error, times)
 
     def now(self) -> datetime:
-        """Return the date and time on the system's clock, for example to calculate `not_before`."""
+        """Return the date and time on the test system's clock, for example to calculate `not_before`."""
         return self.clock.now()
 
     def advance(self, seconds: float) -> None:
-        """Advance the system's clock, even if tasks are running.
+        """Advance the test system's clock, even if tasks are running.
 
         Anything that becomes due is processed the next time the test awaits.
 
@@ -411,7 +414,7 @@ async def fog(
         broker.declare(fog_topology(tuple(tier.name for tier in tiers)))
 
         def skip_for_rate(seconds: float) -> bool:
-            # Short rate limit waits must be skipped here. The executor holds the task during such a wait, so the broker
+            # Skip short waits for a rate limit here. The executor holds the task during such a wait, so the broker
             # never becomes idle and the clock does not advance automatically.
             if not skip_delays or seconds > 2 * AHEAD_S:
                 return False
@@ -504,7 +507,7 @@ def _serve_metrics(config: MetricsConfig, reports: Reports) -> MetricsServer:
 
 
 async def _wait_for_consumers(broker: MemoryBroker, context: RoleContext, serve: tuple[str, ...]) -> None:
-    """Let the executors subscribe. Until they do, the broker appears to be idle, and the clock would skip ahead."""
+    """Wait for the executors to subscribe, so that the broker does not appear idle and make the clock skip ahead."""
     routes = {tier: context.executor(tier).routes or TaskRoutes(context.tiers.names) for tier in serve}
     queues = [each.of(each.priorities[-1], tier).queue for tier, each in routes.items()]
     for _ in range(_SUBSCRIBE_TURNS):

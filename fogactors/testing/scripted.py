@@ -1,4 +1,4 @@
-"""Actors that fail on command, to test supervision trees."""
+"""Actors that fail on command, for testing supervision trees."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ MAX_SESSIONS: Final = 1000
 MAX_FAILURES_PER_MINUTE: Final = 10
 """The number of failed logins per minute after which an address is rate limited."""
 UNGUESSABLE_LENGTH: Final = 24
-"""The minimum length at which a password or token is considered impossible to guess.
+"""The minimum length for a password or token to be considered unguessable.
 
 A correct password or token of at least this length is accepted even while the client's address is rate limited. This
 prevents other clients at the same address from locking a user out.

@@ -1,4 +1,4 @@
-"""The changes that an operator can make in the console.
+"""The actions that an operator can perform in the console.
 
 An action on selected items, or on all items that match a filter, is a `BulkJob`. The IDs are fixed when the preview is
 created, so the job never affects items that appear later. The job runs in the background, even if its page is closed.
@@ -238,7 +238,7 @@ _TYPES: Final[dict[Kind, Any]] = {"text": str, "integer": int, "number": float, 
 
 
 def _check(parameters: Sequence[ParameterInfo], args: dict[str, Raw]) -> None:
-    """Validate argument names and primitive types, and raise `ConfigError`. Only executors can check other types."""
+    """Raise `ConfigError` if an argument name or primitive type is wrong. Only executors can check other types."""
     for name in args.keys() - {each.name for each in parameters}:
         raise ConfigError(f"the task has no argument {name!r}; remove it")
     for each in parameters:

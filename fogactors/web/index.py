@@ -213,7 +213,7 @@ class Index:
     # -- Updates
 
     async def add(self, page: Page, now: float) -> None:
-        """Add the next page of the log, and delete records that the log no longer contains."""
+        """Add the next page of the history log to the index, and delete records that are no longer in the log."""
         await self._run(lambda: self._add(page, now))
         self.first = page.first
         self.position = page.chunks[-1][0] if page.chunks else self.position

@@ -34,7 +34,7 @@ from fogactors.web.site import ConsoleApp
 
 TREE: Final = "web"
 CLOSE_S: Final = 2
-"""Seconds that requests are given to finish during shutdown."""
+"""The grace period for in-flight requests during shutdown, in seconds."""
 CONNECT_S: Final = 3.0
 MAX_ANONYMOUS_BYTES: Final = 32 * 1024
 """The maximum number of bytes to read from an unauthenticated connection.
@@ -129,7 +129,7 @@ class WebConsole(Actor[Any]):
 
 @asynccontextmanager
 async def serving_console(program: Program, settings: Settings, *, is_guest: bool) -> AsyncGenerator[str]:
-    """Run the console in a program, and yield its URL.
+    """Run the console as part of a `Program`, and yield the console's URL.
 
     If no login is configured, a token is generated and included in the URL. A configured token is never included.
 

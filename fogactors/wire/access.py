@@ -308,7 +308,7 @@ class Permissions:
     binds: Mapping[str, str] = field(default_factory=dict[str, str])
 
     def may_inspect(self, name: str) -> bool:
-        """Return whether the user may run a passive declare, which needs read or write permission in RabbitMQ 4.3."""
+        """Return whether the user may declare passively. RabbitMQ 4.3 requires read or write permission for this."""
         return any(re.search(pattern, name) is not None for pattern in (self.write, self.read))
 
 
@@ -351,7 +351,7 @@ def permissions(user: User, tiers: Sequence[str]) -> Permissions:
 
 
 def _binds(user: User) -> dict[str, str]:
-    """Map each exchange to the routing keys that the user may bind queues with.
+    """Map each exchange to the routing keys that the user may use in queue bindings.
 
     The routing keys of published messages cannot be restricted. RabbitMQ does not check them for messages that arrive
     through another exchange, and a user who may create a queue may also create an exchange.

@@ -35,8 +35,8 @@ once the broker has accepted it. **No confirmed task was lost in any run.**
 ## Method
 
 The tests deploy `swarm/stack.yml` on five Docker hosts that share one two-core machine, and continuously submit tasks
-for every tier and priority. The machine can run about 200 tasks per second. At higher loads, the remaining tasks queue
-up, which explains the long wait times at 500 tasks per second.
+for every tier and priority. The machine can run about 200 tasks per second. At higher loads, the excess tasks are
+queued, which explains the long wait times at 500 tasks per second.
 
 Run `make failover` to repeat the tests and regenerate this page. [failover.json](failover.json) contains the raw data.
 
@@ -85,12 +85,13 @@ _SECTIONS = {
     "one node's traffic cut": ("Network partition", "One broker is cut off from the overlay network for a minute."),
     "a host's link down": (
         "Host disconnected",
-        "A manager's network link is down for a minute. Swarm moves the services listed after its name to other hosts.",
+        "A manager's network link is down for a minute. Swarm moves that host's services, which the table lists after "
+        "the host name, to other hosts.",
     ),
     "host of rabbitmq1 and Redis lost": (
         "Host powered off",
         "The host that runs `rabbitmq1` and Redis is powered off for a minute. Coordination recovery is the time from "
-        "powering it on until Redis shows a master and heartbeats from two brokers.",
+        "when the host is powered on until Redis contains a master lease and heartbeats from two brokers.",
     ),
     "Redis killed": (
         "Redis killed",

@@ -96,7 +96,7 @@ class AmqpBus:
         return self._publisher is not None and self._publisher.connection.is_blocked
 
     async def open(self, timeout: float = 10.0) -> None:
-        """Connect, unless the connector is already connected. See `Connector.connect` for the errors."""
+        """Connect, reusing the connector's connections if they are open. See `Connector.connect` for the errors."""
         with anyio.CancelScope() as scope:
             self._opening.add(scope)
             try:

@@ -43,7 +43,7 @@ BACKLOG_BYTES: Final = 256 * 1024
 Publishers wait while the buffer exceeds this limit. This keeps memory use bounded if the broker stops reading.
 """
 SILENT_TICKS: Final = 5
-"""The number of consecutive ticks that the broker may stay silent before the connection is aborted.
+"""The number of consecutive ticks without data from the broker after which the connection is aborted.
 
 A tick is half a heartbeat interval. Counting ticks instead of elapsed time prevents a healthy connection from being
 dropped just because the event loop was blocked.
@@ -108,7 +108,7 @@ class AmqpChannel:
         self.purpose = purpose
         self.close_reason = connection.close_reason
         self.closed: asyncio.Future[None] = connection.loop.create_future()
-        """Completes when the broker confirms that the channel is closed."""
+        """A future that completes when the broker confirms that the channel is closed."""
         self.number = connection.add(self)
         self._replies: deque[asyncio.Future[Frame | CloseReason | None]] = deque()
         # These fields hold the message that is currently being received.
@@ -231,9 +231,9 @@ class AmqpConnection(asyncio.Protocol):
         self.loop = asyncio.get_running_loop()
         self.close_reason: CloseReason | None = None
         self.close_code = 0
-        """The broker's error code if it closed the connection."""
+        """The AMQP error code with which the connection was closed, or 0 if there is none."""
         self.closed: asyncio.Future[None] = self.loop.create_future()
-        """Completes when the socket is closed."""
+        """A future that completes when the socket is closed."""
         self.version: tuple[int, int] = (0, 0)
         self.frame_max = 0
         self.is_blocked = False

@@ -1,4 +1,4 @@
-"""The two connections to RabbitMQ that one or more buses use: one for publishing and one for everything else.
+"""A pair of RabbitMQ connections that buses can share: one for publishing and one for everything else.
 
 During a memory alarm, the broker stops reading from connections that publish, but consumers must still be able to ack.
 Infrequent operations (declare, inspect, purge) also use the second connection, each on a separate channel. Using a
@@ -39,7 +39,7 @@ The timeout is long enough for a queue to elect a leader.
 
 
 class ConnectionPair:
-    """A publishing and a consuming connection to one host. If either is lost, both are closed.
+    """Two connections to one host, one for publishing and one for consuming. If either is lost, both are closed.
 
     Attributes:
         users: One callback for each bus that uses the pair. It receives the reason if the pair is lost.
@@ -99,7 +99,7 @@ class Connector:
         self._dropped_unresponsive = False
 
     async def connect(self, timeout: float) -> ConnectionPair:
-        """Return the open pair. If there is none, connect to one of the hosts, in the order given by `Hosts.order`.
+        """Return the open connection pair, or open a new one by trying the hosts in the order of `Hosts.order`.
 
         Raises:
             BusUnavailable: No host accepted the connection within `timeout` seconds.
@@ -108,7 +108,7 @@ class Connector:
         """
         deadline = anyio.current_time() + timeout
         with anyio.CancelScope(deadline=deadline) as waiting:
-            await self._lock.acquire()  # Another bus may be connecting.
+            await self._lock.acquire()  # Another bus may hold the lock while it connects.
         if waiting.cancelled_caught:
             raise BusUnavailable(f"cannot connect to any broker in {self.hosts} within {round(timeout, 2):g} s")
         try:

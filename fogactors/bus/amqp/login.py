@@ -1,4 +1,4 @@
-"""Open a connection (TCP, TLS and the AMQP handshake), and convert failures to errors."""
+"""Open a connection (TCP, TLS and the AMQP handshake), and report any failure as a `BusError`."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ T = TypeVar("T")
 async def connect_any(
     hosts: Hosts, order: list[int], deadline: float, attempt: Callable[[int, float], Awaitable[T]]
 ) -> T:
-    """Call `attempt(index, timeout)` for each host in `order`, and return the first result.
+    """Call `attempt(index, timeout)` for each host in `order` until one call succeeds, and return that call's result.
 
     Raises:
         AccessRefused: Every host rejected the login.

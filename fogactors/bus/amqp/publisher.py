@@ -196,7 +196,7 @@ class Sender(AmqpChannel):
 
 
 def _closure_error(it: Publish, reason: CloseReason) -> BusError | bool:
-    """Return the error for a publish whose channel was closed, or false if a different publish caused the closure.
+    """Return the error for a publish on a closed channel, or `False` if another publish caused the channel to close.
 
     Only the broker's reply text indicates which publish caused the channel to close. If the text does not identify a
     specific publish, every publish that was already sent fails. Retrying them instead would repeat the faulty publish

@@ -100,7 +100,8 @@ class MemoryBroker:
                     self._drop_all("the broker has stopped")
 
     async def _run_loops(self) -> None:
-        async with self._loop_lock, anyio.create_task_group() as tasks:  # Only one `running` block runs these tasks.
+        # The lock ensures that only one `running` block at a time runs these tasks.
+        async with self._loop_lock, anyio.create_task_group() as tasks:
             tasks.start_soon(self._timers.run, name="timers of the embedded broker")
             tasks.start_soon(self._idle.run, name="delays of the embedded broker")
 
@@ -135,7 +136,7 @@ class MemoryBroker:
                 in_memory += journal.read_now(ids)
         for saved in (*in_memory, *journal.returned):
             queue = self._restored_queue(saved.queue)
-            if queue.log is None:  # Older versions also saved remote calls.
+            if queue.log is None:  # Discard remote calls that older versions saved in the journal.
                 journal.remove(saved.id)
             else:
                 queue.restore(log.decode(saved))
@@ -422,7 +423,7 @@ class MemoryBroker:
         return name
 
     def queue(self, name: str, connection: MemoryConnection | None = None) -> MemoryQueue | MemoryStream:
-        """Return a queue.
+        """Return the queue or stream with the given name.
 
         Raises:
             QueueMissing: The queue does not exist.

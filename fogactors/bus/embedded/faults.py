@@ -44,7 +44,7 @@ class Faults:
         self.login_rejected: str | None = None
 
     def reject(self, name: str, times: int = 1) -> None:
-        """Make the next publishes to an exchange or queue raise `QueueFull`.
+        """Reject the next `times` publishes to an exchange or queue with `QueueFull`.
 
         Args:
             name: The name of the exchange or queue.
@@ -53,7 +53,7 @@ class Faults:
         self._rejections[name] += times
 
     def lose_confirms(self, times: int = 1) -> None:
-        """Drop the next confirms, so that publishers get `BusUnavailable` even though their messages arrive.
+        """Drop the next `times` confirms, so that publishers get `BusUnavailable` even though their messages arrive.
 
         Args:
             times: The number of confirms to drop. Defaults to 1.
@@ -61,7 +61,7 @@ class Faults:
         self._lost_confirms += times
 
     def redeliver(self, queue: str, times: int = 1) -> None:
-        """Drop the next acks on a queue, so that the broker redelivers the messages.
+        """Drop the next `times` acks on a queue, so that the broker redelivers the messages.
 
         Args:
             queue: The name of the queue.

@@ -64,10 +64,11 @@ class IdleSkipper:
             if self._delay_s() > 0 and await _stays_idle(change) and (delay_s := self._delay_s()) > 0:
                 self._skip(delay_s)
                 self._timers.wake()
-            await change.wait()  # After a skip, releasing the delayed message sets this event.
+            # If the clock was advanced, this event is set when the delayed message is released.
+            await change.wait()
 
     def _delay_s(self) -> float:
-        """Return the number of seconds to skip, or 0 if the broker is busy or no message is delayed."""
+        """Return how many seconds to advance the clock, or 0 if the broker is busy or no message is delayed."""
         queues = [each for each in self._queues.values() if isinstance(each, MemoryQueue)]
         # Check the delay queues first, because there are few of them and most are empty.
         due = [expires for each in queues if (expires := each.next_expiry) is not None]

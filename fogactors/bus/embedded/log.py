@@ -20,7 +20,7 @@ T = TypeVar("T")
 Part = Exchange | Queue | Binding | QueueFamily
 
 _KINDS: Final[dict[type, str]] = {Exchange: "exchange", Queue: "queue", Binding: "binding", QueueFamily: "family"}
-"""Maps each topology class to the name of its journal entry type. These names are part of the file format."""
+"""The name of the journal entry type for each topology class. These names are part of the file format."""
 
 
 class _Record(Struct, frozen=True, array_like=True):
@@ -47,7 +47,7 @@ class QueueLog:
     def __init__(self, journal: Journal, clock: Callable[[], float]) -> None:
         self.journal = journal
         self._ahead_s = time.time() - clock()
-        """How far Unix time is ahead of the broker's clock."""
+        """The offset in seconds that converts the broker's clock to Unix time."""
         self._last = journal.last_id
         self._ids = count(self._last + 1)
 

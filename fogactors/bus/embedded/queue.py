@@ -31,7 +31,7 @@ IN_MEMORY_BYTES = 8 * 1024 * 1024
 The queue also keeps at most `IN_MEMORY` messages per priority. The remaining messages are stored only on disk.
 """
 _LOW_WATER = 0.8
-"""The fraction of its length limit to which a full queue must shrink before it accepts messages again.
+"""A full queue accepts messages again once it has shrunk to this fraction of its length limit.
 
 This corresponds to `LOW_LIMIT` in RabbitMQ's `rabbit_fifo` module.
 """
@@ -77,7 +77,7 @@ class Pump:
         self._change: anyio.Event | None = None
 
     def wake(self, queue: MessageSource) -> None:
-        """Let a queue deliver its messages, either now or after the queues that are already waiting."""
+        """Schedule a queue to deliver its messages, immediately or after the queues that are already scheduled."""
         if not queue.in_pump:
             queue.in_pump = True
             self._waiting.append(queue)
@@ -243,7 +243,7 @@ class ConsumerRing:
         subscription.in_ring = True
 
     def take(self) -> MemoryConsumer | None:
-        """Remove the next consumer from the ring."""
+        """Remove and return the next consumer to serve, or return `None` if the ring is empty."""
         for priority in self._descending:
             equals = self._priorities[priority]
             if equals:
@@ -487,7 +487,7 @@ class MemoryQueue(MessageSource):
                 self._unused(self)
 
     def used(self) -> None:
-        """Restart the timer that deletes the queue once it has had no consumers for too long."""
+        """Restart the queue's expiry timer. If the queue has no consumers when the timer fires, it is deleted."""
         if self._policy.expires_ms is not None:
             self._unused_at = self._timers.clock() + self._policy.expires_ms / 1000
             self._timers.call_at(self._unused_at, self._check_unused)
@@ -556,7 +556,8 @@ class MemoryQueue(MessageSource):
             subscription.deliver(delivery)
         self._read_next()
         self._check_length()
-        if self._expiring and len(self._waiting) < IN_MEMORY:  # During a dead-letter backlog, `_retry` does this.
+        # While there is a backlog of dead letters, `_retry` sets the expiry timer instead.
+        if self._expiring and len(self._waiting) < IN_MEMORY:
             self._set_expiry_timer()
 
     def _read_next(self) -> None:
@@ -606,7 +607,7 @@ class MemoryQueue(MessageSource):
         policy = self._policy
         if policy.dead_letter_exchange is None:
             return self._log_removal(stored)
-        # RabbitMQ falls back to at-most-once unless the queue rejects publishes when it is full.
+        # RabbitMQ falls back to at-most-once dead-lettering unless the queue rejects publishes when it is full.
         reliable = policy.dead_letter_strategy == "at-least-once" and policy.overflow == "reject-publish"
         stored.deaths = with_death(stored, self.name, reason)
         key = stored.key if policy.dead_letter_routing_key is None else policy.dead_letter_routing_key

@@ -55,14 +55,15 @@ def headers_key(arguments: dict[str, Any]) -> str:
 
 
 def headers_match(key: str, headers: dict[str, Any]) -> bool:
-    """Return whether a message's headers match all of a binding's arguments, or any of them with `x-match: any`.
+    """Return whether the headers match all of a binding's arguments (or at least one, if `x-match` is `any`).
 
     An argument without a value matches any value. Names that start with `x-` are ignored unless `x-match` is
     `all-with-x` or `any-with-x`.
     """
     wanted = msgspec.json.decode(key, type=dict[str, Any])
     mode = str(wanted.pop("x-match", "all"))
-    encode = msgspec.json.encode  # The key stores times and bytes as text, so values are compared in encoded form.
+    # The binding key stores timestamps and bytes as text, so values are compared in their JSON encoding.
+    encode = msgspec.json.encode
     fits = (
         name in headers and (value is None or encode(headers[name]) == encode(value))
         for name, value in wanted.items()

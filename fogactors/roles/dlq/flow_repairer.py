@@ -1,4 +1,4 @@
-"""The part of the `dlq-reaper` role that resumes flows that were stalled by a crash, an outage or a full queue."""
+"""Resume flows that were stalled by a crash, an outage or a full queue. This is part of the `dlq-reaper` role."""
 
 from __future__ import annotations
 

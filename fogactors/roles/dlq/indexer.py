@@ -162,7 +162,10 @@ class DLQIndexer(Actor[Step]):
             self._position = position
 
     async def _work(self) -> None:
-        """Apply the buffered records. Raises `BusError`, or `StoreError` (which leaves the records buffered)."""
+        """Apply the buffered records to the index.
+
+        Raises `BusError` or `StoreError`. After a `StoreError`, the records remain in the buffer.
+        """
         while self._waiting:
             batch = list(self._waiting)
             if self._unverified_since is not None:

@@ -129,8 +129,8 @@ class DLQReaper(ConsumerActor):
         try:
             await message()
         except BusError:
-            # Retry the step later. If the message were requeued, the broker would redeliver it immediately, and waiting
-            # in `retry_publish` would block the other steps.
+            # Schedule a retry of the step. Requeuing the message would make the broker redeliver it immediately.
+            # Waiting in `retry_publish` would block the other steps.
             self.ctx.send_after(self._timings.retry_s, message)
 
     # -- dead letters
@@ -144,7 +144,7 @@ class DLQReaper(ConsumerActor):
             await self._store_bytes(held, error)
 
     async def _reap(self, held: _Held) -> None:
-        """Perform the steps listed in the module docstring. Raises `BusError` if a publish fails."""
+        """Process a dead letter as described in the module docstring. Raises `BusError` if a publish fails."""
         delivery = held.delivery
         dead_letter = held.dead_letter = held.dead_letter or self._read(delivery)
         dead_lettered_by_broker = delivery.type != DEAD_LETTER_TYPE
@@ -215,7 +215,8 @@ class DLQReaper(ConsumerActor):
             replay = self._replay_of(dead_letter)
             if replay is None:
                 return
-            # If the index is lagging or unavailable, the same generation is published again and runs a second time.
+            # Check whether the task has already been replayed. If the index is lagging or unavailable, this check
+            # misses the replay, and the same generation of the task is published and run a second time.
             known = await self._breaker.try_call(self._store.dlq.get, dead_letter.id)
             if known is not None and known.generation > dead_letter.generation:
                 return

@@ -16,7 +16,7 @@ LOAD_S: Final = 0.5
 
 
 async def loads_of(system: ActorSystem, executors: tuple[str, ...]) -> list[Load]:
-    """Return the load for each distinct capacity. Executors that are down or too busy to reply are omitted.
+    """Return the executors' loads, one per capacity. Executors that are down or too busy to reply are omitted.
 
     The executors of several services share one capacity, so their loads are combined.
     """

@@ -42,7 +42,10 @@ CLOSE_S: Final = 0.5
 
 
 class MetricsLost(Struct, frozen=True, kw_only=True):
-    """Metric reports cannot be published. `is_outage` is true if the broker is unavailable, which the link reports."""
+    """Metric reports cannot be published.
+
+    `is_outage` is true if the cause is a broker outage. The broker link reports such outages separately.
+    """
 
     at: datetime
     node: str
@@ -95,7 +98,7 @@ class Reporter(Actor[Any]):
     async def on_start(self) -> None:
         self._unsubscribe = self.ctx.system.events.subscribe(self._totals.count)
         self._last = self.ctx.now()
-        psutil.cpu_percent()  # CPU usage is measured since the previous call, so discard the first value.
+        psutil.cpu_percent()  # Each call reports CPU usage since the previous call, so discard the first value.
 
     async def run(self) -> None:
         interval_s = self._config.interval_s

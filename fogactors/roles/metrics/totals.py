@@ -144,7 +144,7 @@ class Totals:
                 tier = path.removesuffix(_EXECUTOR).rpartition("tier-executor-")[2]
                 self.store_unavailable = {each for each in self.store_unavailable if each.rpartition("/")[2] != tier}
             case ActorExited(path=path) if path.endswith(_HEARTBEAT):
-                # A restarted heartbeat actor would never report the recovery either.
+                # A restarted heartbeat actor does not know about the outage, so it would never report the recovery.
                 self.store_unavailable.discard(_HEARTBEAT)
             case ActorExited(path=path) if path.endswith(_WATCHER):
                 self._cluster.clear()  # The restarted watcher reports the active conditions again.

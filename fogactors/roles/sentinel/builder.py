@@ -43,7 +43,7 @@ MAX_PAUSE_S: Final = 10.0
 MAX_DISAGREEMENTS: Final = 3
 """The maximum number of consecutive polls in which a peer's member list may differ from this node's."""
 MAX_UNRESPONSIVE: Final = 3
-"""The number of consecutive status timeouts that triggers a responsiveness check on a running cluster member.
+"""The number of consecutive status call timeouts after which a running member is checked for responsiveness.
 
 Unlike a status call, this check does not involve the node's peers.
 """
@@ -137,7 +137,7 @@ class ClusterBuilder(SentinelActor):
                 number = self._incarnations.next(self._latest)
                 data.clear_joining()
                 data.set_incarnation(number)
-                # Announce the join, so that other nodes without data can join without waiting for this one.
+                # Announce that this node is joining, so that other blank nodes do not wait for it before they join.
                 await self._announce(peer)
                 await self._start(join=peer)
                 return POLL_S
@@ -177,7 +177,8 @@ class ClusterBuilder(SentinelActor):
         if server.running:
             await first_of(self.ctx.wait_stop, poll_requested.wait, server.wait, timeout_s=seconds)
         elif not self._state.settled:
-            # If the node was settled, the server has just exited, so skip the wait and poll again immediately.
+            # Wait only if the node is not settled. If it is still marked as settled, its server has just exited, so the
+            # next poll must run immediately.
             await first_of(self.ctx.wait_stop, poll_requested.wait, timeout_s=seconds)
 
     # -- polling
@@ -191,7 +192,8 @@ class ClusterBuilder(SentinelActor):
         data = state.data.state()
         server, own, failed = await self._own()
         self._own_status = own
-        # A running server may finish joining at any moment, so only a stopped node announces that it is blank.
+        # A running server may finish joining at any moment, so announce that this node is blank (has no data) only
+        # while its server is stopped.
         if server == "stopped" and (data == "blank" or (data == "joining" and failed)):
             await self._announce(state.node)
         peers = await self._ask_peers(server, data, own, failed=failed, fresh=fresh)
@@ -214,7 +216,7 @@ class ClusterBuilder(SentinelActor):
         )
 
     async def _own(self) -> tuple[Literal["stopped", "starting", "up"], Status | None, bool]:
-        """Return the local server's state, its cluster status, and whether it has failed with its current data."""
+        """Return the local server's state and cluster status, and whether it failed to start with its current data."""
         state, server = self._state, self._state.server
         if not server.running:
             if state.settled:
@@ -252,7 +254,8 @@ class ClusterBuilder(SentinelActor):
         """Remove the `joining` marker after a successful join. Raises `NotFormed` if the node is the only member."""
         state = self._state
         if own.members == frozenset((state.node,)):
-            # The node found no peer during boot and formed a separate cluster. Stop it before anything relies on it.
+            # The node found no peer during boot and formed a separate cluster. Stop the node before that cluster is
+            # used.
             await state.server.kill()
             state.data.clear_joining()
             raise NotFormed(f"{state.node} could not find the cluster to join; retrying")
@@ -275,7 +278,7 @@ class ClusterBuilder(SentinelActor):
         return self._peers
 
     def _is_poll_expensive(self) -> bool:
-        """Return whether the last poll ran a RabbitMQ CLI tool, which happens if any peer's Erlang VM is running."""
+        """Return whether the last poll ran a RabbitMQ CLI tool. A poll does so if any peer's Erlang VM is running."""
         return any(peer.reachability in ("up", "refused") for peer in self._peers)
 
     async def _store(self, peers: tuple[plan.Peer, ...], data: str, server: str) -> plan.StoreView | None:
@@ -293,7 +296,7 @@ class ClusterBuilder(SentinelActor):
                 if not any(peer.reachability == "up" for peer in peers):
                     state.master = await store.acquire(CLUSTER_MASTER, state.node, config.lease_s)
                 elif state.master is not None:
-                    # A cluster already exists, so release the lease for one of its members to acquire.
+                    # A cluster already exists. Release the lease so that a member of that cluster can acquire it.
                     await store.release(state.master)
                     state.master = None
                 self._latest = await self._incarnations.in_redis()
@@ -427,7 +430,7 @@ class ClusterBuilder(SentinelActor):
         return state.timings.peer_poll_s if self._is_poll_expensive() else POLL_S
 
     def _emit_action(self, action: plan.Action) -> None:
-        """Emit an event for an action, unless it is the same as the previous action."""
+        """Emit an event for a planned action if that action differs from the previous one."""
         is_known, self._last_action = action == self._last_action, action
         if is_known or isinstance(action, plan.Ready):
             return

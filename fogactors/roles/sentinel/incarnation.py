@@ -1,4 +1,4 @@
-"""Detect outdated node data by means of an incarnation number that is stored with the data.
+"""Detect outdated node data by storing an incarnation number with the data.
 
 When a node bootstraps or joins a cluster, its data is assigned a number that is larger than any earlier one. Once the
 node is a confirmed member, the number is also stored in Redis and in the cluster's global parameters.
@@ -46,14 +46,14 @@ class Incarnations:
         self._in_cluster = 0
 
     async def in_redis(self) -> int:
-        """Return the latest number in Redis, or 0 if there is none. Raises `StoreUnavailable`."""
+        """Return the latest incarnation number in Redis, or 0 if there is none. Raises `StoreUnavailable`."""
         try:
             return max(await self._known(), default=0)
         except StoreRejected:  # ACL files from earlier versions deny access to this key, so no number has been stored.
             return 0
 
     async def latest(self, peers: Iterable[str], port: int) -> int:
-        """Return the latest number known to Redis or the first running peer, or 0 if neither provides one.
+        """Return the latest incarnation number from Redis or the first running peer, or 0 if neither has one.
 
         The peers' port mappers are queried first, at `port`, so that no time is spent on nodes that are down.
         """

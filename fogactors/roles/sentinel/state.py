@@ -67,7 +67,7 @@ class StaleData(_NodeEvent, frozen=True, kw_only=True):
 
 
 class BrokerStarted(_NodeEvent, frozen=True, kw_only=True):
-    """The server process was started. `start` is the number of times that it has been started so far."""
+    """The server process was started. `start` counts how many times the server has been started so far."""
 
     pid: int
     start: int
@@ -194,7 +194,7 @@ class SentinelState:
 
 
 async def first_of(*waits: Callable[[], Awaitable[object]], timeout_s: float = float("inf")) -> None:
-    """Return as soon as one of `waits` has returned, or after `timeout_s` seconds."""
+    """Wait until any function in `waits` returns, or until `timeout_s` seconds have passed."""
     with anyio.move_on_after(timeout_s):
         async with anyio.create_task_group() as tasks:
 

@@ -65,8 +65,8 @@ class Stopper(SentinelActor):
             return
         deadline = anyio.current_time() + config.stop_wait_s
         self._emit("acquire stop lease", await self._acquire_stop_lease(deadline))
-        # Skip the remaining steps only if the server never came up. Otherwise it may host queues, regardless of its
-        # current status.
+        # Skip the remaining steps only if the server never started successfully. A server that did start may host
+        # queues, regardless of its current status.
         if not state.has_started:
             return
         async with anyio.create_task_group() as tasks:

@@ -219,7 +219,8 @@ class Database:
         """Store the content of a stream entry and return its chunk number. The chunk stays in memory until saved."""
         number = self._last_chunk = self._last_chunk + 1
         if journal := self._journal_for(key):
-            if journal.last_error:  # Chunks would accumulate in memory while the disk is full.
+            # Reject the write, or unsaved chunks would accumulate in memory while the disk is full.
+            if journal.last_error:
                 raise ReplyError(journal.last_error)
 
             def evict(error: str) -> None:

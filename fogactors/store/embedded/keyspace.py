@@ -150,7 +150,8 @@ class Keyspace:
         name = name.upper()
         if found := COMMANDS.get(name):
             function, effect = found
-            if effect == "allocates" and not self._has_written:  # As in Redis, only check before the first write.
+            # Like Redis, check the memory limit only before the first write.
+            if effect == "allocates" and not self._has_written:
                 self._check_memory()
             self._has_written |= effect != "reads"
             return function(self.database, *args)

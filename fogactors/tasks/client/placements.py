@@ -66,7 +66,7 @@ class PlacementClient:
         queue = self._routes.of("normal", placement).queue
         with suppress(QueueMissing):
             if (await self._bus.inspect(queue)).consumers:
-                return  # The worker has declared all the queues, and it keeps the placement in the store.
+                return  # A worker is consuming, so it has declared all the queues and keeps the placement in the store.
         try:
             await self._store.join(placements_key(self._routes.service), placement)
         except StoreError:
@@ -74,7 +74,8 @@ class PlacementClient:
                 raise
         try:
             await self._bus.declare(self._routes.topology_of(placement))
-        except AccessRefused:  # Submitters usually lack this permission, because it would grant read access.
+        except AccessRefused:
+            # Submitters usually may not declare queues, because that permission would also grant read access.
             await self._ask_workers(placement, queue)
         else:
             await broadcast(self._bus, "place", queue=queue)

@@ -151,7 +151,7 @@ class Submitter:
         self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
     ) -> bool | None:
         self._is_closed = True
-        for waits in self._waiting.values():  # Otherwise, the callers would wait until they time out.
+        for waits in self._waiting.values():  # Cancel the waits, so that callers do not block until they time out.
             for scope in waits.values():
                 scope.cancel()
         with anyio.move_on_after(CLOSE_S, shield=True):

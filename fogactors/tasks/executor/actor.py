@@ -261,7 +261,8 @@ class TierExecutor(Actor[Any]):
                 cleanup.start_soon(self._statuses.close)
                 if self._history is not None:
                     cleanup.start_soon(self._history.close)
-                if exit.kind != "killed":  # A task may have caused the kill, so a kill counts as a crash.
+                # Keep the registrations after a kill, so that it counts as a crash. A task may have caused it.
+                if exit.kind != "killed":
                     with suppress(Exception):
                         await self._crashes.release_all()
                 # Close the consumers last, because the broker then redelivers their tasks to other workers.
@@ -392,7 +393,8 @@ class TierExecutor(Actor[Any]):
         if held.task.hops >= PIN_AFTER and self._bus.version < UNCOUNTED_REQUEUE:
             held.is_pinned = held.task.cpu is not None or held.task.memory_mb is not None
         if delivery.redelivered and (attempt := self._state.attempt_of(held.key)) is not None:
-            held.crashes = attempt.crashes or attempt.task.crashes  # The attempt has not crashed this process.
+            # The attempt is still in this process, so the redelivery does not indicate a new crash.
+            held.crashes = attempt.crashes or attempt.task.crashes
         self._state.delivered(held, now)
         self._schedule_step()
 
@@ -440,7 +442,8 @@ class TierExecutor(Actor[Any]):
             await self._stuck.add(held)
         else:
             self._release(held, slot)
-        if not self._jobs.is_closed:  # Otherwise the executor is exiting, and the broker will redeliver the task.
+        # If the job group is closed, the executor is exiting and the broker will redeliver the task.
+        if not self._jobs.is_closed:
             self._state.finished(held, outcome, self.ctx.now(), is_stuck=held.stuck_threads > 0)
             self._schedule_step()
 
@@ -605,7 +608,7 @@ class TierExecutor(Actor[Any]):
     # -- tasks that wait for something else
 
     def _suspend(self, held: HeldTask) -> None:
-        self._resume(held)  # This withdraws any pending request.
+        self._resume(held)  # Withdraw any pending request to resume the task.
         self._state.suspend(held)
         self._schedule_step()
 
@@ -640,7 +643,8 @@ class TierExecutor(Actor[Any]):
                 nonlocal failure
                 try:
                     await end()
-                except Exception as error:  # The task group would wrap it in an `ExceptionGroup`.
+                except Exception as error:
+                    # Catch the error here, or the task group would wrap it in an `ExceptionGroup`.
                     failure = error
                 drain.cancel_scope.cancel()
 

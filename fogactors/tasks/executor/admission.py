@@ -104,8 +104,10 @@ class Admission:
         if definition is UNKNOWN_TASK:
             outcome = Mismatch("")
         elif (detail := time_limit_error(limit_s, self._longest_s)) is not None:
-            raise TaskDefinitionError(detail)  # The broker would redeliver the task during every run.
-        elif not is_step and (detail := definition.mismatch(task.args)):  # A step's input has not been read yet.
+            # With this time limit, the broker would redeliver the task before each run could finish.
+            raise TaskDefinitionError(detail)
+        # Skip the check for a flow step, because its input has not been read yet.
+        elif not is_step and (detail := definition.mismatch(task.args)):
             outcome = Mismatch(detail)
         if task.cpu is None and task.memory_mb is None and definition.mode != "process":
             amount = self._shares[tier]

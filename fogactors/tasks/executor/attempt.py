@@ -231,7 +231,8 @@ class Attempt:
             raise
         except BaseException as error:  # `sys.exit()` must fail the task without stopping the executor.
             raise _Raised(error) from error
-        if inspect.iscoroutine(returned):  # A lambda or a synchronous decorator wraps an async function.
+        # The task may be an async function wrapped in a lambda or a synchronous decorator.
+        if inspect.iscoroutine(returned):
             return await self._in_loop(job, lambda: returned, (), {}, limit_s - (anyio.current_time() - started_at))
         return returned
 

@@ -42,7 +42,8 @@ class Loader:
         """Run the loop until cancelled."""
         while True:
             await self._stale.wait()
-            self._stale = anyio.Event()  # Replace it before the call, so that a refresh during the call is not missed.
+            # Replace the event before loading, so that a refresh during the load is not missed.
+            self._stale = anyio.Event()
             try:
                 with anyio.fail_after(self._timings.store_load_s):
                     await self._call()
@@ -54,7 +55,7 @@ class Loader:
             self._loaded.set()
 
     async def reload(self) -> None:
-        """Load again, and wait until the store has replied. The caller must apply a timeout."""
+        """Reload from the store and wait for its reply. The caller must apply a timeout."""
         self._loaded = anyio.Event()
         self.refresh()
         await self._loaded.wait()
@@ -65,7 +66,7 @@ class Loader:
 
 
 class Cancellations(Loader):
-    """The set of cancelled tasks. `changed` is called after an update, so that the executor can stop running tasks."""
+    """The set of cancelled tasks. It calls `changed` after each update, so that the executor can interrupt them."""
 
     def __init__(self, store: Store, changed: Callable[[], None], timings: Timings) -> None:
         super().__init__(self._load, timings)

@@ -39,9 +39,9 @@ class ExecutorConfig:
     runs_everything: bool = False
     """Whether to run tasks of any size and with any label, because no other worker can join the system."""
     lookahead: int | None = None
-    """A fixed number of tasks to prefetch from each queue beyond those that can run. By default, the number adapts."""
+    """A fixed number of extra tasks to prefetch from each queue. By default, the number is adjusted automatically."""
     drain_s: float = DRAIN_S
-    """How long running tasks have to finish during shutdown."""
+    """How long to wait for running tasks to finish during shutdown."""
     watchdog_s: float = 10.0
     """How long to go without a delivery before asking the broker whether a queue has messages."""
     time_limit_s: float = TIME_LIMIT_S

@@ -51,7 +51,7 @@ def is_suspect(held: HeldTask) -> bool:
 
 
 def possible_crashes(held: HeldTask) -> int:
-    """Return an upper bound on a task's crashes, which includes the failed deliveries that left no record."""
+    """Return an upper bound on a task's crash count, including failed deliveries that left no record."""
     most = held.task.crashes + _failed_deliveries(held)
     return most if held.crashes is None else min(most, held.crashes + (not is_always_registered(held.task)))
 
@@ -134,7 +134,7 @@ class CrashCounter:
                 held.crashes = min(held.crashes, _crashes(held, starts.unreleased - 1))
 
     async def count(self, held: HeldTask) -> int | None:
-        """Return a task's crash count without registering it, or `None` if the store does not reply."""
+        """Return a task's crash count without registering an attempt. Return `None` if the store does not reply."""
         if held.crashes is not None:
             return held.crashes
         if held.started is not None or not _failed_deliveries(held):

@@ -42,7 +42,7 @@ class _GuardedCoroutine:
                 error.__cause__ = cause
             return self._coroutine.throw(error)
         finally:
-            del error  # It forms a reference cycle with this frame.
+            del error  # The exception would otherwise form a reference cycle with this frame.
 
     def close(self) -> None:
         self._coroutine.close()

@@ -36,7 +36,7 @@ from fogactors.tasks.retry import MIN_STEP_S, backoff_for_hops
 from fogactors.tasks.task import Limit
 
 AHEAD_S: Final = 4.0
-"""How long before its turn a delayed task returns, in seconds.
+"""How many seconds before its turn a task should return from a delay queue.
 
 This is also the minimum delay, because a pass through a delay queue costs as much as running a task.
 """
@@ -78,7 +78,7 @@ KILL_AFTER: Final = 0.9
 def delay_for(permit: Permit, wait: PermitWait) -> float:
     """Return how many seconds a waiting task should spend in a delay queue, or 0 if it should stay in the executor."""
     by_rate_s = wait.rate_s + wait.position * permit.interval_s
-    # A stall that is shorter than a lease may be caused by a crashed holder, so it does not indicate longer runs.
+    # Ignore a stall shorter than a lease. It may mean that a permit holder crashed, not that tasks are running longer.
     run_s = wait.run_s + SMOOTHING * max(0.0, wait.stalled_s - permit.lease_s) if wait.run_s else wait.stalled_s
     pace_s = min(max(MIN_INTERVAL_S, wait.lag_s) + (run_s / permit.at_once if permit.at_once else 0.0), MAX_INTERVAL_S)
     turn_s = (wait.position - permit.at_once) * pace_s
@@ -311,7 +311,7 @@ class Limiter:
                     expiry.cancel()
                     expiry = self._loop.call_at(asked + (sure_s if is_held else 0.0), lose)
             run_s = self._loop.time() - since if held.started else 0.0
-            with suppress(StoreError):  # If this fails, the lease expires.
+            with suppress(StoreError):  # If the release fails, the permit is freed when its lease expires.
                 await within(STORE_TIMEOUT_S, self._store.limits.release(permit, run_s))
         finally:
             expiry.cancel()

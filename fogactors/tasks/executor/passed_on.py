@@ -14,7 +14,7 @@ from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.tasks.tiers import Amount
 
 MAX_REMEMBERED: Final = 10_000
-"""The maximum number of names and tasks to remember. Submitters control them, so a limit is necessary."""
+"""The maximum number of names and tasks to remember. Submitters could otherwise add any number of them."""
 REPORTED_NAMES: Final = 5
 """The maximum number of unknown or oversized tasks to include in a heartbeat."""
 
@@ -35,7 +35,7 @@ class PassedOn:
         self._delayed: dict[str, _Delayed] = {}
 
     def is_new_name(self, name: str) -> bool:
-        """Return whether this is the first call with a name, so that each unknown name is logged only once."""
+        """Return whether this task name has not been seen before, so that each unknown name is logged only once."""
         if name in self._names:
             return False
         if len(self._names) >= MAX_REMEMBERED:
@@ -64,7 +64,7 @@ class PassedOn:
         return tuple(sorted(names)[:REPORTED_NAMES])
 
     def too_large(self, now: float) -> dict[str, Amount]:
-        """Return the requirements of up to `REPORTED_NAMES` oversized tasks that are still delayed, by name."""
+        """Map task names to requirements for up to `REPORTED_NAMES` oversized tasks that are still delayed."""
         delayed = (each for each in self._delayed.values() if not each.is_unknown and each.until > now)
         needs = {each.status.name: each.need for each in delayed}
         return {name: needs[name] for name in sorted(needs)[:REPORTED_NAMES]}

@@ -22,7 +22,7 @@ from fogactors.tasks.tiers import Amount
 T = TypeVar("T")
 
 GUARANTEE_EVERY: Final = 10
-"""Each priority with waiting tasks is guaranteed one out of about this many starts."""
+"""Each priority that has waiting tasks is guaranteed roughly one start in every `GUARANTEE_EVERY`."""
 PASSES: Final = 10
 """How many tasks may start ahead of a task that does not fit."""
 
@@ -73,7 +73,7 @@ class Policy:
         return None, []
 
     def record_start(self, started: Source[T], sources: Sequence[Source[T]], free: Amount) -> None:
-        """Update the counters for a start. `sources` and `free` describe the situation just before it."""
+        """Update the counters when a task starts. `sources` and `free` describe the state just before the start."""
         skipped = [0] * len(PRIORITIES)
         # Other tasks start while an overdue task is being fetched. Count those starts toward its priority's next
         # turn, or that priority would get less than its guaranteed share.

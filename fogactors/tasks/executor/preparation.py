@@ -1,4 +1,4 @@
-"""The checks between a task's selection and its start. An ordinary first delivery needs none of them."""
+"""The checks that run after a task is selected and before it starts. An ordinary first delivery needs none of them."""
 
 from __future__ import annotations
 
@@ -87,7 +87,8 @@ class Preparer:
         try:
             delay_s = await self._limiter.acquire(held, limit)
         except TaskArgumentError as error:
-            if is_json(held.task.args, dict):  # The submitter's version of the task may have a different `per`.
+            # The submitter's version of the task may use a different `per` option for its limit.
+            if is_json(held.task.args, dict):
                 return Mismatch(str(error))
             return FailedPermanently("bad_arguments", error_info(error))
         if delay_s is None:

@@ -63,7 +63,7 @@ class Quarantine:
         self._reviewing: set[Source[HeldTask]] = set()
 
     def check_start(self, held: HeldTask) -> Returned | None:
-        """Return the outcome of a task that must not start, because another task is already the probe."""
+        """Return `Returned` if a task must not start because another task is probing its queue, otherwise `None`."""
         source = held.subscription.source
         may_start = self._records[source].try_start()
         self._apply(source)
@@ -100,7 +100,7 @@ class Quarantine:
             self._jobs.start(self._vouch(vouched, FIRST_PAUSE * tick_s))
 
     async def _vouch(self, tasks: list[tuple[str, str]], ttl_s: float) -> None:
-        with suppress(StoreError):  # The next tick repeats this.
+        with suppress(StoreError):  # If the request fails, the next tick sends it again.
             await within(self._timings.store_timeout_s, self._store.vouch(self._id, tasks, ttl_s))
 
     def _start_review(self, source: Source[HeldTask]) -> None:
@@ -117,7 +117,7 @@ class Quarantine:
         self._reviewing.remove(source)
 
     async def _compare(self, source: Source[HeldTask]) -> None:
-        """Check whether the tasks succeed elsewhere. If the broker or store does not reply, the queue resumes."""
+        """Check whether a queue's failing tasks succeed elsewhere. Resume it if the broker or store does not reply."""
         record, vouched, has_others = self._records[source], list[str](), False
         with anyio.move_on_after(self._timings.store_timeout_s), suppress(StoreError, BusError):
             vouched = await self._store.withdraw_and_read(self._id, source.queue, list(record.streak))

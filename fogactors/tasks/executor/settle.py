@@ -143,7 +143,7 @@ class Settler:
                 self._add_history(held, "running")
 
     async def _persist(self, delivery: Delivery, step: Callable[[], Awaitable[None]]) -> bool:
-        """Run a step that settles a delivery, retrying while the broker rejects its publish.
+        """Run a step that settles a delivery, and retry it while the broker rejects the message that it publishes.
 
         If the step has not succeeded after `publish_timeout_s`, return false. The caller must then requeue the
         delivery. Any error other than a `BusError` would recur on the next worker, so the message becomes a dead
@@ -232,7 +232,7 @@ class Settler:
             held.task, held.delivery, outcome.reason, outcome.error, attempts=held.attempts, at=self._now()
         )
         if held.task.parameter is not None and len(held.task.args) <= STEP_ARGS_BYTES:
-            # A step's dead letter outlives its flow, so a replay needs the previous result among its arguments.
+            # The dead letter outlives the flow, so include the previous step's result in the arguments for a replay.
             dead_letter.body = amend(dead_letter.body, {"args": held.task.args}, dead_letter.content_type)
         await self._dead_letter(dead_letter)
         result = result_of(dead_letter)
@@ -351,7 +351,8 @@ class Settler:
 
     async def _requeue_copy(self, held: HeldTask, delay_s: float, **changes: Any) -> None:
         """Publish a copy of the same attempt. Without a delay, the copy goes to the back of the task's queue."""
-        # The broker and the store both start counting again for a copy, so the copy must carry the known crashes.
+        # A copy starts with no delivery count on the broker and no record in the store, so it must carry the crash
+        # count.
         changes = {
             "hops": held.task.hops + 1,
             "crashes": await self._crashes.count(held) or held.task.crashes,
@@ -366,7 +367,8 @@ class Settler:
 
     async def _publish_delayed(self, held: HeldTask, changes: dict[str, Any], delay_s: float) -> None:
         step = step_for(delay_s, RETRY_STEPS_S)
-        message = _copy(held, {"wait_s": step} | changes)  # By default, it may start when it leaves the delay queue.
+        # By default, the copy may start as soon as it leaves the delay queue.
+        message = _copy(held, {"wait_s": step} | changes)
         await self._publish(retry_exchange(step), self._routes.retry_routing_key(held.delivery.queue), message)
 
     async def _publish(self, exchange: str, key: str, message: Message) -> None:

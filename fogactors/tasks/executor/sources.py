@@ -25,11 +25,11 @@ from fogactors.tasks.tiers import Amount
 T = TypeVar("T")
 
 SUBSCRIBE_S: Final = 0.5
-"""How long capacity is kept for a queue while the broker has not confirmed its new consumer, in seconds."""
+"""How long capacity is reserved for a queue until the broker confirms the queue's new consumer, in seconds."""
 FIRST_DELIVERY_S: Final = 0.01
-"""How long capacity is kept for a queue after the broker has confirmed its new consumer, in seconds."""
+"""How long capacity is reserved for a queue after the broker confirms the queue's new consumer, in seconds."""
 REFILL_S: Final = 0.03
-"""How long capacity is kept for a queue's next delivery after one of its tasks has finished, in seconds."""
+"""How long capacity is reserved for a queue's next delivery after one of its tasks has finished, in seconds."""
 FIRST_RETRY_S: Final = 0.1
 MAX_RETRY_S: Final = 1.6
 """The range of the exponential backoff after a failure to subscribe, in seconds."""

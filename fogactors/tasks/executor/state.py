@@ -93,7 +93,7 @@ STARTED: Final = ("running", "suspended", "resuming")
 
 HOLD_S: Final = 0.02
 BUSY_HOLD_S: Final = 0.1
-"""How long a queue's tasks may wait without any of them starting before they are returned to the broker, in seconds.
+"""How long the executor holds a queue's tasks if none of them starts, in seconds. It then returns them to the broker.
 
 `BUSY_HOLD_S` applies instead of `HOLD_S` if the worker's recent throughput suggests that capacity will become free
 within that time.
@@ -151,7 +151,7 @@ class Entry:
     redelivery: Self | None = None
 
     def adopt(self, redelivery: Self) -> None:
-        """Take over a new delivery of the same attempt."""
+        """Attach a redelivery to this attempt, replacing the previous delivery."""
         self.subscription = redelivery.subscription
 
 
@@ -237,7 +237,7 @@ class WorkerState(Generic[T]):
     # -- events about the worker
 
     def connected(self, now: float) -> None:
-        """Start consuming. A full worker subscribes too, because redeliveries must be able to join its attempts."""
+        """Start consuming. Even a full worker subscribes, so that it can match redeliveries to its running attempts."""
         self.is_connected, self._connected_at = True, now
         for source in self.sources:
             source.must_subscribe, source.retry_at, source.failures = True, -math.inf, 0
@@ -250,7 +250,7 @@ class WorkerState(Generic[T]):
                 self.subscription_lost(subscription, now)
 
     def block(self, reason: str, source: Source[T] | None = None) -> None:
-        """Stop accepting tasks and return the waiting ones, until `unblock` is called with the same arguments.
+        """Stop accepting tasks until `unblock` is called with the same arguments, and requeue the waiting tasks.
 
         This applies to all queues unless `source` is given.
         """
@@ -330,7 +330,7 @@ class WorkerState(Generic[T]):
         return None
 
     def prepared(self, task: T, verdict: Verdict | Outcome, now: float) -> None:
-        """Continue with a task whose `prepare` instruction is complete."""
+        """Record that a task's `prepare` instruction is complete, and act on the verdict."""
         reason = self._refusal(task.subscription.source)
         if reason == ISOLATING and task is self.suspect:
             reason = None
@@ -352,7 +352,7 @@ class WorkerState(Generic[T]):
                 self._end_isolation(task)
 
     def permit_may_be_free(self, task: T, now: float) -> None:
-        """Let a `limited` task ask for its permit again, ahead of the other tasks from its queue."""
+        """Let a task in the `limited` state request its permit again, ahead of the other tasks from its queue."""
         if task.stage == "limited":
             self._move(task, "wake")
             task.queued_at = now
@@ -364,7 +364,7 @@ class WorkerState(Generic[T]):
             self._resuming.pop(task, None)
             self._move(task, "suspend")
             self._release(task)
-            self._end_isolation(task)  # Otherwise, the task that it is waiting for could not run.
+            self._end_isolation(task)  # End the isolation, or the task that this one is waiting for could never run.
 
     def resume(self, task: T) -> None:
         """Request capacity for a suspended task. A `resume` instruction follows."""
@@ -439,7 +439,7 @@ class WorkerState(Generic[T]):
     # -- decisions
 
     def step(self, now: float) -> list[Instruction[T]]:
-        """Decide what to do after the events since the last step, and return the instructions in order."""
+        """Process the events since the last step, and return the resulting instructions in order."""
         self.wake_at = math.inf
         if now - self._measured_at >= RATE_WINDOW_S:
             self._adjust_prefetch(now)
@@ -453,7 +453,7 @@ class WorkerState(Generic[T]):
         return instructions
 
     def _find_contenders(self, now: float) -> list[Source[T]]:
-        """Open and close consumers as required, and return the queues that have a delivered or presumed task."""
+        """Open and close consumers as required. Return the queues that have, or presumably have, a waiting task."""
         contenders: list[Source[T]] = []
         for source in self.sources:
             refusal = self._refusal(source) if self._blocks or source.blocks or source.is_paused else None
@@ -482,7 +482,8 @@ class WorkerState(Generic[T]):
         if self._resume_tasks(now) and self.suspect is not None:
             self._start_suspect(self.suspect, now)
         if self.suspect is not None or self._next_to_resume() is not None:
-            return budget.join_line(self, self._wake)  # This also stops other executors that share the budget.
+            # Joining the line also blocks the other executors that share the budget.
+            return budget.join_line(self, self._wake)
         for source in contenders:
             if source.waiting:
                 source.need = source.waiting[0].amount
@@ -513,7 +514,7 @@ class WorkerState(Generic[T]):
         return budget.join_line(self, self._wake) if contenders else budget.leave_line(self)
 
     def _without_unreachable(self, contenders: list[Source[T]], now: float) -> list[Source[T]]:
-        """Omit the queues whose next task cannot start until a stuck thread exits, so that they do not block others."""
+        """Filter out queues whose next task must wait for a stuck thread, so that they do not block other queues."""
         usable = self.budget.usable
         if unreachable := [source for source in contenders if not usable.fits(source.need)]:
             self._recheck(unreachable, [], self.budget.free, now)
@@ -545,9 +546,10 @@ class WorkerState(Generic[T]):
         return free - source.need * min(room, source.credit + source.settling)
 
     def _recheck(self, sources: list[Source[T]], blockers: list[Source[T]], free: Amount, now: float) -> None:
-        """Fetch one task from each queue whose presumed task does not fit and is keeping capacity idle.
+        """Recheck each queue that is keeping capacity idle because its next task is presumed not to fit.
 
-        Another worker may have taken that task, and the queue may now be empty or start with a smaller task.
+        This fetches one task. Another worker may have taken the presumed task, so the queue may now be empty or start
+        with a smaller task.
         """
         is_blocking_others = free is not _NOTHING and self.budget.is_wanted_by_others(self)
         for source in sources:

@@ -35,7 +35,7 @@ class StatusWriter:
         self._review_at = self._renew_at = -math.inf
 
     def wake(self) -> None:
-        """Record that the executor holds tasks. An idle executor does not check for changes."""
+        """Signal that the executor holds tasks. Status changes are not checked while the executor is idle."""
         self._has_work.set()
 
     async def run(self) -> None:

@@ -1,4 +1,4 @@
-"""Stuck threads, which keep running after their attempt has ended because a thread cannot be killed.
+"""Track stuck threads. These keep running after their attempt has ended, because a thread cannot be killed.
 
 The state machine keeps their capacity reserved, and the limiter keeps their permits. This module prevents their
 schedules from starting another run, and reports when threads that are well past their time limits (*hung* threads) hold
@@ -44,13 +44,13 @@ class StuckThreads:
         self._jobs = jobs
         self._emit = emit
         self._runs: dict[HeldTask, str] = {}
-        """The scheduled runs that are stuck, and the name under which each is recorded in the store."""
+        """The stuck scheduled runs, each mapped to the name under which it is recorded in the store."""
         self._is_reported = False
         self._reclaimed: dict[str, Amount] = {}
         """The capacity that has been reclaimed from hung threads, by task name."""
 
     async def add(self, held: HeldTask) -> None:
-        """Record a stuck task. Call this before settling it, because its result would let the next run start."""
+        """Record a stuck task. Call this before settling the task, because storing a result lets the next run start."""
         if held.task.due is not None:
             self._runs[held] = uuid4().hex
             await self._renew(held)
@@ -61,7 +61,7 @@ class StuckThreads:
             self._jobs.start(self._write(self._schedules.remove_thread(held.task.id, name)))
 
     def check(self) -> None:
-        """Renew the records in the store, and react if hung threads hold most of the process's capacity."""
+        """Renew the stuck-thread records in the store, and check whether hung threads hold most of the capacity."""
         for held in self._runs:
             self._jobs.start(self._renew(held))
         # A thread that was cancelled, or that has only just exceeded its time limit, may still finish.
@@ -85,7 +85,7 @@ class StuckThreads:
         self._is_reported = is_stuck
 
     def check_start(self, held: HeldTask) -> TooLarge | None:
-        """Return the outcome of a delivered task that must wait because too many of its earlier runs have hung."""
+        """Return `TooLarge` if a task must wait because too many of its earlier runs have hung, or `None` otherwise."""
         reclaimed = self._reclaimed.get(held.task.name)
         if reclaimed is None or self._state.budget.size.fits(reclaimed + held.amount):
             return None

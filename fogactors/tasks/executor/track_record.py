@@ -1,4 +1,4 @@
-"""The rules for quarantine, which keeps a broken worker from using up a queue's tasks. This module does no I/O.
+"""Quarantine rules, which stop a broken worker from failing all the tasks in a queue. This module does no I/O.
 
 A worker that fails every task immediately is always free, so the broker gives it most of the tasks. Failures alone do
 not show whether the worker or the input is at fault, so workers compare their outcomes:
@@ -21,7 +21,7 @@ from typing import Final
 STREAK: Final = 10
 """The number of consecutive failures after which a worker compares itself with other workers."""
 DOUBT: Final = 3
-"""The number of consecutive failures after which a worker stops vouching."""
+"""The number of consecutive failures after which a worker stops vouching for tasks (reporting them as healthy)."""
 MAX_FAILURE_SHARE: Final = 0.25
 """The highest failure rate at which a worker still vouches for a task.
 
@@ -29,7 +29,10 @@ At this rate, the probability that `STREAK` consecutive attempts fail by chance 
 """
 FIRST_PAUSE: Final = 3
 MAX_PAUSE: Final = 30
-"""The range of the exponential backoff, in ticks. The first pause gives other workers time to vouch."""
+"""The shortest and longest pause of the exponential backoff, in ticks.
+
+The first pause gives other workers time to vouch for the tasks that failed.
+"""
 MEMORY: Final = 60
 """How long an outcome counts as recent, in ticks.
 
@@ -40,7 +43,7 @@ DECAY: Final = 0.9
 
 
 class TrackRecord:
-    """One worker's recent outcomes for one queue, and the resulting decisions.
+    """A record of one worker's recent outcomes on one queue, used to decide when to pause and resume the queue.
 
     Attributes:
         streak: The number of failures since the last success, by task name.
@@ -60,7 +63,7 @@ class TrackRecord:
         """The length of the current pause, or 0 if the worker is not backing off."""
         self._probe_at = 0
         self._guessed_at = -MEMORY
-        """When the worker last paused although no other worker had vouched."""
+        """The tick at which this worker last paused the queue before any other worker had vouched for the tasks."""
 
     @property
     def is_backing_off(self) -> bool:
@@ -74,7 +77,7 @@ class TrackRecord:
 
     @property
     def needs_review(self) -> bool:
-        """Whether to compare this worker with the others, and then call `review`."""
+        """Whether the caller should compare this worker with other workers and then call `review`."""
         return self.is_backing_off or (self._has_new_failures and self.streak.total() >= STREAK)
 
     def succeeded(self, name: str) -> None:
@@ -90,7 +93,7 @@ class TrackRecord:
         self._failed_at, self._has_new_failures = self._now, True
 
     def try_start(self) -> bool:
-        """Return whether a task may start. The first task after a pause is the probe, and starts the next pause."""
+        """Return whether a task may start. The first task after a pause is the probe, which starts a new pause."""
         if self.is_paused:
             return False
         if self._pause:
@@ -99,7 +102,7 @@ class TrackRecord:
         return True
 
     def tick(self) -> None:
-        """Advance the time, and forget old outcomes."""
+        """Advance the time by one tick, and discard old outcomes."""
         self._now += 1
         self._succeeded_at = {name: at for name, at in self._succeeded_at.items() if self._now - at < MEMORY}
         for weights in (self._successes, self._failures):

@@ -22,9 +22,9 @@ from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.sources import Source
 
 CHECKS: Final = 5
-"""The number of checks per `watchdog_s`. A stall is detected within the queue's interval plus two more checks."""
+"""The number of checks per `watchdog_s`. Detecting a stall takes at most the queue's interval plus two checks."""
 MAX_BACKOFF: Final = 6
-"""The longest interval for an idle queue, as a multiple of `watchdog_s`."""
+"""The longest interval between length queries for an idle queue, as a multiple of `watchdog_s`."""
 
 
 class Silence(Struct, frozen=True):

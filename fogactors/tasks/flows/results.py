@@ -1,4 +1,4 @@
-"""Read step and gather results one page at a time, for use by the next step or the flow's handle."""
+"""Read step and `gather` results one page at a time, for use by the next step or the flow's handle."""
 
 from __future__ import annotations
 

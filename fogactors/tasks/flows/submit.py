@@ -100,7 +100,7 @@ class Submission(Generic[R]):
     async def add(self, batch: list[FlowNode]) -> None:
         """Store a batch of nodes, and publish the steps that are ready. Raises `StoreError` if the store fails."""
         advancer, head = self._advancer, self._head
-        while self._new_placements:  # Do this now, because any worker or the reaper may publish the steps later.
+        while self._new_placements:  # Prepare placements now, as any worker or the reaper may publish the steps.
             await self._prepare(self._new_placements.pop())
         is_first, self._has_started = not self._has_started, True
         self._is_finished = not await advancer.store.flows.add(head, batch, advancer.timings.flow_abandoned_s)

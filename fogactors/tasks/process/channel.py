@@ -66,7 +66,7 @@ class Channel:
 
     @contextmanager
     def running(self, job: RunTask) -> Generator[None]:
-        """Allow requests during the block. The worker reads the pipe only while a task is running."""
+        """Allow requests inside the `with` block. The worker reads the pipe only while a task is running."""
         self.job, self._progress_at = job, 0.0
         try:
             yield
@@ -103,7 +103,7 @@ class Channel:
         raise ConfigError("the worker has stopped")
 
     def report(self, task_id: str, value: float, note: str) -> None:
-        """Send a task's progress. Of several reports within `PROGRESS_S`, only the first and the last are sent."""
+        """Send a progress report. If several are made within `PROGRESS_S`, only the first and the last are sent."""
         if os.getpid() != self._pid:
             return
         with self._writing:

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from types import FrameType
 
 _DESCRIPTORS: Final = 65_536
-"""The upper bound of the file descriptors that are closed at startup.
+"""Inherited file descriptors below this number are closed at startup, except for the standard streams.
 
 The process's descriptor limit is not used as the bound, because it may be a thousand times higher.
 """
@@ -64,7 +64,7 @@ def main() -> None:
             if isinstance(command, Response):  # A signal handler interrupted the request.
                 continue
             reply = _handle(command, resources)
-            if os.getpid() != pid:  # The task forked and returned twice. Only the original may close the resources.
+            if os.getpid() != pid:  # A process forked by the task must not close the resources it inherited.
                 os._exit(0)
             try:
                 frame = encode(reply)
@@ -77,7 +77,7 @@ def main() -> None:
 
 
 def _raise_oom_score() -> None:
-    """Make this process the OOM killer's first choice, ahead of the executor or a broker.
+    """Make the OOM killer choose this process before the executor or a broker.
 
     Killing this process interrupts only one task, which is then redelivered. The maximum score is needed because a
     broker may use half of the machine's memory.
@@ -181,7 +181,7 @@ def _open(command: OpenResource, resources: ProcessResources) -> ChildReady | Fa
         for resource in _find(command.module, command.name).resources.values():
             if resource.name == command.resource:
                 resources.get(resource)
-    except UnknownTask:  # Running the task reports this error.
+    except UnknownTask:  # This error is reported later, when the task runs.
         pass
     except BaseException as error:
         return _failed(error, RetryPolicy())

@@ -88,7 +88,10 @@ class Done(Struct, frozen=True, array_like=True, tag="done"):
 
 
 class Mismatched(Struct, frozen=True, array_like=True, tag="mismatched"):
-    """The reply when the arguments do not match the task's signature. The child may run newer code than its parent."""
+    """The reply when the arguments do not match the task's signature.
+
+    This can happen because the child might be running newer code than its parent.
+    """
 
     reason: str
 
@@ -109,7 +112,7 @@ class Failed(Struct, frozen=True, array_like=True, tag="failed"):
 
 
 class Progress(Struct, frozen=True, array_like=True, tag="progress"):
-    """The progress of the running task. The parent does not respond."""
+    """A progress report from the running task. The parent sends no response."""
 
     value: float
     note: str
@@ -131,7 +134,7 @@ class PutStep(Struct, frozen=True, array_like=True, tag="put step"):
 
 
 class RelayedCall(Struct, frozen=True, array_like=True):
-    """A task to submit, as the arguments of `Submitter.submit_raw`."""
+    """A task to submit, represented by the arguments to pass to `Submitter.submit_raw`."""
 
     name: str
     args: bytes
@@ -173,7 +176,7 @@ Operation = GetStep | PutStep | ServiceOperation
 
 
 class Request(Struct, frozen=True, array_like=True, tag="request"):
-    """An operation that the running task asks the parent to perform. The response repeats `number`."""
+    """A request from the running task for the parent to perform an operation. The response has the same `number`."""
 
     number: int
     operation: Operation
@@ -181,7 +184,7 @@ class Request(Struct, frozen=True, array_like=True, tag="request"):
 
 
 class RelayedError(Struct, frozen=True, array_like=True):
-    """The error of an operation. `sent` is the attribute of `BusUnavailable`."""
+    """An error raised by an operation. `sent` holds the value of `BusUnavailable.sent`."""
 
     type: str
     message: str
@@ -202,7 +205,7 @@ class RelayedError(Struct, frozen=True, array_like=True):
 
 
 class Response(Struct, frozen=True, array_like=True, tag="response"):
-    """The result of a request as JSON, or its error."""
+    """The response to a request, containing either the JSON-encoded result or an error."""
 
     number: int
     value: bytes = b"null"

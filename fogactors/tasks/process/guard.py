@@ -1,4 +1,4 @@
-"""The guard, a small process that kills worker processes when their worker cannot.
+"""The guard, a small process that kills worker processes when their worker is unable to do so.
 
 A worker cannot stop its tasks after it has been killed, while it is frozen, or while its event loop is blocked. The
 worker processes cannot do that themselves, because a task may hold the GIL indefinitely. The kernel's parent-death
@@ -22,7 +22,10 @@ from typing import Final
 import psutil
 
 POLL_S: Final = 1.0
-"""How often to check for the worker's exit, in seconds. This matters only if a fork of the worker has the pipe open."""
+"""How often to check whether the worker has exited, in seconds.
+
+Polling is needed only if a process forked from the worker keeps the pipe open.
+"""
 
 
 class ProcessGroup:

@@ -1,4 +1,4 @@
-"""The worker's side of the guard, which ties the lifetime of worker processes to the worker and to their permits."""
+"""The client of the guard, which kills worker processes when their worker exits or their task's permit expires."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ current_deadline: Final[ContextVar[PermitDeadline | None]] = ContextVar("fogacto
 
 
 class PermitDeadline:
-    """The time at which a task's process is killed unless its permit is renewed. It starts at `seconds` from now."""
+    """The time at which a task's process is killed unless its permit is renewed (initially `seconds` from now)."""
 
     def __init__(self, seconds: float) -> None:
         self.at = time.monotonic() + seconds
@@ -34,7 +34,7 @@ class PermitDeadline:
 
 
 class Guard:
-    """The client of a pool's guard process. No method waits for that process to respond."""
+    """The client of a pool's guard process. Its methods never wait for a response from the guard."""
 
     def __init__(self) -> None:
         self._process: subprocess.Popen[bytes] | None = None
@@ -67,7 +67,7 @@ class Guard:
                 process.kill()
 
     def watch(self, pid: int, until: float = inf) -> None:
-        """Tell the guard to kill a process when this process exits, or when `time.monotonic()` reaches `until`."""
+        """Tell the guard to kill `pid` when the current process exits, or when `time.monotonic()` reaches `until`."""
         self._deadlines[pid] = until
         self._send()
 

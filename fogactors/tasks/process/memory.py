@@ -116,7 +116,7 @@ class MemoryWatch:
 
 
 def _descendants(pid: int) -> list[int]:
-    if not _LISTS_CHILDREN:  # Without this Linux feature, scan every process on the machine, at 20 µs each.
+    if not _LISTS_CHILDREN:  # `/proc` does not list child processes, so scan every process (20 µs each).
         return [process.pid for process in psutil.Process(pid).children(recursive=True)]
     found: list[int] = []
     todo = [pid]

@@ -64,7 +64,7 @@ A killed process normally exits almost immediately, but it can be stuck in the k
 
 
 class IdleLimit(NamedTuple):
-    """The limits on the processes that a pool keeps for later tasks.
+    """The limits on the idle processes that a pool keeps for reuse.
 
     Attributes:
         processes: The maximum number of idle processes.
@@ -98,7 +98,7 @@ class _Child:
         self._stdout = BufferedByteReceiveStream(cast("ByteReceiveStream", process.stdout))
 
     async def ask(self, command: Command, watch: MemoryWatch | None = None, relay: Relay | None = None) -> Reply:
-        """Send a command and return the reply. Until then, `relay` handles the task's progress and requests.
+        """Send a command and return the reply. While waiting, pass the task's progress and requests to `relay`.
 
         Raises:
             ChildCrashed: The process exited or closed its pipe.
@@ -279,7 +279,7 @@ class ProcessPool:
     async def close(self) -> None:
         """Stop all processes. Running tasks are killed after a short grace period. This method is idempotent."""
         self._closed = True
-        if not self._children:  # Otherwise, the guard stops after the last child.
+        if not self._children:  # If any children remain, the guard is stopped after the last one exits.
             self._guard.stop()
         async with anyio.create_task_group() as group:
             for child in tuple(self._children):
@@ -295,7 +295,7 @@ class ProcessPool:
             return sum(each in child.resource_mb for each in resources), name in child.cache_mb
 
         for child in sorted(self._idle, key=rank)[::-1]:
-            if child not in self._idle:  # Another task took it while this one waited for a process to exit.
+            if child not in self._idle:  # Another task took this child while we were waiting for a process to exit.
                 continue
             if self._closed or not child.tree.is_alive():
                 self._idle.remove(child)
@@ -407,7 +407,7 @@ class ProcessPool:
         except MemoryLimitExceeded as error:
             if not has_large_cache:
                 raise
-            # From now on, this task gets a new process instead, so this happens only once.
+            # Mark the task as leaking, so that it gets a new process from now on and this error is not repeated.
             self._leaking.add(job.name)
             raise StartFailed(f"task {job.name} needs a new process, because {error}") from error
         raise TimeLimitExceeded(f"task {job.name} ran longer than its limit of {timeout:g} s")
@@ -423,7 +423,7 @@ class ProcessPool:
         try:
             with anyio.move_on_after(_REAP_S, shield=True):
                 await child.process.wait()
-            if child.process.returncode is not None:  # Otherwise, `aclose` would wait indefinitely.
+            if child.process.returncode is not None:  # `aclose` would wait indefinitely for a running process.
                 with CancelScope(shield=True):
                     await child.process.aclose()
         finally:

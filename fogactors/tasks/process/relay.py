@@ -1,4 +1,4 @@
-"""The worker's handling of the requests that a task sends from a worker process."""
+"""Handle the requests that a task running in a worker process sends to its worker."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ services: Final[WeakValueDictionary[str, RelayTarget]] = WeakValueDictionary()
 
 
 class Relay:
-    """The handler of one attempt's requests.
+    """A handler for the requests that a task sends during one attempt.
 
     Args:
         about: The details of the attempt.

@@ -23,7 +23,7 @@ from fogactors.store.schedules import Definition, Schedule, ScheduleRun
 from fogactors.tasks.schedules.timing import describe, due_since, next_due
 
 ON_TIME_S: Final = 60
-"""The number of seconds after its due time at which a run counts as missed. A worker can restart within this time."""
+"""How many seconds late a run can be before it counts as missed. This allows enough time for a worker to restart."""
 PUBLISH: Final = timedelta(seconds=5)
 """How long a worker has to publish the runs in the outbox. After this time, any worker may republish them."""
 CHECK_RESULT: Final = timedelta(seconds=10)
@@ -100,7 +100,7 @@ class ScheduleFailed(ScheduleEvent, frozen=True, kw_only=True):
 
     @property
     def store_component(self) -> str | None:
-        """The component name if the store failed. A single schedule can fail for other reasons."""
+        """The component name if the store failed, or `None` for a single schedule, which can fail for other reasons."""
         return "schedules" if self.schedule.endswith("/*") else None
 
 

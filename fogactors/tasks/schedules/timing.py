@@ -32,7 +32,7 @@ LONGEST_S: Final = 366 * 86_400
 MISSED_LIMIT: Final = 1000
 """The maximum value of `missed_max`. A limit is needed because every waiting run is stored in the schedule's record."""
 COUNT_LIMIT: Final = 20_000
-"""The maximum number of missed runs to count for a cron schedule. Counting more would block the event loop too long."""
+"""The maximum number of missed cron runs to count. Counting more would block the event loop for too long."""
 SEARCH_YEARS: Final = 50
 
 
@@ -152,7 +152,7 @@ def _cron_times(cron: str, zone: tzinfo, after: datetime) -> Iterator[datetime]:
     start -= instants[-1] - instants[0]
     found: list[datetime] = []
     for wall in CronSim(cron, start):
-        if wall.year > after.year + SEARCH_YEARS:  # The expression only matches times that daylight saving skips.
+        if wall.year > after.year + SEARCH_YEARS:  # The expression matches only times skipped by DST changes.
             return
         while not (instants := _instants(wall, zone)) and is_fixed:
             wall += timedelta(minutes=1)

@@ -64,7 +64,7 @@ _DeclareOk: Final = _unchecked(commands.Queue.DeclareOk)
 
 
 class ProtocolError(Exception):
-    """An error caused by an invalid client request. The reply code determines if the channel or connection closes."""
+    """An invalid client request. Depending on the reply code, either the channel or the whole connection is closed."""
 
     def __init__(self, code: int, text: str) -> None:
         super().__init__(text)
@@ -136,7 +136,7 @@ class ServerChannel:
         self._connection.remove(self._number)
 
     def _when_saved(self, callback: Callable[[str], None]) -> None:
-        """Call `callback` once all earlier publishes are saved. If saving fails, it receives the error message."""
+        """Call `callback` once all earlier publishes are saved, passing it the error message if saving fails."""
         if (journal := self._broker.journal) is None:
             callback("")
         else:

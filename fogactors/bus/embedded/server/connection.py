@@ -33,7 +33,7 @@ from fogactors.wire.topology import Exchange, Topology
 
 FRAME_MAX: Final = 131_072
 FRAME_MIN: Final = 4096
-"""The lowest maximum frame size that an AMQP client may negotiate. This size also limits frames before login."""
+"""The smallest frame size limit that an AMQP client may negotiate. This is also the limit before login."""
 CHANNEL_MAX: Final = 2047
 HEARTBEAT_S: Final = 60
 OPEN_S: Final = 10.0
@@ -41,7 +41,7 @@ OPEN_S: Final = 10.0
 CLOSE_S: Final = 3.0
 """The timeout for a client to confirm that the connection is closed."""
 SILENT_TICKS: Final = 4
-"""The number of consecutive ticks that a client may stay silent before its connection is closed.
+"""The number of consecutive ticks without data from a client after which its connection is closed.
 
 A tick is half a heartbeat interval.
 """
@@ -226,7 +226,8 @@ class ServerConnection(asyncio.Protocol):
                 self._close()
             case commands.Connection.CloseOk():
                 self._close()
-            case commands.Connection.UpdateSecret():  # This method only matters for tokens, which can expire.
+            # The new secret is ignored, because it is needed only for token authentication, where tokens can expire.
+            case commands.Connection.UpdateSecret():
                 self.send(0, commands.Connection.UpdateSecretOk())
             case _:
                 raise ProtocolError(503, f"COMMAND_INVALID - a client cannot send {method.name}")
