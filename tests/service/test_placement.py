@@ -214,6 +214,16 @@ async def test_new_placement_is_not_published_without_store():
 
 
 @pytest.mark.asyncio
+async def test_existing_queue_without_consumers_accepts_tasks_during_store_outage():
+    async with fleet() as fog:
+        await fog.bus.declare(TaskRoutes(TIERS.names, service="lab").topology_of("light@gpu"))
+        fog.store.unavailable = True
+        await where.options(on="gpu").submit()
+        assert fog.ready("work.lab.light@gpu") == 1
+        fog.store.unavailable = False
+
+
+@pytest.mark.asyncio
 async def test_submit_each_runs_once_on_each_matching_node():
     async with fleet() as fog:
         for node, service, labels in (("small", "lab", ()), ("edge", "lab", ("gpu",)), ("other", "shop", ("gpu",))):

@@ -64,13 +64,15 @@ class PlacementClient:
 
     async def _prepare(self, placement: str) -> None:
         queue = self._routes.of("normal", placement).queue
+        is_recorded = placement in self._valid_until
         with suppress(QueueMissing):
             if (await self._bus.inspect(queue)).consumers:
                 return  # A worker is consuming, so it has declared all the queues and keeps the placement in the store.
+            is_recorded = True  # A placement is always recorded before its queues are created.
         try:
             await self._store.join(placements_key(self._routes.service), placement)
         except StoreError:
-            if placement not in self._valid_until:
+            if not is_recorded:
                 raise
         try:
             await self._bus.declare(self._routes.topology_of(placement))
