@@ -136,7 +136,7 @@ def _from_wire(kind: type[Any], value: Any) -> Any:
             text = "; ".join(
                 ": ".join(filter(None, (".".join(map(str, each["loc"])), each["msg"]))) for each in problems
             )
-            raise ValueError(f"not a {kind.__name__}: {text}") from error
+            raise ValueError(f"invalid {kind.__name__}: {text}") from error
     if not isinstance(value, str):
         raise ValueError(f"Expected `{kind.__name__}`, got `{type(value).__name__}`")
     return kind(value)
@@ -246,7 +246,7 @@ class Function:
         self._globals: dict[str, Any] = getattr(inner, "__globals__", None) or vars(module or object)
 
     def pop_injected(self, kind: type[T]) -> dict[str, T]:
-        """Remove the parameters whose default is an instance of `kind`, and return those defaults keyed by name."""
+        """Remove each parameter whose default is an instance of `kind`, and return the defaults by parameter name."""
         taken = {name: each.default for name, each in self.parameters.items() if isinstance(each.default, kind)}
         self.parameters = {name: each for name, each in self.parameters.items() if name not in taken}
         return taken
@@ -417,8 +417,8 @@ class Arguments:
         for each in parameters:
             if each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD):
                 raise function.definition_error(
-                    f"parameter {each} cannot be passed by name; declare each parameter explicitly, and apply "
-                    "functools.wraps in any decorator"
+                    f"variadic parameter {each} is not supported; declare each parameter explicitly, or use "
+                    "functools.wraps if this function is a decorator's wrapper"
                 )
         self._function = function
         self._positional = tuple(each.name for each in parameters if each.kind is each.POSITIONAL_ONLY)
@@ -437,8 +437,8 @@ class Arguments:
         try:
             sent = struct(*args, **kwargs)
             raw = to_json(sent)
-            # The encoder does not check types, so decode the result to validate it. An argument of the wrong type then
-            # raises an error in the caller instead of producing a dead letter later.
+            # The encoder does not check types, so decode its output to validate the arguments. An argument of the wrong
+            # type then raises an error in the caller instead of producing a dead letter later.
             received = self._decoder.decode(raw)
             for name, parameter in self.parameters.items():
                 check_unchanged(name, getattr(sent, name), getattr(received, name), parameter.type)
@@ -573,8 +573,8 @@ def release_locals(error: BaseException) -> None:
         if isinstance(current, BaseExceptionGroup):
             pending += cast("BaseExceptionGroup[BaseException]", current).exceptions
         while trace is not None:
-            # Clear only finished frames, which are the ones that the garbage collector tracks. Before Python 3.13,
-            # clearing a suspended frame closes its coroutine, which could be a connection's read loop.
+            # Clear only finished frames, which `gc.is_tracked` identifies. Before Python 3.13, clearing a suspended
+            # frame closes its coroutine, and that coroutine could be a connection's read loop.
             if gc.is_tracked(trace.tb_frame):
                 with suppress(RuntimeError):
                     trace.tb_frame.clear()

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 ErrorCode = Literal[
-    "deadlock",  # The call would wait for an event loop or handler that the call itself is blocking.
+    "deadlock",  # The call would block the event loop or handler that it is waiting for.
     "dropped",  # A message was accepted, but was later discarded because the mailbox was full.
     "duplicate",  # The object is already registered, open or running.
     "expired",  # The dead letter is older than the stream's retention period.
@@ -207,7 +207,7 @@ class StoreUnreachable(StoreUnavailable):
 
 
 class StepStoreUnavailable(StoreUnavailable):
-    """A step timed out waiting for the store. If uncaught, this requeues the task without using an attempt."""
+    """A step timed out waiting for the store. If this is not caught, the task is requeued and no attempt is counted."""
 
 
 class StoreRejected(StoreError, ConfigError):
@@ -313,7 +313,7 @@ class ChildCrashed(TaskError):
 
 
 class ScheduleError(ConfigError):
-    """A schedule is invalid, does not exist, or cannot be changed in this way."""
+    """A schedule is invalid, does not exist, or does not allow the requested change."""
 
 
 class DeadLetterMissing(FogError):

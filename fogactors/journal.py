@@ -223,7 +223,7 @@ class Journal:
         self._now().added.append((each.id, each.queue, each.seq, each.expires, each.record, each.priority))
 
     def mark_delivered(self, id: int, returns: int) -> None:  # noqa: A002
-        """Record that a message was delivered, and how many times it had been requeued."""
+        """Mark a message as delivered, and record the number of times that it has been requeued."""
         self._now().delivered[id] = returns
 
     def remove(self, id: int) -> None:  # noqa: A002
@@ -265,7 +265,7 @@ class Journal:
         The callback receives the error message, or an empty string on success.
         """
         waits = self._last if self._changes is None else self._changes.saved
-        if waits.done():  # Use the latest status, because the future's error may be out of date.
+        if waits.done():  # Report `last_error`, because the future's result may be out of date.
             self._loop.call_soon(callback, self.last_error)
         else:
             waits.add_done_callback(lambda future: callback(future.result()))
@@ -349,7 +349,8 @@ class Journal:
                 # Use `executescript`, because `execute` frees only one page.
                 self._connection.executescript(f"PRAGMA incremental_vacuum({FREED_PAGES})")
             if free_pages() < before:
-                self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()  # This truncates the file.
+                # The checkpoint shrinks the database file.
+                self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
 
     def _next(self, wait_s: float | None) -> list[_Changes | _Read | None]:
         """Return all queued requests, waiting up to `wait_s` seconds for the first one."""
@@ -483,7 +484,8 @@ def _open(path: Path, sync: str) -> tuple[sqlite3.Connection, Path | None]:
     try:
         return _connect(path, sync), None
     except sqlite3.DatabaseError as error:
-        if isinstance(error, sqlite3.OperationalError):  # This indicates a disk error rather than a corrupt file.
+        # This exception indicates a disk error rather than a corrupt file.
+        if isinstance(error, sqlite3.OperationalError):
             raise ConfigError(f"cannot open {path}: {error}") from error
     aside = path.with_name(f"{path.name}.damaged-{time.strftime('%Y%m%dT%H%M%S')}")
     for end in ("", "-wal", "-shm"):

@@ -113,7 +113,8 @@ class Listener:
         Args:
             sock: A listening socket. The caller must close this socket and all authenticated connections.
         """
-        task = asyncio.create_task(self._run(sock))  # A task group would wrap exceptions raised in the block.
+        # Avoid a task group, which would wrap the block's exceptions in an `ExceptionGroup`.
+        task = asyncio.create_task(self._run(sock))
         try:
             yield
         finally:
@@ -198,7 +199,8 @@ class _Connection(asyncio.Protocol):
 
     def _on_login(self) -> None:
         self._release_slot()
-        self._listener.loop.call_soon(self._lift_budget)  # The protocol may be inside `data_received` right now.
+        # Defer the call, because the protocol's `data_received` method may still be running.
+        self._listener.loop.call_soon(self._lift_budget)
 
     def _lift_budget(self) -> None:
         excess, self._excess, self._budget = self._excess, b"", None

@@ -40,7 +40,7 @@ Redis scripts and some programming languages store all numbers as doubles.
 """
 
 AttemptCount = Annotated[int, Meta(ge=0, le=1_000_000_000)]
-"""A count of attempts, publishes or replays. The upper limit ensures that the sum of several counts fits in `Count`."""
+"""The number of attempts, publishes or replays. It is capped so that a sum of several such numbers fits in `Count`."""
 
 Attempt = Annotated[int, Meta(ge=1, le=1_000_000_000)]
 """An attempt number, starting at 1."""
@@ -81,8 +81,8 @@ if TYPE_CHECKING:
     MaybeRaw = Raw | None
 else:
     # The runtime type is plain `Raw`, because msgspec accepts only null for a `Raw | None` field (msgspec issue 659).
-    # The
-    # default can still be None, so an explicit null (a task that returned None) differs from a missing value.
+    # The default can still be None, so a missing value can be distinguished from an explicit null (a task that returned
+    # None).
     MaybeRaw = Raw
 
 

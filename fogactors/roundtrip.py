@@ -26,7 +26,7 @@ Path = tuple[Any, ...]
 _SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 _COLLECTIONS: Final = (list, tuple, set, frozenset)
 
-_class_of: Final = cast("Callable[[Any], Any]", type)  # Type checkers treat `type(value)` of an `Any` as unknown.
+_class_of: Final = cast("Callable[[Any], Any]", type)  # Type checkers cannot infer `type(value)` when `value` is `Any`.
 
 
 class Change(NamedTuple):
@@ -88,7 +88,8 @@ def _changes(sent: Any, received: Any, path: Path) -> Iterator[Change]:
     if _field_names(decoded) is not None:
         if _field_names(kind) is not None:
             yield from _item_changes(_fields(sent), _fields(received), path)
-        elif issubclass(kind, dict) and not hasattr(decoded, "model_fields"):  # Pydantic has its own rules for input.
+        elif issubclass(kind, dict) and not hasattr(decoded, "model_fields"):
+            # Pydantic applies its own input validation.
             yield from _item_changes(sent, _encoded_fields(received), path)
     elif decoded is dict and issubclass(kind, Mapping):
         yield from _dict_changes(sent, received, path)
@@ -146,7 +147,7 @@ def _is_equivalent(sent: Any, received: Any) -> bool:
     kind, decoded = _class_of(sent), _class_of(received)
     if kind is not decoded and kind in _SCALARS:
         if kind is str:
-            return decoded not in (bytes, bytearray, memoryview)  # The text would be mistaken for base64.
+            return decoded not in (bytes, bytearray, memoryview)  # The string would be decoded as base64.
         return decoded not in _SCALARS or sent == received
     if issubclass(kind, datetime) and issubclass(decoded, datetime):
         # During the repeated hour when daylight saving time ends, datetimes in different zones never compare equal.

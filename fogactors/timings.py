@@ -25,7 +25,7 @@ class Timings:
     result_poll_s: float = 1.0
     """How often a submitter looks for the results that its handles are waiting for, in case notifications were lost."""
     status_s: float = 0.2
-    """How long an executor holds a task before it writes the task's status, and how often it writes changes.
+    """Delay before an executor first stores a task's status, and the interval between later status updates.
 
     A client waits one second for a status to appear, so this value must be well below half a second.
     """
@@ -86,17 +86,17 @@ class Timings:
     loop_call_s: float = 5.0
     """How long a call from another thread waits for the service's event loop to start running it."""
     worker_call_s: float = 90.0
-    """How long a call from another thread waits in a worker process, where a task may be blocking the event loop.
+    """How long a cross-thread call waits for a worker process's event loop, which a task may be blocking.
 
     A worker whose event loop is blocked for this long has also lost its broker connection.
     """
     event_drain_s: float = 10.0
-    """The grace period for running event handlers after their subscription stops."""
+    """How long in-progress event handlers are given to finish after their subscription stops."""
 
     login_timeout_s: float = 10.0
     """How long a client has to complete the TLS handshake and log in before its connection is closed."""
     login_grace_s: float = 1.0
-    """How long an unauthenticated connection is kept before it can be evicted to make room for a new one."""
+    """The minimum age at which an unauthenticated connection can be evicted in favor of a new connection."""
 
     cluster_status_s: float = 20.0
     """Timeout for a `rabbitmqctl` query."""

@@ -29,7 +29,7 @@ EXIT_S: Final = 20.0
 """The timeout, in seconds, for disconnecting at program exit. It includes 10 seconds for running handlers to finish."""
 LOOP_STOP_S: Final = 2.0
 POLL_S: Final = 1.0
-"""How often a blocking call in a background thread checks whether the main thread has exited, in seconds."""
+"""How often, in seconds, a blocking call in a background thread checks whether the main thread has exited."""
 
 A = TypeVar("A")
 P = ParamSpec("P")
@@ -40,7 +40,7 @@ _within: contextvars.ContextVar[object] = contextvars.ContextVar("fogactors bloc
 
 
 def options_of(kind: type[T], given: T) -> dict[str, Any]:
-    """Return keyword arguments that copy each field of the dataclass `kind` from `given`."""
+    """Return the fields of `given` as keyword arguments, including only those that the dataclass `kind` defines."""
     return {each.name: getattr(given, each.name) for each in fields(cast("Any", kind))}
 
 
@@ -79,7 +79,7 @@ class _OpenContext(Generic[A]):
         future = self._call.future
         if future.done() and not future.cancelled():
             return _unwrap(future.exception() or BusUnavailable("the connection was closed"))
-        # Check the loop too: during shutdown it cancels calls one at a time and may not have reached this one.
+        # Also check the loop. During shutdown, it cancels calls one by one and may not have cancelled this call yet.
         if future.cancelled() or not self.loop.is_alive:
             return BusUnavailable("the event loop has stopped")
         return None
@@ -207,7 +207,7 @@ class Facade(Generic[A]):
     # -- serving
 
     def stop(self, reason: str = "stop() was called") -> None:
-        """Make `start_consuming`, `start_worker` or `start` return once running handlers have finished.
+        """Make `start_consuming`, `start_worker` or `start` return after all active handlers have finished.
 
         If none of these methods is running, the request applies to the next call. You can call `stop` from another
         thread, a message handler or a signal handler.
@@ -215,7 +215,7 @@ class Facade(Generic[A]):
         Args:
             reason: The reason to include in the log message.
         """
-        self._stop_reason = reason  # Set this first, because `_serve` reads it after adding a queue to `_waits`.
+        self._stop_reason = reason  # Set this first: `_serve` registers in `_waits` and then checks the reason.
         waits = tuple(self._waits)
         for wait in waits:
             wait.put(reason)
@@ -223,14 +223,15 @@ class Facade(Generic[A]):
             self._stop_reason = None
 
     def _serve(self, method: str, start: Callable[[A], Awaitable[Any]], stop: Callable[[A], Awaitable[Any]]) -> None:
-        """Call the `start` callback, block until a signal, stop request or disconnect, then call the `stop` callback.
+        """Call `start`, block until interrupted by a signal, a stop request or a disconnect, and then call `stop`.
 
         `method` is the name of the calling method, for error messages.
         """
         held = self._connected()
         if _within.get() is self:
             raise ConfigError(
-                f"{self!r}: {method} would never return in a handler; call it from the main thread", code="deadlock"
+                f"{self!r}: calling {method}() from a handler would deadlock; call it from the main thread",
+                code="deadlock",
             )
         wait = SimpleQueue[str]()
         with stopped_by_signals(wait.put):
@@ -269,7 +270,7 @@ class Facade(Generic[A]):
         return held
 
     def _was_disconnected(self, held: _OpenContext[A]) -> bool:
-        """Return whether the connection `held` was closed by a `disconnect()` call in another thread."""
+        """Return whether another thread closed the given connection by calling `disconnect()`."""
         return held.is_closing or self._held is not held
 
     def _not_connected(self) -> ConfigError:

@@ -34,7 +34,7 @@ from fogactors.messaging.session import Session
 from fogactors.wire.topology import RPC
 
 SERVER_START_S: Final = 2.0
-"""How long a call waits for an RPC server to start, in seconds.
+"""How long, in seconds, a call waits for an RPC server to start.
 
 Programs written for the older messaging library may start a server in a thread and call it immediately.
 """

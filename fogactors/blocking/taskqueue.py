@@ -135,7 +135,7 @@ class TaskQueue(ClientMixin[AsyncTaskQueue], TaskQueueOptions):
         Raises:
             ConfigError: The task type is invalid.
         """
-        check_task_type(task_type)  # Check now, because a bare `@queue.handler` would silently register nothing.
+        check_task_type(task_type)  # Otherwise, `@queue.handler` without arguments would silently register nothing.
 
         def register(fn: F) -> F:
             self.register_handler(task_type, fn, **options)

@@ -222,7 +222,8 @@ def _operation(purpose: str, timeout: float) -> Generator[None]:
     except asyncio.CancelledError:
         if task.cancelling() > cancellations:
             raise
-        # aio-pika cancels pending calls when a connection closes, which would silently stop the caller's task group.
+        # aio-pika cancels pending calls when a connection closes. Propagating the cancellation would silently stop the
+        # caller's task group.
         raise BusUnavailable(f"{purpose}: the connection was lost") from None
     except TimeoutError:
         raise BusUnavailable(f"{purpose}: the broker did not reply within {round(timeout, 2):g} s") from None

@@ -349,4 +349,6 @@ def check_publish(exchange: str, key: str, message: Message, max_body: int, max_
         text = f"publish to {exchange}, key {key}: the body is {len(message.body)} bytes, over the limit of {limit}"
         raise MessageTooLarge(f"{text}; publish a reference to the data, or raise [bus] max_body_bytes", unsent=message)
     if not exchange:  # Write permission on the default exchange would allow publishing to every queue.
-        raise AccessRefused(f"publish with key {key}: cannot publish to the default exchange", unsent=message)
+        raise AccessRefused(
+            f"cannot publish to the default exchange (routing key {key}); specify an exchange", unsent=message
+        )

@@ -27,7 +27,7 @@ _shared: Final[RunVar[dict[str, Connector]]] = RunVar("fogactors shared connecti
 
 @contextmanager
 def sharing_connections(url: str, name: str) -> Generator[None]:
-    """Share two connections among all clients that this event loop creates for a URL, until the block exits.
+    """Share one pair of connections among all clients for `url` that are created in this block and event loop.
 
     Args:
         url: The broker URL. A `memory://` URL is ignored, because its connections cost nothing.

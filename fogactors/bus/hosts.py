@@ -74,6 +74,6 @@ def parse_hosts(url: str) -> Hosts:
         host = part[1 : part.index("]")] if part.startswith("[") and "]" in part else part.partition(":")[0]
         port = bracket.partition(":")[2]
         if not host or (port and not (port.isdecimal() and 0 < int(port) < 65_536)):
-            raise ConfigError("the broker URL has an invalid host; specify host or host:port after user:password@")
+            raise ConfigError("the broker URL has an invalid host or port; use the form amqp://user:password@host:port")
         found.append((host, int(port) if port else _PORTS[scheme]))
     return Hosts(scheme, unquote(user), unquote(password), tuple(found), unquote(path) or "/", options)

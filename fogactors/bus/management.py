@@ -112,7 +112,7 @@ class Management:
             await self._call("PUT", f"/api/policies/{self._vhost}/{quote(name, safe='')}", json=policy)
 
     async def diff(self, topology: Topology) -> list[Difference]:
-        """Return how the broker differs from a topology, ignoring other applications' exchanges and queues."""
+        """Return the differences between the broker and a topology. Skip other applications' exchanges and queues."""
         found: list[Difference] = []
         exchanges = {each["name"]: each for each in await self._list("exchanges")}
         for exchange in topology.exchanges:
@@ -181,7 +181,9 @@ class Management:
             raise AccessRefused(f"{where} has no virtual host {self._vhost_name!r}; create it, or correct [bus] url")
         if 400 <= response.status_code < 500:
             needs = needs or ("a valid password and the management tag" if method == "GET" else "the policymaker tag")
-            raise AccessRefused(f"{where} denied {method} {path} to user {self._user!r}; it requires {needs}: {text}")
+            raise AccessRefused(
+                f"{where} rejected {method} {path}: user {self._user!r} needs {needs} (response: {text})"
+            )
         if response.status_code >= 500:
             raise BusUnavailable(f"{where} returned HTTP {response.status_code} for {method} {path}: {text}")
         return response.json() if response.content else None
@@ -271,7 +273,7 @@ def _wanted(topology: Topology, name: str) -> Queue | None:
 
 
 def _operator_differences(queue: Queue, actual: dict[str, Any], policies: list[dict[str, Any]]) -> Iterator[Difference]:
-    """Yield a difference for each queue limit that an operator policy lowers or adds.
+    """Yield a `Difference` for each queue limit that is lowered or added by an operator policy.
 
     `actual` holds the queue's details, as returned by the management API.
     """

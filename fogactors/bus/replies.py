@@ -64,7 +64,7 @@ class ReplyQueue(Generic[R]):
         return f"{self._id}-{next(self._numbers):x}"
 
     async def open(self) -> None:
-        """Declare the queue and start consuming, unless it is already open. Raises `BusError` on failure."""
+        """Declare the reply queue and start consuming, unless already consuming. Raises `BusError` on failure."""
         async with self._lock:
             if self.is_open:
                 return

@@ -77,7 +77,7 @@ async def tree(
     wait: WaitOption = COMMAND_WAIT_S,
     json: Json = False,
 ) -> int:
-    """Show the supervision tree with its restart strategies and timeouts, or its live state."""
+    """Show the supervision tree, either as configured (restart strategies and timeouts) or in its live state."""
     if role is not None and role not in ROLES:
         raise ConfigError(f"unknown role {role!r}; the roles are: {', '.join(ROLES)}")
     if live:

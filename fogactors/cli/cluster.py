@@ -58,7 +58,7 @@ async def recover(
         )
     abandoned = frozenset(node_name(each) for each in lost or ())
     if unknown := sorted(abandoned - {*config.peers}):
-        raise ConfigError(f"--lost {unknown[0]}: expected one of {', '.join(config.peers)}")
+        raise ConfigError(f"--lost must name another node of the cluster ({', '.join(config.peers)}); got {unknown[0]}")
     data = DataDir(Path(config.data_dir), config.node)
     view = await _read_view(settings, config, data, abandoned)
     reason = recovery_blocker(view)
@@ -81,7 +81,7 @@ async def recover(
 
 
 async def _read_view(settings: Settings, config: ClusterConfig, data: DataDir, abandoned: frozenset[str]) -> View:
-    """Return the cluster state for the `recovery_blocker` check, which the sentinel repeats before recovery."""
+    """Return the cluster state that `recovery_blocker` checks. The sentinel repeats that check before recovery."""
     ctl = Ctl(config.node, config.command, environment(config, os.environ))
     try:
         members = (await ctl.status()).members

@@ -104,7 +104,7 @@ def checked_settings(
 
 
 def with_discovered(settings: Settings, service: str = "") -> Settings:
-    """Return settings that point to `fogactors up` if no broker is configured.
+    """Return the settings, using `fogactors up` as the broker if none is configured.
 
     This function waits up to `[bus] boot_wait_s` for that instance to start.
 

@@ -98,7 +98,7 @@ def drain(
     wait: WaitOption = COMMAND_WAIT_S,
     json: Json = False,
 ) -> None:
-    """Drain a node's processes and stop them with exit code 0. This is equivalent to SIGTERM."""
+    """Tell a node's processes to drain and then exit with code 0. This is equivalent to sending SIGTERM."""
     _command("drain", node, role, wait, json)
 
 
@@ -134,7 +134,7 @@ def print_replies(replies: list[ControlReply], *, json: bool) -> None:
 
 @asynccontextmanager
 async def _tracker() -> AsyncGenerator[Tracker]:
-    """Yield a task tracker that connects to the broker only if the store alone cannot satisfy a request."""
+    """Yield a task tracker. It connects to the broker only for requests that need more than the store."""
     async with connect(remote_settings(), "command") as clients:
         # All requests share one connection attempt, so the command times out only once if the broker is unreachable.
         open_bus = cache(lambda: asyncio.create_task(clients.open_bus()))

@@ -60,12 +60,14 @@ def demo(
     no_live: Annotated[bool, typer.Option("--no-live", help="Print progress as lines instead of bars.")] = False,
     json: Json = False,
 ) -> None:
-    """Run a demo with a light, a medium and a heavy task for each file in a directory.
+    """Run a demo that submits three tasks (light, medium and heavy) for each file in a directory.
 
     Exits 1 if a task was lost or not run. A failed task has a result, so it does not count as lost."""
     settings = checked_settings(urls={"bus": amqp, "store": redis})
     if not workers and settings.bus.is_embedded:
-        raise ConfigError("--no-workers requires executors that are connected to RabbitMQ; specify its URL with --amqp")
+        raise ConfigError(
+            "--no-workers requires executors that are connected to RabbitMQ; specify the RabbitMQ URL with --amqp"
+        )
     found = scan(path, limit=limit, leave_out=() if out is None else (out.resolve(),))
     with ExitStack() as stack:
         write = None if out is None else stack.enter_context(output_file(out))

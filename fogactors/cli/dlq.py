@@ -48,7 +48,7 @@ from fogactors.wire.codec import encode
 
 EXIT_FAILED: Final = 1
 LAG_S: Final = 3.0
-"""How long `dlq list` waits for the broker, in seconds. It uses the broker only to check that the index is current."""
+"""How many seconds `dlq list` waits for the broker, which it needs only to check that the index is up to date."""
 _UNITS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 Id = Annotated[str, typer.Argument(metavar="ID", help="The dead letter's ID. For a task, this is the task ID.")]
@@ -208,7 +208,7 @@ def purge(
     dry_run: DryRun = False,
     json: Json = False,
 ) -> None:
-    """Permanently remove dead letters from the list.
+    """Permanently remove dead letters from the dead-letter list.
 
     Their bodies remain in the stream until its retention period expires."""
     chosen = select("purge", ids, everything, reason, task, queue, older_than, newer_than, state=state, limit=limit)
@@ -237,7 +237,7 @@ def export(
     limit: Limit = None,
     out: OutFile = None,
 ) -> None:
-    """Export dead letters as JSON lines in the stream's format, with base64-encoded bodies.
+    """Export dead letters as JSON lines in the format of the dead-letter stream, with base64-encoded bodies.
 
     Exits 1 if a dead letter cannot be read."""
     chosen = select(
@@ -410,7 +410,10 @@ async def _read(settings: Settings, id_: str) -> tuple[DeadLetterEntry, DeadLett
         await _warn_of_lag(operator)
         entry = await operator.get(id_)
         if entry.state != "parked":
-            raise FogError(f"dead letter {id_!r} was already {entry.state}; you can edit it if the task fails again")
+            raise FogError(
+                f"cannot edit dead letter {id_!r} because it was already {entry.state}; "
+                "you can edit it if the task fails again"
+            )
         return entry, await operator.read(entry)
 
 

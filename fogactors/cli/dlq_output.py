@@ -1,4 +1,4 @@
-"""Print a list of dead letters as a table or JSON, or a single dead letter with its body.
+"""Output for `fogactors dlq`: lists of dead letters (as a table or JSON), and single dead letters with their bodies.
 
 The content of a dead letter is untrusted, so control characters are escaped.
 """
@@ -70,7 +70,7 @@ async def print_json_array(batches: AsyncIterable[list[DeadLetterEntry]]) -> int
 
 
 def age(at: datetime, now: datetime) -> str:
-    """Format an age such as `35s`, `12m`, `5h` or `3d`, using the units that the filter options accept."""
+    """Format an age in the units that the filter options accept, for example `35s`, `12m`, `5h` or `3d`."""
     seconds = max(0, int((now - at).total_seconds()))
     for unit, size in (("d", 86400), ("h", 3600), ("m", 60)):
         if seconds >= 2 * size:

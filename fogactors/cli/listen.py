@@ -71,7 +71,7 @@ async def listening(
         try:
             stack.enter_context(publishing(endpoint.path, instance))
         except (OSError, ConfigError) as error:
-            # If the old file stayed in place, clients would read it and conclude that this instance is stopped.
+            # Fail if an old instance file remains, because clients would read it and assume this instance is stopped.
             if read_instance(endpoint.path):
                 raise ConfigError(f"cannot write {endpoint.path}: {error}") from error
             print_stderr(f"listening on {_netloc(host, port)}")

@@ -85,7 +85,9 @@ async def _source(settings: Settings, to: str, data: Path | None) -> AsyncGenera
     running = use(link) if link and running_instance(link) else None
     if running is not None:
         if parse_hosts(to).hosts == parse_hosts(running.url).hosts:
-            raise ConfigError("--to points to `fogactors up` itself; specify the new broker")
+            raise ConfigError(
+                "--to is the URL of the running `fogactors up`; specify the URL of the broker to migrate to"
+            )
         async with RPCClient(running.url, name="fogactors migrate") as client:
 
             async def call(step: MigrationStep) -> MigrationProgress:
@@ -101,7 +103,9 @@ async def _source(settings: Settings, to: str, data: Path | None) -> AsyncGenera
         return
     directory = data or (link.resolve().parent if link else data_directory())
     if not (directory / NAME).is_file():
-        raise ConfigError(f"`fogactors up` is not running and {directory} has no journal; specify --data DIR")
+        raise ConfigError(
+            f"`fogactors up` is not running and {directory} has no journal; specify the data directory with --data DIR"
+        )
     embedded = replace(settings, bus=replace(settings.bus, url=MEMORY), store=replace(settings.store, url=MEMORY))
     async with Journal.open(directory) as journal, embedded_servers(embedded, journal) as (broker, keyspace):
         yield lambda step: run_step(settings, broker, keyspace, step)

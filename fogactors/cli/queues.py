@@ -73,7 +73,7 @@ def queue_table(queues: Sequence[QueueState], delayed: int) -> PlainTable:
 
 
 def consumer_lines(queues: Sequence[QueueState]) -> list[str]:
-    """Return lines that list the consumers of each queue, and the queues whose workers are at capacity.
+    """Return output lines that show each queue's consumers and identify the queues whose workers are at capacity.
 
     Consumers are listed separately, because their names are too long to fit in the queue table.
     """

@@ -78,7 +78,7 @@ async def resume(schedule_id: Id, json: Json = False) -> int:
 @schedule.command()
 @in_loop
 async def remove(schedule_id: Id, json: Json = False) -> int:
-    """Remove a schedule that was added at runtime, or one whose service no longer has workers."""
+    """Remove a schedule that was added at runtime or whose service no longer has workers."""
     async with _connected() as client:
         if not await client.remove(schedule_id):
             raise no_schedule(schedule_id)

@@ -287,7 +287,8 @@ def _with_labels(settings: Settings, labels: list[str] | None) -> Settings:
     for label in labels or ():
         if not LABEL.fullmatch(label):
             raise ConfigError(
-                f"invalid label {label!r}: use at most 63 letters, digits, - and _; repeat --label for more"
+                f"invalid label {label!r}: use at most 63 letters, digits, hyphens and underscores; "
+                "to specify several labels, repeat --label"
             )
     return replace(
         settings, node=replace(settings.node, labels=tuple(sorted({*settings.node.labels, *(labels or ())})))
@@ -295,7 +296,7 @@ def _with_labels(settings: Settings, labels: list[str] | None) -> Settings:
 
 
 def _largest(settings: Settings, wanted: list[str] | None) -> str:
-    """Return the largest of the given tiers, or "" if none are given. Its workers also serve the smaller tiers."""
+    """Return the largest tier in `wanted`, or "" if there is none. A tier's workers also serve all smaller tiers."""
     names = [tier.name for tier in settings.tiers]
     unknown = next((name for name in wanted or () if name not in names), None)
     if unknown is not None:
@@ -334,8 +335,8 @@ async def _serve(
     log_to_stderr(settings.log.level, settings.log.format, node=settings.node.name, role=name)
     Log().attach(events)
     broker = any(ROLES[role].runs_broker for role in roles)
-    # An unrecoverable actor failure stops the process unless the process runs a broker. Only an operator should stop
-    # a broker.
+    # An unrecoverable actor failure normally stops the process. A process that runs a broker is exempt, because only
+    # an operator should stop a broker.
     budget_s = settings.cluster.stop_budget_s if broker else _stop_budget_s(settings, [service, *others])
     stopping = Stopping(budget_s, None if broker else events)
     # `fogactors up` keeps running even if threads are stuck, because other processes depend on its broker and store.
@@ -394,7 +395,7 @@ def _explain_stuck_threads(event: object) -> None:
 
 
 def _stop_budget_s(settings: Settings, services: Sequence[Service | None]) -> float:
-    """Return the shutdown timeout in seconds, including the time to drain events and calls after the tasks."""
+    """Return the shutdown timeout in seconds, including time to drain events and calls once tasks have drained."""
     return settings.shutdown.timeout_s + (
         DEFAULT_TIMINGS.event_drain_s if any(each and each.has_messaging for each in services) else 0.0
     )

@@ -93,7 +93,7 @@ def submit(
         run_main(lambda: _submit(settings, lambda to: to.submit(definition, *args_, **kwargs), wait_s, json))
     elif tier is None:
         # The task's tier cannot be determined without importing its module.
-        raise ConfigError(f"{name} is not imported; specify its module with --import, or its tier with --tier")
+        raise ConfigError(f"task {name} is not imported; specify its module with --import, or its tier with --tier")
     else:
         run_main(lambda: _submit(settings, lambda to: to.submit_raw(name, raw, **options), wait_s, json))
 

@@ -99,7 +99,7 @@ def _count(wanted: Topology) -> str:
 
 @topology.command()
 def export(out: OutFile = None) -> None:
-    """Print a definitions.json file for the broker to load at boot, including users and password hashes."""
+    """Print a definitions.json file for the broker to load at boot. It includes users and password hashes."""
     found, added = boot_definitions(load_settings())
     if added:
         print_stderr(

@@ -93,7 +93,7 @@ class Ctl:
         )
 
     async def is_responsive(self) -> bool:
-        """Return whether the local node replies to a query that, unlike `status`, does not involve its peers."""
+        """Return whether the local node responds. Unlike `status`, this check does not involve other nodes."""
         try:
             await self.run("rabbitmqctl", "-n", self._node, "-q", "list_vhosts", timeout=self._status_s)
         except CtlFailed:

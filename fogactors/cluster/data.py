@@ -23,7 +23,7 @@ from fogactors.errors import FogError
 Mark = Literal["joining", "growing", "recover"]
 
 ARCHIVE: Final = "fog-aside"
-"""The directory to which unusable node data is moved. The data stays there until a later archive replaces it."""
+"""The archive directory for unusable node data. It keeps only the most recently archived data."""
 
 
 class DataError(FogError):
@@ -107,7 +107,7 @@ class DataDir:
 
     @_data_errors()
     def archive(self) -> None:
-        """Move the node's data to the archive, leaving the node blank. Call this only for `WipeThenJoin`.
+        """Move the node's data to the archive, leaving the node with no data. Call this only for `WipeThenJoin`.
 
         The data is only renamed, which is fast. An operator can restore it until the next call overwrites the archive.
         """

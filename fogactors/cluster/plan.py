@@ -383,7 +383,7 @@ def _majority_lost(view: View, members: frozenset[str], survivor: str) -> str | 
 
 
 def _stale(view: View) -> str:
-    """Return the error message for stale data. A volume is stale if the node has since run on another host.
+    """Return the error message for a stale volume. A volume becomes stale when its node runs on another host.
 
     Stale data lacks the messages that the node confirmed on the other host. The record in the store is enough evidence
     to keep the node from starting, but not enough to archive its data.

@@ -40,7 +40,7 @@ async def recover(ctl: Ctl, server: ServerProcess, *, khepri: bool) -> None:
         await server.start()
         await _until_done(ctl, "force_standalone_khepri_boot")
     else:
-        # A server without a majority pauses itself and does not load its data, so it must be restarted.
+        # Restart the server, because a node without a cluster majority pauses itself and does not load its data.
         await server.stop(UP_S)
         await ctl.run("rabbitmqctl", "force_boot")
         await server.start()

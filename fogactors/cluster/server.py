@@ -56,7 +56,7 @@ def environment(config: ClusterConfig, inherited: Mapping[str, str]) -> dict[str
 
 
 def install_cookie(config: ClusterConfig) -> None:
-    """Copy the cookie to where Erlang expects it, with owner-only permissions. Raises `DataError`."""
+    """Install the Erlang cookie file in its expected location, with owner-only permissions. Raises `DataError`."""
     if not config.cookie_file:
         return
     cookie = Path(config.data_dir, ".erlang.cookie")
@@ -86,13 +86,15 @@ def write_inetrc(config: ClusterConfig) -> None:
 
 
 def _address_in(network: IPv4Network) -> IPv4Address:
-    """Return this host's own address in a network. Raises `ConfigError`."""
+    """Return this host's IP address in the given network. Raises `ConfigError`."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         with suppress(OSError):  # If there is no route to the network, the check below raises an error.
             probe.connect((str(next(iter(network.hosts()))), 9))  # This selects a source address but sends nothing.
         address = IPv4Address(probe.getsockname()[0])
     if address not in network:
-        raise ConfigError(f"[cluster] network: this host has no address in {network}; attach it or correct the setting")
+        raise ConfigError(
+            f"this host has no address in {network}; attach the host to that network, or correct [cluster] network"
+        )
     return address
 
 

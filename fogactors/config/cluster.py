@@ -27,7 +27,7 @@ def broker_definitions(settings: Settings, *, queues: bool) -> Mapping[str, Any]
 
 
 def boot_definitions(settings: Settings) -> tuple[Mapping[str, Any], list[str]]:
-    """Return the definitions for a new RabbitMQ node's first boot, and the names of any users added to them.
+    """Return the definitions that a new RabbitMQ node loads at first boot, and the names of any added users.
 
     A broker that loads definitions does not create any users itself, not even `guest`. If `[users]` has no passwords,
     the users in `[bus] management_url` and `[bus] url` are therefore added as administrators. If those URLs contain no

@@ -70,7 +70,7 @@ def _variables(*keys: str) -> list[str]:
 
 
 def override(env: Mapping[str, str], values: Mapping[str, str | None]) -> dict[str, str]:
-    """Return a copy of `env` in which the variable for each dotted key in `values` is set.
+    """Return a copy of `env` with `values` applied. Each dotted key is converted to its environment variable name.
 
     Any alternative variable names for those keys are removed. Keys whose value is `None` are skipped.
     """
@@ -248,7 +248,7 @@ class _Reader:
     def _from_env(self, key: str, hint: Any) -> Iterator[tuple[Any, str]]:
         for variable, secret in map(_variables, _spellings(key)):
             if variable in self.env and secret in self.env:
-                raise ConfigError(f"{variable} is also set; set only one of the two", source=secret)
+                raise ConfigError(f"cannot be combined with {variable}; unset one of the two variables", source=secret)
             if variable in self.env:
                 yield _convert(key, hint, self.env[variable], variable, is_text=True), variable
             if secret in self.env:
@@ -334,7 +334,7 @@ def _expected(info: inspect.Type, value: object, is_text: bool) -> str:
 
 
 def _expected_name(hint: Any, row: str) -> str:
-    """Describe the required format if `row` is not a valid name. Return an empty string if the name is valid."""
+    """Return a description of the required name format, or an empty string if `row` is already a valid name."""
     info = inspect.type_info(hint)
     if not isinstance(info, inspect.Metadata):
         return "" if _ROW_NAME.fullmatch(row) else "lower-case letters, digits and single _"

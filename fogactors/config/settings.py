@@ -42,7 +42,7 @@ class Settings(Tables):
     obsolete: Mapping[str, str] = field(default_factory=dict[str, str], compare=False, repr=False)
 
     def items(self) -> Iterator[tuple[str, object]]:
-        """Yield each dotted key, such as `executor.drain_s` or `tiers.light.cpu`, with its value, in file order."""
+        """Yield `(key, value)` pairs in file order. Keys are dotted, as in `executor.drain_s` or `tiers.light.cpu`."""
         for table in fields(Tables):
             if isinstance(rows := getattr(self, table.name), tuple):
                 for row in cast("tuple[Any, ...]", rows):
@@ -52,7 +52,7 @@ class Settings(Tables):
 
     @property
     def is_unconfigured(self) -> bool:
-        """Whether no broker is configured: the URL is unset, or is the `memory://` default from the sample file."""
+        """True if no broker is configured: the URL is unset, or is the `memory://` default from the sample file."""
         return self.bus.url == self.store.url == MEMORY and not self.source("bus.url").startswith("FOGACTORS_")
 
     @property
@@ -146,7 +146,7 @@ def _with_complete_urls(settings: Settings) -> Settings:
 
 _SECURE: Final = {"amqp": "amqps", "http": "https", "redis": "rediss"}
 _PORTS: Final = {"amqp": (5672, 5671), "http": (15672, 15671)}
-"""The standard plain and TLS ports for each URL scheme. Redis is omitted, because it uses the same port for both."""
+"""The standard non-TLS and TLS ports for each URL scheme. Redis is omitted, because it uses the same port for both."""
 _TLS_OPTIONS: Final = {
     "amqps": ("cafile", "certfile", "keyfile"),
     "https": ("cafile", "certfile", "keyfile"),
@@ -177,7 +177,7 @@ def with_tls(url: str, tls: TlsSettings) -> str:
 
 
 def users_of(settings: Settings) -> tuple[User, ...]:
-    """Return all users (even those without a password) with their permissions on application exchanges and queues."""
+    """Return every user and their permissions on application exchanges and queues, even if the user has no password."""
     return tuple(
         User(
             user.login_name,

@@ -231,7 +231,7 @@ class ScheduleSettings:
         from fogactors.tasks.schedules.timing import create_timing  # Most commands do not need the cron parser.
 
         if bool(self.cron) == bool(self.every_s):
-            raise ConfigError("specify either cron or every_s")
+            raise ConfigError("specify exactly one of cron and every_s")
         options: Any = {key: getattr(self, key) for key in ("tz", "overlap", "missed", "missed_within_s", "missed_max")}
         return create_timing(self.cron, options if self.cron else options | {"seconds": self.every_s})
 

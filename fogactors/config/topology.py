@@ -145,11 +145,11 @@ def _binding(text: str, queue: str) -> Binding:
 def topology_conflicts(settings: Tables) -> Iterator[Conflict]:
     """Yield a `Conflict` for each setting that the broker would reject or would not apply as configured."""
     problems = [*_reserved_names(settings), *_invalid_limits(settings), *_unknown_users(settings)]
-    yield from problems or _cycles(settings)  # Cycles can only be found in a valid topology.
+    yield from problems or _cycles(settings)  # Cycle detection requires a valid topology.
 
 
 def _reserved_names(settings: Tables) -> Iterator[Conflict]:
-    """Find names that the system or the broker reserves, and names whose environment variables would collide."""
+    """Find names that are reserved by fogactors or the broker, and names that map to the same environment variable."""
     system = _system(settings)
     kinds = {each.name: each.type for each in system.exchanges}
     for each in settings.exchanges:

@@ -223,7 +223,7 @@ class Site(Facade[States]):
 
 
 def _state_type(task: Task) -> type[State]:
-    """Return a `State` subclass that fails to decode unless its arguments match the task's signature."""
+    """Return a `State` subclass that checks the stored arguments against the task's signature during decoding."""
     signature = read_signature(task.func, follow_wrapped=False)  # A decorator may supply some of the arguments.
     context = [None] if task.takes_context else []
 
@@ -245,7 +245,7 @@ def _as_json(name: str, value: Any) -> Any:
 
 
 def _run(task: Task, state: State, ctx: Context, states: States) -> Any:
-    """Run a task in this thread in the same way as Django's built-in backends.
+    """Run a task in the current thread, as Django's built-in backends do.
 
     This sends Django's signals, closes stale database connections, and provides an event loop for an `async` function.
     """
@@ -395,7 +395,7 @@ class FogactorsBackend(BaseTaskBackend):
 
 
 def __getattr__(name: str) -> Service:
-    """Find the service of `TASKS[name]` for `fogactors worker fogactors.contrib.django:<name>`."""
+    """Return the service for `TASKS[name]`, so that `fogactors worker fogactors.contrib.django:<name>` can load it."""
     if name.startswith("_") or name not in task_backends.settings:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     if not apps.ready:

@@ -93,7 +93,7 @@ class _SpanTracer(Tracer):
         span = self._tracer.start_span(name, parent, kind, attributes)
         token = context.attach(trace.set_span_in_context(span, parent))
         try:
-            # Attach an untraced message to this trace, so that its log lines and result include the trace context.
+            # If the message has no trace, add it to this trace, so that its logs and result include the trace context.
             if operation == "send" or parse(message.traceparent) is None:
                 message.traceparent = self.current()
             yield partial(_record_error, span)

@@ -166,7 +166,7 @@ class ActorContext(Generic[M]):
             self.mailbox.put_system(STOP)
 
     def close_mailbox(self, state: str) -> None:
-        """Close the mailbox and fail each unread ask with `ActorDead`. For internal use.
+        """Close the mailbox and fail each unread `ask` request with `ActorDead`. For internal use.
 
         Args:
             state: The actor state to include in the errors that later senders receive. If the mailbox is already
@@ -229,7 +229,9 @@ class Actor(Generic[M]):
         Raises:
             NotImplementedError: The subclass does not override this method.
         """
-        raise NotImplementedError(f"{type(self).__name__} has no handle() for {type(message).__name__}")
+        raise NotImplementedError(
+            f"{type(self).__name__} received {type(message).__name__} but does not override handle()"
+        )
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
         """Clean up after the last message, regardless of why the actor exited.

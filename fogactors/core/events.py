@@ -97,7 +97,7 @@ class RestartFailed(ActorEvent):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SupervisorPaused(ActorEvent):
-    """An event emitted when a child exceeds the restart limit and its supervisor pauses before retrying.
+    """An event emitted when a supervisor delays a restart because a child exceeded the restart limit.
 
     Attributes:
         child: The ID of the child.
@@ -114,7 +114,7 @@ class SupervisorPaused(ActorEvent):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SupervisorEscalated(ActorEvent):
-    """An event emitted when a child exceeds the restart limit and its supervisor stops all children and fails.
+    """An event emitted when a supervisor stops its children and fails because a child exceeded the restart limit.
 
     Attributes:
         child: The ID of the child.
@@ -146,7 +146,7 @@ class ChildStuck(ActorEvent):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MailboxOverflow(ActorEvent):
-    """An event emitted when a full mailbox rejects a message or, with `drop_oldest`, drops one.
+    """An event emitted when a full mailbox rejects a new message or, under `drop_oldest`, drops its oldest message.
 
     To limit overhead, it is emitted only for the 1st, 2nd, 4th and 8th overflow, and so on.
 
@@ -241,6 +241,8 @@ class Events:
                 if failure_of(error) is None:
                     raise
                 if subscriber not in self._subscribers:
-                    continue  # The subscriber has unsubscribed, or was removed after failing on a nested event.
+                    # The subscriber has unsubscribed, or was removed because it raised an exception while handling a
+                    # nested event.
+                    continue
                 self._remove(subscriber)
                 self.emit(SubscriberFailed(path=repr(subscriber), at=getattr(event, "at", 0.0), error=error))

@@ -22,8 +22,8 @@ def failure_of(error: BaseException) -> BaseException | None:
     if isinstance(error, Exception):
         return error
     if isinstance(error, GeneratorExit):
-        # `close()` raises a new `GeneratorExit` in each coroutine, so a `GeneratorExit` that comes from `close()` has
-        # only the caller's frame in its traceback.
+        # `close()` raises a new `GeneratorExit` in each coroutine, so the traceback of such an exception contains only
+        # the caller's frame. A longer traceback means that user code raised the exception.
         return error if error.__traceback__ and error.__traceback__.tb_next else None
     causes = leaves(error)
     if any(isinstance(cause, KeyboardInterrupt) for cause in causes):

@@ -66,7 +66,7 @@ class Incarnation:
         started_at = self.system.clock()
 
         def started() -> None:
-            self.scope.shield = True  # Shielding any earlier would make startup impossible to cancel.
+            self.scope.shield = True  # Shield the scope only now, so that startup can still be cancelled.
             self.is_up = True
             self.ref.bind(self, self.context.mailbox)
             self._emit(ActorStarted, incarnation=self.number, duration_s=self.system.clock() - started_at)
@@ -128,7 +128,7 @@ class Incarnation:
                 raise
         if not self.is_up or self.actor is None:
             return outcome
-        # Close the mailbox first, so that callers with pending asks do not wait for a slow cleanup.
+        # Close the mailbox first, so that pending `ask` calls do not have to wait for a slow cleanup.
         self.context.close_mailbox("stopping")
         try:
             # If the actor was killed, its scope is already cancelled, so `on_stop` must be shielded in order to run.

@@ -94,11 +94,12 @@ class Mailbox:
         """
         full = len(self.items) >= self.capacity
         if self.overflow == "block":
-            # Earlier senders go first, even if space is available when a new sender arrives.
+            # A new sender waits behind earlier senders, even if space is available.
             if (full or self.senders) and not self.closed:
                 await self._wait_for_space()
         elif full:
-            # Let the reader run. Otherwise, a sender in a tight loop would starve the reader and lose every message.
+            # Let the reader run. Otherwise, a sender in a tight loop would starve the reader, and every message would
+            # be lost.
             await checkpoint()
         self.put_nowait(item)
         if self.senders:

@@ -110,7 +110,8 @@ class Ref(Generic[M]):
         mailbox = self._mailbox
         if mailbox is None:
             raise self._dead()
-        # The common case of `Mailbox.put_nowait` is inlined, because the call would take a quarter of the send time.
+        # The common case of `Mailbox.put_nowait` is inlined, because the function call would account for a quarter of
+        # the time needed to send a message.
         items = mailbox.items
         if len(items) < mailbox.capacity:
             items.append(message)

@@ -20,7 +20,7 @@ from typing import Any, Final
 import anyio
 
 REPEAT_S: Final = 0.2
-"""The time in seconds after a signal during which a repeat of the signal is ignored.
+"""A repeated signal is ignored if it arrives within this many seconds of the first one.
 
 This is needed because the `timeout` command sends each signal twice.
 """
@@ -98,7 +98,8 @@ def _reset_in_child() -> None:
     global _handlers
     _handlers.restore()
     if _handlers.is_loop_receiving:
-        # The child shares the event loop's wakeup socket, so the parent would receive the child's signals.
+        # The child inherits the event loop's wakeup socket. Stop using it, or the parent would receive the child's
+        # signals.
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGINT, signal.default_int_handler)
         signal.signal(signal.SIGTERM, signal.SIG_DFL)

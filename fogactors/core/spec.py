@@ -57,7 +57,7 @@ class Intensity:
 
     def __post_init__(self) -> None:
         if self.max_restarts < 0:
-            raise SpecError(f"restart intensity must not be negative, got {self.max_restarts}")
+            raise SpecError(f"invalid restart intensity: max_restarts must not be negative, got {self.max_restarts}")
         if not self.period_s > 0:
             raise SpecError(f"restart period must be greater than 0 s, got {self.period_s}")
 

@@ -163,7 +163,7 @@ class _Child:
     ref: Ref[Any]
     state: State = "stopped"
     incarnation: Incarnation | None = None
-    restarts: int = -1  # The first start increments this to 0.
+    restarts: int = -1  # The initial start is not a restart, so it brings the count to 0.
     up_since: float | None = None
     pauses: int = 0
     failed_slowly: bool = False  # Whether the last start failed with an error listed in `slow_after`.
@@ -181,7 +181,7 @@ class _Exited:
 
 @dataclass(frozen=True, slots=True)
 class _RestartDue:
-    """A message that tells the supervisor to retry a failed or delayed restart."""
+    """A message that tells the supervisor to restart a child after a pause or a failed restart."""
 
     child: _Child
     after_pause: bool
@@ -287,7 +287,7 @@ class Supervisor(Actor[Any]):
         """Restart a child. If the restart limit has been exceeded, escalate or pause instead."""
         now = self.ctx.now()
         if child.up_since is not None and now - child.up_since > self.spec.intensity.period_s:
-            child.pauses = 0  # The child ran for a full period, so reset its backoff.
+            child.pauses = 0  # The child ran for longer than `period_s`, so reset its backoff.
         self._restarts, too_many = self.spec.intensity.record(self._restarts, now)
         if not too_many and not child.pauses:
             await self._restart(child)
@@ -355,7 +355,7 @@ class Supervisor(Actor[Any]):
         """Start the children once this supervisor is running, and retry any child that fails to start."""
         for child in tuple(self.children):
             if not await self._start_or_retry(child) and self.spec.strategy != "one_for_one":
-                return  # The retry also starts the remaining children.
+                return  # The remaining children are started when this child is retried.
 
     async def _start_or_retry(self, child: _Child) -> bool:
         """Start a child. If the start fails, schedule a restart and return `False`."""
@@ -431,7 +431,8 @@ class Supervisor(Actor[Any]):
         if child.restart_timer is not None:
             child.restart_timer.cancel()
         if child.state == "stuck" and child.incarnation is not None:
-            return child.incarnation.done.is_set()  # Waiting again would exceed this supervisor's shutdown limit.
+            # Do not wait for a stuck child again, because that would exceed this supervisor's shutdown timeout.
+            return child.incarnation.done.is_set()
         if child.incarnation is None:
             child.ref.unbind("stopped")
         else:
@@ -502,7 +503,7 @@ class Supervisor(Actor[Any]):
     async def _add(self, spec: ChildSpec | SupervisorSpec) -> Ref[Any]:
         validate(spec, self.ctx.path)
         if any(child.spec.id == spec.id for child in self.children):
-            raise SpecError(f"{self.ctx.path} already has a child {spec.id!r}", code="duplicate")
+            raise SpecError(f"{self.ctx.path} already has a child with ID {spec.id!r}", code="duplicate")
         child = self._new_child(spec)
         self.children.append(child)
         try:
@@ -516,7 +517,7 @@ class Supervisor(Actor[Any]):
         """Begin removing a child. Once the child has exited, `_delete` sends the reply to the request."""
         child = self._child(request.id)
         if request.spec is not None and child.spec is not request.spec:
-            raise NoSuchChild(f"{child.ref.path} exists but has a different spec")
+            raise NoSuchChild(f"cannot remove {child.ref.path}: its spec is not the one given in the request")
         child.removal_asks.append(ask)
         if child.is_removed and child.state == "stopping":
             return  # An earlier request already started the removal.

@@ -192,7 +192,7 @@ class ActorSystem:
             if root.ref is ref:
                 await self._stop(root)
                 return
-        raise ActorDead(f"{ref.path} is not a root of this system")
+        raise ActorDead(f"{ref.path} is not a running root actor of this actor system")
 
     def ref(self, path: str) -> Ref[Any]:
         """Look up an actor by its path.
@@ -240,6 +240,7 @@ class ActorSystem:
         if not root.is_up or root.exit is None or not root.exit.is_failure:
             return
         if root.exit.error is None and root.context.stop_requested:
-            return  # `_stop` killed the root after its shutdown timeout. This does not count as a system failure.
+            # `_stop` killed the root because it exceeded its shutdown timeout. This does not count as a system failure.
+            return
         self._failure = root.exit.error or ActorDead(f"{root.ref.path} was killed")
         self._tasks.cancel_scope.cancel()

@@ -65,7 +65,7 @@ class PortableWaiter:
 
 
 def waiter_factory() -> Callable[[], Waiter]:
-    """Return the constructor of the fastest waiter for the running event loop.
+    """Return a factory for the fastest waiter type that the running event loop supports.
 
     On asyncio this is the loop's own future, which is about five times faster than `anyio.Event`.
     """
@@ -87,7 +87,7 @@ class Timer:
 
     @property
     def pending(self) -> bool:
-        """Whether the call is still scheduled."""
+        """Whether the timer is still scheduled to fire."""
         return self._armed and self._call is not None
 
     @property
@@ -96,11 +96,11 @@ class Timer:
         return self.pending
 
     def cancel(self) -> None:
-        """Cancel the call. Cancelling a timer more than once has no effect."""
+        """Cancel the timer. Do nothing if it is already cancelled."""
         self._call = None
 
     def fire(self) -> None:
-        """Run the call if it is pending. For internal use."""
+        """Run the timer's callback if the timer is pending. For internal use."""
         if self.pending and self._call is not None:
             self._armed = False
             self._call()

@@ -145,7 +145,7 @@ def _regular_size(path: str) -> int | None:
     try:
         status = os.lstat(path)
     except OSError:
-        return 0  # Keep the file, so that the tasks that process it report the error.
+        return 0  # Include the file anyway, so that its tasks report the error.
     return status.st_size if stat.S_ISREG(status.st_mode) else None
 
 
@@ -311,7 +311,7 @@ class JobRun:
                 workers.start_soon(self._work, submitter)
 
     async def _work(self, submitter: Submitter) -> None:
-        for file, kind in self._jobs:  # All workers share one iterator, so each job is taken once.
+        for file, kind in self._jobs:  # All workers share one iterator, so no job runs twice.
             if self._stopping:
                 return
             await self._do(file, kind, submitter)
@@ -352,7 +352,7 @@ class JobRun:
         self._on_row(row)
 
     async def _submit(self, submitter: Submitter, task: TaskDef[..., Any], path: str) -> Handle[Any] | None:
-        """Submit a task, retrying until the broker accepts it. Return `None` if the run is stopped first.
+        """Submit a task, retrying until the broker accepts it. Return `None` if the demo is stopped before then.
 
         Retries reuse the task ID, so the task is counted only once.
         """

@@ -48,7 +48,7 @@ class ConcurrentConsumer(ConsumerActor):
         """Run background work until the actor stops. Subclasses may override this method."""
 
     def start_job(self, job: Callable[..., Coroutine[Any, Any, None]], *args: object) -> None:
-        """Start a background job. The actor waits for its jobs when it stops."""
+        """Start a background job. The actor waits for its jobs to finish before it stops."""
         self._jobs.start(job(*args), f"{self.ctx.path} job")
 
     async def call_handler(self, call: Callable[[], Any], slot: ThreadSlot | None, seconds: float) -> Any:

@@ -88,7 +88,8 @@ def check_pattern(pattern: str) -> None:
     """Raise `ConfigError` if a subscription pattern is invalid."""
     if not _fits(_PATTERN, pattern, NAME_LIMIT):
         raise ConfigError(
-            f"invalid pattern {pattern!r:.60}: use words, * and # separated by dots, up to {NAME_LIMIT} characters",
+            f"invalid pattern {pattern!r:.60}: use dot-separated words or wildcards (* and #), "
+            f"up to {NAME_LIMIT} characters in total",
             code="invalid_name",
         )
 

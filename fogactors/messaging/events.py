@@ -50,7 +50,7 @@ EVENT_RETRY: Final = RetryPolicy(attempts=4, first_s=1.0, factor=4.0, max_s=65_5
 """The default retry policy: retry after 1, 4 and 16 seconds, then dead-letter the event."""
 HANDLER_S: Final = 60.0
 MAX_HOLD_S: Final = 1500.0
-"""The maximum time, in seconds, that a process may hold an unacknowledged event, including time spent queued locally.
+"""The maximum time in seconds that an event may stay unacknowledged, including the time it waits in the process.
 
 This limit must be below the broker's consumer timeout of 1,800 seconds.
 """
@@ -352,12 +352,15 @@ class EventBus(Connected, EventBusOptions):
 
 
 def _check_load(concurrency: int, prefetch: int, timeout: float) -> None:
-    """Raise `ConfigError` if the limits are invalid or a prefetched event could exceed the consumer timeout."""
+    """Raise `ConfigError` if the limits are invalid or could let a prefetched event exceed the consumer timeout."""
     if not 1 <= concurrency <= prefetch <= 10_000:
-        raise ConfigError(f"expected 1 <= concurrency <= prefetch <= 10,000, got {concurrency} and {prefetch}")
+        raise ConfigError(
+            f"expected 1 <= concurrency <= prefetch <= 10,000, got concurrency {concurrency} and prefetch {prefetch}"
+        )
     longest_s = timeout * math.ceil(prefetch / concurrency)
     if not 0 < longest_s <= MAX_HOLD_S:
         raise ConfigError(
             f"with prefetch {prefetch}, timeout {timeout:g} s and concurrency {concurrency}, an event could be held "
-            f"for {longest_s:g} s; this must be above 0 and at most {MAX_HOLD_S:g} s, so adjust prefetch or timeout"
+            f"unacknowledged for {longest_s:g} s, but that time must be above 0 and at most {MAX_HOLD_S:g} s; "
+            "adjust prefetch or timeout"
         )

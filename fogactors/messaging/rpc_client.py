@@ -108,7 +108,7 @@ class RPCClient(Connected):
             await session.bus.wait_open()
         await session.require_exchanges(self.exchange, REPLIES)
         self._served: dict[str, str] = {}
-        """The client's reply routing key at the time of the last successful server check, keyed by service.
+        """A mapping from each service to the reply routing key that was in use when its server was last found.
 
         The reply key changes on each reconnect, which causes the check to be repeated.
         """
@@ -199,7 +199,7 @@ class RPCClient(Connected):
             except BusUnavailable as error:
                 if not error.sent:
                     raise
-                # The request was sent but not confirmed. A reply that has already arrived takes precedence.
+                # The request was sent but not confirmed. Fail the call, unless a reply has already arrived.
                 text = f"call to {service}: the broker did not confirm the request; the handler may have run"
                 call.resolve(CallLost(text))
             outcome = await call.waiter
@@ -236,10 +236,12 @@ class RPCClient(Connected):
                 return
         if not session.bus.is_open:
             raise BusUnavailable(f"call to {service}: not connected to the broker")
-        raise CallTimeout(f"call to {service}: timed out while checking for a server; the request was not sent")
+        raise CallTimeout(
+            f"call to {service}: timed out while checking whether a server is running; the request was not sent"
+        )
 
     async def _watch_servers(self, session: Session) -> None:
-        """Periodically check the calls that are still waiting for a reply, and fail any that have no running server."""
+        """Periodically check the pending calls, and fail those whose service has no running server."""
         while True:
             await anyio.sleep(TICK_S)
             now = session.actors.clock()

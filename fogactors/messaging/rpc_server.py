@@ -57,13 +57,13 @@ MISMATCH: Final = "the request does not fit"
 It distinguishes these errors from a handler's own exception that is also named `BadRequest`.
 """
 BAD_REPLY: Final = "BadAnswer"
-"""The `RemoteError` type used when the handler ran but its reply cannot be sent."""
+"""The `RemoteError` type for a request that was handled but whose reply cannot be sent."""
 TICK_S: Final = 0.25
 """The interval, in seconds, between checks that the event loop is responsive."""
 STALL_S: Final = 1.5 * TICK_S
-"""The gap, in seconds, between two consecutive checks at which the event loop is considered stalled."""
+"""The stall threshold in seconds. A longer gap between responsiveness checks means that the event loop stalled."""
 UNREAD_S: Final = 1.0
-"""The period, in seconds, after an event loop stall during which incoming requests are treated as delayed.
+"""Requests that arrive within this many seconds after an event loop stall are treated as delayed.
 
 These requests may have been waiting in the socket buffer during the stall.
 """
@@ -283,7 +283,8 @@ class RequestHandler:
         # The server never decodes replies, so the return type need not be defined at run time.
         with suppress(NameError):
             function.typed("return value", function.hint(function.returns))
-        # `RemoteFunction.call` decodes the reply as the annotated return type. Other callers choose the type.
+        # `RemoteFunction.call` decodes the reply as the annotated return type. Other callers specify their own reply
+        # type.
         self.result_codec = Decoder(
             function, lambda: function.typed("return value", function.hint(function.returns)) if by_name else Any
         )
@@ -416,7 +417,7 @@ class _ServerActor(ConcurrentConsumer):
             return True
         slot: ThreadSlot | None = None
         if not handler.is_async:
-            with self.waiting(left) as waiting:  # The thread of a timed-out request may still hold the slot.
+            with self.waiting(left) as waiting:  # A timed-out handler may still be occupying the thread.
                 slot = await self._threads.acquire(self.pool)
             if waiting.cancelled_caught:
                 if not self.is_stopping:

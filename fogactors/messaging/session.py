@@ -278,7 +278,7 @@ class Session:
         supervisors = self.actors.supervisors
         root = supervisors.get(self._root.path)
         if root is None or all(each.spec is not spec for each in root.children):
-            return  # The supervisor either rejected the start request or will skip it as abandoned.
+            return  # The supervisor either rejected the start request or will skip it because it was abandoned.
         starting = supervisors.get(f"{self._root.path}/{spec.id}")
         if starting is not None:
             starting.cancel_start()
@@ -327,7 +327,8 @@ class Connected:
     ) -> bool | None:
         """Wait for running handlers to finish, then disconnect."""
         try:
-            with anyio.CancelScope(shield=True), suppress(ActorError):  # Any remaining actors stop with the session.
+            # Any remaining actors are stopped when the session closes.
+            with anyio.CancelScope(shield=True), suppress(ActorError):
                 await self._close()
         finally:  # This also runs after a native asyncio cancellation, which the shield does not block.
             self._session = None

@@ -137,7 +137,7 @@ class Deduplicator:
             await self._breaker.try_call(lambda: store.confirm(self._key(event_id), holder, ttl_s=self._window_s))
 
     def leave(self, event_id: str) -> None:
-        """Discard the local record of the claim on an unhandled event. The claim remains in the store."""
+        """Discard the local copy of the claim for an event that was not handled. The store keeps the claim."""
         self._holder.pop(event_id, None)
 
     def _key(self, event_id: str) -> str:
@@ -295,7 +295,7 @@ class Subscriber(ConcurrentConsumer):
         self.start_job(self._work, message)
 
     async def monitor(self) -> None:
-        """Warn when the queue is full.
+        """Emit a warning when the subscription's queue is full.
 
         Queues that the application declared itself are not monitored, because their length limits are unknown.
         """
@@ -316,7 +316,8 @@ class Subscriber(ConcurrentConsumer):
             if (delivery.delivery_count or 0) < SUSPECT:
                 async with self._slots:
                     return await self._handle(delivery, start_by)
-            async with self._isolation, AsyncExitStack() as slots:  # Isolate an event that may crash the process.
+            # This event may crash the process, so handle it in isolation.
+            async with self._isolation, AsyncExitStack() as slots:
                 for _ in range(self._spec.concurrency):
                     await slots.enter_async_context(self._slots)
                 await self._handle(delivery, start_by)
@@ -350,7 +351,8 @@ class Subscriber(ConcurrentConsumer):
             error = ErrorInfo(type="WorkerLost", message=f"the worker crashed or disconnected {crashes} times")
             return await self._fail_permanently(delivery, wire, "worker_lost", error)
         while (other := self._in_progress.get(wire.event_id)) is not None:
-            # Another copy of the event is being handled. If that succeeds, this copy is a duplicate.
+            # Another copy of the event is being handled. Wait for it, because this copy is a duplicate if the other one
+            # succeeds.
             await other.wait()
         done = self._in_progress[wire.event_id] = anyio.Event()
         try:

@@ -228,7 +228,8 @@ class TaskQueue(Connected, TaskQueueOptions):
         await session.require_exchanges(self.exchange)
         if self._routes.levels and (found := session.bus.version) < LEVELS_SINCE:
             raise ConfigError(
-                f"{self.name}: priority='levels' requires RabbitMQ 4.3 or later, not {found[0]}.{found[1]}; use 'bands'"
+                f"{self.name}: priority='levels' requires RabbitMQ 4.3 or later, "
+                f"but the broker runs {found[0]}.{found[1]}; use priority='bands'"
             )
         await session.ensure_queues(self._routes)
         submitter = Submitter(
@@ -452,7 +453,8 @@ class TaskQueue(Connected, TaskQueueOptions):
         if time_limit is not None and not 0 < time_limit <= longest_s(self.consumer_timeout_s):
             raise ConfigError(
                 f"{self.name}: time_limit for {task_type} must be greater than 0 and at most "
-                f"{longest_s(self.consumer_timeout_s):g} s because of the broker's consumer timeout, not {time_limit}"
+                f"{longest_s(self.consumer_timeout_s):g} s, not {time_limit}; "
+                "the maximum depends on the broker's consumer timeout"
             )
         settings = TaskOptions(retry=retry, time_limit=time_limit)
         self._handlers.add(_Handler(task_type, handler, data_type, settings, self.name))
@@ -475,7 +477,8 @@ class TaskQueue(Connected, TaskQueueOptions):
         prefetch = concurrency if prefetch is None else prefetch
         if not 1 <= concurrency <= prefetch <= 10_000:
             raise ConfigError(
-                f"{self.name}: expected 1 <= concurrency <= prefetch <= 10,000, got {concurrency} and {prefetch}"
+                f"{self.name}: expected 1 <= concurrency <= prefetch <= 10,000, "
+                f"got concurrency {concurrency} and prefetch {prefetch}"
             )
         if not 0 <= drain_s < math.inf:
             raise ConfigError(f"{self.name}: drain_s must be finite and at least 0, not {drain_s}")
@@ -595,7 +598,7 @@ class _Handler(TaskDef[[QueueTask[Any]], Any]):
         self._queue = queue
         self._data = function.data_decoder(QueueTask, data_type)
         self._args_shape = Any
-        self._result = Decoder(function, lambda: Any)  # The submitter chooses the type of the result.
+        self._result = Decoder(function, lambda: Any)  # The submitter specifies the result type.
 
     def ready(self) -> None:
         self._data.ready()

@@ -61,7 +61,7 @@ from fogactors.wire.topology import DLQ, DLQ_STREAM, TASKS
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Selection:
-    """A selection of dead letters, either by ID or by filter. If no `ids` are given, all filters must match.
+    """A selection of dead letters: those listed in `ids` or, if `ids` is empty, those that match all filters.
 
     Args:
         reasons: The reasons to match. An empty set matches any reason.
@@ -139,7 +139,7 @@ def _missing_error(id_: str) -> str:
 PREFETCH: Final = 32
 """The number of dead letters to read ahead. The value is low because each dead letter can be a megabyte in size."""
 NEAR: Final = 256
-"""The maximum number of records that the reader will read and discard to reach an offset instead of seeking.
+"""The largest gap, in records, that the reader skips by reading and discarding records instead of seeking.
 
 Seeking is avoided for small gaps because it costs several round trips.
 """
@@ -203,8 +203,9 @@ class StreamReader:
         dead_letter = _decode_dead_letter(found)
         if dead_letter is None or dead_letter.id != entry.id:
             raise DeadLetterMissing(
-                f"dead letter {entry.id!r}: the stream {DLQ_STREAM} has a different message at its offset and may "
-                "have been deleted; run `fogactors dlq purge` to remove the dead letter from the index",
+                f"dead letter {entry.id!r}: the stream {DLQ_STREAM} has a different message at this dead letter's "
+                "offset, so the stream may have been deleted and recreated; run `fogactors dlq purge` to remove the "
+                "dead letter from the index",
                 code="replaced",
             )
         return dead_letter
@@ -351,7 +352,7 @@ class _Skipped(Exception):
 
 
 class _Stopped(Exception):
-    """The operator requested a stop before the dead letter was published."""
+    """The operator stopped the command before the dead letter's message was republished."""
 
 
 class Operator:
@@ -409,7 +410,7 @@ class Operator:
             return await reader.read(entry)
 
     async def history(self, entry: DeadLetterEntry) -> list[HistoryEntry]:
-        """Return a dead letter's history, oldest first. This reads the whole indexed part of the stream."""
+        """Return a dead letter's history, oldest first. This reads the stream up to the last indexed record."""
         async with aclosing(StreamReader(self._bus)) as reader:
             return await reader.history(entry, max(entry.offset, await self.store.dlq.position() or 0))
 
@@ -490,7 +491,8 @@ class Operator:
                 current = await self.get(new.id)
             return
         raise FogError(
-            f"{new.id} was edited but is not yet indexed; replays use the old arguments until dlq-reaper runs"
+            f"dead letter {new.id!r} was edited, but dlq-reaper has not indexed the edit yet; until it does, replays "
+            "use the old arguments"
         )
 
     async def replay_one(self, entry: DeadLetterEntry, dead_letter: DeadLetter) -> None:
@@ -541,18 +543,19 @@ class Operator:
 
     async def _replay(self, reader: StreamReader, entry: DeadLetterEntry, *, again: bool) -> None:
         # Reload the entry, because it may have changed since the batch was fetched. A rate-limited replay can take a
-        # long time, and the reaper also replays dead letters.
+        # long time, and the reaper may replay the same dead letter in the meantime.
         now = await self.store.dlq.get(entry.id)
         if now is None:
-            raise _Skipped("has since been purged")
+            raise _Skipped("was purged after it was selected")
         if now.generation != entry.generation:
-            raise _Skipped("has since been replayed and failed again; replay it again to retry")
+            raise _Skipped("was replayed after it was selected, and failed again; to retry it, start a new replay")
         if now.state == "replayed" and not again:
             when = f" at {now.since:%Y-%m-%d %H:%M:%S} UTC" if now.since else ""
             raise _Skipped(f"was already replayed{when} by {now.by or 'an unknown user'}; use --again to replay it")
         dead_letter = await reader.read(now)
         if again and dead_letter.task_id is not None:
-            # Continue from the latest generation, because executors skip a generation that already has a result.
+            # Base the replay on the task's latest generation, because executors skip any generation that already has a
+            # result.
             record = await self.store.result(dead_letter.task_id)
             last = max(record.generation if record is not None else 0, now.latest_generation)
             dead_letter = replace(dead_letter, generation=max(last, dead_letter.generation))
@@ -567,7 +570,8 @@ class Operator:
         try:
             await publish_update(self._bus, update, timeout=self._timeout_s)
         except (Unroutable, QueueFull) as error:
-            # Abort the command. Otherwise, the remaining dead letters would also be published without being marked.
+            # Abort the command. Otherwise, the remaining dead letters would also be replayed without their state being
+            # updated.
             raise BusUnavailable(f"cannot mark {entry.id!r} as {state} in the stream {DLQ_STREAM}: {error}") from error
         await self.store.dlq.mark(update)
 

@@ -41,7 +41,7 @@ class Fleet:
         ]
 
     def has_full_worker(self, queue: str, consumed: Iterable[str]) -> bool:
-        """Return whether the only reason that a queue has no consumers is that its workers are full (at capacity).
+        """Return whether a queue lacks consumers only because its workers are full (at capacity).
 
         A full worker cancels its consumer for a queue whose tasks it cannot start. It is still running other tasks, and
         usually still consumes its other queues. Consumer counts are current, whereas heartbeats lag by a few seconds.
@@ -56,7 +56,7 @@ class Fleet:
         suitable = {(service, each) for each in self.tiers[self.tiers.index(tier) :]}
         if any(service_and_tier(each, self.tiers) in suitable for each in consumed):
             return True
-        # An eligible worker that is idle is probably paused.
+        # If an eligible worker is idle, it is probably paused.
         workers = self.eligible(*placement_of(queue, self.tiers) or (service, Placement(tier)))
         return any(beat.running for beat in workers)
 

@@ -115,8 +115,8 @@ async def run_step(settings: Settings, broker: MemoryBroker, store: Keyspace, st
     """
     if flows := store.execute("ZRANGE", "fog:flow:due", 0, -1):
         raise FogError(
-            f"cannot migrate while flows are running ({len(flows)}, such as {flows[0].decode()}); let `fogactors up` "
-            "finish them, or cancel them"
+            f"cannot migrate while flows are running (found {len(flows)}, including {flows[0].decode()}); "
+            "wait for `fogactors up` to finish them, or cancel them"
         )
     from fogactors.bus.admin import BrokerAdmin  # aio-pika is slow to import.
 
@@ -139,7 +139,7 @@ async def run_step(settings: Settings, broker: MemoryBroker, store: Keyspace, st
 
 
 async def _prepare(target: BrokerAdmin, wanted: Topology, declared: Topology) -> None:
-    """Declare the applications' queues on the target. The configured topology and its policies must already exist."""
+    """Declare application queues on the target broker. The configured topology and policies must already exist."""
     if missing := await target.check(wanted):
         more = f" (and {len(missing) - 1} more)" if len(missing) > 1 else ""
         raise TopologyMismatch(
@@ -188,7 +188,7 @@ async def _move_queues(
 async def _move(
     broker: MemoryBroker, source: MemoryBus, target: BrokerAdmin, queue: str, deadline: float, offset: int | None = None
 ) -> MigrationProgress:
-    """Move a queue's messages to the queue with the same name on the target, stopping at the deadline.
+    """Move a queue's messages to the same queue on the target broker. Stop when the deadline is reached.
 
     A stream is copied instead of moved, starting at `offset`.
     """
@@ -215,7 +215,7 @@ async def _move(
                         await delivery.ack()
                         moved += 1
 
-                with anyio.CancelScope(shield=True):  # Cancelling would leave messages in both brokers.
+                with anyio.CancelScope(shield=True):  # Cancellation could leave the same message in both brokers.
                     await _run_all(move, batch)
                 offset = None if batch[-1].offset is None else batch[-1].offset + 1
         full = (queue,) if is_full else ()

@@ -132,7 +132,7 @@ def _check_workers(snapshot: SystemStatus) -> Iterator[Problem]:
             "fogactors topology apply",
         )
 
-    # Group the queues that have no consumer by the command that would start a worker for them.
+    # Find the queues that have no consumer, and group them by the command that starts the required worker.
     found: dict[str, list[QueueState]] = {}
     for queue in _unserved_queues(snapshot):
         # `_check_placements` reports the queues that have no eligible worker.
@@ -187,7 +187,8 @@ def _check_placements(snapshot: SystemStatus) -> Iterator[Problem]:
             _placed_worker_command(service, placement),
         )
 
-    # A task that is too large for its worker circulates through the delay queues, so only heartbeats reveal it.
+    # A task that is too large for its worker keeps cycling through the delay queues, so it can be detected only from
+    # the workers' heartbeats.
     needs = {name: (beat, Amount(*need)) for beat in snapshot.processes for name, need in beat.too_large.items()}
     for name, (beat, need) in needs.items():
         peers = (each for each in snapshot.processes if not beat.services or set(each.services) & set(beat.services))
@@ -306,7 +307,7 @@ def _application_queues(snapshot: SystemStatus) -> list[QueueState]:
 
 
 def _unserved_queues(snapshot: SystemStatus) -> list[QueueState]:
-    """Return the queues whose messages will wait until a worker is started or resumed."""
+    """Return the queues whose messages cannot be consumed until a worker is started or resumed."""
     queues = with_full_workers(_application_queues(snapshot), Fleet(snapshot.tiers, snapshot.processes or ()))
     return [queue for queue in queues if queue.is_unserved]
 

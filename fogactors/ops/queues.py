@@ -189,7 +189,8 @@ def with_full_workers(queues: Sequence[QueueState], fleet: Fleet) -> tuple[Queue
     """Return all the queues, setting `has_full_workers` on those whose workers are at capacity."""
     consumed = [queue.name for queue in queues if queue.consumers]
     return tuple(
-        # A worker that still holds a queue's messages is alive. This also covers a `TaskQueue`, which has no heartbeat.
+        # If a queue has unacknowledged messages, its worker is alive. This check also works for a `TaskQueue`, which
+        # has no heartbeat.
         replace(queue, has_full_workers=True)
         if queue.is_unserved and ((queue.has_tasks and queue.held) or fleet.has_full_worker(queue.name, consumed))
         else queue
@@ -240,7 +241,7 @@ async def _read_rabbitmq(settings: Settings) -> Queues:
     async with open_management(settings) as management:
         rows = await management.queues()
         if rows and not any("messages_ready" in row for row in rows):
-            raise BusUnavailable(f"{management} has no statistics")
+            raise BusUnavailable(f"{management} returned no queue statistics")
         queues = _with_consumers(map(state_of_row, rows), await management.consumers())
         waiting = [it for it in queues if it.ready and not (it.is_feed or delayed_s(it.name))]
         longest = sorted(waiting, key=lambda queue: -queue.ready)[:AGED]

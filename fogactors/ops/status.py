@@ -136,7 +136,10 @@ async def read_status(
         ConfigError: The store rejected the login, or no store is configured.
     """
     if settings.store.url.startswith("memory:"):
-        raise ConfigError("[store] url is memory://; point it at the workers' Redis, e.g. with FOGACTORS_STORE__URL")
+        raise ConfigError(
+            "cannot read the system status because [store] url is memory://; set it to the Redis URL that the workers "
+            "use, e.g. with FOGACTORS_STORE__URL"
+        )
     settings = replace(settings, bus=replace(settings.bus, boot_wait_s=min(CONNECT_S, settings.bus.boot_wait_s)))
     status = SystemStatus(
         at=datetime.now(UTC),

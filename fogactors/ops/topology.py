@@ -43,8 +43,8 @@ def management_urls(settings: Settings) -> list[str]:
         return [settings.bus.management_url]
     if settings.store.url.startswith("amqp"):
         raise ConfigError(
-            "`fogactors up` creates its topology at startup; if this broker is RabbitMQ, also specify a Redis URL, "
-            "e.g. with FOGACTORS_STORE__URL"
+            "the store URL is an AMQP URL, so the broker is assumed to be `fogactors up`, which creates its own "
+            "topology at startup; if the broker is RabbitMQ, also specify a Redis URL, e.g. with FOGACTORS_STORE__URL"
         )
     broker = parse_hosts(settings.bus.url)
     scheme, port = ("https", 15671) if broker.scheme == "amqps" else ("http", 15672)

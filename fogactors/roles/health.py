@@ -114,6 +114,6 @@ class StoreWatch(Actor[Any]):
 
 
 def store_watch(store: Store, health: Health, interval_s: float = 2.0) -> SupervisorSpec:
-    """Return a separate supervision tree for the store check, so that its failure cannot affect the roles."""
+    """Return the store check's supervision tree. It is separate so that a failing check cannot affect the roles."""
     child = ChildSpec(id="store", factory=lambda: StoreWatch(store, health, interval_s))
     return SupervisorSpec(id="probe", exceeded="pause", children=(child,))

@@ -212,7 +212,7 @@ class _HeartbeatThread:
 
 
 class HeartbeatActor(Actor[Any]):
-    """The actor that owns the heartbeat thread, signals that the loop is responsive, and polls the executors' load."""
+    """The actor that owns the heartbeat thread, signals that the event loop is responsive, and polls executor load."""
 
     def __init__(self, context: RoleContext) -> None:
         self._context = context

@@ -42,7 +42,7 @@ EXIT_PIPE: Final = 141
 GC_AFTER: Final = 20_000
 """The number of new objects that triggers a garbage collection."""
 START_RETRY_S: Final = 0.5
-"""The delay before a program retries its startup after losing the broker connection, in seconds."""
+"""Seconds to wait before retrying if the broker connection is lost during startup."""
 
 
 class Stopping:
@@ -189,6 +189,6 @@ def report(error: BaseException, *, debug: bool) -> int:
 
 
 def _exit_now(code: int, reason: str) -> None:
-    """Exit immediately, because a hung library thread could delay a normal exit."""
+    """Exit immediately, because a hung thread in a library could delay a normal exit."""
     print(f"fogactors: {reason}", file=sys.stderr, flush=True)
     os._exit(code)

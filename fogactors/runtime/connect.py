@@ -189,7 +189,7 @@ async def embedded_servers(
 
 
 async def wait_for_servers(settings: Settings, required: Topology, stop: anyio.Event | None = None) -> None:
-    """Wait until the required topology exists and the broker and the store no longer reject the credentials.
+    """Wait until the required topology exists and neither the broker nor the store rejects the credentials.
 
     An unavailable store does not delay startup, because results are kept on the broker until it recovers.
 
@@ -218,7 +218,7 @@ async def _poll_servers(settings: Settings, required: Topology) -> None:
                 return
         except BusUnavailable as error:
             if anyio.current_time() >= started + boot_wait_s:
-                raise BusUnavailable(f"{error} (waited {boot_wait_s:g} s: [bus] boot_wait_s)") from error
+                raise BusUnavailable(f"{error} (waited {boot_wait_s:g} s; see [bus] boot_wait_s)") from error
         except (AccessRefused, StoreRejected, _TopologyIncomplete):  # Users and queues may not exist yet.
             if anyio.current_time() >= started + settings.bus.setup_wait_s:
                 raise

@@ -262,17 +262,17 @@ def _user_directories() -> list[Path]:
 
 
 def _project_directories(*starts: Path) -> list[Path]:
-    """Return the link directories at and above each starting point, nearest first."""
+    """Return the link directories found in each of `starts` and in its parent directories, nearest first."""
     found: list[Path] = []
     for start in starts:
-        with suppress(OSError):  # The working directory may be deleted or inaccessible.
+        with suppress(OSError):  # The working directory may be inaccessible or may have been deleted.
             start = start.resolve()
             found += [each / PROJECT_LINKS for each in (start, *start.parents) if each == start or not _is_shared(each)]
     return _override() or list(filter(_exists, dict.fromkeys(found)))
 
 
 def _is_shared(directory: Path) -> bool:
-    """Return whether a directory may contain unrelated projects, such as the root, home or temporary directory."""
+    """Return whether unrelated projects may share a directory, as with the root, home and temporary directories."""
     is_home = str(directory) == os.environ.get("HOME")
     return is_home or directory == directory.parent or bool(directory.stat().st_mode & stat.S_ISVTX)
 
@@ -305,7 +305,7 @@ def _all_service_links(directory: Path) -> list[Path]:
 
 
 def _link_service(service: str, path: Path, instance: Instance) -> None:
-    """Create a service's link to an instance in each link directory where the link is missing."""
+    """Link a service to an instance in every link directory that does not already have a link for the service."""
     directories = _link_directories(Path(instance.project))
     links = _service_links(directories, service)
     if (first := next(filter(_exists, links), None)) and (previous := _target(first)) != path and _is_durable(previous):

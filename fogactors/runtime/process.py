@@ -23,7 +23,7 @@ def hide_memory() -> None:
 
 
 def fork_from_init() -> None:
-    """If this process is PID 1 of a container, continue in a child process. Call this before starting any threads.
+    """If this process is PID 1 of a container, fork and return only in the child. Call this before starting threads.
 
     PID 1 adopts every orphaned process, such as one that a task's shell script leaves behind, and must reap it. A
     worker cannot do that itself, because it would also consume the exit codes that `subprocess` is waiting for. Like
@@ -39,7 +39,7 @@ def fork_from_init() -> None:
     hide_memory()
     while True:
         received = signal.sigwaitinfo(handled)
-        # A positive code means that the kernel sent the signal. For example, Ctrl-C has already reached the child.
+        # Do not forward signals sent by the kernel (a positive code). Ctrl-C, for example, already reaches the child.
         if received.si_signo != signal.SIGCHLD and received.si_code <= 0:
             os.kill(child, received.si_signo)
         while (exited := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG)) is not None:

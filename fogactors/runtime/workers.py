@@ -61,7 +61,7 @@ class CommandActor(Actor[Any]):
 
 
 def worker_tree(settings: Settings, modules: tuple[str, ...], config: str | None) -> SupervisorSpec:
-    """Return a tree that runs a reaper and one executor per tier as subprocesses, and restarts any that exit."""
+    """Return a supervision tree with a reaper and one executor per tier, each in a subprocess that restarts on exit."""
     overrides = {
         "bus.url": settings.bus.url,
         "store.url": settings.store.url,

@@ -118,7 +118,7 @@ class ServiceConnection:
 
     @contextmanager
     def pinned(self) -> Generator[None]:
-        """Forward calls from other threads to the running event loop for the duration of the block."""
+        """Within the `with` block, forward calls made in other threads to the running event loop."""
         previous, self._loop = self._loop, asyncio.get_running_loop()
         try:
             yield

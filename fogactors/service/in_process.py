@@ -49,8 +49,8 @@ class Fallback:
             return
         if find(self._service, self._origin):
             raise ConfigError(
-                f"service {self._service} now uses `fogactors up`, but this process is still running it in "
-                "memory; restart this process"
+                f"`fogactors up` has been started for service {self._service}, but this process still uses an "
+                "in-memory broker; restart this process to connect to `fogactors up`"
             )
         self._next_check = time.monotonic() + RECHECK_S
 

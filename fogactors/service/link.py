@@ -93,7 +93,7 @@ async def settings_of(service: Service) -> Settings:
 
 
 async def discover(service: Service, settings: Settings) -> Settings:
-    """Return settings for the `fogactors up` instance of a service, if one exists and no broker is configured.
+    """Return settings that point to the service's `fogactors up` instance, if it exists and no broker is configured.
 
     Raises:
         BusUnavailable: The instance did not start within `[bus] boot_wait_s`.
@@ -174,7 +174,7 @@ async def _open_in_process(service: Service, settings: Settings) -> AsyncGenerat
 
 
 def _only(node: Node) -> Callable[[str | None], Awaitable[list[Node]]]:
-    """Return `Link.nodes` for a system that runs entirely in this process. Its only node matches every label."""
+    """Return a `Link.nodes` function for an in-process system. The function returns `node` for every label."""
 
     async def nodes(_: str | None) -> list[Node]:
         return [node]

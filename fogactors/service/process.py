@@ -1,6 +1,6 @@
-"""Use a service from a worker process, through the worker's connection.
+"""Let a task in a worker's child process use a service through the worker's connection.
 
-`ProcessLink` runs in the worker process and turns each call into an operation. `perform` runs it in the worker.
+`ProcessLink` runs in the child and turns each call into an operation. `perform` runs that operation in the worker.
 """
 
 from __future__ import annotations
@@ -50,11 +50,11 @@ class ProcessLink:
     def __getattr__(self, name: str) -> NoReturn:
         raise ConfigError(
             f"service {self._service}: a task with process=True can only submit, cancel and look up tasks, and publish "
-            "events; submit a task without process=True for other operations, such as starting a flow"
+            "events; move other operations, such as starting a flow, to a task without process=True"
         )
 
     def check(self) -> None:
-        """Do nothing, because the parent worker performs this check on its own `Link`."""
+        """Do nothing, because the parent worker calls `check` on its own `Link`."""
 
     async def submit(self, task: TaskDef[..., Any], /, *args: Any, **kwargs: Any) -> Handle[Any]:
         if not isinstance(task, TaskDef):  # pyright: ignore[reportUnnecessaryIsInstance]

@@ -143,7 +143,7 @@ class Schedules:
                 is_reloaded = known[0].name == task.name and known[0].fn is not task.fn
                 if not is_reloaded:
                     raise ScheduleError("the name is already in use; choose another with name='...'", code="duplicate")
-            # The arguments are encoded later, because their types may be defined below the task.
+            # Defer encoding the arguments, because their types may be defined later in the module than the task.
             self._declared[schedule_id] = task, args, create_timing(cron, options)
 
     def declared(self, tables: Iterable[ScheduleSettings] = ()) -> dict[str, Definition]:
@@ -185,11 +185,17 @@ class Schedules:
             raise ScheduleError(f"expected a task call, such as report.call(), not {call!r:.80}")
         task, settings = call.task, call.task.settings
         if task.service is not self._service:
-            raise ScheduleError(f"{task.name} is not a task of service {self._service.name}; use its own service")
+            raise ScheduleError(
+                f"task {task.name} does not belong to service {self._service.name}; "
+                "add the schedule to the service that defines the task"
+            )
         if settings.delay_s or settings.not_before or settings.idempotency_key:
             raise ScheduleError("a scheduled task cannot set delay_s, not_before or idempotency_key; remove the option")
         if len(call.args) > ARGS_LIMIT:
-            raise ScheduleError(f"arguments are {len(call.args)} bytes (limit {ARGS_LIMIT}); pass a reference instead")
+            raise ScheduleError(
+                f"the task's arguments are {len(call.args)} bytes, over the limit of {ARGS_LIMIT}; "
+                "pass a reference to the data, such as an ID, instead"
+            )
         template = Template(name=task.name, args=call.args, deadline_s=settings.deadline_s, **settings.message_fields())
         # Encode and decode the definition, so that an option of the wrong type fails here instead of in every worker.
         return decode(encode(Definition(timing=timing, task=template, retry_s=settings.retry.max_s)), Definition)

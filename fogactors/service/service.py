@@ -345,7 +345,8 @@ class Service:
         check_group(group := group or self.name)
         if any((each.pattern, each.group) == (pattern, group) for each in self.event_handlers):
             raise ConfigError(
-                f"group {group} already has a handler for {pattern}; pass another group='...'", code="duplicate"
+                f"group {group} already has a handler for {pattern}; use group='...' to put this one in another group",
+                code="duplicate",
             )
         policy = retry if isinstance(retry, RetryPolicy) else replace(EVENT_RETRY, attempts=1 + retry)
         options = {"retry": policy, "concurrency": concurrency, "timeout": time_limit}
@@ -425,7 +426,7 @@ class Service:
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
-        """Release the connection. The last block to exit drains any in-process tasks and then disconnects."""
+        """Release the connection. When the last `async with` block exits, drain any in-process tasks and disconnect."""
         await self.connection.release()
 
     @asynccontextmanager

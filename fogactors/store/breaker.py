@@ -58,7 +58,7 @@ class CircuitBreaker:
         if self.is_open:
             now = anyio.current_time()
             if not can_close or now < self._retry_at:
-                raise StoreUnavailable("the store has not recovered from its last failure")
+                raise StoreUnavailable("request not sent: the store has not recovered from an earlier failure")
             self._retry_at = now + self.timeout_s + self.retry_s  # Allow one trial call at a time.
         try:
             reply = await within(self.timeout_s, function(*args))

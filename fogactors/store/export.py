@@ -29,7 +29,7 @@ def copy_plan(source: Keyspace, target: Store) -> dict[str, tuple[Callable[[byte
     read, write = source.execute, partial(target.transport.command, _OPERATION)
 
     async def copy_key(key: bytes) -> None:
-        """Copy a string, or the fields of a hash, with its remaining time to live."""
+        """Copy a string or hash key, preserving its remaining time to live."""
         ttl_ms, value = read("PTTL", key), source.database.get(key)
         if ttl_ms <= 0 or value is None:
             return

@@ -385,7 +385,7 @@ class FlowStore(Operations):
         return FlowWork(steps, bool(has_more), bool(is_finished), in_flight)
 
     async def confirm(self, flow_id: str, numbers: Sequence[int]) -> None:
-        """Mark the steps that were leased with `take` as published."""
+        """Record that steps leased by `take` have been published."""
         await self._run("confirm the steps of a flow", _CONFIRM, flow_id, *numbers)
 
     async def close(self, flow_id: str, ttl_s: float) -> None:

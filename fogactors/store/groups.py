@@ -24,7 +24,7 @@ PAUSED_QUEUES: Final = "fog:paused"
 """The set of paused queues. Executors do not consume tasks from a paused queue."""
 
 PLACEMENTS: Final = "fog:placements:"
-"""The prefix of the sets that list the size classes and labels that each service's tasks have used."""
+"""The key prefix for placement sets. Each set lists the size classes and labels that one service's tasks have used."""
 
 _EXPIRE_MEMBERS: Final = LuaScript("""
 -- KEYS: members, lease, fence, watch. ARGV: owner, token, minimum watch time in ms. Returns the removed members, or nil

@@ -98,7 +98,7 @@ class HeartbeatWriter:
 
     def _transact(self, operation: str, *commands: Sequence[Argument]) -> Any:
         if self._is_closed:
-            raise StoreUnavailable(f"{operation}: this writer is closed")
+            raise StoreUnavailable(f"{operation}: the heartbeat writer is closed")
         return self._connection.transact(operation, commands)[0]
 
 

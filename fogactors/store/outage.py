@@ -19,12 +19,12 @@ from msgspec import Struct
 from fogactors.errors import StoreError, StoreUnreachable
 
 SILENCE_S: Final = 0.9
-"""How many seconds a request must wait before its cancellation counts as a timeout.
+"""The minimum number of seconds that a cancelled request must have waited to count as a timeout.
 
 Callers' timeouts expire before the transport's timeout does.
 """
 EXPLAINS_S: Final = 1.0
-"""How long after a failed request a component's failure is still attributed to the outage, in seconds."""
+"""If a component fails within this many seconds of a failed request, the failure is attributed to the outage."""
 
 
 class StoreOutageStarted(Struct, frozen=True):
@@ -74,7 +74,7 @@ class OutageMonitor:
 
     @staticmethod
     def explains_failure() -> bool:
-        """Return whether a request has just failed because of an outage that was reported."""
+        """Return whether a request has just failed because of an outage that has already been reported."""
         return time.monotonic() - OutageMonitor._failed_at < EXPLAINS_S
 
     @contextmanager

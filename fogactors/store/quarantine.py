@@ -34,7 +34,7 @@ return others
 
 
 class QuarantineStore(Operations):
-    """The store operations that workers use to vouch for tasks."""
+    """The store operations that workers use to report which tasks they run successfully."""
 
     async def vouch(self, worker: str, tasks: Sequence[tuple[str, str]], ttl_s: float) -> None:
         """Record for `ttl_s` seconds that these tasks succeed on a worker. Each is a (queue, task name) pair."""
@@ -42,7 +42,7 @@ class QuarantineStore(Operations):
         await self.transport.run("vouch for tasks", _VOUCH, keys, [worker, ttl_ms(ttl_s)], durable=False)
 
     async def withdraw_and_read(self, worker: str, queue: str, names: Sequence[str]) -> list[str]:
-        """Stop vouching for these task names, and return those that another worker vouches for.
+        """Remove this worker's success reports for these task names, and return the names that succeed elsewhere.
 
         This is atomic, so two failing workers cannot each leave the queue to the other.
         """

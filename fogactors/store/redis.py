@@ -33,7 +33,7 @@ REPLY_TIMEOUT_S: Final = 2.0
 CALL_TIMEOUT_S: Final = 3.0
 """The total request timeout in seconds, including waiting for a connection, logging in and retrying once."""
 QUEUE_TIMEOUT_S: Final = 2.0
-"""How long a request may wait for a free connection and still be sent, in seconds.
+"""The maximum time that a request may wait for a free connection, in seconds.
 
 If a request is sent just before its timeout, it is interrupted, which closes its connection. Without this limit, that
 would happen to every request under overload, and the client would do nothing but reconnect.

@@ -48,7 +48,7 @@ class StepStore(Operations):
         ).decode()
 
     async def expire(self, task_id: str, ttl_s: float) -> None:
-        """Set all steps of a task to expire in `ttl_s` seconds."""
+        """Set all of a task's step results to expire in `ttl_s` seconds."""
         await self.transport.run("expire steps", _EXPIRE, _keys(task_id), [math.ceil(ttl_s * 1000)])
 
 

@@ -47,7 +47,7 @@ class Capacity:
         default_cpu = min(size.cpu, max(share.cpu, self.process_cpu if is_process and not self.concurrency else 0.0))
         default_mb = min(size.memory_mb, share.memory_mb)
         if cpu is not None:
-            # Cap the default memory, which would otherwise leave cores idle on a machine with little memory per core.
+            # Cap the default memory reservation, so that cores do not sit idle on machines with little memory per core.
             default_mb = min(default_mb, size.memory_mb * max(cpu, share.cpu) / size.cpu)
         return Amount(default_cpu if cpu is None else cpu, default_mb if memory_mb is None else memory_mb)
 
@@ -95,14 +95,14 @@ class Budget:
         return len(self._line) > (executor in self._line)
 
     def join_line(self, executor: object, wake: Callable[[], None]) -> None:
-        """Wait for a turn. `wake` is called when the executor may be able to start a task."""
+        """Add an executor to the waiting line. `wake` is called when the executor may be able to start a task."""
         if executor not in self._line:
             self._line[executor] = wake
             if len(self._line) > 1:
                 self._wake_first()  # The first executor may still be waiting for a task that no longer exists.
 
     def leave_line(self, executor: object) -> None:
-        """Stop waiting, and pass the turn to the next executor."""
+        """Remove an executor from the waiting line, and wake the executor that is now first."""
         if self._line.pop(executor, None) is not None:
             self._wake_first()
 

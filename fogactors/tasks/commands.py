@@ -197,7 +197,7 @@ class ControlActor(ConsumerActor):
         if not self.consumers:
             await self._subscribe()
         if self._on_listening is not None:
-            # If the actor that the callback notifies is down, it will reload its state when it restarts.
+            # The callback notifies an actor. If that actor is down, it will reload its state when it restarts.
             with suppress(ActorError):
                 await self._on_listening(self)
         await super().run()

@@ -32,7 +32,7 @@ current_node: Final = ContextVar("fogactors node", default="")
 
 
 def step_decoder(decode: Callable[[Any, bytes, partial[Any]], Any]) -> Callable[[F], F]:
-    """Register a custom step result decoder for a method whose return annotation is not enough to decode the result.
+    """Register a decoder for a method whose step result cannot be decoded from its return annotation alone.
 
     For example, a handle is stored as an ID, so it must be reattached to its service when it is decoded.
 
@@ -130,7 +130,7 @@ class Context(ProgressReporter):
         due: datetime | None = None,
         node: str = "",
     ) -> None:
-        """Create a context. Omit the arguments in a task's signature, or pass them to simulate an attempt in a test.
+        """Create a context. Use `Context()` in a task's signature, or pass arguments to simulate an attempt in a test.
 
         Args:
             id: The ID of the task.
@@ -211,7 +211,10 @@ class Context(ProgressReporter):
         from fogactors.tasks.steps import Step  # Imported lazily so that worker processes start without anyio.
 
         if not callable(fn):
-            raise TaskDefinitionError(f"step {name!r}: expected a function, as in ctx.step(name, fn, a, b)")
+            raise TaskDefinitionError(
+                f"step {name!r}: fn is not callable; pass the function and its arguments separately, "
+                "as in ctx.step(name, fn, a, b)"
+            )
         return Step(self.id, self._steps, name, partial(fn, *args, **kwargs))
 
     @classmethod

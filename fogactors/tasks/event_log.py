@@ -43,7 +43,7 @@ _get_logger: Final = cache(logging.getLogger)
 
 
 def log_event(event: object, level: int | None = None) -> None:
-    """Log an event if its level, or the given one, is enabled. This function is thread-safe."""
+    """Log an event at `level`, which defaults to the event's own level. This function is thread-safe."""
     logger, level = _get_logger(getattr(event, "logger", _ACTORS)), level or _LEVELS[getattr(event, "level", "info")]
     if logger.isEnabledFor(level):
         _log(logger, level, event)

@@ -93,7 +93,7 @@ class ThreadAbandoned(TaskEvent, frozen=True, kw_only=True):
 
 
 class WorkerStuck(WorkerEvent, frozen=True, kw_only=True):
-    """Threads that are well past their time limits hold more than half of the worker's capacity.
+    """More than half of the worker's capacity is held by threads that have far exceeded their time limits.
 
     `threads` is the number of threads, and `names` lists their tasks. A worker process drains and exits with code 5,
     unless it also runs the broker. Any worker that keeps running reclaims the capacity for other tasks.
@@ -106,7 +106,7 @@ class WorkerStuck(WorkerEvent, frozen=True, kw_only=True):
 
 
 class WorkerQuarantined(WorkerEvent, frozen=True, kw_only=True):
-    """Tasks keep failing on this worker but succeed elsewhere, so it takes only occasional tasks from `queue`.
+    """This worker now takes only occasional tasks from `queue`, because they keep failing here but succeed elsewhere.
 
     `failures` is the number of consecutive failures, and `names` lists their tasks.
     """

@@ -155,7 +155,7 @@ class HistoryWriter:
         while self._chunks:
             chunk = self._chunks[0]
             await self._store.history.append(chunk)
-            # The chunk may have been dropped or written during the await.
+            # The chunk may have been removed from the buffer (dropped or written) during the await.
             if self._chunks and self._chunks[0] is chunk:
                 self._chunks.popleft()
 

@@ -39,7 +39,7 @@ class Placement(NamedTuple):
 
     @property
     def least(self) -> Amount | None:
-        """The minimum requirements of a task in this size class, or `None` if the size is not a size class."""
+        """The minimum CPU and memory of a task in this size class, or `None` if `size` does not name a size class."""
         found = _SIZE_CLASS.fullmatch(self.size)
         return Amount(float(found[1] or 0), float(found[2] or 0)) if found else None
 
@@ -51,10 +51,11 @@ class Placement(NamedTuple):
 
 
 def check_label(label: object) -> None:
-    """Raise `TaskDefinitionError` unless this is a valid label."""
+    """Raise `TaskDefinitionError` if `label` is not a valid label."""
     if not isinstance(label, str) or not LABEL.fullmatch(label):
         raise TaskDefinitionError(
-            f"on must be one label or node name of at most 63 letters, digits, - and _, not {label!r:.80}"
+            "on= must be a single label or node name (at most 63 letters, digits, hyphens and underscores), "
+            f"not {label!r:.80}"
         )
 
 
@@ -95,7 +96,7 @@ def size_classes(largest: Amount, capacity: Amount) -> list[str]:
 
 
 def _steps(value: float, above: float, *, precision: float) -> Iterator[float]:
-    """Yield the results of `_round_down` for this value and all smaller values, in descending order."""
+    """Yield, in descending order, each distinct result of `_round_down` for inputs up to `value`."""
     while value >= above + precision:
         value = _round_down(value, above)
         yield value
@@ -113,7 +114,7 @@ def _size_class(largest: Amount, cpu: float, memory_mb: float) -> str:
 
 
 def _round_down(value: float, above: float) -> float:
-    """Round down to the series 1, 1.5, 2, 3, 4, 6, 8, ..., using finer steps if needed to keep the result > `above`.
+    """Round down to a step in the series 1, 1.5, 2, 3, 4, 6, 8, ... Use finer steps if needed to exceed `above`.
 
     Rounding up would hide a task from workers that can run it. Rounding down delivers it to a worker that is too small
     only if the task and the worker are between the same two steps, and that worker then passes the task on.

@@ -53,7 +53,9 @@ class Resource(Generic[T]):
         self.name = getattr(function, "__name__", repr(function))
         self._is_async = inspect.isasyncgenfunction(function)
         if not self._is_async and not inspect.isgeneratorfunction(function):
-            raise ConfigError(f"resource {self.name}: expected a generator that yields the resource and closes it")
+            raise ConfigError(
+                f"resource {self.name}: the function must be a generator that yields the resource, then closes it"
+            )
         if read_signature(function).parameters:
             raise ConfigError(f"resource {self.name}: the function must take no arguments")
         self._function = function
@@ -149,7 +151,7 @@ class Resource(Generic[T]):
         loop, wait_s = asyncio.get_running_loop(), 0.0
         while True:
             opened_at = loop.time()
-            # If a task group inside the generator fails, it cancels this asyncio task, so suppress the cancellation. An
+            # Suppress the cancellation that this asyncio task receives when a task group inside the generator fails. An
             # external cancellation is not lost, because the sleep below raises it again.
             with suppress(asyncio.CancelledError):
                 return await close.wait()
@@ -200,7 +202,10 @@ class Use:
         self.resource = resource
 
     def __getattr__(self, name: str) -> Any:
-        raise AttributeError(f"{self!r} has no attribute {name!r}; outside a worker, pass this argument explicitly")
+        raise AttributeError(
+            f"{self!r} has no attribute {name!r}, because it is only a placeholder for the resource; "
+            "when you call the function outside a worker, pass the resource as an argument"
+        )
 
     def __repr__(self) -> str:
         return f"use({self.resource.name})"

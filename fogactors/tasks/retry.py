@@ -225,7 +225,7 @@ def next_delay(
 
 
 def step_for(rest_s: float, steps: Sequence[int]) -> int:
-    """Return the longest delay queue TTL that is at most `rest_s`. If there is none, return the shortest TTL.
+    """Return the largest delay-queue TTL that does not exceed `rest_s`, or the smallest TTL if they all exceed it.
 
     `steps` lists the TTLs in seconds, in ascending order. Rounding down keeps tasks from being late: a task that leaves
     its delay queue early is simply delayed again.
@@ -244,7 +244,7 @@ def close_enough(rest_s: float) -> bool:
 
 
 def backoff_for_hops(hops: int) -> float:
-    """Return the delay in seconds for a task that this worker cannot run, and that has been republished `hops` times.
+    """Return the delay in seconds for a task that this worker cannot run. `hops` is how often it was republished.
 
     The first delays are short, because the next delivery will probably reach a different worker.
     """

@@ -74,7 +74,7 @@ class TaskRoutes:
         return not self.service or placement in self.tiers
 
     def is_on_demand(self, placement: Placement) -> bool:
-        """Return whether a placement from an untrusted source is valid, and has a size class or a label."""
+        """Return whether a placement is valid and specifies a size class or a label. The placement may be untrusted."""
         if not self.service or (placement.label and not LABEL.fullmatch(placement.label)):
             return False
         return bool(placement.label) if placement.size in self.tiers else placement.least is not None

@@ -79,7 +79,7 @@ class TaskSlot:
         return found
 
     def abandon_thread(self) -> Callable[[], None]:
-        """Keep the slot for an interrupted thread, even after the task ends.
+        """Keep the slot occupied until an interrupted thread exits, even if the task finishes first.
 
         Return a callback to call when the thread exits.
         """
@@ -106,7 +106,7 @@ def _call(function: Callable[[], object]) -> object:
 
 
 def cannot_wait() -> TaskError:
-    """Return the error to raise when a task in a worker process tries to wait.
+    """Return the error to raise when a task in a worker process tries to wait for another task.
 
     The process would keep its memory while other tasks used its slot.
     """

@@ -74,8 +74,8 @@ class StepClient:
         return await _with_retry(name, self._timings, partial(self._put, task_id, name, value))
 
     async def _get(self, task_id: str, name: str) -> str | None:
-        # A full store still allows reads. Without this check, a step would rerun after every requeue but never be
-        # stored.
+        # A store that is full still allows reads. Without this check, a step would run again after every requeue, but
+        # its result would never be stored.
         if not self._is_writable:
             await self._store.check_writable()
             self._is_writable = True
@@ -89,15 +89,15 @@ class StepClient:
             raise
 
     async def expire(self, task_id: str, ttl_s: float) -> None:
-        """Set the stored steps of a successful task to expire in `ttl_s` seconds."""
+        """Make a successful task's stored step results expire in `ttl_s` seconds."""
         with suppress(StoreError):  # If this fails, the steps expire at their original time.
             await self._store.steps.expire(task_id, ttl_s)
 
     def from_thread(self, method: Callable[..., Awaitable[T]], *args: str) -> T:
         """Run an async method of this client in the executor's event loop, and wait for its result."""
         # Avoid `anyio.from_thread`, which rejects calls from a thread that has exceeded its time limit. The result of
-        # that thread's step must still be stored. The call waits at most `step_wait_s` for the store, and then at most
-        # until the task's time limit for a slot.
+        # that thread's step must still be stored. The call waits at most `step_wait_s` for the store. It then waits for
+        # a slot, but not beyond the task's time limit.
         return LoopCall(self._loop, method, *args).result()
 
 
@@ -201,7 +201,8 @@ class Step:
         """Reserve the step's name for this attempt. If the step fails, release the name so the step can be retried."""
         if self._name in self._taken:
             raise self._function.definition_error(
-                "this task already has a step with that name; in a loop, include the item in the name"
+                "this task already has a step with this name; "
+                "in a loop, make each name unique, for example by including the item's ID"
             )
         self._taken.add(self._name)
         try:
@@ -240,7 +241,8 @@ def _codec_for(function: Function, call: partial[Any]) -> tuple[Callable[[Any], 
     decoder = Decoder(function, lambda: function.typed("the result", function.hint(function.returns)))
     if _contains_handle(decoder.ready()):
         raise function.definition_error(
-            "a Handle is stored as its ID; annotate it as str, or pass the submit method: ctx.step(name, task.submit)"
+            "the return annotation cannot contain Handle, because only the task ID is stored; "
+            "replace Handle with str, or pass the submit method directly: ctx.step(name, task.submit)"
         )
     return decoder.encode_result, decoder.decode
 

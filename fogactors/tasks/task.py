@@ -105,14 +105,17 @@ class Limit(Struct, frozen=True):
         at_once, rate, per = options.get("at_once"), options.get("rate"), options.get("per")
         if at_once is None and rate is None:
             if per is not None:
-                raise ValueError("the per option requires a limit; add at_once=1 or rate='10/s'")
+                raise ValueError("per= requires a concurrency or rate limit, such as at_once=1 or rate='10/s'")
             return None
         if at_once is not None and (type(at_once) is not int or at_once < 1):
             raise ValueError(f"at_once must be a whole number of at least 1, not {at_once!r}")
         path = () if per is None else tuple(str(per).split("."))
         if path and (path[0] not in parameters or not all(path)):
-            known = ", ".join(parameters) or "it has none"
-            raise ValueError(f"per must name a parameter ({known}) or a field of one, as in 'a.b', not {per!r}")
+            known = ", ".join(parameters) or "(none)"
+            raise ValueError(
+                f"per must be a parameter name or a field path such as 'parameter.field', not {per!r}; "
+                f"the task's parameters are: {known}"
+            )
         return cls(at_once or 0, 0.0 if rate is None else _interval_s(rate), path)
 
     def key(self, arguments: Mapping[str, Any]) -> str:
@@ -802,7 +805,10 @@ def _mode(name: str, function: Function, module: str, process: bool) -> Mode:
     if function.is_async:
         raise function.definition_error("an async function cannot run in a worker process; make it a plain `def`")
     if module == "__main__":
-        raise function.definition_error("a worker process cannot import interactive or piped code; move it to a file")
+        raise function.definition_error(
+            "a worker process cannot import a task defined in an interactive session or a piped script; "
+            "move the task to a file"
+        )
     if not isinstance(function.fn, FunctionType) or not function.name.isidentifier():
         raise function.definition_error(
             f"a worker process cannot import {function.name}; define a function at the top level of a module"

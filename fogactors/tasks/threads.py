@@ -124,13 +124,13 @@ class ThreadPool:
         self._will_wake = False
 
     async def run(self, thread: ThreadCall) -> None:
-        """Run a call and wait for it to finish. If the call is abandoned, its thread exits once the call returns.
+        """Run a call and wait for it to finish. If the caller stops waiting, the thread exits once the call returns.
 
         Raises:
             RuntimeError: A new thread cannot be started.
         """
         context = copy_context()
-        if library_marker is not None:  # Clear the marker as anyio does, or `anyio.run` would fail in the thread.
+        if library_marker is not None:  # Clear the marker, as anyio does, so that `anyio.run` works in the thread.
             context.run(library_marker.set, None)
         done: asyncio.Future[None] = self._loop.create_future()
         if self._free > 0:

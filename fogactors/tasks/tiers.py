@@ -128,7 +128,8 @@ class Tiers:
         largest = self.largest
         raise NoTierFits(
             f"no tier provides {cpu or 0:g} cores and {memory_mb or 0:g} MiB; the largest, {largest.name}, "
-            f"has {largest.cpu:g} cores and {largest.memory_mb} MiB; only the tasks of a service can be larger"
+            f"has {largest.cpu:g} cores and {largest.memory_mb} MiB; "
+            "only tasks defined with @service.task can request more"
         )
 
     def select(self, tier: str | None, cpu: float | None, memory_mb: float | None) -> str:

@@ -18,7 +18,7 @@ TIME_LIMIT_S: Final = 1500.0
 """The default time limit for one attempt, in seconds."""
 
 DRAIN_S: Final = 20.0
-"""The default grace period for running tasks after their worker is asked to stop, in seconds."""
+"""The default number of seconds that in-progress tasks are given to finish after their worker is asked to stop."""
 
 UNKNOWN_FOR_S: Final = 3600.0
 """The default time that an unrecognized task waits for an executor that can run it, in seconds.

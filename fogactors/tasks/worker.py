@@ -62,7 +62,7 @@ def build_worker(
         return await executor.ask(request)
 
     async def place(control: ControlActor, command: Control) -> bool:
-        """Handle the first use of a size class or label, and return whether it belongs to this worker's service."""
+        """Handle the first use of a size class or label. Return `False` if the command is not for this service."""
         routes, found = config.routes, placement_of(command.queue or "", tiers.names)
         if routes is None or found is None or found[0] != routes.service:
             return False

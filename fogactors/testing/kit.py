@@ -304,7 +304,7 @@ class Fog:
         cut = self.broker.kill_connection(role, reason)
         if not cut:
             raise ValueError(
-                f"there is no connection named {role!r}; use the name of a role's tree, such as tier-executor-light"
+                f"there is no connection named {role!r}; specify a running role, such as 'tier-executor-light'"
             )
         return cut
 
@@ -434,7 +434,7 @@ async def fog(
             config = ExecutorConfig(node=NODE, tier=tier, now=clock.now, timings=timings, **executor)
             if not service:
                 return config
-            # The largest worker stands in for the larger and labeled nodes of a real installation.
+            # The largest worker also runs the tasks that would need a larger or labeled node in a real installation.
             is_largest = tier == max(serve, key=routes.tiers.index, default="")
             return replace(config, routes=config.routes or routes, runs_everything=is_largest)
 
@@ -507,7 +507,7 @@ def _serve_metrics(config: MetricsConfig, reports: Reports) -> MetricsServer:
 
 
 async def _wait_for_consumers(broker: MemoryBroker, context: RoleContext, serve: tuple[str, ...]) -> None:
-    """Wait for the executors to subscribe, so that the broker does not appear idle and make the clock skip ahead."""
+    """Wait for the executors to subscribe. Otherwise, the broker would appear idle and the clock would skip ahead."""
     routes = {tier: context.executor(tier).routes or TaskRoutes(context.tiers.names) for tier in serve}
     queues = [each.of(each.priorities[-1], tier).queue for tier, each in routes.items()]
     for _ in range(_SUBSCRIBE_TURNS):

@@ -105,7 +105,9 @@ class EventRecorder:
         given = {"path": path, **fields} if path is not None else fields
         wanted = ", ".join(f"{name}={value!r}" for name, value in given.items())
         seen = "\n".join(f"  {event}" for event in self.events) or "  nothing"
-        raise AssertionError(f"no {kind.__name__}({wanted}) x {count} within {timeout:g} s; seen:\n{seen}")
+        raise AssertionError(
+            f"expected {count} {kind.__name__}({wanted}) event(s) within {timeout:g} s; recorded events:\n{seen}"
+        )
 
     def _record(self, event: object) -> None:
         self.events.append(event)

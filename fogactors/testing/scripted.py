@@ -147,7 +147,7 @@ class Script:
         return ChildSpec(id=id, factory=lambda: ScriptedChild(self, part), **spec)
 
     def ids(self, what: Literal["started", "start failed", "stopped"], start: int = 0) -> list[str]:
-        """List the children that have a given lifecycle event in the journal.
+        """List the children for which the journal records a given lifecycle event.
 
         Args:
             what: The lifecycle event.

@@ -106,7 +106,7 @@ class KitKeyspace(Keyspace):
                 return super().execute(*command)
 
     def _age(self, key: str) -> None:
-        """Age a rate limit key or an idempotency key by the time that the test has skipped.
+        """Backdate a rate limit key or an idempotency key to account for the time that the test has skipped.
 
         The key's timestamps are moved back by the amount of time that the test has skipped since the key was last used.
         """

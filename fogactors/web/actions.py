@@ -33,7 +33,7 @@ BATCH: Final = 100
 
 @dataclass(frozen=True, slots=True)
 class Subject:
-    """A kind of item that actions apply to.
+    """A type of item on which an operator can perform console actions.
 
     Attributes:
         noun: The word used for an item in the preview.
@@ -82,7 +82,7 @@ class BulkJob:
             self.notes.append(text)
 
     async def run(self, monitor: Monitor) -> None:
-        """Process IDs until none remain, the job is stopped, or a server fails."""
+        """Apply the action to each item until no items remain, the job is stopped, or a server fails."""
         try:
             while self.ids and self.state == "running":
                 await self.action.run(monitor, self, self.ids[:BATCH])

@@ -253,7 +253,7 @@ class Index:
     async def compare(
         self, now: float, running: Collection[str], crowded: Collection[str], empty: Collection[str]
     ) -> None:
-        """Mark tasks as `unknown` if their last record contradicts the live state.
+        """Mark a task as `unknown` if its last record contradicts what the executors and the broker report.
 
         This happens when a process is killed before it writes its last records.
 

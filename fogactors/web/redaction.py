@@ -70,14 +70,19 @@ class Redactor:
         if 0 in parts:  # List items can be identified only by their position.
             changed = sum(self.shown(task, parts[at]) != self.shown(task, before.get(at, b"")) for at in parts)
             if changed > 1 or len(parts) != len(before):
-                raise ValueError("in a list with hidden values, change one item at a time and do not add or remove any")
+                raise ValueError(
+                    "in a list that contains hidden values, you can change only one item per edit, "
+                    "and you cannot add or remove items"
+                )
         for key, part in parts.items():
             if part != HIDDEN:
                 parts[key] = self.restored(task, part, before.get(key, b"null"))
             elif key in before and (isinstance(key, str) and self.hides(task, key)):
                 parts[key] = before[key]
             else:
-                raise ValueError(f"there is no hidden value at {key!r}; enter the actual value")
+                raise ValueError(
+                    f"the (hidden) placeholder at {key!r} does not stand for a hidden value; enter the actual value"
+                )
         return _joined(parts, edited)
 
 

@@ -308,7 +308,7 @@ class Permissions:
     binds: Mapping[str, str] = field(default_factory=dict[str, str])
 
     def may_inspect(self, name: str) -> bool:
-        """Return whether the user may declare passively. RabbitMQ 4.3 requires read or write permission for this."""
+        """Return whether the user may passively declare `name`. RabbitMQ 4.3 requires read or write permission."""
         return any(re.search(pattern, name) is not None for pattern in (self.write, self.read))
 
 
@@ -370,7 +370,7 @@ def _quoted(name: str) -> str:
 
 
 def _family(prefix: str, services: tuple[str, ...] = ()) -> str:
-    """Return a pattern for names with this prefix that belong to one of the services.
+    """Return a pattern that matches names that start with `prefix` and belong to one of `services`.
 
     The pattern excludes the `events.topic` exchange, because RabbitMQ permissions do not distinguish between exchange
     names and queue names.

@@ -129,7 +129,7 @@ def _utc(at: datetime, plan: _Plan, name: str) -> datetime:
     try:
         return at.astimezone(UTC)
     except OverflowError as error:
-        raise WireError(f"{plan.label}: the time is out of range in UTC: {error} - at `$.{name}`") from error
+        raise WireError(f"{plan.label}: cannot convert the datetime to UTC: {error} - at `$.{name}`") from error
 
 
 def _decode_other(body: bytes | bytearray | memoryview, plan: _Plan, content_type: str) -> Any:
@@ -180,7 +180,7 @@ def _raws_to_json(message: M, plan: _Plan) -> M:
 
 
 def _explain(body: bytes | bytearray | memoryview, plan: _Plan, content_type: str, error: BaseException) -> str:
-    """Describe the error in one line. If the body has the wrong schema, report that instead of a missing field."""
+    """Describe a decoding error in one line. A wrong schema is reported in preference to a missing field."""
     if isinstance(error, msgspec.ValidationError) and plan.schema:
         decoder = msgspec.msgpack if _media_type(content_type) == MSGPACK else msgspec.json
         try:

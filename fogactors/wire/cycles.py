@@ -77,7 +77,7 @@ def _keys(topology: Topology) -> dict[str, list[str]]:
 
 
 def _overlap(pattern: str, key: str, kind: str) -> bool:
-    """Return whether any routing key matches both `pattern` and `key`, which may also be a pattern."""
+    """Return whether any routing key matches both `pattern` and `key`. `key` may itself be a pattern."""
     return _words_overlap(pattern.split("."), key.split(".")) if kind == "topic" else pattern == key
 
 

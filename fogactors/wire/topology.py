@@ -169,7 +169,7 @@ class QueueFamily:
 
     @property
     def queue(self) -> Queue:
-        """A placeholder queue that represents any member of the family."""
+        """A placeholder that represents any queue in this queue family."""
         return Queue(f"{self.prefix}*", policy=self.policy)
 
 
@@ -243,7 +243,7 @@ def due_queue(queue: str) -> str:
 
 
 def is_delay_queue(queue: str) -> bool:
-    """Return whether the name refers to a task queue's delay queue, `due.<queue>`."""
+    """Return whether `queue` is the delay queue of a task queue. Such queues are named `due.<queue>`."""
     return queue.startswith(_DUE_PREFIX)
 
 

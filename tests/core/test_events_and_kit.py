@@ -108,7 +108,8 @@ async def test_failed_wait_lists_recorded_events():
     events.emit(Occurred("a", n=1))
     with pytest.raises(AssertionError) as raised:
         await recorder.wait_for(Occurred, path="a", n=2, timeout=3)
-    assert str(raised.value) == "no Occurred(path='a', n=2) x 1 within 3 s; seen:\n  Occurred(1)"
+    expected = "expected 1 Occurred(path='a', n=2) event(s) within 3 s; recorded events:\n  Occurred(1)"
+    assert str(raised.value) == expected
     assert anyio.current_time() == pytest.approx(3)
 
 

@@ -212,7 +212,7 @@ def test_unreachable_broker_exits_3_after_boot_wait(command, services):
     nowhere = replace(services, amqp_url=f"amqp://a:b@127.0.0.1:{port}/x")
     line = refused(command, nowhere, code=3, BUS__BOOT_WAIT_S="1")
     assert f"127.0.0.1:{port}" in line
-    assert "(waited 1 s: [bus] boot_wait_s)" in line
+    assert "(waited 1 s; see [bus] boot_wait_s)" in line
 
 
 def test_missing_topology_is_reported_with_fix(command, bare):

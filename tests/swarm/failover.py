@@ -62,13 +62,13 @@ FIRST_CONFIRM = "first confirm again on every task queue, s"
 _SECTIONS = {
     "cold start": ("Cold start", "The stack is deployed from scratch. Recovery is measured from the deployment."),
     "no fault": ("No failure", "The stack runs for a minute at each load, to establish a baseline."),
-    "the main job": ("Demo job", "The job from `make demo` runs on the stack, with no failure."),
+    "the main job": ("Demo job", "The job from `make demo` runs on the stack, and no failure is injected."),
     "one node killed": ("One broker killed", "A randomly chosen broker is killed, and Swarm restarts it."),
     "the master killed": ("Master killed", "The broker that holds the master lease is killed."),
     "all three killed": ("All brokers killed", "All three brokers are killed at once and restarted in random order."),
     "the majority down": (
         "Two brokers down",
-        "Two of the three brokers are stopped. After a minute, one is restarted, which restores the quorum.",
+        "Two of the three brokers are stopped. After a minute, one of them is restarted, which restores the quorum.",
     ),
     "volume of rabbitmq1 wiped": (
         "Volume of rabbitmq1 wiped",
@@ -85,13 +85,13 @@ _SECTIONS = {
     "one node's traffic cut": ("Network partition", "One broker is cut off from the overlay network for a minute."),
     "a host's link down": (
         "Host disconnected",
-        "A manager's network link is down for a minute. Swarm moves that host's services, which the table lists after "
-        "the host name, to other hosts.",
+        "A manager's network link is down for a minute. Swarm moves that host's services to other hosts. The table "
+        "lists these services after the host name.",
     ),
     "host of rabbitmq1 and Redis lost": (
         "Host powered off",
         "The host that runs `rabbitmq1` and Redis is powered off for a minute. Coordination recovery is the time from "
-        "when the host is powered on until Redis contains a master lease and heartbeats from two brokers.",
+        "power-on until Redis contains a master lease and heartbeats from two brokers.",
     ),
     "Redis killed": (
         "Redis killed",

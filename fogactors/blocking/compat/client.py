@@ -45,7 +45,7 @@ _PROPERTIES: Final = ("content_type", "correlation_id", "message_id", "priority"
 
 
 class MessageQueueClient:
-    """A blocking client that declares, publishes to and consumes arbitrary exchanges and queues.
+    """A blocking client for declaring arbitrary exchanges and queues, and for publishing and consuming messages.
 
     It connects on first use and reconnects automatically. Methods raise `BusUnavailable` if the broker is unavailable,
     and `AccessRefused` if the user lacks a permission.
@@ -137,7 +137,9 @@ class MessageQueueClient:
         try:
             topology = Topology(queues=(Queue(queue_name, policy=policy_from_arguments(arguments or {})),))
         except (NotImplementedError, ValueError) as error:
-            raise ConfigError(f"cannot declare queue {queue_name!r}: not supported: {error}") from None
+            raise ConfigError(
+                f"cannot declare queue {queue_name!r} because an argument is unsupported or invalid: {error}"
+            ) from None
         if arguments or not self._exists(queue_name):
             self._call(lambda session: session.bus.declare(topology, policies_as_arguments=True))
 
@@ -186,7 +188,7 @@ class MessageQueueClient:
         return not self._call(lambda session: session.bus.check(Topology(queues=(Queue(queue),))))
 
     def _task_queues(self, name: str) -> dict[messages.Priority, str]:
-        """Return a mapping from each priority to the broker queue that a `TaskQueue` uses for that priority.
+        """Return the broker queues of the `TaskQueue` called `name`, keyed by priority.
 
         The mapping is empty if no `TaskQueue` has this name.
 
@@ -248,7 +250,7 @@ class MessageQueueClient:
         self._publish(self._events_exchange, routing_key, Message(encode(event), type="event"), mandatory=False)
 
     def publish_task(self, queue_name: str, task_data: Any, task_type: str | None = None, priority: int = 5) -> str:
-        """Submit a task to a `TaskQueue`, or to a plain queue in the format that `Task.from_dict` reads.
+        """Submit a task to a `TaskQueue` or a plain queue. Plain queues receive the `Task.from_dict` format.
 
         Args:
             queue_name: The name of a queue or a `TaskQueue`. If neither exists, a `TaskQueue` is created.
@@ -384,7 +386,9 @@ class MessageQueueClient:
         try:
             return self._unsettled.pop(tag)[1]
         except KeyError:
-            raise ConfigError(f"delivery tag {tag} is unknown or already settled") from None
+            raise ConfigError(
+                f"delivery tag {tag} is unknown, or its message was already acknowledged or rejected"
+            ) from None
 
 
 @dataclass(eq=False)
@@ -414,7 +418,7 @@ class PikaChannel:
         self._client.publish(exchange, routing_key, encoded, properties, mandatory)
 
     def stop_consuming(self) -> None:
-        """Make `consume` return after the current callback."""
+        """Make `consume` return after the current callback finishes."""
         self.is_consuming = False
 
 

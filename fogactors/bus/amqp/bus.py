@@ -92,7 +92,7 @@ class AmqpBus:
 
     @property
     def is_blocked(self) -> bool:
-        # An alarm affects a bus only if that bus publishes, even when it shares a blocked connection.
+        # A bus that does not publish is unaffected by an alarm, even if it shares a blocked connection.
         return self._publisher is not None and self._publisher.connection.is_blocked
 
     async def open(self, timeout: float = 10.0) -> None:

@@ -43,7 +43,7 @@ BACKLOG_BYTES: Final = 256 * 1024
 Publishers wait while the buffer exceeds this limit. This keeps memory use bounded if the broker stops reading.
 """
 SILENT_TICKS: Final = 5
-"""The number of consecutive ticks without data from the broker after which the connection is aborted.
+"""The connection is aborted if the broker sends no data for this many consecutive heartbeat ticks.
 
 A tick is half a heartbeat interval. Counting ticks instead of elapsed time prevents a healthy connection from being
 dropped just because the event loop was blocked.
@@ -78,7 +78,7 @@ class CloseReason:
     by_client: bool = False
 
     def error(self, purpose: str) -> BusError:
-        """Return the exception to raise when a call is made on a channel that was closed for this reason."""
+        """Convert this close reason to the exception that calls on the closed channel raise."""
         text = f"{purpose}: {self.text}"
         match self.code:
             case 0:
@@ -335,7 +335,7 @@ class AmqpConnection(asyncio.Protocol):
         self._wake_writers()
 
     def _wake_writers(self) -> None:
-        self.writers.rotate()  # Rotate the writers, because the first one may fill the buffer.
+        self.writers.rotate()  # Vary which writer goes first, because the first writer may fill the buffer.
         for write in self.writers:
             write()
 
@@ -353,8 +353,8 @@ class AmqpConnection(asyncio.Protocol):
 
     def set_blocked(self, blocked: bool) -> None:
         self.is_blocked = blocked
-        # The kernel also applies its timeout to data that a live broker does not read. During an alarm, only the
-        # consuming connection keeps the timeout, which is enough to detect an unreachable host.
+        # Disable the TCP timeout during an alarm, because it would also expire when a live broker stops reading. The
+        # consuming connection keeps its timeout, which is enough to detect an unreachable host.
         self._set_tcp_timeouts(0 if blocked else TCP_USER_TIMEOUT_MS)
         self._wake_writers()
 

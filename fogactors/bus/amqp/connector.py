@@ -142,7 +142,7 @@ class Connector:
         return ConnectionPair(*opened)
 
     def require_first_confirm(self, connection: AmqpConnection) -> None:
-        """Abort a newly reopened connection unless the broker confirms a message within `FIRST_CONFIRM_S` seconds.
+        """After a reconnect, abort the connection if no publisher confirm arrives within `FIRST_CONFIRM_S` seconds.
 
         While queues are electing new leaders after a node failure, a broker may accept a connection but not read from
         it. The stall lasts until the broker marks the failed node as down, which takes up to 14 s. Reconnecting avoids

@@ -67,8 +67,8 @@ class AmqpConsumer(AmqpChannel):
             try:
                 await self.call(commands.Basic.Cancel(consumer_tag=CONSUMER_TAG), CLOSE_S)
             finally:
-                # Keep the handler until the broker replies. Messages that arrive before the reply must be settled
-                # too, or their delivery counts increase when the channel closes.
+                # Keep the handler until the broker replies, so that messages that arrive before the reply are settled.
+                # Otherwise, their delivery counts would increase when the channel closes.
                 self._on_delivery = None
 
     async def close(self) -> None:
@@ -78,7 +78,7 @@ class AmqpConsumer(AmqpChannel):
     # -- settling
 
     def ack(self, tag: int) -> None:
-        """Acknowledge a delivery, batched with the other acks from the same event loop iteration.
+        """Acknowledge a delivery. Acks from the same event loop iteration are sent as a batch.
 
         Sending many acks in one frame is cheaper for the client. It also adds only one entry to the broker's queue log.
         """

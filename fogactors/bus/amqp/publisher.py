@@ -45,7 +45,7 @@ class Publish:
     frames: bytes = b""
     """The encoded method and header frames, without the body."""
     outcome: asyncio.Future[bool | BusError | None] = field(init=False)
-    """The value or error for `Publisher.publish` to return or raise. `None` indicates a timeout."""
+    """The value that `Publisher.publish` returns, or the error that it raises. `None` indicates a timeout."""
 
     def __str__(self) -> str:
         return f"publish to {self.exchange}, key {self.key}"
@@ -56,7 +56,7 @@ class Publish:
 
 
 class Publisher(AmqpChannel):
-    """The channel on which a bus publishes messages with confirms.
+    """The channel that a bus uses for messages that require a publisher confirm.
 
     Messages are buffered until the broker has opened the channel. If another bus shares the connection, a broker alarm
     can delay this until the alarm clears.
@@ -187,7 +187,7 @@ class Sender(AmqpChannel):
                 self.start_closing()
 
     def send_nowait(self, exchange: str, key: str, message: Message, message_id: str) -> bool:
-        """Send a message, or return false if the channel is not ready. The caller must check the key's length."""
+        """Send a message, or return false if the channel is not ready. The caller must check the length of `key`."""
         if not self._is_open or self.close_reason is not None or not self.connection.is_writable:
             return False
         frames = publish_frames(self.number, exchange, key, message, message_id, mandatory=False)
@@ -196,7 +196,7 @@ class Sender(AmqpChannel):
 
 
 def _closure_error(it: Publish, reason: CloseReason) -> BusError | bool:
-    """Return the error for a publish on a closed channel, or `False` if another publish caused the channel to close.
+    """Return the error for a publish whose channel closed, or `False` if a different publish caused the closure.
 
     Only the broker's reply text indicates which publish caused the channel to close. If the text does not identify a
     specific publish, every publish that was already sent fails. Retrying them instead would repeat the faulty publish

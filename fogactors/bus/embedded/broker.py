@@ -197,12 +197,16 @@ class MemoryBroker:
                 self._queues[queue.name] = self._create_queue(queue, auto_delete=auto_delete)
                 save(queue)
             elif found.type != queue.type or found.exclusive_to is not None:
-                raise TopologyMismatch(f"queue {queue.name!r} exists, but not as a {queue.type} queue")
+                raise TopologyMismatch(
+                    f"queue {queue.name!r} already exists, but is exclusive or not of type {queue.type}"
+                )
             elif isinstance(found, MemoryQueue):
                 found.used()
         for binding in topology.bindings:
             if not self._has_target(binding):
-                raise TopologyMismatch(f"cannot bind to {binding.exchange!r}: there is no queue {binding.queue!r}")
+                raise TopologyMismatch(
+                    f"cannot bind to exchange {binding.exchange!r}: there is no queue {binding.queue!r}"
+                )
             routes = self._exchanges.get(binding.exchange)
             if routes is None:
                 raise TopologyMismatch(f"cannot create a binding: there is no exchange {binding.exchange!r}")
@@ -402,7 +406,7 @@ class MemoryBroker:
         """
         queue = self.queue(name, connection)
         if isinstance(queue, MemoryStream):
-            raise BusError(f"{name!r} is a stream, and can only be read by a consumer")
+            raise BusError(f"cannot get a single message from {name!r} because it is a stream; use a consumer instead")
         got: list[Any] = []
         subscription = MemoryConsumer(connection, queue, got.append, prefetch=1, priority=0, is_consumer=False)
         queue.attach(subscription)
@@ -433,7 +437,7 @@ class MemoryBroker:
         if queue is None:
             raise QueueMissing(f"there is no queue {name!r}")
         if connection and queue.exclusive_to and queue.exclusive_to is not connection:
-            raise AccessRefused(f"queue {name!r} is exclusive to {queue.exclusive_to.name}")
+            raise AccessRefused(f"queue {name!r} is exclusive to another connection ({queue.exclusive_to.name})")
         return queue
 
     # -- internals

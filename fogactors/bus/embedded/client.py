@@ -201,7 +201,14 @@ class MemoryBus:
             await connection.terminated.wait()
         if connection.reason is not None:
             raise BusUnavailable(
-                f"{connection.reason} before the confirm; the message may have arrived", unsent=message, sent=True
+                f"the connection closed before the broker could confirm the message ({connection.reason}); "
+                "the message may have arrived",
+                unsent=message,
+                sent=True,
             )
         if delay_s > rest:
-            raise BusUnavailable("the confirm timed out; the message may have arrived", unsent=message, sent=True)
+            raise BusUnavailable(
+                "the broker did not confirm the message in time; the message may have arrived",
+                unsent=message,
+                sent=True,
+            )

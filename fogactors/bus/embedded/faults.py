@@ -90,7 +90,7 @@ class Faults:
         self._drop(reason)
 
     def up(self) -> None:
-        """Accept connections again after `down`. The queues keep their messages during the outage."""
+        """Accept connections again after a call to `down`. The queues keep their messages during the outage."""
         self.down_reason = None
 
     # -- called by the broker

@@ -36,7 +36,7 @@ _LOW_WATER = 0.8
 This corresponds to `LOW_LIMIT` in RabbitMQ's `rabbit_fifo` module.
 """
 _IN_FLIGHT = 1_000
-"""The maximum number of in-flight dead letters per queue. Any others wait until earlier ones are accepted.
+"""The maximum number of in-flight dead letters per queue. Further dead letters wait until earlier ones are accepted.
 
 fogactors configures the same limit in RabbitMQ with `dead_letter_worker_consumer_prefetch`, which defaults to 32.
 """
@@ -77,7 +77,7 @@ class Pump:
         self._change: anyio.Event | None = None
 
     def wake(self, queue: MessageSource) -> None:
-        """Schedule a queue to deliver its messages, immediately or after the queues that are already scheduled."""
+        """Let a queue deliver its messages now, or after any queues that are already scheduled."""
         if not queue.in_pump:
             queue.in_pump = True
             self._waiting.append(queue)
@@ -181,7 +181,7 @@ class ReadyList:
         return is_next and len(self._priorities[priority]) < IN_MEMORY and self._bytes < IN_MEMORY_BYTES
 
     def push_ids(self, ids: Iterable[int], priority: int) -> None:
-        """Append the IDs of messages that are stored on disk and not loaded into memory."""
+        """Append the IDs of messages that are stored only on disk."""
         on_disk = self._on_disk.setdefault(priority, deque())
         before = len(on_disk)
         on_disk.extend(ids)
@@ -232,7 +232,7 @@ class ConsumerRing:
         self._descending: list[int] = []
 
     def add(self, subscription: MemoryConsumer) -> None:
-        """Add a consumer after the others of the same priority, unless it is already in the ring."""
+        """Add a consumer to the ring if it is not already there. It goes last among consumers of the same priority."""
         if subscription.in_ring:
             return
         equals = self._priorities.get(subscription.priority)
@@ -243,7 +243,7 @@ class ConsumerRing:
         subscription.in_ring = True
 
     def take(self) -> MemoryConsumer | None:
-        """Remove and return the next consumer to serve, or return `None` if the ring is empty."""
+        """Remove and return the consumer that is next in line for a delivery, or `None` if the ring is empty."""
         for priority in self._descending:
             equals = self._priorities[priority]
             if equals:
@@ -287,7 +287,7 @@ def with_death(stored: StoredMessage, queue: str, reason: Reason) -> tuple[Death
 
 
 def is_cycle(deaths: tuple[Death, ...], target: str) -> bool:
-    """Return whether `target` has already dead-lettered the message and no consumer has rejected it since.
+    """Return whether the queue `target` has dead-lettered the message before, with no consumer rejection since then.
 
     RabbitMQ silently drops such a message.
     """
@@ -415,7 +415,7 @@ class MemoryQueue(MessageSource):
         message = stored.message
         stored.seq = self.taken
         self.taken += 1
-        # Ignore a dead letter's per-message expiration. Otherwise it would expire again in the next queue.
+        # Ignore the per-message expiration of a dead letter, so that the message does not expire again in this queue.
         lifetime_s = None if stored.deaths else message.expiration
         ttl = self._policy.message_ttl_ms
         if ttl is not None and (lifetime_s is None or ttl < lifetime_s * 1000):
@@ -450,7 +450,7 @@ class MemoryQueue(MessageSource):
         return self.log is not None and not drops
 
     def restore_ids(self, priority: int, ids: Iterable[int]) -> None:
-        """Restore messages by ID after a restart, without reading them from the journal."""
+        """Restore only the IDs of messages after a restart. The messages are read from the journal later."""
         self._ready.push_ids(ids, priority)
 
     def restore(self, stored: StoredMessage) -> None:
@@ -651,7 +651,7 @@ class MemoryQueue(MessageSource):
 
     @property
     def next_expiry(self) -> float | None:
-        """The time at which the next delayed message is due, or `None` if this is not a delay queue or it is empty.
+        """The time at which the next delayed message is due, or `None` if the queue is empty or is not a delay queue.
 
         A per-message expiration does not count as a delay. It only limits how long the message waits for a consumer,
         and a consumer may still subscribe before then.

@@ -62,7 +62,7 @@ def headers_match(key: str, headers: dict[str, Any]) -> bool:
     """
     wanted = msgspec.json.decode(key, type=dict[str, Any])
     mode = str(wanted.pop("x-match", "all"))
-    # The binding key stores timestamps and bytes as text, so values are compared in their JSON encoding.
+    # The binding key stores timestamps and bytes as text, so values are encoded as JSON before comparison.
     encode = msgspec.json.encode
     fits = (
         name in headers and (value is None or encode(headers[name]) == encode(value))
@@ -73,7 +73,7 @@ def headers_match(key: str, headers: dict[str, Any]) -> bool:
 
 
 Targets = tuple[list[str], list[str]]
-"""The queue names and exchange names that a message is routed to."""
+"""The names of the queues and exchanges to which a message is routed."""
 
 
 class Router:

@@ -138,7 +138,8 @@ class DLQIndexer(Actor[Step]):
                     self.ctx.emit(DeadLetterIndexUnavailable(at=self._now(), worker=self._worker, error=str(error)))
 
     def _post(self, step: Step) -> None:
-        # Write to the mailbox directly, because an actor ref could deliver the step to a restarted instance.
+        # Write to the mailbox directly, because after a restart an actor ref would deliver the step to the new
+        # instance.
         with suppress(ActorError):
             self.ctx.mailbox.put_nowait(step)
 
@@ -281,7 +282,7 @@ class DLQIndexer(Actor[Step]):
     # -- the store and events
 
     async def _call_store(self, call: Awaitable[T]) -> T:
-        """Await a call to the index, with a timeout. Raises `StoreError`."""
+        """Run an index operation with a timeout. Raises `StoreError`."""
         result = await within(self._timings.index_timeout_s, call)
         if self._unavailable:
             self._unavailable = False

@@ -76,7 +76,7 @@ LIMIT_EVERY_S: Final = 60.0
 Each pass expires old records and restores any limits that are missing from the store.
 """
 UNANNOUNCED: Final = "result.untold"
-"""The message type for a result in `results.pending` whose submitter has not been notified yet.
+"""The type of a `results.pending` message whose result has not yet been sent to the task's submitter.
 
 The message includes the task's `reply_to` address. Executors never use this type, because they notify the submitter
 before they publish a result to `results.pending`.
@@ -88,7 +88,7 @@ Step = Callable[[], Awaitable[None]]
 
 @dataclass(slots=True, eq=False)
 class _Held:
-    """A message from the `dlq` queue, and the processing steps that have been completed for it.
+    """A message from the `dlq` queue, with a record of which processing steps are complete.
 
     If a publish fails, processing later resumes at the step that failed.
     """
@@ -140,7 +140,7 @@ class DLQReaper(ConsumerActor):
             await self._reap(held)
         except BusError:
             raise
-        except Exception as error:  # A retry would fail the same way, so store the message with the error.
+        except Exception as error:  # A retry would fail the same way, so store the raw message along with the error.
             await self._store_bytes(held, error)
 
     async def _reap(self, held: _Held) -> None:
@@ -228,7 +228,7 @@ class DLQReaper(ConsumerActor):
                 # A reaper may have marked the dead letter as replayed and then crashed before publishing the update.
                 at, by = known.since or at, known.by
             elif record is not None and record.generation > dead_letter.generation:
-                pass  # The replay has finished, but a reaper crashed before it could mark the dead letter.
+                pass  # The replay has finished, but a reaper crashed before marking the dead letter as replayed.
             elif record is not None and record.generation == dead_letter.generation and record.state == "succeeded":
                 return  # The executor crashed before recording the failure, and another executor ran the task.
             else:
@@ -237,7 +237,7 @@ class DLQReaper(ConsumerActor):
             held.update = DeadLetterUpdate(
                 id=dead_letter.id, generation=dead_letter.generation, state="replayed", at=at, by=by
             )
-        # Update the index without waiting for the stream, so that the replay is not repeated after a crash.
+        # Update the index before publishing to the stream, so that the replay is not repeated after a crash.
         await self._breaker.try_call(self._store.dlq.mark, held.update)
         await publish_update(self._open_bus(), held.update, timeout=self._publish_s)
 
@@ -289,7 +289,8 @@ class DLQReaper(ConsumerActor):
         if len(remaining) == len(batch):
             self.ctx.send_after(self._timings.retry_s, self._record_results)
         elif self._results:
-            # The remaining results have just arrived, or were rejected while the circuit breaker was half-open.
+            # Retry immediately. The remaining results either arrived during this pass or were rejected while the
+            # circuit breaker was half-open.
             self.put(self._record_results)
 
     async def _record_pending(self, delivery: Delivery) -> bool:

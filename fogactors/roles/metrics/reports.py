@@ -43,7 +43,7 @@ class MetricsServer(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class ReceivedReport:
-    """A report, together with the sender's counters and the time in seconds at which the sink received it."""
+    """A received report, with the sender's counters and the arrival time in seconds."""
 
     report: NodeMetrics
     process: ProcessTotals

@@ -31,7 +31,7 @@ from fogactors.store import CLUSTER_MASTER, CLUSTER_RECOVERING, Lease
 
 STORE_S: Final = 5.0
 POLL_S: Final = 1.0
-"""The polling interval in seconds for inexpensive polls, which query only the Erlang port mappers and Redis."""
+"""The interval in seconds between inexpensive polls, which query only the Erlang port mappers and Redis."""
 BOOT_POLL_S: Final = 2.0
 """The interval in seconds between status calls during boot. Each call competes with the broker for CPU time."""
 PAUSE_FACTOR: Final = 2.0
@@ -43,7 +43,7 @@ MAX_PAUSE_S: Final = 10.0
 MAX_DISAGREEMENTS: Final = 3
 """The maximum number of consecutive polls in which a peer's member list may differ from this node's."""
 MAX_UNRESPONSIVE: Final = 3
-"""The number of consecutive status call timeouts after which a running member is checked for responsiveness.
+"""The number of status calls in a row that must time out before a running node is checked for responsiveness.
 
 Unlike a status call, this check does not involve the node's peers.
 """
@@ -117,7 +117,7 @@ class ClusterBuilder(SentinelActor):
                 # a failed join, and the server would be killed on every start.
                 data.clear_joining()
                 data.unmark("growing")
-                data.unmark("joining")  # Do this last, because `clear_joining` does nothing without the marker.
+                data.unmark("joining")  # Remove this marker last, because `clear_joining` does nothing without it.
                 data.set_incarnation(number)
                 await self._announce(None)
                 await self._start()
@@ -172,7 +172,7 @@ class ClusterBuilder(SentinelActor):
         return max(rest_s, min(PAUSE_FACTOR * self._status_s, MAX_PAUSE_S))
 
     async def _sleep(self, seconds: float) -> None:
-        """Wait until the next poll is due or requested, the server exits, or a stop is requested."""
+        """Wait until the next poll is due. Return early if the server exits, or if a poll or a stop is requested."""
         server, poll_requested = self._state.server, self._state.poll_requested
         if server.running:
             await first_of(self.ctx.wait_stop, poll_requested.wait, server.wait, timeout_s=seconds)
@@ -216,7 +216,7 @@ class ClusterBuilder(SentinelActor):
         )
 
     async def _own(self) -> tuple[Literal["stopped", "starting", "up"], Status | None, bool]:
-        """Return the local server's state and cluster status, and whether it failed to start with its current data."""
+        """Return the local server's state, its cluster status, and whether it failed to start with its current data."""
         state, server = self._state, self._state.server
         if not server.running:
             if state.settled:
@@ -278,7 +278,7 @@ class ClusterBuilder(SentinelActor):
         return self._peers
 
     def _is_poll_expensive(self) -> bool:
-        """Return whether the last poll ran a RabbitMQ CLI tool. A poll does so if any peer's Erlang VM is running."""
+        """Return whether the last poll ran a RabbitMQ CLI tool, which happens if any peer's Erlang VM is running."""
         return any(peer.reachability in ("up", "refused") for peer in self._peers)
 
     async def _store(self, peers: tuple[plan.Peer, ...], data: str, server: str) -> plan.StoreView | None:
@@ -288,7 +288,7 @@ class ClusterBuilder(SentinelActor):
         """
         state, config, store = self._state, self._state.config, self._state.store
         if server != "stopped":
-            return plan.StoreView()  # The store is needed only while the server is stopped.
+            return plan.StoreView()  # The store is needed only while the RabbitMQ server is stopped.
         if data == "kept":
             return plan.StoreView(incarnation=await self._incarnations.latest(config.peers, config.epmd_port))
         try:
@@ -379,8 +379,8 @@ class ClusterBuilder(SentinelActor):
         number = state.data.incarnation()
         if later := await self._incarnations.save_to_redis():
             self.ctx.emit(StaleData(at=state.now(), broker=state.node, own=number, known=later))
-        await self._incarnations.save_to_cluster()  # This must happen before any queue relies on this node.
-        if state.data.marked("growing"):  # If this step fails, the next poll repeats it.
+        await self._incarnations.save_to_cluster()  # Save the number before any queue relies on this node.
+        if state.data.marked("growing"):  # If `grow` fails, the next poll retries it.
             [vhost] = state.definitions(False)["vhosts"]
             await state.ctl.grow(vhost["name"])
             state.data.unmark("growing")

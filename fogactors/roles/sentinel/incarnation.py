@@ -1,4 +1,4 @@
-"""Detect outdated node data by storing an incarnation number with the data.
+"""Detect outdated RabbitMQ node data by tagging the data with an incarnation number.
 
 When a node bootstraps or joins a cluster, its data is assigned a number that is larger than any earlier one. Once the
 node is a confirmed member, the number is also stored in Redis and in the cluster's global parameters.

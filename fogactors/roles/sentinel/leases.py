@@ -1,4 +1,4 @@
-"""Keep this node registered as a member in Redis, and hold or wait for the master lease.
+"""Keep this node registered as a member in Redis, and acquire and renew the master lease.
 
 The lease holder removes members whose heartbeat has stopped. Nothing in this module affects the brokers, so they can
 tolerate a Redis outage of any length.

@@ -218,7 +218,8 @@ class SentinelActor(Actor[Any]):
 
     async def run(self) -> None:
         while not self.ctx.stop_requested:
-            changed = self._state.changed  # Read this before the tick, so that a change during the tick is not missed.
+            # Get the event before the tick, so that changes during the tick are not missed.
+            changed = self._state.changed
             rest_s = await self._tick()
             await first_of(self.ctx.wait_stop, changed.wait, timeout_s=rest_s)
         raise StopRequested

@@ -147,6 +147,6 @@ class Announcer(SentinelActor):
                 pass  # One subscriber's queue is on a node that is down. All other subscribers received the message.
             except BusError:
                 break  # Retry on the next tick. The broker link reports the lost connection, so it is not logged here.
-            if unsent and unsent[0] is change:  # The oldest change may have been dropped during the publish.
+            if unsent and unsent[0] is change:  # The change may have been dropped from `unsent` during the publish.
                 unsent.popleft()
         return PROBE_INTERVAL_S

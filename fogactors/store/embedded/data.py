@@ -173,7 +173,7 @@ class Database:
                 journal.put_chunk(value, None)
 
     def _journal_for(self, key: bytes) -> Journal | None:
-        """Return the journal and increment the write counter, or return `None` if this key is not persisted."""
+        """Count a write and return the journal. If the key is not persisted, return `None` without counting."""
         if self.journal is None or is_transient(key):
             return None
         self.writes += 1

@@ -62,7 +62,7 @@ class Keyspace:
         self.database.keep(journal)
 
     def update_time(self) -> None:
-        """Refresh the current time. Requests do this automatically; call it before changing `database` directly."""
+        """Refresh the current time. Call this before changing `database` directly; requests call it automatically."""
         self.database.now = self._clock() + self._epoch
 
     # -- Requests
@@ -138,7 +138,8 @@ class Keyspace:
         script = SCRIPTS.get(sha.decode())
         if script is None:
             raise NotImplementedError(
-                "`fogactors up` does not recognize this script; it must run the same fogactors version as its clients"
+                "`fogactors up` does not recognize the Lua script that the client requested; `fogactors up` and its "
+                "clients must run the same fogactors version"
             )
         if script.source.startswith("#!lua"):
             self._check_memory()

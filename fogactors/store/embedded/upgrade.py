@@ -144,7 +144,7 @@ async def _replay(keyspace: Keyspace, store: Store, flow_id: str, change: _FlowC
         case "closed":
             await store.flows.close(flow_id, change.expires - time.time())
         case _:
-            raise ValueError(f"unknown change {change.type!r}")
+            raise ValueError(f"unknown flow change type {change.type!r}")
 
 
 def _copy_keys(source: Keyspace, target: Keyspace) -> None:

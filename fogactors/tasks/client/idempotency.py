@@ -52,7 +52,7 @@ class IdempotencyKeys:
         self._has_unconfirmed = anyio.Event()
 
     async def publish(self, task: TaskMessage, key: str) -> str:
-        """Publish a task unless one with the same key exists, and return the ID of the task that owns the key.
+        """Publish a task unless its idempotency key is already in use. Return the ID of the task that holds the key.
 
         Keys are scoped by task name, so `charge` and `ship` can both use `order-7`.
 

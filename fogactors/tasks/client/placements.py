@@ -1,4 +1,4 @@
-"""Create the queues for a size class or label when a task first uses it."""
+"""Create the queues for a size class or label on first use."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class PlacementClient:
         self._locks = defaultdict[str, anyio.Lock](anyio.Lock)
 
     async def prepare(self, placement: str) -> None:
-        """Return once tasks with this placement can be published. The queues of a plain tier always exist.
+        """Ensure that tasks with this placement can be published. The queues of a plain tier always exist.
 
         Raises:
             StoreError: The placement is new, and it could not be recorded.
@@ -77,7 +77,7 @@ class PlacementClient:
         try:
             await self._bus.declare(self._routes.topology_of(placement))
         except AccessRefused:
-            # Submitters usually may not declare queues, because that permission would also grant read access.
+            # Submitters usually lack permission to declare queues, because it would also grant read access.
             await self._ask_workers(placement, queue)
         else:
             await broadcast(self._bus, "place", queue=queue)

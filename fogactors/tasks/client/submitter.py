@@ -256,8 +256,8 @@ class Submitter:
     def _check_name(self, task: TaskDef[..., Any]) -> None:
         if task.name.startswith("__main__.") and not isinstance(self._bus, MemoryBus):
             raise TaskDefinitionError(
-                f"task {task.name}: executors cannot import interactive or piped code; move the task into a module, "
-                "or use @task(name=...) to specify the name it is registered under on the executors"
+                f"task {task.name}: executors cannot import a task defined in an interactive session or a piped "
+                "script; move the task into a module, or use @task(name=...) to match its name on the executors"
             )
 
     async def submit_raw(
@@ -551,7 +551,7 @@ class Submitter:
 
 
 def _correlate(task: TaskMessage) -> TaskMessage:
-    """Link a new task to the message that is being handled, if any."""
+    """Set a new task's correlation and causation IDs from the message that is being handled, if any."""
     task.correlation_id = task.correlation_id or correlation_id() or task.id
     task.causation_id = causation_id()
     return task

@@ -181,10 +181,12 @@ class Tracker:
             if not isinstance(error, StoreError | WireError):
                 return TaskStatus(task_id=task_id, state="queued or unknown")
             kind = type(error) if isinstance(error, StoreError) else StoreUnavailable
-            raise kind(f"{task_id} is not on any executor and its record is unreadable: {error}") from error
+            raise kind(
+                f"no executor reported task {task_id}, and its status cannot be read from the store: {error}"
+            ) from error
 
     async def _read_status(self, task_id: str, wait_s: float) -> TaskStatus:
-        """Read a status from the store. Wait for it to appear, because executors report new tasks after a delay."""
+        """Poll the store for a task's status, because executors report new tasks only after a delay."""
         deadline = anyio.current_time() + wait_s
         while True:
             rest_s = deadline - anyio.current_time()

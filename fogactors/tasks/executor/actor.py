@@ -261,7 +261,7 @@ class TierExecutor(Actor[Any]):
                 cleanup.start_soon(self._statuses.close)
                 if self._history is not None:
                     cleanup.start_soon(self._history.close)
-                # Keep the registrations after a kill, so that it counts as a crash. A task may have caused it.
+                # Keep the registrations so that a kill counts as a crash, because a task may have caused the kill.
                 if exit.kind != "killed":
                     with suppress(Exception):
                         await self._crashes.release_all()
@@ -672,7 +672,7 @@ class TierExecutor(Actor[Any]):
 
 
 async def _in_span(span: Span, attempt: Awaitable[AttemptOutcome], held: HeldTask) -> AttemptOutcome:
-    """Run an attempt in its tracing span, and record any failure there."""
+    """Run an attempt inside a tracing span, and record any failure on the span."""
     with span as record_error:
         outcome = await attempt
         if not isinstance(outcome, (Succeeded, Cancelled)) and held.outcome is None:

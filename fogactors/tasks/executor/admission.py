@@ -30,7 +30,7 @@ from fogactors.wire.codec import decode
 from fogactors.wire.topology import delayed_s
 
 GROWTH_BYTES: Final = 1024
-"""The number of bytes that republishing may add to a message, for counters, a timestamp and its origin."""
+"""How many bytes a message may grow when republishing adds counters, a timestamp and the message's origin."""
 
 
 @define(name="unknown", registry=Registry())
@@ -141,12 +141,14 @@ class Admission:
             if task.unknown_s < self._unknown_for_s:
                 return UNKNOWN_TASK
             if task.unknown_s:
-                raise UnknownTask(f"unknown to all executors for {duration(task.unknown_s)}; {error}") from None
+                raise UnknownTask(
+                    f"no executor recognized this task within {duration(task.unknown_s)}; {error}"
+                ) from None
             raise
 
     def _check_start_time(self, task: TaskMessage, delivery: Delivery) -> Early | FailedPermanently | None:
         rest_s = early_by(task, delivery, self._now(), self._clock)
-        # Check this only against the store's clock, because a wrong local clock would reject every task.
+        # Validate the delay only when using the store's clock, because a wrong local clock would reject every task.
         if self._clock.is_shared and (problem := delay_error(rest_s)) is not None:
             return FailedPermanently("rejected", error_info(TaskDefinitionError(problem)))
         return Early(rest_s) if rest_s > 0 else None

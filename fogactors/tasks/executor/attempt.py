@@ -176,7 +176,7 @@ class Attempt:
         # A long store outage must not use up the attempts of every queued task.
         if error.type == StepStoreUnavailable.__name__:
             return NotRun(error.message)
-        # The submitter sets the number of attempts; the definition sets the delays and the errors to retry.
+        # The submitter sets the number of attempts. The task definition sets the delays and which errors are retried.
         allowed = replace(policy, attempts=max(1, task.max_attempts))
         delay_s = next_delay(allowed, task.attempt, self._rng, retryable=retryable, requested_s=requested_s)
         return FailedPermanently(reason, error) if delay_s is None else RetryLater(error, delay_s)

@@ -21,7 +21,7 @@ from fogactors.tasks.executor.flows import flow_of
 from fogactors.timings import Timings
 
 MAX_NOTIFIED: Final = 100_000
-"""The maximum number of cancellations to remember from commands. The store keeps the complete set."""
+"""How many cancellations received as commands are kept in memory. The store keeps the complete set."""
 POLL_BACKOFF: Final = 20
 """The minimum ratio of the polling interval to the time that it takes to load the cancellations.
 
@@ -39,7 +39,7 @@ class Loader:
         self._loaded = anyio.Event()
 
     async def run(self) -> None:
-        """Run the loop until cancelled."""
+        """Reload after each call to `refresh`. This method runs until it is cancelled."""
         while True:
             await self._stale.wait()
             # Replace the event before loading, so that a refresh during the load is not missed.
@@ -66,7 +66,7 @@ class Loader:
 
 
 class Cancellations(Loader):
-    """The set of cancelled tasks. It calls `changed` after each update, so that the executor can interrupt them."""
+    """The set of cancelled tasks. Each update calls `changed`, so that the executor can interrupt those tasks."""
 
     def __init__(self, store: Store, changed: Callable[[], None], timings: Timings) -> None:
         super().__init__(self._load, timings)

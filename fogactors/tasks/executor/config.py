@@ -31,7 +31,7 @@ class ExecutorConfig:
 
     node: str
     tier: str = ""
-    """The tier that determines the worker's size. If empty, the worker serves every tier that suits `capacity`."""
+    """The tier that determines the worker's size. If empty, `capacity` determines which tiers the worker serves."""
     capacity: Capacity | None = None
     """The worker's CPU and memory. Defaults to the size of `tier`."""
     labels: tuple[str, ...] = ()
@@ -43,7 +43,7 @@ class ExecutorConfig:
     drain_s: float = DRAIN_S
     """How long to wait for running tasks to finish during shutdown."""
     watchdog_s: float = 10.0
-    """How long to go without a delivery before asking the broker whether a queue has messages."""
+    """How long a consumer may be idle before the executor asks the broker whether its queue has messages."""
     time_limit_s: float = TIME_LIMIT_S
     """The default time limit for tasks that do not specify one."""
     unknown_for_s: float = UNKNOWN_FOR_S

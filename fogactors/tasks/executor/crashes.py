@@ -30,9 +30,9 @@ SUSPECT_AFTER: Final = 2
 RECYCLE_AFTER: Final = TASK_DELIVERY_LIMIT // 2
 """The delivery count at which a message is replaced by a copy, so that the broker does not dead-letter it."""
 RECYCLE_DELAY_S: Final = 16.0
-"""The delay for that copy, in seconds, if the store cannot confirm whether the task has crashed its workers."""
+"""How many seconds to delay a recycled message if the store cannot confirm whether the task has crashed its workers."""
 RECHECK_S: Final = 1.0
-"""How long to wait before rechecking the count when a task seems to have crashed too often, in seconds."""
+"""How many seconds to wait before rechecking the crash count of a task that seems to have crashed too often."""
 BACKGROUND_REQUESTS: Final = 8
 """The maximum number of concurrent store requests for attempts that have already started.
 
@@ -41,7 +41,7 @@ Thousands of tasks can be due at once. Without a limit, their requests would tim
 
 
 def is_always_registered(task: TaskMessage) -> bool:
-    """Return whether even the first delivery of this message is registered."""
+    """Return whether every start of this task is registered in the store, even on the first delivery."""
     return task.attempt > 1 or task.hops > 0 or bool(task.not_before or task.wait_s or task.deadline)
 
 
@@ -120,11 +120,11 @@ class CrashCounter:
         if is_held and held.started is not None and held not in self._registered:
             self._registered[held] = start = self._start_of(held)
             async with self._background:
-                if self._registered.get(held) is start and held.result is None:  # It may have finished meanwhile.
+                if self._registered.get(held) is start and held.result is None:  # The task may have finished by now.
                     await self._store.start_attempt(start, held.limit_s)
 
     async def recount(self, held: HeldTask) -> None:
-        """Lower a finished attempt's crash count if another worker has since released its registration.
+        """Lower a finished attempt's crash count if a worker that was presumed crashed has released its registration.
 
         A redelivery can start before the worker that lost the connection has reached the store.
         """

@@ -23,7 +23,7 @@ from fogactors.tasks.flows.advance import WINDOW, Advancer
 from fogactors.tasks.flows.results import paged_type, read_items, read_value
 
 COLLECT_S: Final = 0.1
-"""The delay between advances of a flow whose window is full, in seconds. Larger batches are cheaper to submit."""
+"""How many seconds to wait before advancing a flow that has `WINDOW` steps in flight. Larger batches are cheaper."""
 
 
 class FlowSteps:
@@ -36,7 +36,7 @@ class FlowSteps:
         self._jobs = jobs
         self._finished_cache: dict[str, asyncio.Future[bool]] = {}
         self._advancing: dict[str, bool] = {}
-        """The flows that are being advanced. The value is true if another step has finished in the meantime."""
+        """Maps each flow that is being advanced to whether another of its steps has finished in the meantime."""
 
     async def prepare(self, held: HeldTask) -> TaskMessage | Cancelled | FailedPermanently | NotRun:
         """Return a step with the previous result added to its arguments, or its outcome if it must not run."""

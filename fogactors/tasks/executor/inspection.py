@@ -157,7 +157,7 @@ class Reporter:
         return Inspection(self._config.worker, self.load(), self._state.block_reason, running, machine())
 
     def status_of(self, task_id: str) -> HeldTaskStatus | None:
-        """Return the status of a task, or `None` if it is not here. A running copy takes precedence over others."""
+        """Return a task's status, or `None` if this executor does not have it. A running copy takes precedence."""
         copies = [held for held in self._state.tasks | self._state.stuck if held.task.id == task_id]
         held = next(filter(_is_running, copies), None) or next((each for each in copies if not each.outcome), None)
         return self._passed_on.status_of(task_id, self._clock()) if held is None else self._status(held)

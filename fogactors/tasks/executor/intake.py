@@ -75,7 +75,7 @@ class Intake:
             self.declare_for(state.sources, topology)
 
     def declare_for(self, sources: list[Source[HeldTask]], topology: Topology) -> None:
-        """Set the topology to declare before consuming from these queues, and whenever one of them is missing."""
+        """Register a topology to be declared before these queues are consumed and whenever one of them is missing."""
         self._declarations |= dict.fromkeys(sources, _Declaration(topology))
 
     async def carry_out(self, instruction: ConsumerInstruction[HeldTask]) -> None:

@@ -41,7 +41,7 @@ AHEAD_S: Final = 4.0
 This is also the minimum delay, because a pass through a delay queue costs as much as running a task.
 """
 FRONT: Final = 500
-"""The number of tasks at the front of a limit's waiting list that may wait in executors."""
+"""How many tasks at the front of a limit's waiting list may wait in executors instead of in a delay queue."""
 MAX_WAITING: Final = 1000
 """The maximum number of tasks that may wait for permits in one executor."""
 STORE_TIMEOUT_S: Final = 2.0
@@ -54,20 +54,20 @@ MAX_INTERVAL_S: Final = 0.5
 The maximum keeps delays from being too long if later runs are shorter.
 """
 SAFE_ESTIMATE_S: Final = 16.0
-"""The longest delay that is set to half of the estimated wait, in seconds.
+"""The threshold, in seconds, up to which a task is delayed for half of its estimated wait.
 
 Longer delays are a fifth of the estimated wait, because an overestimate leaves permits unused.
 """
 MAX_ESTIMATE_S: Final = 64.0
 MAX_DELAY_S: Final = 1024.0
-"""The maximum delays, in seconds, for waits that are estimated from run times and from a rate limit, respectively.
+"""The maximum delays in seconds: `MAX_ESTIMATE_S` if based on run times, `MAX_DELAY_S` if based on a rate limit.
 
 Delays are capped because the tasks ahead in the list may finish early or be cancelled.
 """
 
 RENEW_AFTER: Final = 0.2
 STOP_AFTER: Final = 0.8
-"""The fractions of a lease after which a permit is renewed and, if renewal fails, its task is stopped.
+"""Fractions of a lease. A permit is renewed at `RENEW_AFTER`. If renewal fails, its task is stopped at `STOP_AFTER`.
 
 This gives the task time to exit before another task gets its permit.
 """
@@ -168,7 +168,7 @@ class Limiter:
                 if held.definition.mode == "process":
                     held.permit_deadline = PermitDeadline(self._until_kill_s(permit, asked))
                 finished = self._finished[held] = anyio.Event()
-                # This is not one of the executor's jobs, because a thread and its permit outlive an executor restart.
+                # Renew outside the executor's jobs, because a thread and its permit outlive an executor restart.
                 self._keepers[held] = self._loop.create_task(
                     self._keep(held, permit, asked, finished), context=Context()
                 )
@@ -219,12 +219,12 @@ class Limiter:
                 await within(STORE_TIMEOUT_S, self._store.limits.release(self._permit(held, limit), 0.0))
 
     async def listen(self) -> None:
-        """Wake tasks on the store's notifications until cancelled. The subscription starts when a task first waits."""
+        """Wake tasks when the store sends notifications. Subscribe when a task first waits; run until cancelled."""
         await self._is_needed.wait()
         while True:
             with suppress(StoreError):
                 async with self._store.listen(self._channel) as notifications:
-                    for waiting in self._waiting.values():  # Their notifications may have been missed.
+                    for waiting in self._waiting.values():  # Notifications may have been missed before subscribing.
                         self._call(waiting, waiting.requests[0].permit.ticket)
                     async for notification in notifications:
                         key, _, ticket = notification.partition("\n")

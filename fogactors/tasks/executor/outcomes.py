@@ -39,7 +39,7 @@ class Duplicate(Struct, frozen=True):
 
 
 class Recorded(Struct, frozen=True):
-    """This worker recorded the attempt's outcome while it was disconnected. Only the acknowledgment is missing."""
+    """While disconnected, this worker recorded the attempt's outcome. The delivery only needs to be acknowledged."""
 
 
 class Crashed(Struct, frozen=True):

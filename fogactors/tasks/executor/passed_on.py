@@ -14,7 +14,7 @@ from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.tasks.tiers import Amount
 
 MAX_REMEMBERED: Final = 10_000
-"""The maximum number of names and tasks to remember. Submitters could otherwise add any number of them."""
+"""The maximum number of task names and delayed tasks to remember, so that submitters cannot exhaust memory."""
 REPORTED_NAMES: Final = 5
 """The maximum number of unknown or oversized tasks to include in a heartbeat."""
 
@@ -64,7 +64,7 @@ class PassedOn:
         return tuple(sorted(names)[:REPORTED_NAMES])
 
     def too_large(self, now: float) -> dict[str, Amount]:
-        """Map task names to requirements for up to `REPORTED_NAMES` oversized tasks that are still delayed."""
+        """Return the requirements, by name, of up to `REPORTED_NAMES` oversized tasks that are still delayed."""
         delayed = (each for each in self._delayed.values() if not each.is_unknown and each.until > now)
         needs = {each.status.name: each.need for each in delayed}
         return {name: needs[name] for name in sorted(needs)[:REPORTED_NAMES]}

@@ -67,7 +67,7 @@ class Placements(Loader):
             self.refresh()
 
     async def search_broker(self) -> None:
-        """Find the placements on the broker if the store has been unavailable since startup.
+        """Discover placements by querying the broker if the store has been unavailable since startup.
 
         AMQP cannot list queues, so this method checks each placement that the worker is eligible for. It stops when the
         store replies.

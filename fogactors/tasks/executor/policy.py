@@ -24,7 +24,7 @@ T = TypeVar("T")
 GUARANTEE_EVERY: Final = 10
 """Each priority that has waiting tasks is guaranteed roughly one start in every `GUARANTEE_EVERY`."""
 PASSES: Final = 10
-"""How many tasks may start ahead of a task that does not fit."""
+"""How many tasks may start ahead of a task that does not fit in the free capacity."""
 
 ROUND_TRIP_S: Final = 0.05
 """The time allowed for recording a result, acknowledging the task and receiving the next one, in seconds."""
@@ -42,13 +42,13 @@ def lookahead_for(rate: float, slots: int) -> int:
 
 
 class Policy:
-    """The selection rules, with the counters that they need."""
+    """The rules and counters used to select the next task to start."""
 
     def __init__(self) -> None:
         self._skipped = [0] * len(PRIORITIES)
 
     def starts_due(self, source: Source[Any]) -> int:
-        """Return how many of the next starts a queue is entitled to because it has been skipped too often."""
+        """Return how many task starts a queue is owed because it has been skipped too often."""
         return max(self._skipped[source.level], source.skipped) // (GUARANTEE_EVERY - 1)
 
     def choose(self, sources: Sequence[Source[T]], free: Amount) -> tuple[Source[T] | None, list[Source[T]]]:

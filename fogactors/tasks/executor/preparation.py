@@ -72,7 +72,7 @@ class Preparer:
         return Mismatch(reason) if reason else None
 
     async def _check_deadline(self, held: HeldTask) -> Outcome | None:
-        """Return the outcome of a task that did not start in time. The deadline applies only to the first start."""
+        """Return an outcome if a task missed the deadline for its first start, otherwise `None`."""
         expired = expired_outcome(held.task, self._now(), self._store.clock)
         return None if expired is None or await self._crashes.has_started_before(held) else expired
 

@@ -83,7 +83,7 @@ class Quarantine:
                 self._start_review(source)
 
     def tick(self) -> None:
-        """Vouch for the tasks that succeed on this worker, and review the queues whose tasks keep failing."""
+        """Report to the store which tasks succeed on this worker, and review the queues whose tasks keep failing."""
         now, tick_s = self._config.now(), self._timings.executor_tick_s
         running = defaultdict[Source[HeldTask], list[str]](list)
         for held in self._state.tasks:
@@ -117,7 +117,7 @@ class Quarantine:
         self._reviewing.remove(source)
 
     async def _compare(self, source: Source[HeldTask]) -> None:
-        """Check whether a queue's failing tasks succeed elsewhere. Resume it if the broker or store does not reply."""
+        """Check if a queue's failing tasks succeed elsewhere. Without a broker or store reply, resume the queue."""
         record, vouched, has_others = self._records[source], list[str](), False
         with anyio.move_on_after(self._timings.store_timeout_s), suppress(StoreError, BusError):
             vouched = await self._store.withdraw_and_read(self._id, source.queue, list(record.streak))

@@ -113,7 +113,7 @@ class Settler:
     async def settle_successes(
         self, batch: Sequence[tuple[HeldTask, Succeeded]], on_settled: Callable[[HeldTask], None]
     ) -> None:
-        """Store the results of first deliveries in one request, and acknowledge them.
+        """Store the results of first deliveries in one request, and then acknowledge the deliveries.
 
         `on_settled` is not called for a task if the store rejected its result or already had one. Pass such a task to
         `settle`.
@@ -143,7 +143,7 @@ class Settler:
                 self._add_history(held, "running")
 
     async def _persist(self, delivery: Delivery, step: Callable[[], Awaitable[None]]) -> bool:
-        """Run a step that settles a delivery, and retry it while the broker rejects the message that it publishes.
+        """Call `step` to settle a delivery, and retry while the broker rejects the message that `step` publishes.
 
         If the step has not succeeded after `publish_timeout_s`, return false. The caller must then requeue the
         delivery. Any error other than a `BusError` would recur on the next worker, so the message becomes a dead
@@ -160,7 +160,7 @@ class Settler:
         except BusError:
             return False
         except Exception:
-            await delivery.reject()  # The broker dead-letters the message, but without the reason.
+            await delivery.reject()  # The broker dead-letters the message, but the failure reason is lost.
         return True
 
     # -- outcomes
@@ -168,7 +168,7 @@ class Settler:
     async def _settle(self, held: HeldTask, outcome: Outcome) -> None:
         match outcome:
             case Succeeded():
-                # Reuse the result of an earlier request, which the store may have saved without replying.
+                # Reuse the result that was sent earlier, because the store may have saved it without replying.
                 held.result = held.result or self._result(held, "succeeded", outcome)
                 await self._record(held, held.result)
             case RetryLater():

@@ -25,7 +25,7 @@ from fogactors.tasks.tiers import Amount
 T = TypeVar("T")
 
 SUBSCRIBE_S: Final = 0.5
-"""How long capacity is reserved for a queue until the broker confirms the queue's new consumer, in seconds."""
+"""How many seconds capacity stays reserved for a queue while waiting for the broker to confirm a new consumer."""
 FIRST_DELIVERY_S: Final = 0.01
 """How long capacity is reserved for a queue after the broker confirms the queue's new consumer, in seconds."""
 REFILL_S: Final = 0.03
@@ -199,7 +199,7 @@ class Source(Generic[T]):
         return self.unsubscribe(replaced)
 
     def unsubscribe(self, subscriptions: tuple[Subscription[T], ...]) -> list[ConsumerInstruction[T]]:
-        """Cancel consumers. An unconfirmed consumer is cancelled as soon as it is confirmed."""
+        """Cancel consumers. If the broker has not confirmed a consumer yet, defer its cancellation until then."""
         cancelled = [each for each in subscriptions if self._deactivate(each)]
         return [Unsubscribe(each) for each in cancelled if each.is_confirmed]
 

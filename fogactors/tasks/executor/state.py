@@ -93,26 +93,26 @@ STARTED: Final = ("running", "suspended", "resuming")
 
 HOLD_S: Final = 0.02
 BUSY_HOLD_S: Final = 0.1
-"""How long the executor holds a queue's tasks if none of them starts, in seconds. It then returns them to the broker.
+"""Seconds to hold a queue's tasks if none of them starts. The tasks are then returned to the broker.
 
 `BUSY_HOLD_S` applies instead of `HOLD_S` if the worker's recent throughput suggests that capacity will become free
 within that time.
 """
 MAX_HOLD_S: Final = 1.0
-"""How long a task may wait for capacity even while the tasks ahead of it are starting, in seconds."""
+"""The maximum number of seconds that a task may wait for capacity, even if the tasks ahead of it keep starting."""
 RECHECK_S: Final = 0.5
 """How long a returned task is presumed to remain in its queue before the executor checks again, in seconds."""
 RATE_WINDOW_S: Final = 0.25
 """The minimum interval between throughput measurements, in seconds."""
 ORPHAN_RETRY_S: Final = 1.0
-"""The delay between attempts to record an outcome whose delivery was lost, in seconds."""
+"""Seconds between attempts to record the outcome of a task whose delivery was lost."""
 ORPHAN_S: Final = 300.0
-"""How long an outcome whose delivery was lost is kept while the worker is connected, in seconds.
+"""How many seconds a connected worker keeps a task's outcome after the task's delivery is lost.
 
 This exceeds the time that the broker needs to detect a dead connection and to redeliver its messages.
 """
 DUPLICATE_DELAY_S: Final = 4.0
-"""How long to postpone a second copy of a task that is running, in seconds."""
+"""How many seconds to postpone a duplicate of a task that is already running."""
 
 ISOLATING: Final = "another task must run alone"
 _NOTHING: Final = Amount(-1.0, -1.0)
@@ -231,7 +231,7 @@ class WorkerState(Generic[T]):
         return len(self.tasks) == len(self._orphans) and not any(each.subscriptions for each in self.sources)
 
     def attempt_of(self, key: Hashable) -> T | None:
-        """Return the running or orphaned task that a delivery with this key belongs to, if any."""
+        """Return the running or orphaned task that matches a delivery's key, or `None` if there is no match."""
         return self._attempts.get(key)
 
     # -- events about the worker
@@ -243,7 +243,7 @@ class WorkerState(Generic[T]):
             source.must_subscribe, source.retry_at, source.failures = True, -math.inf, 0
 
     def disconnected(self, now: float) -> None:
-        """Record that the connection, and with it every delivery, has been lost."""
+        """Record that the broker connection and all of its deliveries have been lost."""
         self.is_connected = False
         for source in self.sources:
             for subscription in tuple(source.subscriptions):
@@ -301,7 +301,7 @@ class WorkerState(Generic[T]):
             self._instructions.append(source.subscribe(source.credit, now, replace=True))
 
     def rejecting(self, subscription: Subscription[T], now: float) -> None:
-        """Count a delivery that is not a valid task. Call `rejected` once it has been settled."""
+        """Count a delivery that is not a valid task. After settling the delivery, call `rejected`."""
         subscription.source.delivered(subscription)
         subscription.source.finished(subscription, now)
 
@@ -367,7 +367,7 @@ class WorkerState(Generic[T]):
             self._end_isolation(task)  # End the isolation, or the task that this one is waiting for could never run.
 
     def resume(self, task: T) -> None:
-        """Request capacity for a suspended task. A `resume` instruction follows."""
+        """Request capacity for a suspended task. A `resume` instruction is issued when the task can continue."""
         if task.stage == "suspended":
             self._move(task, "resume")
             self._resuming[task] = None
@@ -387,7 +387,7 @@ class WorkerState(Generic[T]):
                 task.outcome = outcome
 
     def finished(self, task: T, outcome: Outcome, now: float, *, is_stuck: bool = False) -> None:
-        """Record the end of an attempt. With `is_stuck`, the task keeps its capacity until `thread_exited`."""
+        """Record the end of an attempt. If `is_stuck` is true, its capacity is held until `thread_exited` is called."""
         if self._resuming:
             self._stop_resuming(task)
         if is_stuck:
@@ -453,7 +453,7 @@ class WorkerState(Generic[T]):
         return instructions
 
     def _find_contenders(self, now: float) -> list[Source[T]]:
-        """Open and close consumers as required. Return the queues that have, or presumably have, a waiting task."""
+        """Open and close consumers as required. Return the queues known or presumed to have a waiting task."""
         contenders: list[Source[T]] = []
         for source in self.sources:
             refusal = self._refusal(source) if self._blocks or source.blocks or source.is_paused else None
@@ -477,12 +477,12 @@ class WorkerState(Generic[T]):
         return contenders
 
     def _start_tasks(self, contenders: list[Source[T]], now: float) -> None:
-        """Divide the free capacity: first among suspended tasks, and then among the queues in the policy's order."""
+        """Allocate free capacity to suspended tasks first, and then to the queues in the order set by the policy."""
         budget, policy = self.budget, self._policy
         if self._resume_tasks(now) and self.suspect is not None:
             self._start_suspect(self.suspect, now)
         if self.suspect is not None or self._next_to_resume() is not None:
-            # Joining the line also blocks the other executors that share the budget.
+            # Queuing for capacity also blocks the other executors that share the budget.
             return budget.join_line(self, self._wake)
         for source in contenders:
             if source.waiting:
@@ -533,7 +533,7 @@ class WorkerState(Generic[T]):
             self._run(task, now)
 
     def _request(self, source: Source[T], free: Amount, now: float) -> Amount:
-        """Request a queue's presumed tasks from the broker. Return the capacity that remains for other queues."""
+        """Request the tasks that are presumed to be in a broker queue. Return the capacity left for other queues."""
         room = min(free.count(source.need), self._policy.starts_due(source) or MAX_SLOTS)
         if source.credit <= 0 and room > source.settling and source.can_subscribe(now):
             # Grow geometrically, so that thousands of suspended tasks do not need thousands of channels.
@@ -546,7 +546,7 @@ class WorkerState(Generic[T]):
         return free - source.need * min(room, source.credit + source.settling)
 
     def _recheck(self, sources: list[Source[T]], blockers: list[Source[T]], free: Amount, now: float) -> None:
-        """Recheck each queue that is keeping capacity idle because its next task is presumed not to fit.
+        """Recheck each queue for which capacity is kept idle because the queue's next task is presumed too large.
 
         This fetches one task. Another worker may have taken the presumed task, so the queue may now be empty or start
         with a smaller task.
@@ -563,7 +563,7 @@ class WorkerState(Generic[T]):
                 self._wake_by(max(source.returned_at + RECHECK_S, source.expected_until))
 
     def _resume_tasks(self, now: float) -> bool:
-        """Resume suspended tasks in order. Return false if one must wait for running tasks to release capacity."""
+        """Resume suspended tasks in order. Return `False` if any must wait for running tasks to release capacity."""
         if self.suspect is not None and self.suspect.stage != "isolated":
             return True
         while (task := self._next_to_resume()) is not None:
@@ -637,7 +637,7 @@ class WorkerState(Generic[T]):
                 self._settle(task, "stop", Returned(reason or ""), now)
 
     def _adjust_prefetch(self, now: float) -> None:
-        """Measure each queue's throughput, and replace its consumers if their prefetch no longer matches."""
+        """Measure each queue's throughput, and replace any consumers whose prefetch is too high or too low for it."""
         elapsed_s, self._measured_at = now - self._measured_at, now
         for source in self.sources:
             source.rate, source.starts = max(source.starts / elapsed_s, source.rate / 2), 0

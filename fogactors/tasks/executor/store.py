@@ -72,7 +72,7 @@ class GuardedStore:
         return list(range(len(results))) if others is None else others
 
     async def earlier_outcome(self, task: TaskMessage) -> Cancelled | Duplicate | None:
-        """Return the outcome for a task that already has a stored result from the same or a newer generation.
+        """Return `Cancelled` or `Duplicate` if the task has a stored result from the same or a newer generation.
 
         Return `None` if there is no result, or if the store does not reply. The task may then run twice, but only one
         result is recorded.
@@ -96,7 +96,7 @@ class GuardedStore:
         )
 
     async def release_start(self, start: AttemptStart) -> bool:
-        """Release an attempt's start record so that it does not count as a crash. Return whether the store replied.
+        """Release an attempt's start record so that no crash is counted. Return whether the store replied.
 
         This call is made even while the store is considered unavailable, because an unreleased start counts as a crash.
         """

@@ -23,7 +23,7 @@ STREAK: Final = 10
 DOUBT: Final = 3
 """The number of consecutive failures after which a worker stops vouching for tasks (reporting them as healthy)."""
 MAX_FAILURE_SHARE: Final = 0.25
-"""The highest failure rate at which a worker still vouches for a task.
+"""The highest failure rate at which a worker still vouches for a task (reports it as healthy).
 
 At this rate, the probability that `STREAK` consecutive attempts fail by chance is about one in a million.
 """
@@ -63,7 +63,7 @@ class TrackRecord:
         """The length of the current pause, or 0 if the worker is not backing off."""
         self._probe_at = 0
         self._guessed_at = -MEMORY
-        """The tick at which this worker last paused the queue before any other worker had vouched for the tasks."""
+        """The last tick at which this worker paused the queue although no other worker had vouched for the tasks."""
 
     @property
     def is_backing_off(self) -> bool:
@@ -93,7 +93,7 @@ class TrackRecord:
         self._failed_at, self._has_new_failures = self._now, True
 
     def try_start(self) -> bool:
-        """Return whether a task may start. The first task after a pause is the probe, which starts a new pause."""
+        """Return whether a task may start. After a pause, one task runs as a probe and the queue is paused again."""
         if self.is_paused:
             return False
         if self._pause:
@@ -112,7 +112,7 @@ class TrackRecord:
             self.streak.clear()
 
     def vouched_names(self, running: Iterable[str]) -> list[str]:
-        """Return the task names that this worker vouches for.
+        """Return the names of the tasks that this worker vouches for (reports as healthy).
 
         Args:
             running: The name of each attempt that started recently and did not fail immediately. These count as

@@ -53,7 +53,7 @@ def check_silence(
 
 
 def check_depth(now: float, ready: int, seen: Silence) -> tuple[Silence, bool]:
-    """Return the updated state of a silent queue that has `ready` messages, and whether its consumer is stalled.
+    """Return a silent queue's updated state and whether its consumer is stalled. `ready` is the queue's length.
 
     One check is not enough to detect a stall, because a message may have been published just before it.
     """
@@ -63,7 +63,7 @@ def check_depth(now: float, ready: int, seen: Silence) -> tuple[Silence, bool]:
 
 
 class Watchdog:
-    """The watchdog of one executor. It calls `replace` for each stalled queue, and that function must not block."""
+    """The watchdog of one executor. For each stalled queue, it calls `replace`, which must not block."""
 
     def __init__(
         self,

@@ -162,7 +162,7 @@ def as_task(head: FlowHead) -> TaskMessage:
 
 
 def failure_of(head: FlowHead, error: ErrorInfo, now: datetime) -> TaskResult:
-    """Return the result of a flow that has failed."""
+    """Build the `TaskResult` for a failed flow."""
     return TaskResult(
         task_id=head.id,
         name=head.name,

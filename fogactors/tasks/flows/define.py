@@ -125,7 +125,10 @@ class _Gather(Flow[R]):
         if self._rest is None:
             return self.known
         if self._is_read:
-            raise FlowDefinitionError(f"the generator of {self.name} is exhausted; create a new gather, or pass a list")
+            raise FlowDefinitionError(
+                f"the generator passed to {self.name} has already been consumed; "
+                "call gather() again with a new generator, or pass a list"
+            )
         self._is_read = True
         return itertools.chain(self.known, self._rest)
 
@@ -266,7 +269,8 @@ class Plan:
             raise FlowDefinitionError(f"a flow cannot mix tasks from different services: {first.name}, {task.name}")
         if task.settings.unique or task.settings.idempotency_key is not None:
             raise FlowDefinitionError(
-                f"step {task.name} cannot use an idempotency key or the unique option; clear it with .options()"
+                f"step {task.name} cannot use an idempotency key or the unique option; "
+                "use .options() to set idempotency_key and unique to None"
             )
         node = FlowNode(number=next(self._steps), slot=slot, error_slot=error_slot, after=before.node, name=task.name)
         yield Planned(node, step, _parameter(step, before) if isinstance(step, PartialCall) else None)
@@ -310,7 +314,10 @@ def _parameter(step: PartialCall[Any], before: _Output) -> str | None:
     declared = wanted = task.parameters[receiver].type
     if (item := paged_type(declared)) is not None:
         if before.node > START or task.mode != "async":
-            raise FlowDefinitionError(f"step {task.name}: only async tasks after a gather can take Results; use a list")
+            raise FlowDefinitionError(
+                f"step {task.name}: a Results parameter requires an async task that directly follows a gather; "
+                f"annotate {receiver!r} as a list instead"
+            )
         wanted = list[item]
     for given, source in before.types.items():
         if not fits(given, wanted):

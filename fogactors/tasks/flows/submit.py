@@ -1,4 +1,4 @@
-"""Submit a flow in batches, so that its first steps can run while its generators are still being read."""
+"""Submit a flow in batches, so that its first steps can run while later steps are still being generated."""
 
 from __future__ import annotations
 
@@ -135,6 +135,7 @@ class Submission(Generic[R]):
         body = encode(task)
         if len(body) > MAX_STEP_BYTES:
             raise MessageTooLarge(
-                f"step {task.name} is {len(body)} bytes (limit {MAX_STEP_BYTES}); submit a reference to the data"
+                f"the message for step {task.name} is {len(body)} bytes, over the limit of {MAX_STEP_BYTES}; "
+                "pass a reference to the data instead"
             )
         return replace(node, task=Raw(body))

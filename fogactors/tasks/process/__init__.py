@@ -1,4 +1,4 @@
-"""Child processes for running tasks that may need to be killed."""
+"""Child processes that run tasks which may need to be killed."""
 
 import sys
 

@@ -61,7 +61,7 @@ def main() -> None:
     with ExitStack() as stack:
         resources = ProcessResources(stack)
         while (command := channel.receive()) is not None:
-            if isinstance(command, Response):  # A signal handler interrupted the request.
+            if isinstance(command, Response):  # This responds to a request that a signal handler interrupted.
                 continue
             reply = _handle(command, resources)
             if os.getpid() != pid:  # A process forked by the task must not close the resources it inherited.
@@ -139,7 +139,7 @@ def _take_pipes() -> tuple[BinaryIO, BinaryIO]:
 
 
 class _RelayedContext(Context):
-    """A context that sends its progress to the parent."""
+    """A task context that sends progress reports to the parent process."""
 
     __slots__ = ()
 

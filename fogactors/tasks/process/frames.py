@@ -1,4 +1,4 @@
-"""The protocol between a worker process and its parent. Each frame is a 4-byte big-endian length and MessagePack data.
+"""The protocol between a worker process and its parent. Frames are MessagePack with a 4-byte big-endian length prefix.
 
 The parent sends a command, and the child replies. While a task runs, the child may also send progress and requests.
 
@@ -52,7 +52,7 @@ class ImportModule(Struct, frozen=True, array_like=True, tag="load"):
 
 
 class OpenResource(Struct, frozen=True, array_like=True, tag="open"):
-    """The command to open a resource that the task `name` uses. The resource stays open until the child exits."""
+    """The command to open a resource for the task named `name`. The resource stays open until the child exits."""
 
     module: str
     name: str
@@ -142,7 +142,7 @@ class RelayedCall(Struct, frozen=True, array_like=True):
 
 
 class SubmitTasks(Struct, frozen=True, array_like=True, tag="submit"):
-    """The operation that submits tasks. Its result has an ID or a `RelayedError` for each call."""
+    """The operation that submits tasks. It returns a task ID or a `RelayedError` for each call."""
 
     service: str
     calls: list[RelayedCall]

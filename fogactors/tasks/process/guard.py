@@ -54,7 +54,7 @@ class ProcessGroup:
 
 
 def main() -> None:
-    """Kill each process at its deadline, and all of them when the worker exits."""
+    """Kill each process when its deadline passes, and kill all remaining processes when the worker exits."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     worker, unread = int(sys.argv[1]), b""

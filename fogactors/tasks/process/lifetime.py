@@ -20,7 +20,7 @@ current_deadline: Final[ContextVar[PermitDeadline | None]] = ContextVar("fogacto
 
 
 class PermitDeadline:
-    """The time at which a task's process is killed unless its permit is renewed (initially `seconds` from now)."""
+    """The time at which a task's process is killed unless its permit is renewed. It is first set `seconds` ahead."""
 
     def __init__(self, seconds: float) -> None:
         self.at = time.monotonic() + seconds
@@ -93,7 +93,9 @@ class Guard:
             yield
         except ChildCrashed as error:
             if deadline.at <= time.monotonic():
-                raise ChildCrashed(f"the worker process {pid} was killed because the task's permit expired") from error
+                raise ChildCrashed(
+                    f"the worker process {pid} was killed because the task's at_once permit was not renewed in time"
+                ) from error
             raise
         finally:
             deadline.on_change = None

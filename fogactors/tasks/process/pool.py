@@ -1,4 +1,4 @@
-"""Worker processes for tasks that must be killed when they exceed a time or memory limit, or are cancelled.
+"""Worker processes for tasks that must be killed if they are cancelled or exceed a time or memory limit.
 
 Each child is reused for many tasks. Children are spawned rather than forked, because forking a multithreaded process
 copies locks that are never released. The pool has no background task: each child runs one job at a time, and the caller
@@ -91,9 +91,9 @@ class _Child:
         self.idle_mb = 0.0
         """The process's memory usage in MiB after its last task."""
         self.resource_mb: dict[str, float] = {}
-        """The memory that each open resource added, by resource name."""
+        """The increase in memory usage caused by opening each resource, in MiB, keyed by resource name."""
         self.cache_mb: dict[str, float] = {}
-        """The memory that each task retained after its first run, such as a model in a global variable."""
+        """The memory that each task retained after its first run, for example by caching a model globally."""
         self._stdin = cast("ByteSendStream", process.stdin)
         self._stdout = BufferedByteReceiveStream(cast("ByteReceiveStream", process.stdout))
 
@@ -319,7 +319,7 @@ class ProcessPool:
             await self._trim(limit.processes, max(limit.budget.size.memory_mb, child.idle_mb))
 
     async def _trim(self, processes: int, memory_mb: float) -> None:
-        """Stop the least recently used idle processes until the rest are within both limits."""
+        """Stop idle processes, least recently used first, until the rest are within the count and memory limits."""
         while self._idle and (len(self._idle) > processes or sum(each.idle_mb for each in self._idle) > memory_mb):
             await self._retire(self._idle.pop(0))
 
@@ -328,11 +328,16 @@ class ProcessPool:
             if not self._guard.is_running:
                 self._guard.start(_environment())
         except OSError as error:
-            raise StartFailed(f"the guard of the worker processes could not be started: {error}") from error
+            raise StartFailed(
+                f"cannot start the guard process, which kills orphaned worker processes: {error}"
+            ) from error
 
     async def _start(self) -> _Child:
         if is_worker_process():  # A script that runs tasks at import time would otherwise spawn processes endlessly.
-            raise StartFailed("worker processes cannot be nested; submit tasks under `if __name__ == '__main__'`")
+            raise StartFailed(
+                "a worker process cannot start another worker process; "
+                "move top-level code that submits tasks into an `if __name__ == '__main__'` block"
+            )
         command = [sys.executable, "-P", "-m", "fogactors.tasks.process.child"]
         try:
             # Shield process startup from cancellation, which would leak the process.
@@ -357,7 +362,7 @@ class ProcessPool:
             raise StartFailed(f"a worker process did not start within {self._start_s:g} s") from error
         except ChildCrashed as error:
             await self._destroy(child)
-            raise StartFailed(f"{error} during startup; see its standard error") from error
+            raise StartFailed(f"{error} during startup; check stderr for the cause") from error
         except BaseException:
             await self._destroy(child)
             raise
@@ -409,7 +414,9 @@ class ProcessPool:
                 raise
             # Mark the task as leaking, so that it gets a new process from now on and this error is not repeated.
             self._leaking.add(job.name)
-            raise StartFailed(f"task {job.name} needs a new process, because {error}") from error
+            raise StartFailed(
+                f"task {job.name} needs a new process, because this one holds memory from earlier tasks: {error}"
+            ) from error
         raise TimeLimitExceeded(f"task {job.name} ran longer than its limit of {timeout:g} s")
 
     async def _retire(self, child: _Child) -> None:

@@ -67,7 +67,9 @@ class Relay:
     async def _perform(self, operation: Operation) -> object:
         if isinstance(operation, GetStep | PutStep):
             if self._steps is None or operation.task_id != self._about.id:
-                raise TaskDefinitionError(f"step {operation.name!r}: its task is no longer running on a worker")
+                raise TaskDefinitionError(
+                    f"step {operation.name!r}: the task that this step belongs to is no longer running on a worker"
+                )
             if isinstance(operation, GetStep):
                 return await self._steps.get(operation.task_id, operation.name)
             return await self._steps.put(operation.task_id, operation.name, operation.value)

@@ -100,7 +100,7 @@ class ScheduleFailed(ScheduleEvent, frozen=True, kw_only=True):
 
     @property
     def store_component(self) -> str | None:
-        """The component name if the store failed, or `None` for a single schedule, which can fail for other reasons."""
+        """The component name if the store failed. `None` if one schedule failed, as the cause may lie elsewhere."""
         return "schedules" if self.schedule.endswith("/*") else None
 
 

@@ -73,7 +73,10 @@ def create_timing(cron: str, options: TimingOptions) -> Timing:
     elif not 1 <= every_s <= LONGEST_S or every_s % 1:
         raise ScheduleError(f"the interval must be between 1 second and 1 year, in whole seconds, not {every_s:g} s")
     elif timing.tz != "UTC":
-        raise ScheduleError('an interval has no time zone; for a time of day, use a cron expression like "30 2 * * *"')
+        raise ScheduleError(
+            "an interval schedule cannot have a time zone; "
+            'to run at a specific time of day, use a cron expression such as "30 2 * * *"'
+        )
     return replace(timing, every_s=int(every_s))
 
 
@@ -136,7 +139,7 @@ def due_since(timing: Timing, first: datetime, now: datetime, max_count: int) ->
 
 
 def due_times(timing: Timing, after: datetime) -> Iterator[datetime]:
-    """Yield the due times later than `after`, in order and in UTC. Raises `ScheduleError` for an unknown time zone."""
+    """Yield each UTC due time later than `after`, in order. Raises `ScheduleError` for an unknown time zone."""
     if not timing.every_s:
         return _cron_times(timing.cron, _zone(timing.tz), after.astimezone(UTC))
     # Intervals are aligned to the Unix epoch, so that restarts and deploys do not shift the due times.

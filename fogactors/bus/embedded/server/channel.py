@@ -136,7 +136,7 @@ class ServerChannel:
         self._connection.remove(self._number)
 
     def _when_saved(self, callback: Callable[[str], None]) -> None:
-        """Call `callback` once all earlier publishes are saved, passing it the error message if saving fails."""
+        """Call `callback` once all earlier publishes are saved. If saving fails, it receives the error message."""
         if (journal := self._broker.journal) is None:
             callback("")
         else:
@@ -189,7 +189,7 @@ class ServerChannel:
         if self._is_closing:
             return
         if self._publishing is None:
-            raise ProtocolError(505, "UNEXPECTED_FRAME - a content header without basic.publish")
+            raise ProtocolError(505, "UNEXPECTED_FRAME - received a content header without basic.publish")
         self._header, self._missing = payload, read_body_size(payload)
         if self._missing > BODY_MAX:
             raise ProtocolError(
@@ -245,7 +245,7 @@ class ServerChannel:
         return self._publish(body)
 
     def _commit(self) -> None:
-        """Apply the transaction's publishes and settlements. The journal saves them atomically."""
+        """Apply the publishes and settlements in the transaction. The journal saves them atomically."""
         work, self._transaction = self._transaction or [], None
         if False in [each() for each in work]:
             raise ProtocolError(406, "PRECONDITION_FAILED - partial tx completion")
@@ -260,7 +260,7 @@ class ServerChannel:
         self._when_saved(reply)
 
     def send_confirms(self) -> None:
-        """Confirm all messages published so far in one frame, as soon as they are saved."""
+        """Send a single confirm frame for all messages published so far, as soon as they are saved."""
         if self._confirmed < self._taken:
             self._when_saved(partial(self._confirm, self._taken))
 
@@ -313,7 +313,7 @@ class ServerChannel:
             where = (delivery.redelivered, delivery.exchange, delivery.routing_key)
             method = deliver_frame(self._number, consumer, tag, *where)
             self._write_content(header_of(delivery), delivery.body, method)
-        except Exception as error:  # An exception would stop the loop that serves all queues.
+        except Exception as error:  # An uncaught exception would stop the loop that serves all queues.
             text = f"INTERNAL_ERROR - cannot encode a message: {error}"
             self._connection.loop.call_soon(self._connection.fail, 541, text)
 

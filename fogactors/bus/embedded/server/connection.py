@@ -37,11 +37,11 @@ FRAME_MIN: Final = 4096
 CHANNEL_MAX: Final = 2047
 HEARTBEAT_S: Final = 60
 OPEN_S: Final = 10.0
-"""The timeout for a client to open the connection after logging in."""
+"""How long the server waits for `connection.open` after a client logs in, in seconds."""
 CLOSE_S: Final = 3.0
 """The timeout for a client to confirm that the connection is closed."""
 SILENT_TICKS: Final = 4
-"""The number of consecutive ticks without data from a client after which its connection is closed.
+"""A connection is closed if the client sends no data for this many consecutive ticks.
 
 A tick is half a heartbeat interval.
 """
@@ -238,7 +238,7 @@ class ServerConnection(asyncio.Protocol):
             return
         if (kind, number, int.from_bytes(payload[:4])) != (METHOD, 0, commands.Connection.StartOk.index):
             raise ProtocolError(503, "COMMAND_INVALID - expected 'connection.start-ok'")
-        # A crafted table is expensive to decode, so the client properties are skipped until the password is verified.
+        # Skip the client properties until the password is verified, because an attacker could make them slow to decode.
         credentials = payload[8 + int.from_bytes(payload[4:8]) :]
         start = commands.Connection.StartOk()
         start.unmarshal(bytes(4) + credentials)
@@ -261,14 +261,14 @@ class ServerConnection(asyncio.Protocol):
         if self._watch is not None:
             raise ProtocolError(503, "COMMAND_INVALID - the connection is already open")
         if virtual_host not in ("/", ""):
-            raise ProtocolError(530, f"NOT_ALLOWED - vhost {virtual_host} not found; the only one is /")
+            raise ProtocolError(530, f"NOT_ALLOWED - vhost {virtual_host} not found; only vhost '/' exists")
         try:
             self.link = self.broker.connect(self._name, BusStats())
         except BusError as error:
             raise ProtocolError(320, f"CONNECTION_FORCED - {error}") from error
         if self._timer is not None:
             self._timer.cancel()
-        if self._heartbeat_s:  # Delay the first heartbeat, because aiormq fails if it arrives before `open-ok`.
+        if self._heartbeat_s:  # Delay the first heartbeat, because aiormq fails on a heartbeat before `open-ok`.
             self._timer = self.loop.call_later(self._heartbeat_s / 2, self._heartbeat_tick)
         self._watch = self.loop.create_task(self._watch_broker())
         self.send(0, commands.Connection.OpenOk())
