@@ -66,7 +66,7 @@ async def test_gather_does_not_complete_until_the_whole_flow_is_submitted(store)
     assert await take(store) == [3]
 
 
-async def test_unconfirmed_steps_are_taken_again_after_lease_expires(store, harness):
+async def test_unconfirmed_steps_can_be_reclaimed_after_lease_expires(store, harness):
     await store.flows.add(HEAD, joined(3), 60)
     await take(store, lease_s=0.05)
     await store.flows.confirm(ID, [1])

@@ -95,7 +95,7 @@ async def test_volume_from_earlier_incarnation_is_rejected_and_preserved(tmp_pat
             await recorder.wait_for(BrokerStarted)
 
 
-async def test_node_without_an_incarnation_is_assigned_one_once_it_is_in_the_cluster(tmp_path):
+async def test_node_is_assigned_an_incarnation_after_joining_the_cluster(tmp_path):
     async with stage(tmp_path, A, watch_interval_s=0.1) as here:
         here.data.mkdir(parents=True)
         (here.data / "kept").touch()
