@@ -257,7 +257,7 @@ class RPCServer(Connected, RPCServerOptions):
 
 
 class RequestHandler:
-    """A wrapper for an RPC handler function that decodes its requests and encodes its replies.
+    """A wrapper that decodes requests for an RPC handler and encodes the replies.
 
     A single parameter receives the whole request, decoded as its annotated type: `def area(shape: Rectangle) -> float`.
     Several parameters, or keyword-only parameters, receive the request's fields: `def add(a: int, b: int) -> int`.

@@ -272,7 +272,7 @@ def _project_directories(*starts: Path) -> list[Path]:
 
 
 def _is_shared(directory: Path) -> bool:
-    """Return whether unrelated projects may share a directory, as with the root, home and temporary directories."""
+    """Return whether this directory is likely to contain unrelated projects, like a home or temporary directory."""
     is_home = str(directory) == os.environ.get("HOME")
     return is_home or directory == directory.parent or bool(directory.stat().st_mode & stat.S_ISVTX)
 

@@ -23,7 +23,7 @@ In that case, the attempt is allowed to run.
 
 @dataclass(slots=True, frozen=True)
 class AttemptStart:
-    """A record that a worker has started one copy of a task attempt.
+    """The record that a worker writes when it starts an attempt.
 
     If a worker crashes after publishing a retry but before acknowledging the original, the broker holds two copies of
     the task. Only one copy may run, because otherwise each copy would run all of the remaining attempts.

@@ -66,7 +66,7 @@ async def test_gather_joins_once_despite_worker_kills(fog: Fog):
     assert (fog.folder / "joins").read_text() == "joined\n"
 
 
-async def test_flow_continues_after_up_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+async def test_flow_continues_after_fogactors_up_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("FOGACTORS_LOG__LEVEL", "error")  # the output pipe is never read
     words = ("up", "--no-live", "--data", str(tmp_path / "data"), "--sync", "normal")
     up = await begin("up is up", *words)

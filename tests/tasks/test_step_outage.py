@@ -70,7 +70,7 @@ async def test_step_is_not_repeated_while_store_rejects_writes():
         await handle.result(timeout=10)
 
 
-async def test_store_error_from_task_code_uses_an_attempt():
+async def test_store_error_from_task_code_counts_as_an_attempt():
     service = Service("other")
 
     @service.task

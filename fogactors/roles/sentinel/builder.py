@@ -48,7 +48,7 @@ MAX_UNRESPONSIVE: Final = 3
 Unlike a status call, this check does not involve the node's peers.
 """
 ANNOUNCEMENT_TTL_S: Final = 60.0
-"""The time to live, in seconds, of the announcement that a node has no data or is joining a cluster.
+"""How long a node's announcement (that it has no data, or is joining a cluster) remains valid, in seconds.
 
 The node renews the announcement each time it polls its peers. On a busy machine, one poll can take almost a minute.
 """

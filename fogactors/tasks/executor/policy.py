@@ -48,7 +48,7 @@ class Policy:
         self._skipped = [0] * len(PRIORITIES)
 
     def starts_due(self, source: Source[Any]) -> int:
-        """Return how many task starts a queue is owed because it has been skipped too often."""
+        """Return how many of a queue's tasks must start next because the queue has been skipped too often."""
         return max(self._skipped[source.level], source.skipped) // (GUARANTEE_EVERY - 1)
 
     def choose(self, sources: Sequence[Source[T]], free: Amount) -> tuple[Source[T] | None, list[Source[T]]]:

@@ -21,7 +21,7 @@ from typing import Final
 STREAK: Final = 10
 """The number of consecutive failures after which a worker compares itself with other workers."""
 DOUBT: Final = 3
-"""The number of consecutive failures after which a worker stops vouching for tasks (reporting them as healthy)."""
+"""The number of consecutive failures after which a worker stops reporting tasks as healthy."""
 MAX_FAILURE_SHARE: Final = 0.25
 """The highest failure rate at which a worker still vouches for a task (reports it as healthy).
 

@@ -62,7 +62,7 @@ _ANY: Schema = {}
 
 
 def _custom(kind: Any) -> Schema:
-    """Return the schema of a pydantic model, a path or a subclass of `str`."""
+    """Return the schema for a type that is a pydantic model, a path type or a subclass of `str`."""
     return kind.model_json_schema(by_alias=False) if hasattr(kind, "model_json_schema") else {"type": "string"}
 
 
