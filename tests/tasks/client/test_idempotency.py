@@ -116,14 +116,16 @@ async def test_crash_before_confirm_may_rerun_task_but_records_one_result():
     async with fog(timings=TIMINGS) as system:
         store = Hanging(local_store(system.store), "confirm")
         async with Submitter(system.bus, store, system.tiers) as dying:
-            with anyio.move_on_after(0.05):
-                await dying.submit(tasks.hold.options(idempotency_key="order-7"), "a")
-            assert store.asked == 1
+            async with anyio.create_task_group() as group:
+                group.start_soon(dying.submit, tasks.hold.options(idempotency_key="order-7"), "a")
+                await eventually(lambda: store.asked, "the attempt to confirm the key")
+                group.cancel_scope.cancel()
         await eventually(lambda: tasks.runs["a"] == 1, "the first runs")
         handle = await system.submit(tasks.hold.options(idempotency_key="order-7"), "a")
         assert handle.id.startswith(dying.id)
         tasks.gate("a").set()
         assert await handle.result(5) == "a"
+        await system.recorder.wait_for(DuplicateResult)  # The second copy may still be in a delay queue.
         await settled(system)
         [ended], [duplicate] = system.recorder.of(TaskFinished), system.recorder.of(DuplicateResult)
         assert (ended.task_id, duplicate.task_id) == (handle.id, handle.id)
