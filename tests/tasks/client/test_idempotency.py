@@ -115,11 +115,10 @@ async def test_submit_reuses_id_after_crash_before_publish():
 async def test_crash_before_confirm_may_rerun_task_but_records_one_result():
     async with fog(timings=TIMINGS) as system:
         store = Hanging(local_store(system.store), "confirm")
-        async with Submitter(system.bus, store, system.tiers) as dying:
-            async with anyio.create_task_group() as group:
-                group.start_soon(dying.submit, tasks.hold.options(idempotency_key="order-7"), "a")
-                await eventually(lambda: store.asked, "the attempt to confirm the key")
-                group.cancel_scope.cancel()
+        async with Submitter(system.bus, store, system.tiers) as dying, anyio.create_task_group() as group:
+            group.start_soon(dying.submit, tasks.hold.options(idempotency_key="order-7"), "a")
+            await eventually(lambda: store.asked, "the attempt to confirm the key")
+            group.cancel_scope.cancel()
         await eventually(lambda: tasks.runs["a"] == 1, "the first runs")
         handle = await system.submit(tasks.hold.options(idempotency_key="order-7"), "a")
         assert handle.id.startswith(dying.id)
