@@ -9,6 +9,7 @@ import anyio
 
 from fogactors.bus.base import Bus
 from fogactors.core import Actor
+from fogactors.core.scopes import move_on_when
 from fogactors.errors import StoreError
 from fogactors.roles.base import RoleContext
 from fogactors.tasks.flows.advance import Advancer
@@ -48,7 +49,9 @@ class FlowRepairer(Actor[None]):
         async def advance(flow_id: str) -> None:
             advanced.append(await self._advancer.advance(flow_id) is not None)
 
-        async with anyio.create_task_group() as group:
+        # Stop promptly, because the broker link cannot reconnect until this actor exits. Interrupted steps are
+        # published again when their lease expires.
+        async with move_on_when(self.ctx.wait_stop), anyio.create_task_group() as group:
             for flow_id in await self._due():
                 group.start_soon(advance, flow_id)
         self.ctx.send_after(
@@ -57,7 +60,7 @@ class FlowRepairer(Actor[None]):
 
     async def _due(self) -> list[str]:
         if not self._bus.is_open:
-            return []  # Publishing would deadlock, because the broker link is waiting for this actor to stop.
+            return []
         # Ignore store outages here, because the heartbeat already reports them.
         with anyio.move_on_after(self._timings.store_timeout_s), suppress(StoreError):
             return await self._store.flows.due(CONCURRENCY)

@@ -16,6 +16,7 @@ from msgspec import Struct
 
 from fogactors.bus.base import Bus, Message
 from fogactors.core import Actor, ChildSpec, Exit, StopRequested, SupervisorSpec
+from fogactors.core.scopes import move_on_when
 from fogactors.errors import BusError, BusUnavailable, QueueMissing
 from fogactors.messages import NodeMetrics, TierLoad
 from fogactors.role_config import MetricsConfig
@@ -92,7 +93,6 @@ class Reporter(Actor[Any]):
         self._executors = executors
         self._queues = queues
         self._lost: MetricsLost | None = None
-        self._reported_stop = False
         self._process = psutil.Process()
 
     async def on_start(self) -> None:
@@ -103,15 +103,14 @@ class Reporter(Actor[Any]):
     async def run(self) -> None:
         interval_s = self._config.interval_s
         due = self.ctx.now() + min(FIRST_S, interval_s)
-        while not self.ctx.stop_requested:
-            with anyio.move_on_after(due - self.ctx.now()):
-                await self.ctx.wait_stop()
-            with anyio.move_on_after(LAST_S if self.ctx.stop_requested else interval_s):
-                await self._send(await self._report())
-            due = max(due + interval_s, self.ctx.now())
-        if not self._reported_stop:  # The stop request arrived while a report was being sent.
-            with anyio.move_on_after(LAST_S):
-                await self._send(await self._report())
+        async with move_on_when(self.ctx.wait_stop):  # The final report replaces a report that is still being sent.
+            while True:
+                await anyio.sleep(max(0.0, due - self.ctx.now()))
+                with anyio.move_on_after(interval_s):
+                    await self._send(await self._report())
+                due = max(due + interval_s, self.ctx.now())
+        with anyio.move_on_after(LAST_S):
+            await self._send(await self._report())
         raise StopRequested
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
@@ -123,7 +122,7 @@ class Reporter(Actor[Any]):
         memory, now = psutil.virtual_memory(), self.ctx.now()
         process = self._totals.next()
         process.resident_mb = self._process.memory_info().rss >> 20
-        process.stopped = self._reported_stop = self.ctx.stop_requested
+        process.stopped = self.ctx.stop_requested
         report = NodeMetrics(
             node=self._node,
             role=self._role,

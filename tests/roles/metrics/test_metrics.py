@@ -116,6 +116,14 @@ async def test_final_report_includes_all_activity():
     assert last.process.stopped
 
 
+async def test_final_report_does_not_wait_for_unconfirmed_report():
+    async with fog(("tier-executor",), interval_s=3600) as system:
+        system.broker.faults.confirm_delay_s = 60
+        await eventually(lambda: system.ready("metrics.node") > 0, "the first report")
+        system.broker.faults.confirm_delay_s = 0
+        assert (await last_of(system)).process.stopped
+
+
 async def test_first_report_includes_every_served_tier():
     async with fog(("tier-executor",), serve=("medium",)) as system:
         report = await fresh(system)
