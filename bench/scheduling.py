@@ -42,9 +42,9 @@ COLUMNS = {
 }
 
 
-def load_workload(name: str, options: argparse.Namespace) -> Workload:
+def load_workload(name: str, seed: int, options: argparse.Namespace) -> Workload:
     if name in GENERATED:
-        jobs, is_sized = workloads.generate(name, options.tasks, options.seed), name != "steady"
+        jobs, is_sized = workloads.generate(name, options.tasks, seed), name != "steady"
         span_s = options.tasks / options.nodes / TASKS_PER_NODE_S
     else:
         jobs, is_sized = workloads.read_trace(Path(name), options.cpu_divisor, options.memory_divisor), options.sized
@@ -62,18 +62,22 @@ def run_once(system: str, workload: Workload, number: int, options: argparse.Nam
 
 
 def compare(name: str, systems: list[str], options: argparse.Namespace) -> list[dict]:
-    """Run the systems in turn on one workload. Return each system's rounds and their medians."""
-    workload = load_workload(name, options)
+    """Run the systems in turn on one workload. Return each system's rounds and their medians.
+
+    Each round generates new tasks, because a makespan depends heavily on which node gets the last long task.
+    """
+    variants = [load_workload(name, options.seed + number, options) for number in range(options.rounds)]
+    is_sized = variants[0].is_sized
     # Celery cannot place tasks by size.
-    rounds: dict[str, list[Metrics]] = {system: [] for system in systems if system != "celery" or not workload.is_sized}
-    for number in range(options.rounds):
+    rounds: dict[str, list[Metrics]] = {system: [] for system in systems if system != "celery" or not is_sized}
+    for number, workload in enumerate(variants):
         for system, results in rounds.items():
             print(f"{number + 1}/{options.rounds}  {name}  {system}", file=sys.stderr)
             results.append(run_once(system, workload, number, options))
     return [
         {
             "workload": Path(name).stem,
-            "sized": workload.is_sized,
+            "sized": is_sized,
             "system": "simulation" if options.simulate else system,
             "median": {key: statistics.median(each[key] for each in results) for key in results[0]},
             "rounds": results,
@@ -115,7 +119,7 @@ def create_parser() -> argparse.ArgumentParser:
     add("--load", type=float, default=0.75, help="the fraction of the fleet that the tasks need (default: 0.75)")
     add("--span", type=float, help="the time during which tasks arrive, in seconds (default for traces: 20)")
     add("--tasks", type=int, default=1200, help="the number of tasks to generate (default: 1200)")
-    add("--seed", type=int, default=0, help="the seed for generated workloads (default: 0)")
+    add("--seed", type=int, default=0, help="the seed that generates the first round's tasks (default: 0)")
     add("--sized", action="store_true", help="declare the cpu and memory_mb of each task in a trace")
     add("--cpu-divisor", type=float, default=1, help="divide the cpu column of a trace by this number")
     add("--memory-divisor", type=float, default=1, help="divide the memory_mb column of a trace by this number")
