@@ -19,6 +19,7 @@ import time
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
+from datetime import datetime
 from pathlib import Path
 from random import Random
 from typing import Any, get_args
@@ -53,6 +54,8 @@ EXPECTED_ERRORS = ("PlannedError", "BusUnavailable", "StoreUnavailable")
 MEAN_INTERVAL_S = 2.0
 MAX_RESTART_DELAY_S = 2.0
 MAX_DEAF_S = 1.5
+THAW_S = 2.0
+"""The time that a process may take to handle its expired timers after a freeze."""
 
 
 @dataclass(frozen=True)
@@ -124,6 +127,7 @@ class Process:
         self._name = name
         self._fog = Fog(services, folder)
         self._command: Command
+        self._thawed_at: list[float] = []
 
     async def start(self) -> None:
         self._command = self._fog.start(*COMMANDS[self._name], NODE__NAME=self._name, **SETTINGS)
@@ -139,7 +143,7 @@ class Process:
             await command.stop(TIMEOUT_S)
         record(Exited(self._name, cause, command.process.returncode))
         for line in command.log:
-            if is_internal_error(line):
+            if is_internal_error(line) and not self._is_timeout_after_freeze(line):
                 record(Unexpected(self._name, str(line)))
 
     async def inject(self, kind: FaultKind, seconds: float) -> None:
@@ -147,6 +151,7 @@ class Process:
             self._command.process.send_signal(signal.SIGSTOP)
             await anyio.sleep(seconds)
             self._command.process.send_signal(signal.SIGCONT)
+            self._thawed_at.append(time.time())
         else:
             await self.stop(kind)
             await anyio.sleep(min(seconds, MAX_RESTART_DELAY_S))
@@ -154,6 +159,12 @@ class Process:
 
     def clean_up(self) -> None:
         self._fog.clean_up()
+
+    def _is_timeout_after_freeze(self, line: dict[str, Any]) -> bool:
+        """Return whether a log line reports that an actor's start or stop timed out while the process was frozen."""
+        logged_at = datetime.fromisoformat(line["ts"]).timestamp()
+        is_timeout = line.get("exit") == "killed" or "did not start within" in line.get("error", "")
+        return is_timeout and any(abs(logged_at - thawed_at) < THAW_S for thawed_at in self._thawed_at)
 
 
 def is_internal_error(line: dict[str, Any]) -> bool:
