@@ -157,7 +157,7 @@ class TaskResult(Struct, kw_only=True, omit_defaults=True):
 
     Attributes:
         value: The task's return value, if it succeeded.
-        note: An explanation of why the return value is missing, if the task succeeded but has no stored value.
+        note: Why a successful task has no stored value, or why a task was cancelled.
         error: The error, if the task did not succeed.
         attempts: The number of times the task ran.
     """

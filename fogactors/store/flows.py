@@ -15,7 +15,8 @@ and advance the flow in the same atomic operation that stores the result, regard
   `error_slot`.
 - A gather succeeds when its set of open slots is empty. A set is used because a counter would count a redelivered step
   twice.
-- A result recorded under the ID of the flow itself, such as a cancellation, fills `END`.
+- A result recorded under the ID of the flow itself, such as a cancellation, fills `END`. So does a step with the note
+  `FLOW_CANCELLED`, because a cancellation during a store outage reaches only the executors.
 
 Ready steps form a transactional outbox: a client calls `take`, publishes the steps, and calls `confirm`. The flow keeps
 a copy of each result, and its keys do not expire until `close` is called, so a flow can outlive the result TTL.
@@ -50,6 +51,8 @@ FLOW: Final = ".flow"
 START: Final = 0
 """The number of the node that represents the start of a flow. Steps that depend on this node are ready immediately."""
 END: Final = "0:0"
+FLOW_CANCELLED: Final = "its flow was cancelled"
+"""The note in the result of a step that was cancelled along with its flow."""
 
 PAGE: Final = 500
 PAGE_BYTES: Final = 256 * 1024
@@ -227,8 +230,10 @@ local function flow_on_recorded(key, result)
   redis.call('HDEL', flow, 'task:' .. number)
   redis.call('ZREM', flow .. ':taken', number)
   if redis.call('HEXISTS', flow, END) == 1 then return end
-  local node = node_of(flow, number)
-  if state_of(result) == 'succeeded' then succeed(flow, node) else fill(flow, node.error_slot or END, number) end
+  local node, state = node_of(flow, number), state_of(result)
+  if state == 'succeeded' then return succeed(flow, node) end
+  local with_flow = state == 'cancelled' and string.find(result, '"note":"{FLOW_CANCELLED}"', 1, true)
+  fill(flow, with_flow and END or node.error_slot or END, number)
 end
 """
 """Lua code that is prepended to every script that stores results."""

@@ -384,7 +384,7 @@ class TierExecutor(Actor[Any]):
                 self._jobs.start(self._reject(held))
             return
         if self._cancelled.should_stop(held.task):
-            held.outcome = Cancelled()
+            held.outcome = Cancelled(with_flow=self._cancelled.has_flow_of(held.task))
         elif delivery.redelivered and (delivery.delivery_count or 0) >= RECYCLE_AFTER:
             held.outcome = held.outcome or Recycled()
         if self._state.stuck:
@@ -564,7 +564,7 @@ class TierExecutor(Actor[Any]):
 
     def _cancel(self, which: Callable[[TaskMessage], bool]) -> None:
         for held in [held for held in self._state.tasks if which(held.task)]:
-            self._stop(held, Cancelled())
+            self._stop(held, Cancelled(with_flow=self._cancelled.has_flow_of(held.task)))
 
     def _stop(self, held: HeldTask, outcome: Outcome) -> None:
         self._state.stop(held, outcome, self.ctx.now())

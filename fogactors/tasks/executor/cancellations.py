@@ -80,9 +80,11 @@ class Cancellations(Loader):
         return task.generation <= max(self._recorded.get(task.id, -1), self._notified.get(task.id, -1))
 
     def should_stop(self, task: TaskMessage) -> bool:
-        """Return whether a task or its flow has been cancelled. A replayed step is independent of its flow."""
-        if task in self:
-            return True
+        """Return whether a task or its flow has been cancelled."""
+        return task in self or self.has_flow_of(task)
+
+    def has_flow_of(self, task: TaskMessage) -> bool:
+        """Return whether a task is a step of a cancelled flow. A replayed step is independent of its flow."""
         flow_id = flow_of(task) if FLOW in task.id and not task.generation else None
         return flow_id in self._recorded or flow_id in self._notified
 

@@ -31,7 +31,9 @@ class FailedPermanently(Struct, frozen=True):
 
 
 class Cancelled(Struct, frozen=True):
-    """The task was cancelled."""
+    """The task was cancelled. `with_flow` is true if the task is a step and its whole flow was cancelled."""
+
+    with_flow: bool = False
 
 
 class Duplicate(Struct, frozen=True):

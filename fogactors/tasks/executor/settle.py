@@ -30,6 +30,7 @@ from fogactors.calls import brief, error_info
 from fogactors.errors import BusError, QueueFull, TaskArgumentError
 from fogactors.messages import DeadLetter, ErrorInfo, TaskMessage, TaskResult, TaskState
 from fogactors.store import Recorded as RecordReply
+from fogactors.store.flows import FLOW_CANCELLED
 from fogactors.tasks.deadletter import from_task, publish_dead_letter, result_of, unhandled
 from fogactors.tasks.events import (
     DuplicateResult,
@@ -176,7 +177,7 @@ class Settler:
             case FailedPermanently():
                 await self._fail_permanently(held, outcome)
             case Cancelled():
-                await self._cancel(held)
+                await self._cancel(held, outcome)
             case Duplicate():
                 self._emit(DuplicateResult(**self._event_fields(held)))
             case Recorded():
@@ -204,8 +205,9 @@ class Settler:
                 assert_never(outcome)
         return await held.delivery.ack()
 
-    async def _cancel(self, held: HeldTask) -> None:
+    async def _cancel(self, held: HeldTask, outcome: Cancelled) -> None:
         result = self._result(held, "cancelled")
+        result.note = FLOW_CANCELLED if outcome.with_flow else None
         if await self._write(result) == "duplicate" and await self._store.earlier_outcome(held.task) != Cancelled():
             self._emit(DuplicateResult(**self._event_fields(held)))
         else:  # The caller of `cancel` may have stored the result, but it has not been published.

@@ -26,7 +26,7 @@ from fogactors.calls import error_info
 from fogactors.errors import BusError, FogError, MessageTooLarge, WireError
 from fogactors.messages import ErrorInfo, TaskMessage, TaskResult
 from fogactors.store import Store
-from fogactors.store.flows import START, FlowHead, ReadyStep
+from fogactors.store.flows import FLOW_CANCELLED, START, FlowHead, ReadyStep
 from fogactors.tasks.events import FlowDelayed
 from fogactors.tasks.flows.results import error_of
 from fogactors.tasks.history import HistoryWriter
@@ -145,6 +145,8 @@ class Advancer:
         elif isinstance(last, TaskResult):
             if state.end == START or last.state == "succeeded":
                 result = replace(result, state=last.state, error=last.error, value=last.value, note=last.note)
+            elif last.note == FLOW_CANCELLED:
+                result = replace(result, state="cancelled", error=None)
             else:
                 result = replace(result, error=error_of(last))
         is_new = await self.store.record(result, ttl_s=self.result_ttl_s) == "recorded"

@@ -252,6 +252,20 @@ async def test_cancel_stops_running_steps_and_starts_no_others():
         assert await states(handle) == ["cancelled"] * 31
 
 
+@pytest.mark.parametrize("errors", ["raise", "return"])
+async def test_flow_cancelled_during_store_outage_finishes_as_cancelled(errors):
+    async with shop.testing() as fog:
+        handle = await gather([hold.call("a")], errors=errors).submit()
+        await reach("a")
+        fog.store.unavailable = True
+        with pytest.raises(StoreUnavailable):
+            await handle.cancel()
+        await fog.recorder.wait_for(TaskFinished, name=hold.name)
+        fog.store.unavailable = False
+        with pytest.raises(TaskCancelled):
+            await handle.result(30)
+
+
 async def test_worker_applies_missed_flow_cancellation_on_reconnect():
     async with shop.testing() as fog:
         handle = await chain(hold.call("a")).submit()
@@ -315,6 +329,16 @@ async def test_step_rejected_by_broker_is_republished():
         seen.append("open a")
         await fog.recorder.wait_for(FlowDelayed, flow_id=handle.id)
         assert await handle.result(30) == 2
+
+
+async def test_reaper_stops_without_waiting_for_unconfirmed_step():
+    async with shop.testing(roles=("dlq-reaper",), timings=Timings(flow_repair_s=0.05, flow_lease_s=0.1)) as fog:
+        fog.broker.faults.confirm_delay_s = 60
+        submission = await shop.submission(chain(times.call(1)))
+        await submission.add(next(submission.batches()))
+        await eventually(lambda: fog.ready("tasks.normal") > 0, "the reaper's publish")
+        await fog.stop()
+        assert fog.recorder.of(FlowDelayed) == []  # Waiting for the publish to time out would log this event.
 
 
 # -- submitting
