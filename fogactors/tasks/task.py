@@ -198,10 +198,16 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
             raise TaskDefinitionError(f"priority must be one of {', '.join(PRIORITIES)}, not {self.priority!r}")
         if self.on is not None:
             check_label(self.on)
-        for field in ("cpu", "memory_mb", "time_limit"):
-            amount = cast("float | None", getattr(self, field))
-            if amount is not None and not 0 < amount < math.inf:
-                raise TaskDefinitionError(f"{field} must be a positive number, not {amount!r}")
+        # Workers reject a message whose fields have other types, and the submitter would never receive a result.
+        for field, types, expected in (
+            ("cpu", (int, float), "number of cores"),
+            ("memory_mb", (int,), "integer number of MiB"),
+            ("time_limit", (int, float), "number of seconds"),
+        ):
+            amount = getattr(self, field)
+            is_number = isinstance(amount, types) and not isinstance(amount, bool)
+            if amount is not None and not (is_number and 0 < amount < math.inf):
+                raise TaskDefinitionError(f"{field} must be a positive {expected}, not {amount!r}")
         if (
             self.deadline_s is not None and not 0 < self.deadline_s <= MAX_DELAY_S
         ):  # The upper bound prevents an overflow when the value is added to a datetime.
@@ -470,7 +476,9 @@ class TaskDef(Generic[P, R]):
 
         Raises:
             TaskDefinitionError: An option has an invalid value.
+            TypeError: An option is unknown.
         """
+        _check_option_names("options()", options, SubmitOptions.__optional_keys__)
         derived = copy.copy(self)
         derived.settings = _changed(self.name, self.settings, **options)
         return derived
@@ -767,8 +775,7 @@ class TaskDecorator:
                 task has the same name.
             TypeError: An option is unknown.
         """
-        if unknown := options.keys() - DefinitionOptions.__optional_keys__:
-            raise TypeError(f"@task got an unexpected keyword argument {min(unknown)!r}")
+        _check_option_names("@task", options, DefinitionOptions.__optional_keys__)
         name, cpu = options.get("name"), options.get("cpu")
         common = {key: value for key, value in options.items() if key in _CommonOptions.__optional_keys__}
 
@@ -834,6 +841,12 @@ def _import_name(module: str) -> str:
             if not any("." in part for part in parts):
                 return ".".join(parts)
     return "__main__"
+
+
+def _check_option_names(caller: str, given: Collection[str], known: frozenset[str]) -> None:
+    if not known.issuperset(given):
+        unknown, names = min(set(given) - known), ", ".join(sorted(known))
+        raise TypeError(f"{caller} got an unexpected keyword argument {unknown!r}; the options are {names}")
 
 
 def _changed(name: str, settings: TaskOptions, /, **given: Any) -> TaskOptions:

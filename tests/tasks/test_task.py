@@ -135,7 +135,12 @@ def test_cpu_option_selects_process_mode_if_true_and_sets_cores_if_numeric(
     [
         {"priority": "urgent"},
         {"cpu": 0},
+        {"cpu": "2"},
+        {"cpu": True},
         {"memory_mb": -1},
+        {"memory_mb": "4G"},
+        {"memory_mb": 1.5 * 1024},
+        {"time_limit": dt.timedelta(minutes=1)},
         {"time_limit": 0},
         {"deadline_s": float("inf")},
         {"delay_s": -1},
@@ -162,6 +167,14 @@ def test_decorator_rejects_unknown_and_submit_only_options(option: str) -> None:
 def test_options_method_rejects_unknown_and_definition_only_options(options: dict[str, Any]) -> None:
     with pytest.raises(TypeError, match=next(iter(options))):
         resize.options(**options)
+
+
+def test_unknown_option_error_lists_valid_options() -> None:
+    wrong: dict[str, Any] = {"memory": 4096}
+    with raises(TypeError, "'memory'", "memory_mb", "at_once"):
+        define(module_level, **wrong)
+    with raises(TypeError, "'memory'", "memory_mb", "delay_s"):
+        resize.options(**wrong)
 
 
 def test_options_method_returns_a_copy_of_the_task() -> None:
