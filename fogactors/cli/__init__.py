@@ -93,6 +93,16 @@ def options(
     state.debug = debug
 
 
+def _failed_command(error: typer.TyperException) -> str:
+    """Return the command that a usage error refers to, such as `fogactors dlq list`."""
+    names: list[str] = []
+    context = getattr(error, "ctx", None)
+    while context is not None and context.parent is not None:  # The root's name depends on how Python was started.
+        names.insert(0, context.info_name)
+        context = context.parent
+    return " ".join(["fogactors", *names])
+
+
 def main(program: typer.Typer = app) -> None:
     """Run a command, and convert any error into a one-line message and an exit code."""
     try:
@@ -103,7 +113,7 @@ def main(program: typer.Typer = app) -> None:
         code = 130
     except typer.TyperException as error:
         if message := error.format_message():  # The message is empty if Typer has printed the help instead.
-            print(f"fogactors: {message} (see `fogactors --help`)", file=sys.stderr)
+            print(f"fogactors: {message} (see `{_failed_command(error)} --help`)", file=sys.stderr)
         code = error.exit_code
     except Exception as error:
         code = boot.report(error, debug=state.debug)

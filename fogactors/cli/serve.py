@@ -62,6 +62,15 @@ from fogactors.tasks.task import default_registry
 from fogactors.tasks.tiers import MAX_SLOTS, Tiers
 from fogactors.timings import DEFAULT_TIMINGS
 
+
+def _parse_memory(text: str) -> int:
+    if not text.isdecimal() or int(text) < 1:
+        raise typer.BadParameter(
+            f"expected a positive number of MiB with no unit, such as 4096 for 4 GiB, not {text!r}"
+        )
+    return int(text)
+
+
 Sync = Literal["full", "normal"]
 Tier = Annotated[
     list[str] | None,
@@ -77,7 +86,12 @@ Cpu = Annotated[
 ]
 Memory = Annotated[
     int | None,
-    typer.Option("--memory", metavar="MIB", min=1, help="The memory for tasks in MiB; by default nearly all of it."),
+    typer.Option(
+        "--memory",
+        metavar="MIB",
+        parser=_parse_memory,
+        help="The memory for tasks in MiB; by default nearly all of it.",
+    ),
 ]
 Concurrency = Annotated[
     int | None,
