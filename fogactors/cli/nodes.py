@@ -5,7 +5,7 @@ The command reads heartbeats from Redis, so it works even if the broker is unava
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from datetime import datetime
 from typing import Final
 
@@ -20,7 +20,7 @@ EXIT_NO_PROCESSES: Final = 1
 
 @in_loop
 async def nodes(json: Json = False) -> int:
-    """List running processes and their resource usage per tier.
+    """List running processes with their resource usage and labels.
 
     Exits 1 if no process is running."""
     async with connect(remote_settings(), "nodes") as clients:
@@ -43,17 +43,23 @@ def print_heartbeats(beats: list[Heartbeat], now: datetime) -> None:
         print_line(f"{node}: {skew_text(skew_s)}; synchronize it, for example with NTP")
 
 
-def heartbeat_table(beats: Iterable[Heartbeat], now: datetime) -> PlainTable:
+def heartbeat_table(beats: Sequence[Heartbeat], now: datetime) -> PlainTable:
     """Return a table with a row for each process. `now` is the store's time.
 
-    The `lag` column is the event loop lag. `cpu` and `memory` show the tier capacity reserved by running tasks.
+    The `lag` column is the event loop lag. `cpu` and `memory` show the tier capacity reserved by running tasks. The
+    `labels` column is omitted if no process has a label.
     """
-    table = PlainTable("node", "role", "beat", "lag", "cpu", "memory", "running", numbers=("running",))
+    headers = ["node", "role", "beat", "lag", "cpu", "memory", "running"]
+    if any(beat.labels for beat in beats):
+        headers.append("labels")
+    table = PlainTable(*headers, numbers=("running",))
     for beat in beats:
         ago_s = max(0.0, (now - beat.at).total_seconds())
         has = beat.cpu is not None
         cpu = f"{beat.cpu_used or 0:g}/{beat.cpu:g}" if has else ""
         memory = f"{beat.memory_used_mb or 0}/{beat.memory_mb} MiB" if has else ""
         running = str(beat.running or 0) if has else ""
-        table.add_row(beat.node, beat.role, f"{ago_s:.0f} s ago", f"{beat.lag_s:g} s", cpu, memory, running)
+        labels = ",".join(beat.labels)
+        cells = (beat.node, beat.role, f"{ago_s:.0f} s ago", f"{beat.lag_s:g} s", cpu, memory, running, labels)
+        table.add_row(*cells[: len(headers)])
     return table

@@ -44,3 +44,10 @@ def test_nodes_command_rejects_embedded_store(monkeypatch, tmp_path):
     left = CliRunner().invoke(app, ["nodes"])
     assert left.exit_code == 2
     assert left.stderr == Mentions("[bus] url", "fogactors up")
+
+
+def test_labels_are_listed_if_a_worker_has_any(capsys):
+    plain = Heartbeat(node="edge1", role="worker-lab", at=NOW)
+    print_heartbeats([plain, Heartbeat(node="edge2", role="worker-lab", at=NOW, labels=("berlin", "gpu"))], NOW)
+    header, _, labeled = capsys.readouterr().out.splitlines()
+    assert (header.split()[-1], labeled.split()[-1]) == ("labels", "berlin,gpu")
