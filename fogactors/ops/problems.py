@@ -8,10 +8,12 @@ from __future__ import annotations
 import shlex
 from collections import Counter
 from collections.abc import Iterator
+from difflib import get_close_matches
 from typing import Final
 
 from msgspec import Struct, field
 
+from fogactors.messages import Heartbeat
 from fogactors.ops.fleet import Fleet, service_and_tier, size_of
 from fogactors.ops.queues import QueueState, with_full_workers
 from fogactors.ops.status import SystemStatus
@@ -178,19 +180,23 @@ def _check_placements(snapshot: SystemStatus) -> Iterator[Problem]:
         if (placed := placement_of(queue.name, snapshot.tiers)) and _lacks_eligible_worker(queue, snapshot):
             waiting[placed] += queue.ready
     for (service, placement), count in waiting.items():
-        size = f"at least {_describe(placement.least)}" if placement.least else f"the {placement.size} tier"
-        label = f"the label {placement.label} and " if placement.label else ""
+        needs = [f"the label {placement.label}"] if placement.label else []
+        if placement.least:
+            needs.append(f"at least {_describe(placement.least)}")
+        elif not needs or placement.size != snapshot.tiers[0]:  # Every worker serves the smallest tier.
+            needs.append(f"the {placement.size} tier")
+        workers = [beat for beat in snapshot.processes if service in beat.services]
         yield Problem(
             "no_eligible_worker",
-            f"{count_of(count, 'task')} of {service} {_are(count)} waiting for a worker with {label}{size}",
-            "No running worker qualifies. The tasks stay queued until such a worker starts.",
+            f"{count_of(count, 'task')} of {service} {_are(count)} waiting for a worker with {' and '.join(needs)}",
+            f"{_why_ineligible(workers, placement.label)} The tasks stay queued until a suitable worker starts.",
             _placed_worker_command(service, placement),
         )
 
     # A task that is too large for its worker keeps cycling through the delay queues, so it can be detected only from
     # the workers' heartbeats.
-    needs = {name: (beat, Amount(*need)) for beat in snapshot.processes for name, need in beat.too_large.items()}
-    for name, (beat, need) in needs.items():
+    too_large = {name: (beat, Amount(*need)) for beat in snapshot.processes for name, need in beat.too_large.items()}
+    for name, (beat, need) in too_large.items():
         peers = (each for each in snapshot.processes if not beat.services or set(each.services) & set(beat.services))
         if not any(size_of(each).fits(need) for each in peers):
             yield Problem(
@@ -317,6 +323,20 @@ def _lacks_eligible_worker(queue: QueueState, snapshot: SystemStatus) -> bool:
     if snapshot.processes is None or (placed := placement_of(queue.name, snapshot.tiers)) is None:
         return False
     return not Fleet(snapshot.tiers, snapshot.processes).eligible(*placed)
+
+
+def _why_ineligible(workers: list[Heartbeat], label: str) -> str:
+    """Explain why none of a service's workers qualifies for a placement that has the given label, if any."""
+    labeled = [beat for beat in workers if not label or label in (beat.node, *beat.labels)]
+    if sized := [beat for beat in labeled if beat.cpu is not None]:
+        largest = max(sized, key=lambda beat: (beat.cpu, beat.memory_mb))
+        which = f"worker with the label {label}" if label else "worker"
+        return f"No running {which} is large enough; {largest.node} has {size_of(largest)}."
+    if labeled or not workers:
+        return "No running worker qualifies."
+    names = {name.lower(): name for beat in workers for name in (beat.node, *beat.labels)}
+    similar = get_close_matches(label.lower(), names, n=1)
+    return "No running worker has this label" + (f"; the closest match is {names[similar[0]]}." if similar else ".")
 
 
 def _describe(least: Amount) -> str:

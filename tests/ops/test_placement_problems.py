@@ -1,7 +1,12 @@
 """Test how `fogactors status` explains tasks that are waiting for a label or for a larger worker."""
 
+import pytest
+from msgspec.structs import replace
+
 from fogactors.messages import Heartbeat
-from tests.ops.test_problems import NOW, told, with_queue
+from fogactors.ops.problems import problems_of
+from fogactors.ops.queues import Queues, QueueState
+from tests.ops.test_problems import NOW, REAPED, WELL, told, with_queue
 from tests.support.errors import Mentions
 
 
@@ -19,6 +24,24 @@ def test_status_names_missing_label_and_size():
     assert with_queue("work.lab.4cpu-8192mb@gpu.high", 3, 0, *others) == [
         Mentions("no_eligible_worker", 3, "lab", "4 cores", "8192 MiB", "--label gpu")
     ]
+
+
+@pytest.mark.parametrize(
+    ("placement", "need", "reason"),
+    [
+        ("light@gpuu", "the label gpuu", "has this label; the closest match is gpu."),
+        ("light@GPU", "the label GPU", "has this label; the closest match is gpu."),
+        ("heavy@berlin", "the label berlin and the heavy tier", "has this label."),
+        ("8cpu@edge1", "the label edge1 and at least 8 cores", "large enough; edge1 has 4 cores and 7000 MiB."),
+        ("16cpu", "at least 16 cores", "large enough; big has 12 cores and 7000 MiB."),
+    ],
+)
+def test_status_explains_why_no_worker_qualifies(placement, need, reason):
+    queues = Queues(queues=(REAPED, QueueState(name=f"work.lab.{placement}", ready=1, consumers=0)))
+    beats = (worker(labels=("gpu",)), worker("big", cpu=12), worker("x", "shop", labels=("berlin",), cpu=64))
+    (problem,) = problems_of(replace(WELL, queues=queues, processes=beats))
+    assert problem.summary.endswith(f"a worker with {need}")
+    assert reason in problem.impact
 
 
 def test_busy_eligible_worker_is_not_a_problem():
