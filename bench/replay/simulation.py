@@ -12,7 +12,7 @@ from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from heapq import heappop, heappush
-from itertools import count
+from itertools import count, product
 from typing import Any
 
 from fogactors.messages import PRIORITIES
@@ -21,9 +21,10 @@ from fogactors.tasks.executor.actor import MIN_SLEEP_S
 from fogactors.tasks.executor.outcomes import Recorded, Returned
 from fogactors.tasks.executor.sources import Source, Subscribe, Subscription, Unsubscribe
 from fogactors.tasks.executor.state import Entry, WorkerState
-from fogactors.tasks.tiers import DEFAULT_TIERS, Amount, Tier, Tiers
+from fogactors.tasks.placement import Placement, place
+from fogactors.tasks.tiers import DEFAULT_TIERS, Amount, Tiers
 
-from .workloads import Job, Run, Workload
+from .workloads import MB_PER_CORE, Job, Run, Workload
 
 CONSUME_ROUND_TRIPS = 3
 """The round trips needed to start a consumer: `channel.open`, `basic.qos` and `basic.consume`."""
@@ -33,14 +34,14 @@ WARM_UP_S = 1.0
 _TIERS = Tiers(DEFAULT_TIERS)
 
 
-def size_class(job: Job) -> Tier:
-    """Return the tier that a job is routed to. Beyond the default tiers, cores and memory round up to powers of two."""
-    largest = DEFAULT_TIERS[-1]
-    if largest.size.fits(Amount(job.cpu, job.memory_mb)):
-        return _TIERS.smallest_for(job.cpu, job.memory_mb)
-    cpu = 2 ** math.ceil(math.log2(max(job.cpu, largest.cpu)))
-    memory_mb = 2 ** math.ceil(math.log2(max(job.memory_mb, largest.memory_mb)))
-    return Tier(f"{cpu}c{memory_mb}m", cpu, memory_mb, slots=1)
+def placement_of(job: Job) -> Placement:
+    """Return the tier or size class that a job is routed to."""
+    return Placement(place(_TIERS, None, job.cpu, job.memory_mb, is_service=True))
+
+
+def _size_order(size_class: Placement) -> tuple[float, str]:
+    least = size_class.least or Amount(0, 0)
+    return max(least.cpu, least.memory_mb / MB_PER_CORE), size_class.size
 
 
 @dataclass(slots=True, eq=False)
@@ -88,7 +89,7 @@ class Queue:
         self._dispatch()
 
     def _enlist(self, consumer: Consumer) -> None:
-        (self._preferred if consumer.subscription.source.is_own else self._others).append(consumer)
+        (self._preferred if consumer.subscription.source.is_preferred else self._others).append(consumer)
 
     def _dispatch(self) -> None:
         while (jobs := self._requeued or self._ready) and (consumers := self._preferred or self._others):
@@ -106,18 +107,14 @@ class Worker:
     def __init__(self, simulation: Simulation, index: int) -> None:
         node, is_sized = simulation.workload.nodes[index], simulation.workload.is_sized
         capacity = Capacity(Amount(node.cpu, node.memory_mb), concurrency=0 if is_sized else node.cpu)
-        sources = [
-            Source[Entry](
-                f"{priority}.{tier.name}",
-                tier.name,
-                priority,
-                capacity.need(tier),
-                precedence=precedence,
-                is_own=tier is simulation.tiers[-1],
-            )
-            for priority in PRIORITIES
-            for precedence, tier in enumerate(simulation.tiers)
-        ]
+        sources: list[Source[Entry]] = []
+        for priority, (precedence, placement) in product(PRIORITIES, enumerate(simulation.placements)):
+            if least := placement.least:
+                need = capacity.need(_TIERS.largest, least.cpu or None, least.memory_mb or None)
+                is_preferred = placement.always_fits(capacity.size)
+            else:
+                need, is_preferred = capacity.need(_TIERS.get(placement.size)), placement.size == _TIERS.largest.name
+            sources.append(Source(f"{priority}.{placement}", placement.size, priority, need, precedence, is_preferred))
         self._simulation = simulation
         self._index = index
         self._speed = node.speed
@@ -207,9 +204,10 @@ class Simulation:
         self.now = -WARM_UP_S
         self.runs: dict[int, Run] = {}
         self.counts = Counter({"returns": 0, "subscriptions": 0})
-        self._routes = [size_class(job) if workload.is_sized else _TIERS.lightest for job in workload.jobs]
-        self.tiers = sorted({*DEFAULT_TIERS, *self._routes}, key=lambda tier: (tier.cpu, tier.memory_mb))
-        self.queues = {f"{priority}.{tier.name}": Queue(self) for priority in PRIORITIES for tier in self.tiers}
+        tiers = [Placement(name) for name in _TIERS.names]
+        self._routes = [placement_of(job) if workload.is_sized else tiers[0] for job in workload.jobs]
+        self.placements = tiers + sorted(set(self._routes) - set(tiers), key=_size_order)
+        self.queues = {f"{priority}.{each}": Queue(self) for priority in PRIORITIES for each in self.placements}
         self._events: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
         self._sequence = count()
         rng = random.Random(seed)
@@ -244,6 +242,6 @@ class Simulation:
 
     def _submit(self, index: int) -> None:
         jobs = self.workload.jobs
-        self.send(self.queues[f"{jobs[index].priority}.{self._routes[index].name}"].publish, index)
+        self.send(self.queues[f"{jobs[index].priority}.{self._routes[index]}"].publish, index)
         if index + 1 < len(jobs):
             self.after(max(jobs[index + 1].arrival_s - self.now, 0), self._submit, index + 1)

@@ -49,6 +49,11 @@ class Placement(NamedTuple):
         is_large_enough = self.size in tiers if least is None else size.fits(least)
         return is_large_enough and (not self.label or self.label in labels)
 
+    def always_fits(self, size: Amount) -> bool:
+        """Return whether every task in this size class fits a worker of the given capacity. This is true for a tier."""
+        least = self.least
+        return least is None or size.fits(Amount(_next_step(least.cpu), _next_step(least.memory_mb)))
+
 
 def check_label(label: object) -> None:
     """Raise `TaskDefinitionError` if `label` is not a valid label."""
@@ -119,7 +124,15 @@ def _round_down(value: float, above: float) -> float:
     Rounding up would hide a task from workers that can run it. Rounding down delivers it to a worker that is too small
     only if the task and the worker are between the same two steps, and that worker then passes the task on.
     """
-    step = 2.0 ** (math.frexp(value)[1] - 2)
+    step = _step_size(value)
     while value // step * step <= above:
         step /= 2
     return value // step * step
+
+
+def _next_step(value: float) -> float:
+    return value and (value // _step_size(value) + 1) * _step_size(value)
+
+
+def _step_size(value: float) -> float:
+    return 2.0 ** (math.frexp(value)[1] - 2)

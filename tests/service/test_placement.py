@@ -18,9 +18,9 @@ from fogactors.store import PAUSED_QUEUES, Keyspace, local_store, placements_key
 from fogactors.store.export import copy_plan
 from fogactors.tasks.capacity import Capacity
 from fogactors.tasks.deadletter import replay_of
-from fogactors.tasks.events import TaskStarted
+from fogactors.tasks.events import TaskRequeued, TaskStarted
 from fogactors.tasks.executor.config import ExecutorConfig
-from fogactors.tasks.placement import place, size_classes
+from fogactors.tasks.placement import Placement, place, size_classes
 from fogactors.tasks.requests import GetLoad, Refresh
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.tiers import DEFAULT_TIERS, Amount, Tiers
@@ -102,6 +102,27 @@ async def test_large_task_waits_for_worker_that_fits():
         assert fog.ready("work.lab.4cpu-8192mb") == 1
         await start(fog, "large", cpu=4, memory_mb=8192)
         assert await handle.result(5) == "large"
+
+
+@pytest.mark.asyncio
+async def test_task_skips_workers_that_fit_only_part_of_its_size_class():
+    async with fleet() as fog:
+        await start(fog, "almost", cpu=4)
+        await start(fog, "large", cpu=6)
+        await where.options(cpu=4).submit()
+        await eventually(lambda: fog.broker.depths()["work.lab.4cpu"].consumers >= 2, "both consumers")
+        for _ in range(3):
+            assert await (await where.options(cpu=5).submit()).result(30) == "large"
+        assert fog.recorder.of(TaskRequeued) == []
+        assert (await fog.actors.ref("almost/executor").ask(GetLoad())).too_large == ()
+
+
+@pytest.mark.parametrize(
+    ("size_class", "cpu", "memory_mb", "fits"),
+    [("4cpu", 5.9, 1, False), ("6cpu", 8, 1, True), ("1.25cpu", 1.5, 1, True), ("2cpu-6144mb", 8, 8000, False)],
+)
+def test_worker_fits_whole_size_class_only_from_next_step(size_class, cpu, memory_mb, fits):
+    assert Placement(size_class).always_fits(Amount(cpu, memory_mb)) is fits
 
 
 @pytest.mark.asyncio

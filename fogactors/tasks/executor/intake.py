@@ -25,11 +25,8 @@ from fogactors.tasks.executor.sources import (
 from fogactors.tasks.executor.state import WorkerState
 from fogactors.wire.topology import Topology
 
-OWN_PRIORITY: Final = 10
-"""The consumer priority for a worker's own tier.
-
-The broker delivers to larger workers only if the consumers with this priority are full.
-"""
+PREFERRED_PRIORITY: Final = 10
+"""The consumer priority of a queue's preferred workers. Other workers receive tasks only when these are full."""
 
 
 @dataclass(slots=True)
@@ -121,7 +118,7 @@ class Intake:
             source.queue,
             on_delivery,
             prefetch=subscription.prefetch,
-            priority=OWN_PRIORITY if source.is_own else 0,
+            priority=PREFERRED_PRIORITY if source.is_preferred else 0,
             on_lost=on_lost,
         )
 

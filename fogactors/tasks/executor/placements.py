@@ -48,7 +48,7 @@ class Placements(Loader):
     def tier_sources(self) -> list[Source[HeldTask]]:
         """Return the queues of the worker's tiers, which it always consumes from."""
         priorities, own = self._routes.priorities, self._served[-1]
-        sources = [each for tier in self._served for each in self._sources(Placement(tier), is_own=tier == own)]
+        sources = [each for tier in self._served for each in self._sources(Placement(tier), is_preferred=tier == own)]
         return sorted(sources, key=lambda source: priorities.index(source.priority))
 
     def add(self, text: str) -> None:
@@ -58,7 +58,9 @@ class Placements(Loader):
             return
         if config.runs_everything or placement.suits(self._served, self._capacity.size, (config.node, *config.labels)):
             self._known.add(text)
-            self._consume(self._sources(placement), self._routes.topology_of(text))
+            # Without this preference, a task could visit every worker that is slightly too small for it.
+            sources = self._sources(placement, is_preferred=placement.always_fits(self._capacity.size))
+            self._consume(sources, self._routes.topology_of(text))
 
     async def poll(self) -> None:
         """Reload periodically, in case an announcement was missed or the store has lost its data."""
@@ -106,7 +108,7 @@ class Placements(Loader):
         for placement in self._known - stored:
             await self._store.join(key, placement)
 
-    def _sources(self, placement: Placement, *, is_own: bool = True) -> list[Source[HeldTask]]:
+    def _sources(self, placement: Placement, *, is_preferred: bool) -> list[Source[HeldTask]]:
         size, least = self._capacity.size, placement.least or Amount(0, 0)
         tier = self._tiers.largest if placement.least else self._tiers.get(placement.size)
         need = self._capacity.need(tier, least.cpu or None, least.memory_mb or None)
@@ -121,7 +123,7 @@ class Placements(Loader):
                 priority,
                 need if size.fits(need) else size,
                 precedence=precedence,
-                is_own=is_own,
+                is_preferred=is_preferred,
             )
             for priority in self._routes.priorities
         ]

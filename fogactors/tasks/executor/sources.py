@@ -100,7 +100,7 @@ class Source(Generic[T]):
         priority: The priority of the queue's tasks.
         need: The CPU and memory that the next task is presumed to need, based on the most recent task.
         precedence: Among queues of the same priority, those with a higher value are served first.
-        is_own: Whether the broker should prefer this worker to workers of larger tiers.
+        is_preferred: Whether the broker should deliver to this worker before workers that suit the queue less well.
         level: The index of `priority`, where 0 is the highest priority.
         least: The smallest CPU and memory requirements seen so far.
         waiting: The delivered tasks that are waiting for capacity, in order.
@@ -131,7 +131,7 @@ class Source(Generic[T]):
     priority: Priority
     need: Amount
     precedence: float = 0.0
-    is_own: bool = True
+    is_preferred: bool = True
     level: int = field(init=False)
     least: Amount = field(init=False)
     waiting: deque[T] = field(default_factory=lambda: deque[T]())
