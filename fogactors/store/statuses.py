@@ -2,13 +2,13 @@
 
 | Key | Type | Content |
 |---|---|---|
-| `fog:status:<task id>` | string | The JSON of a `HeldTaskStatus`, which expires unless its worker renews it |
+| `fog:status:<task id>` | string | `<version> <JSON of a HeldTaskStatus>`; expires unless its worker renews it |
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, Literal, NamedTuple
+from typing import Final, NamedTuple
 
 from fogactors.store.transport import LuaScript, Operations, transient, ttl_ms
 
@@ -18,11 +18,12 @@ UPDATE_BATCH: Final = 200
 """The maximum number of updates per request, so that no request blocks the store for long."""
 
 _UPDATE: Final = LuaScript("""
--- KEYS: statuses. ARGV: ttl in ms, and then an action and a body for each status.
+-- KEYS: statuses. ARGV: ttl in ms, and then a version and a body for each status.
 for i, key in ipairs(KEYS) do
-  local action, body = ARGV[2 * i], ARGV[2 * i + 1]
-  if action == 'set' or (redis.call('GET', key) or body) == body then
-    if action == 'remove' then redis.call('DEL', key) else redis.call('SET', key, body, 'PX', ARGV[1]) end
+  local version, body = ARGV[2 * i], ARGV[2 * i + 1]
+  local stored = string.match(redis.call('GET', key) or '', '^(%d+) ') or '0'
+  if tonumber(stored) <= tonumber(version) then
+    if body == '' then redis.call('DEL', key) else redis.call('SET', key, version .. ' ' .. body, 'PX', ARGV[1]) end
   end
 end
 return 1
@@ -30,27 +31,31 @@ return 1
 
 
 class StatusUpdate(NamedTuple):
-    """A change to the stored status of a task.
+    """A change to the stored status of a task. It has no effect if the store has a newer version.
 
-    `renew` and `remove` have no effect if the stored body differs, which means that another worker now has the task.
+    Attributes:
+        task_id: The ID of the task.
+        version: When the worker first observed this status, in microseconds on the store's clock.
+        body: The encoded status. An empty body removes the status.
     """
 
     task_id: str
-    action: Literal["set", "renew", "remove"]
-    body: bytes
+    version: int
+    body: bytes = b""
 
 
 class StatusStore(Operations):
     """The store operations for the statuses of unfinished tasks."""
 
     async def update(self, updates: Sequence[StatusUpdate], ttl_s: float) -> None:
-        """Apply updates. The statuses that are set or renewed expire after `ttl_s` seconds."""
+        """Apply updates. The statuses that are written expire after `ttl_s` seconds."""
         for start in range(0, len(updates), UPDATE_BATCH):
             batch = updates[start : start + UPDATE_BATCH]
             keys = [_PREFIX + each.task_id for each in batch]
-            args = [ttl_ms(ttl_s), *(word for each in batch for word in (each.action, each.body))]
+            args = [ttl_ms(ttl_s), *(word for each in batch for word in (each.version, each.body))]
             await self.transport.run("write task statuses", _UPDATE, keys, args, durable=False)
 
     async def get(self, task_id: str) -> bytes | None:
         """Return the encoded status of a task, or `None` if no worker reports one."""
-        return await self.transport.command("read a task's status", "GET", _PREFIX + task_id, durable=False)
+        stored = await self.transport.command("read a task's status", "GET", _PREFIX + task_id, durable=False)
+        return None if stored is None else stored.partition(b" ")[2]

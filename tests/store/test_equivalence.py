@@ -104,7 +104,7 @@ dead_letter = st.builds(
     last=date,
 )
 update = st.builds(DeadLetterUpdate, id=task, generation=small, state=one("replayed", "purged"), at=date, by=name)
-status = st.builds(StatusUpdate, task, one("set", "renew", "remove"), one(b"1", b"2"))
+status = st.builds(StatusUpdate, task, one(9, 10, 2**52), one(b"", b"1", b"2"))
 schedule_id = one("s/a", "s/b", "t/a")
 head = one(FlowHead(id=FLOW, name="flow", created=AT, correlation_id="c"))
 

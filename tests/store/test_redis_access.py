@@ -116,7 +116,7 @@ def operations(store: Store) -> dict[str, Callable[[], Awaitable[object]]]:
         "record": lambda: store.record(RESULT),
         "result": lambda: store.result("me-1"),
         "finished": lambda: store.finished(["me-1", "me-2"]),
-        "write_status": lambda: store.statuses.update([StatusUpdate("me-3", it, b"{}") for it in ("set", "remove")], 9),
+        "write_status": lambda: store.statuses.update([StatusUpdate("me-3", 1, it) for it in (b"{}", b"")], 9),
         "read_status": lambda: store.statuses.get("me-3"),
         "cancel": lambda: store.cancel(CANCELLED),
         "cancelled": store.cancelled,

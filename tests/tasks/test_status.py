@@ -1,16 +1,24 @@
 """Tests for the statuses that executors write to the store, and for the cost of looking up and awaiting tasks."""
 
+from functools import partial
+
 import anyio
 import pytest
+from msgspec.structs import replace
 
 from fogactors import Context
+from fogactors.errors import StoreUnavailable
 from fogactors.store import local_store
 from fogactors.store.statuses import StatusStore, StatusUpdate
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.events import TaskStarted
+from fogactors.tasks.executor.statuses import StatusWriter
+from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.tasks.task import Registry, task
+from fogactors.tasks.times import utc_now
 from fogactors.testing import eventually
 from fogactors.testing.kit import fog as any_fog
+from fogactors.wire.codec import encode
 from tests.support.timings import fast
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import Hanging, Refusing, fog
@@ -98,9 +106,56 @@ async def test_status_is_written_after_store_recovers():
 async def test_previous_worker_does_not_overwrite_or_remove_newer_status():
     async with fog(roles=()) as system:
         statuses = local_store(system.store).statuses
-        for action, body in [("set", b"old"), ("set", b"new"), ("renew", b"old"), ("remove", b"old")]:
-            await statuses.update([StatusUpdate("a-1", action, body)], 60)
+        for version, body in [(9, b"old"), (10, b"new"), (9, b"old"), (9, b"")]:
+            await statuses.update([StatusUpdate("a-1", version, body)], 60)
         assert await statuses.get("a-1") == b"new"
+
+
+class Worker:
+    """A status writer that reports one running task, `a-1`."""
+
+    has_tasks = True
+
+    def __init__(self, system, name):
+        self.status = HeldTaskStatus(state="running", name="a", attempt=1, since=utc_now(), mode="async", worker=name)
+        self.writer = StatusWriter(self, local_store(system.store), fast(status_s=0.01, status_ttl_s=60))
+        self.writer.wake()
+
+    def statuses(self, *_args, **_kwargs):
+        return {"a-1": self.status}
+
+
+async def is_reported(system, worker):
+    return await local_store(system.store).statuses.get("a-1") == encode(worker.status)
+
+
+@pytest.mark.parametrize("is_overtaken_by", ["another worker", "the same worker"])
+async def test_failed_write_does_not_overwrite_newer_status(monkeypatch, is_overtaken_by):
+    update, failed = StatusStore.update, []
+
+    async def time_out(_self, updates, _ttl_s):
+        failed.extend(updates)
+        raise StoreUnavailable("no reply")
+
+    async with fog(roles=()) as system, anyio.create_task_group() as writers:
+        first = latest = Worker(system, "first")
+        monkeypatch.setattr(StatusStore, "update", time_out)
+        writers.start_soon(first.writer.run)
+        await eventually(lambda: failed, "a failed write")
+        if is_overtaken_by == "another worker":
+            latest = Worker(system, "second")
+            latest.writer._store.update = partial(update, latest.writer._store)  # Only this worker reaches the store.
+            writers.start_soon(latest.writer.run)
+        else:
+            first.status = replace(first.status, progress=0.5)
+            monkeypatch.undo()
+        await eventually(partial(is_reported, system, latest), "the newer status")
+        # Deliver the requests that timed out, including one that was retried after the newer status was stored.
+        count = len(failed)
+        await eventually(lambda: latest is first or len(failed) > count, "a retry")
+        await update(local_store(system.store).statuses, failed, 60)
+        assert await is_reported(system, latest)
+        writers.cancel_scope.cancel()
 
 
 async def test_status_follows_progress_of_suspended_task():

@@ -2,6 +2,9 @@
 
 The executor compares its tasks with the stored statuses at short intervals, and writes the differences in batches. A
 task that finishes within one interval is never written. The statuses of a dead worker expire.
+
+A status keeps its version until it changes. A renewal, a retry or a request that arrives late therefore cannot replace
+a newer status.
 """
 
 from __future__ import annotations
@@ -29,8 +32,10 @@ class StatusWriter:
     def __init__(self, reporter: Reporter, store: Store, timings: Timings) -> None:
         self._reporter = reporter
         self._store = store.statuses
+        self._clock = store.clock
         self._timings = timings
-        self._written: Mapping[str, HeldTaskStatus] = {}
+        self._known: Mapping[str, HeldTaskStatus] = {}
+        self._versions: dict[str, int] = {}
         self._has_work = asyncio.Event()
         self._review_at = self._renew_at = -math.inf
 
@@ -51,7 +56,7 @@ class StatusWriter:
                 await self._write(statuses)
             except (StoreError, WireError):
                 # The stored statuses are now unknown, so write them all again. Obsolete statuses will expire.
-                self._written = {}
+                self._renew_at = -math.inf
                 await anyio.sleep(self._timings.retry_s)
 
     async def close(self) -> None:
@@ -64,17 +69,18 @@ class StatusWriter:
         now = anyio.current_time()
         if is_review_due := now >= self._review_at:
             self._review_at = now + self._timings.executor_tick_s
-        return self._reporter.statuses(self._written, self._timings.status_s, review_suspended=is_review_due)
+        return self._reporter.statuses(self._known, self._timings.status_s, review_suspended=is_review_due)
 
     async def _write(self, statuses: Mapping[str, HeldTaskStatus]) -> None:
-        now, written, ttl_s = anyio.current_time(), self._written, self._timings.status_ttl_s
+        now, ttl_s = anyio.current_time(), self._timings.status_ttl_s
         if is_renewal_due := now >= self._renew_at:
             self._renew_at = now + ttl_s / 3
-        updates = [StatusUpdate(id_, "remove", encode(old)) for id_, old in written.items() if id_ not in statuses]
-        for id_, status in statuses.items():
-            if status != written.get(id_):
-                updates.append(StatusUpdate(id_, "set", encode(status)))
-            elif is_renewal_due:
-                updates.append(StatusUpdate(id_, "renew", encode(status)))
+        updates = [StatusUpdate(id_, self._versions.pop(id_)) for id_ in self._known if id_ not in statuses]
+        version = int(self._clock.now().timestamp() * 1e6)
+        changed = {id_ for id_, status in statuses.items() if status != self._known.get(id_)}
+        for id_ in changed:  # The clock can step back when its offset is measured again.
+            self._versions[id_] = max(version, self._versions.get(id_, 0) + 1)
+        self._known = statuses
+        for id_ in statuses if is_renewal_due else changed:
+            updates.append(StatusUpdate(id_, self._versions[id_], encode(statuses[id_])))
         await self._store.update(updates, ttl_s)
-        self._written = statuses
