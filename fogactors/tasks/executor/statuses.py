@@ -58,6 +58,8 @@ class StatusWriter:
                 # The stored statuses are now unknown, so write them all again. Obsolete statuses will expire.
                 self._renew_at = -math.inf
                 await anyio.sleep(self._timings.retry_s)
+            # Forget removed statuses only now, so that `close` repeats a removal that was interrupted.
+            self._versions = {id_: self._versions[id_] for id_ in statuses}
 
     async def close(self) -> None:
         """Remove all statuses when the executor stops."""
@@ -75,11 +77,11 @@ class StatusWriter:
         now, ttl_s = anyio.current_time(), self._timings.status_ttl_s
         if is_renewal_due := now >= self._renew_at:
             self._renew_at = now + ttl_s / 3
-        updates = [StatusUpdate(id_, self._versions.pop(id_)) for id_ in self._known if id_ not in statuses]
-        version = int(self._clock.now().timestamp() * 1e6)
+        updates = [StatusUpdate(id_, version) for id_, version in self._versions.items() if id_ not in statuses]
+        next_version = int(self._clock.now().timestamp() * 1e6)
         changed = {id_ for id_, status in statuses.items() if status != self._known.get(id_)}
         for id_ in changed:  # The clock can step back when its offset is measured again.
-            self._versions[id_] = max(version, self._versions.get(id_, 0) + 1)
+            self._versions[id_] = max(next_version, self._versions.get(id_, 0) + 1)
         self._known = statuses
         for id_ in statuses if is_renewal_due else changed:
             updates.append(StatusUpdate(id_, self._versions[id_], encode(statuses[id_])))
