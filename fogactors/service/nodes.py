@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from fogactors.errors import StoreUnavailable
 from fogactors.store import Store
+from fogactors.store.results import RESULT_PREFIX
 
 
 class Node(Struct, frozen=True):
@@ -25,6 +27,11 @@ class Node(Struct, frozen=True):
 
 async def live_nodes(store: Store, service: str, label: str | None) -> list[Node]:
     """Return the nodes whose heartbeats list the service, sorted by name and optionally filtered by `label`."""
+    try:
+        # A full store still serves reads, but the heartbeats of live nodes expire.
+        await store.check_writable(RESULT_PREFIX)
+    except StoreUnavailable as error:
+        raise StoreUnavailable(f"the nodes of {service} cannot be listed: {error}") from error
     nodes: dict[str, Node] = {}
     beats = (beat for beat in await store.heartbeats(prune=False) if service in beat.services)
     for beat in sorted(beats, key=lambda beat: (beat.node, beat.cpu or 0, beat.memory_mb or 0)):

@@ -620,7 +620,7 @@ class Service:
             The nodes, sorted by name.
 
         Raises:
-            StoreUnavailable: The store is unavailable.
+            StoreUnavailable: The store is unavailable or rejects writes, so nodes cannot send heartbeats.
             ConfigError: The service is not connected.
         """
         return await self.connection.run(lambda link: link.nodes(label))

@@ -50,15 +50,18 @@ class HeartbeatOperations(Operations):
         """Return a heartbeat writer for use in another thread. That thread must close the writer."""
         return HeartbeatWriter(self.transport)
 
-    async def check_writable(self) -> None:
-        """Check that the store accepts writes. This requires permission to write heartbeats.
+    async def check_writable(self, prefix: str = _PREFIX) -> None:
+        """Check that the store accepts writes.
+
+        Args:
+            prefix: The prefix of keys that this user may write. The default is that of heartbeats.
 
         Raises:
             StoreUnavailable: The store is unreachable, full or a replica, or Redis cannot write to its disk.
         """
         # The key never exists, so this command changes nothing. Redis still rejects the command whenever it would
         # reject a real write.
-        await self.transport.command("write to the store", "SET", _PREFIX, "", "XX")
+        await self.transport.command("write to the store", "SET", prefix, "", "XX")
 
 
 class HeartbeatWriter:

@@ -24,6 +24,7 @@ CANCEL_KEEP_S: Final = 7 * 24 * 3600.0
 
 The lifetime is long because a task can be delayed for days.
 """
+RESULT_PREFIX: Final = "fog:result:"
 CANCELLED: Final = "fog:cancelled"
 CANCELLED_BATCH: Final = 2000
 """The number of cancellations to read per request, so that no request blocks the store for long."""
@@ -52,7 +53,8 @@ redis.call('PUBLISH', ARGV[4], ARGV[5])
 return 1
 """)
 
-_RECORD_NEW: Final = LuaScript(f"""{ON_RECORDED}
+# The `#!lua` line makes Redis reject this script when memory is full. Otherwise, `pcall` would hide that error.
+_RECORD_NEW: Final = LuaScript(f"""#!lua{ON_RECORDED}
 -- KEYS: results, and then attempts, which expire with the results as in RECORD. ARGV: ttl in ms, the number of results,
 -- a body for each result, and then pairs of a channel and the ids to publish there.
 -- Writes each result where there is none. Returns the positions of the others, which need RECORD.
@@ -213,7 +215,7 @@ def done_channel(task_id: str) -> str:
 
 
 def result_key(task_id: str) -> str:
-    return f"fog:result:{task_id}"
+    return RESULT_PREFIX + task_id
 
 
 def attempt_key(generation: int, task_id: str) -> str:

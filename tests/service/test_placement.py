@@ -243,6 +243,14 @@ async def test_submit_each_runs_once_on_each_matching_node():
 
 
 @pytest.mark.asyncio
+async def test_nodes_are_not_listed_while_store_rejects_heartbeats():
+    keyspace = Keyspace()
+    keyspace.full = True
+    with pytest.raises(StoreUnavailable, match="nodes of lab cannot be listed"):
+        await live_nodes(local_store(keyspace), "lab", None)
+
+
+@pytest.mark.asyncio
 async def test_test_kit_runs_any_label_and_size():
     async with lab.testing():
         assert await (await where.options(on="gpu", cpu=64).submit("retry")).result(5) == "retry node"

@@ -103,6 +103,17 @@ async def test_status_is_written_after_store_recovers():
         tasks.gate("a").set()
 
 
+async def test_workers_provide_status_while_store_is_full():
+    async with fog(QUICK, roles=EXECUTOR) as system:
+        system.store.full = True
+        handle = await system.submit(tasks.hold, "a")
+        await system.recorder.wait_for(TaskStarted, task_id=handle.id)
+        assert (await handle.status()).state == "running"
+        assert (await system.submitter._tracker.where("a-1", wait_s=0.01)).state == "queued or unknown"
+        system.store.full = False
+        tasks.gate("a").set()
+
+
 async def test_previous_worker_does_not_overwrite_or_remove_newer_status():
     async with fog(roles=()) as system:
         statuses = local_store(system.store).statuses
@@ -156,6 +167,24 @@ async def test_failed_write_does_not_overwrite_newer_status(monkeypatch, is_over
         await update(local_store(system.store).statuses, failed, 60)
         assert await is_reported(system, latest)
         writers.cancel_scope.cancel()
+
+
+async def test_closing_repeats_interrupted_removal(monkeypatch):
+    async with fog(roles=()) as system:
+        worker = Worker(system, "first")
+        async with anyio.create_task_group() as writers:
+
+            async def interrupt(*_args):
+                writers.cancel_scope.cancel()
+                await anyio.sleep_forever()
+
+            writers.start_soon(worker.writer.run)
+            await eventually(lambda: stored(system), "the status")
+            monkeypatch.setattr(worker, "statuses", lambda *_args, **_kwargs: {})
+            monkeypatch.setattr(StatusStore, "update", interrupt)
+        monkeypatch.undo()
+        await worker.writer.close()
+        assert not stored(system)
 
 
 async def test_status_follows_progress_of_suspended_task():

@@ -71,9 +71,11 @@ class PlacementClient:
             is_recorded = True  # A placement is always recorded before its queues are created.
         try:
             await self._store.join(placements_key(self._routes.service), placement)
-        except StoreError:
+        except StoreError as error:
             if not is_recorded:
-                raise
+                raise type(error)(
+                    f"the first task for {placement} needs a store that accepts writes: {error}"
+                ) from error
         try:
             await self._bus.declare(self._routes.topology_of(placement))
         except AccessRefused:

@@ -1,7 +1,8 @@
 """Task status lookup and cancellation.
 
 The store holds the results of finished tasks, and the statuses that executors report for unfinished ones. A task that
-has neither is queued, delayed or nonexistent. The executors are asked for a status only if the store cannot be read.
+has neither is queued, delayed or nonexistent. The executors are asked for a status only if the store cannot be read,
+or if it has no status and rejects writes.
 
 A cancellation is sent to all executors, because any of them may receive the task later.
 """
@@ -9,6 +10,7 @@ A cancellation is sent to all executors, because any of them may receive the tas
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from datetime import datetime
 from typing import Any, Final, Literal, get_args
 
@@ -21,6 +23,7 @@ from fogactors.errors import BusError, ConfigError, StoreError, StoreUnavailable
 from fogactors.messages import UTC, Command, ControlReply, TaskResult, TaskState
 from fogactors.store import CANCEL_KEEP_S, RESULT_TTL_S, Store
 from fogactors.store.flows import FLOW
+from fogactors.store.results import RESULT_PREFIX
 from fogactors.tasks.commands import COMMAND_WAIT_S, CommandClient
 from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.tasks.times import utc_now
@@ -212,8 +215,19 @@ class Tracker:
             if (body := await self._store.statuses.get(task_id)) is not None:
                 return _unfinished(task_id, decode(body, HeldTaskStatus))
             if rest_s <= 0:
+                if (held := await self._unwritten_status(task_id, wait_s)) is not None:
+                    return _unfinished(task_id, held)
                 return TaskStatus(task_id=task_id, state="queued or unknown", name=record.name if record else "")
             await anyio.sleep(min(rest_s, REREAD_S))
+
+    async def _unwritten_status(self, task_id: str, wait_s: float) -> HeldTaskStatus | None:
+        """Ask the executors for a task's status if the store rejects their writes, for example because it is full."""
+        try:
+            await self._store.check_writable(RESULT_PREFIX)
+        except StoreError:
+            with suppress(BusError):
+                return await self._ask("where", task_id, wait_s)
+        return None
 
     async def _record(self, task_id: str, name: str) -> TaskResult:
         """Record a task as cancelled unless it has already finished, and return its current result.

@@ -313,8 +313,8 @@ class TierExecutor(Actor[Any]):
         self._stuck.check()
         self._quarantine.tick()
         self._flush_crashes()
-        if self._guarded.is_unavailable:
-            self._jobs.start(self._guarded.check_recovery())
+        if self._guarded.is_unavailable:  # An idle executor must also detect the store's recovery.
+            self._jobs.start(self._guarded.probe())
         self._schedule_step()
 
     async def _follow_connection(self) -> None:

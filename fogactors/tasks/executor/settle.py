@@ -195,6 +195,7 @@ class Settler:
             case Early(rest_s):
                 await self._delay(held, rest_s)
             case Recycled():
+                await self._store.probe()  # A full store would report no crashes, because it could not register any.
                 held.crashes = await self._crashes.count(held)
                 await self._requeue_copy(held, RECYCLE_DELAY_S if held.crashes is None else 0)
             case Mismatch() | TooLarge():

@@ -105,10 +105,9 @@ class GuardedStore:
             return True
         return False
 
-    async def check_recovery(self) -> None:
-        """Probe an unavailable store, so that an idle executor also detects its recovery."""
-        if self._breaker.is_open:
-            await self._breaker.try_call(lambda: self._store.start_attempt(_PROBE, ttl_s=1.0))
+    async def probe(self) -> None:
+        """Update `is_unavailable` by testing whether the store accepts writes."""
+        await self._breaker.try_call(lambda: self._store.start_attempt(_PROBE, ttl_s=1.0))
 
     def _report(self, error: str) -> None:
         at, count = self._now(), self.unrecorded

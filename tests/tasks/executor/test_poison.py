@@ -52,10 +52,11 @@ async def test_delivery_that_never_started_is_not_an_attempt():
         assert (await handle.outcome(5)).attempts == 1
 
 
-async def test_lost_deliveries_during_store_outage_are_not_crashes():
+@pytest.mark.parametrize("fault", ["unavailable", "full"])
+async def test_lost_deliveries_during_store_outage_are_not_crashes(fault):
     async with fog(skip_delays=False) as system:
         await submit_with_failed_deliveries(system, RECYCLE_AFTER)
-        system.store.unavailable = True
+        setattr(system.store, fault, True)
         await system.executor().ask(Resume())
         await eventually(lambda: system.ready("retry.16"), "the delayed copy")
         (copy,) = await system.peek("retry.16")

@@ -66,6 +66,17 @@ async def test_hanging_store_counts_as_unavailable():
         assert handle.id
 
 
+async def test_full_store_is_not_reported_as_recovered():
+    async with fog(roles=("tier-executor",), timings=fast(retry_s=0.001)) as system:
+        system.store.full = True
+        for count in range(1, 4):
+            await system.submit(tasks.nap, 0.01)
+            await system.recorder.wait_for(TaskFinished, count=count)
+        assert not system.recorder.of(ResultStoreRecovered)
+        system.store.full = False
+        await system.recorder.wait_for(ResultStoreRecovered)
+
+
 async def test_hanging_store_delays_only_a_few_tasks():
     hanging = []
 
