@@ -161,6 +161,8 @@ class AmqpBus:
                 publisher = self._publisher
                 if publisher is None or publisher.close_reason is not None:
                     publisher = await self._open_publisher(pending)
+                if not publisher.connection.has_confirmed and not self._is_expendable(message):
+                    self._connector.require_first_confirm(publisher.connection)
                 if await publisher.publish(pending):
                     break
         except TimeoutError:
@@ -186,6 +188,14 @@ class AmqpBus:
                 self._sender = self._owned(Sender(self._pair.publishing))
                 await self._sender.open()
 
+    def _is_expendable(self, message: Message) -> bool:
+        """Return whether a message may be lost, because it is transient or was passed to `send`.
+
+        A late confirm for such a message, for example a metrics report, must not abort the connections. That would make
+        the broker redeliver the running tasks of every bus that shares them.
+        """
+        return not message.persistent or asyncio.current_task() in self._sending
+
     def _timeout_reason(self, pending: Publish) -> str:
         if not self.is_open:
             return "there was no connection to the broker"
@@ -202,7 +212,6 @@ class AmqpBus:
             while (pair := self._pair) is None:
                 await self._opened.wait()
         if self._publisher is None or self._publisher.close_reason is not None:
-            self._connector.require_first_confirm(pair.publishing)
             self._publisher = self._owned(Publisher(pair.publishing))
         return self._publisher
 

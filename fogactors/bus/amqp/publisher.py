@@ -161,6 +161,8 @@ class Publisher(AmqpChannel):
 
     def on_closed(self, reason: CloseReason) -> None:
         self.connection.writers.remove(self._send_waiting)
+        if reason.code:  # The broker rejected a message by closing the channel, so it is reading from the connection.
+            self.connection.has_confirmed = True
         pending = (*self._unconfirmed.values(), *self._waiting)
         self._unconfirmed.clear()
         self._waiting.clear()  # Otherwise, the waiting publishes would be sent on the closed channel.

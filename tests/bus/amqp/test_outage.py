@@ -269,7 +269,19 @@ async def test_host_that_never_confirms_a_publish_causes_only_one_failover(rabbi
         await bus.close()
 
 
-@pytest.mark.parametrize("answer", ["a confirm", "a return"])
+async def test_late_confirm_of_expendable_message_keeps_shared_connections(rabbit: RabbitMQ, n: Names):
+    async with far(rabbit, n) as it:
+        it.proxy.cut()
+        await it.bus.wait_lost()
+        await it.bus.open()
+        it.proxy.stall()
+        it.bus.send(n("x"), "k", Message(b"result"))
+        report = Message(b"report", persistent=False)
+        await failing(it.bus.publish(n("x"), "k", report, mandatory=False, timeout=FIRST_CONFIRM_S + 1))
+        assert it.bus.is_open
+
+
+@pytest.mark.parametrize("answer", ["a confirm", "a return", "a channel error"])
 async def test_no_failover_if_host_responds_to_first_message(rabbit: RabbitMQ, n: Names, answer: str):
     async with quiet(), TcpProxy.to("127.0.0.1", rabbit.port) as one, TcpProxy.to("127.0.0.1", rabbit.port) as two:
         url = through(one, rabbit.amqp_url).replace(f":{one.port}", f":{one.port},127.0.0.1:{two.port}")
@@ -278,10 +290,11 @@ async def test_no_failover_if_host_responds_to_first_message(rabbit: RabbitMQ, n
         await bus.declare(work(n))
         now = await reopened_onto(rabbit, bus, one, two)
         with suppress(Unroutable):
-            await bus.publish(n("x"), "k" if answer == "a confirm" else "nobody", Message(b"1"))
+            exchange = n("missing" if answer == "a channel error" else "x")
+            await bus.publish(exchange, "k" if answer == "a confirm" else "nobody", Message(b"1"))
         now.stall()
         error, _ = await failing(bus.publish(n("x"), "k", Message(b"2"), timeout=FIRST_CONFIRM_S + 1))
-        assert str(error) == Mentions("confirm", 6)
+        assert str(error) == Mentions(6)
         assert bus.is_open
         now.resume()
         await bus.close()
