@@ -269,6 +269,17 @@ async def test_worker_that_starts_during_store_outage_finds_its_queues(options):
         await fog.recorder.wait_for(TaskStarted, worker="large", timeout=10)
 
 
+@pytest.mark.asyncio
+async def test_worker_that_reconnects_during_store_outage_finds_new_queues():
+    async with fleet() as fog:
+        await (await where.submit()).result(5)
+        # Declaring the queues directly simulates an announcement that the worker missed.
+        await fog.bus.declare(TaskRoutes(TIERS.names, service="lab").topology_of("light@small"))
+        fog.store.unavailable = True
+        fog.cut("small")
+        await eventually(lambda: fog.broker.depths()["work.lab.light@small"].consumers, "a consumer", timeout=10)
+
+
 def test_size_classes_include_every_class_that_fits():
     names = size_classes(TIERS.largest.size, Amount(5, 7000))
     by_cpu = {place(TIERS, None, millicores / 1000, None, is_service=True) for millicores in range(1001, 5001)}

@@ -43,6 +43,7 @@ class Placements(Loader):
         self._served = tuple(tier.name for tier in config.tiers_in(tiers))
         self._known: set[str] = set()
         self._has_loaded = False
+        self._needs_search = False
         self._load_failed = anyio.Event()
 
     def tier_sources(self) -> list[Source[HeldTask]]:
@@ -66,18 +67,25 @@ class Placements(Loader):
             await anyio.sleep(self._timings.placement_poll_s)
             self.refresh()
 
-    async def search_broker(self) -> None:
-        """Discover placements by querying the broker if the store has been unavailable since startup.
+    async def reload(self) -> None:
+        """Reload after connecting to the broker. Announcements that were sent before then have been missed."""
+        self._has_loaded, self._needs_search = False, True
+        await super().reload()
 
-        AMQP cannot list queues, so this method checks each placement that the worker is eligible for. It stops when the
-        store replies.
+    async def search_broker(self) -> None:
+        """Discover placements by querying the broker whenever the worker connects while the store is unavailable.
+
+        AMQP cannot list queues, so a search checks each placement that the worker is eligible for. It stops when the
+        store replies. This method runs until it is cancelled.
         """
-        await self._load_failed.wait()
         labels = (self._config.node, *self._config.labels)
-        classes = size_classes(self._tiers.largest.size, self._capacity.size)
-        for size, label in chain(product(self._served, labels), product(classes, ("", *labels))):
-            if await self._exists(placement := str(Placement(size, label))):
-                self.add(placement)
+        while True:
+            await self._load_failed.wait()
+            self._load_failed, self._needs_search = anyio.Event(), False
+            classes = size_classes(self._tiers.largest.size, self._capacity.size)
+            for size, label in chain(product(self._served, labels), product(classes, ("", *labels))):
+                if (placement := str(Placement(size, label))) not in self._known and await self._exists(placement):
+                    self.add(placement)
 
     async def _exists(self, placement: str) -> bool:
         while not self._has_loaded:
@@ -98,9 +106,10 @@ class Placements(Loader):
         try:
             stored = await self._store.members(key)
         except StoreError:
-            self._load_failed.set()
+            if self._needs_search:
+                self._load_failed.set()
             raise
-        self._has_loaded = True
+        self._has_loaded, self._needs_search = True, False
         for placement in sorted(stored):
             self.add(placement)
         for placement in self._known - stored:
