@@ -133,6 +133,12 @@ def stay(note: Path, program: bool = False, own_session: bool = False) -> None:
 
 
 @task(process=True)
+def leave_program() -> int:
+    """Start a program in a new session, and return its PID without waiting for it."""
+    return subprocess.Popen(["sleep", "60"], start_new_session=True).pid
+
+
+@task(process=True)
 def terminate_everything() -> list[int | None]:
     """Send SIGTERM to this process, a program and a fork, and return the exit codes of the last two."""
     os.kill(os.getpid(), signal.SIGTERM)

@@ -68,6 +68,16 @@ class ProcessTree:
         except psutil.NoSuchProcess:
             return False
 
+    def running_children(self) -> set[psutil.Process]:
+        """Return the root process's direct children that have not exited."""
+        self.search()
+        children: set[psutil.Process] = set()
+        for process in self._members.values():
+            with suppress(psutil.Error):
+                if process.ppid() == self._pid and process.status() != psutil.STATUS_ZOMBIE:
+                    children.add(process)
+        return children
+
     def resident_mb(self) -> float:
         """Return the total resident set size, which counts shared memory once per process."""
         return sum(map(_resident, self._members.values())) / _MIB

@@ -10,11 +10,13 @@ from __future__ import annotations
 import os
 import signal
 import sys
+from contextlib import contextmanager, suppress
 from math import inf
 from subprocess import PIPE
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 import anyio
+import psutil
 from anyio import BrokenResourceError, CancelScope, ClosedResourceError, IncompleteRead
 from anyio.streams.buffered import BufferedByteReceiveStream
 
@@ -40,7 +42,7 @@ from fogactors.tasks.process.frames import (
     encode,
 )
 from fogactors.tasks.process.guard import ProcessGroup
-from fogactors.tasks.process.lifetime import Guard
+from fogactors.tasks.process.lifetime import Guard, current_deadline
 from fogactors.tasks.process.memory import MemoryWatch, ProcessTree
 from fogactors.tasks.process.relay import Relay, RelayTarget
 from fogactors.tasks.resources import CLOSE_S
@@ -49,7 +51,7 @@ from fogactors.tasks.tracing import traceparent
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Collection, Generator, Sequence
     from types import TracebackType
     from typing import Self
 
@@ -86,6 +88,7 @@ class _Child:
         self.tree = ProcessTree(process.pid)
         self.loaded: set[str] = set()
         self.jobs = 0
+        self.is_reusable = True
         self.fresh_mb = 0.0
         """The process's memory usage in MiB after startup and imports."""
         self.idle_mb = 0.0
@@ -131,6 +134,25 @@ class _Child:
                     return await self._stdout.receive_exactly(HEADER.size)
             await watch.check()
         return await self._stdout.receive_exactly(HEADER.size)
+
+    @contextmanager
+    def killing_leftovers(self) -> Generator[None]:
+        """If the current task has a permit, kill the programs that it leaves running at the end of the block.
+
+        They would otherwise run alongside the permit's next holder. A library may depend on a program that it started,
+        so this process must not be reused afterward.
+        """
+        if current_deadline.get() is None:
+            yield
+            return
+        before = self.tree.running_children()
+        yield
+        for program in self.tree.running_children() - before:
+            self.is_reusable = False
+            with suppress(psutil.Error):
+                for each in (*program.children(recursive=True), program):
+                    with suppress(psutil.Error):
+                        each.kill()
 
     def measure(self) -> float:
         """Return the memory usage of the process and its descendants in MiB."""
@@ -265,12 +287,13 @@ class ProcessPool:
                     outcome = await self._load(child, job, memory_mb)
                     if outcome is None:
                         await self._open(child, job, resources, timeout, memory_mb)
-                        outcome = await self._job(child, job, Relay(about, service, steps), timeout, memory_mb)
+                        with child.killing_leftovers():
+                            outcome = await self._job(child, job, Relay(about, service, steps), timeout, memory_mb)
             except BaseException:
                 await self._destroy(child)
                 raise
             child.jobs += 1
-            if self._closed or child.jobs >= self._recycle_after:
+            if self._closed or not child.is_reusable or child.jobs >= self._recycle_after:
                 await self._retire(child)
             else:
                 await self._keep(child)

@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -306,6 +307,22 @@ async def test_permit_of_finished_task_does_not_kill_its_process() -> None:
         current_deadline.reset(token)
         await anyio.sleep(0.7)
         assert await value(pool, "pid") == before
+
+
+async def test_program_left_running_does_not_outlive_permit() -> None:
+    async with ProcessPool(1) as pool:
+        unlimited = await value(pool, "leave_program")
+        try:
+            token = current_deadline.set(PermitDeadline(60))
+            await value(pool, "pid")
+            assert not dead(unlimited)
+            limited = await value(pool, "leave_program")
+            current_deadline.reset(token)
+            await eventually(lambda: dead(limited), timeout=5)
+            assert pool.pids() == ()
+        finally:
+            with suppress(ProcessLookupError):
+                os.kill(unlimited, signal.SIGKILL)
 
 
 @pytest.mark.parametrize("own_session", [False, True])
