@@ -18,12 +18,22 @@ from fogactors.tasks.events import QuarantineEnded, WorkerQuarantined
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.jobs import Jobs
-from fogactors.tasks.executor.outcomes import Crashed, FailedPermanently, Outcome, RetryLater, Returned, Succeeded
+from fogactors.tasks.executor.outcomes import (
+    Crashed,
+    FailedPermanently,
+    NotRun,
+    Outcome,
+    RetryLater,
+    Returned,
+    Succeeded,
+)
 from fogactors.tasks.executor.sources import Source
 from fogactors.tasks.executor.state import STARTED, WorkerState
 from fogactors.tasks.executor.track_record import FIRST_PAUSE, MEMORY, STREAK, TrackRecord
 
 FAILING: Final = "this worker keeps failing tasks"
+FAILURES: Final = (RetryLater, FailedPermanently, Crashed, NotRun)
+"""The outcomes that count against a worker. `NotRun` includes a process or resource that fails to start."""
 RECHECK_S: Final = 0.1
 """The delay before a new pause is reviewed, in seconds.
 
@@ -77,7 +87,7 @@ class Quarantine:
             record.succeeded(held.task.name)
             if self.suspects:
                 self._apply(source)
-        elif isinstance(outcome, (RetryLater, FailedPermanently, Crashed)):
+        elif isinstance(outcome, FAILURES):
             record.failed(held.task.name)
             if record.streak.total() == STREAK:  # Thousands of tasks could fail before the next tick.
                 self._start_review(source)
@@ -117,10 +127,12 @@ class Quarantine:
         self._reviewing.remove(source)
 
     async def _compare(self, source: Source[HeldTask]) -> None:
-        """Check if a queue's failing tasks succeed elsewhere. Without a broker or store reply, resume the queue."""
-        record, vouched, has_others = self._records[source], list[str](), False
-        with anyio.move_on_after(self._timings.store_timeout_s), suppress(StoreError, BusError):
+        """Check whether a queue's failing tasks succeed elsewhere, and whether the queue has other consumers."""
+        record, has_others = self._records[source], False
+        vouched: list[str] | None = None
+        with anyio.move_on_after(self._timings.store_timeout_s), suppress(StoreError):
             vouched = await self._store.withdraw_and_read(self._id, source.queue, list(record.streak))
+        with anyio.move_on_after(self._timings.store_timeout_s), suppress(BusError):
             # The broker's count includes cancelled consumers that still have unsettled tasks, and consumers that start
             # during the request.
             own = set(source.subscriptions)

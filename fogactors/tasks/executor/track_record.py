@@ -8,6 +8,7 @@ not show whether the worker or the input is at fault, so workers compare their o
   Other workers may not have had time to vouch yet, so for the first pause it is enough that they consume the queue.
 * After each pause, the worker runs one task as a *probe*. If the probe fails, the worker is quarantined.
 * The queue resumes as soon as a task succeeds, or no other worker vouches for the tasks.
+* While the store is unavailable, a quarantine continues as long as another worker consumes the queue.
 
 Time is counted in the executor's ticks, which are one second apart.
 """
@@ -127,16 +128,19 @@ class TrackRecord:
             if self._failures[name] <= MAX_FAILURE_SHARE * (self._failures[name] + self._successes[name] + counts[name])
         ]
 
-    def review(self, vouched: Collection[str], *, has_other_consumers: bool) -> None:
+    def review(self, vouched: Collection[str] | None, *, has_other_consumers: bool) -> None:
         """Decide whether to pause or resume the queue.
 
         Args:
-            vouched: The names in `streak` that another worker vouches for.
+            vouched: The names in `streak` that another worker vouches for, or `None` if the store is unavailable.
             has_other_consumers: Whether another worker is consuming from the queue.
         """
         if not self.needs_review:
             return
-        if sum(self.streak[name] for name in vouched) >= STREAK:
+        if vouched is None:
+            if not (self.is_quarantined and has_other_consumers):
+                self._resume()
+        elif sum(self.streak[name] for name in vouched) >= STREAK:
             if not self._pause:
                 self._start_pause(FIRST_PAUSE)
             self.is_quarantined |= self._pause > FIRST_PAUSE and self._has_new_failures

@@ -8,6 +8,7 @@ import anyio
 import pytest
 
 from fogactors import Context, Service
+from fogactors.errors import StartFailed
 from fogactors.tasks.events import QuarantineEnded, TaskDeadLettered, TaskRequeued, TaskStarted, WorkerQuarantined
 from fogactors.tasks.requests import Pause
 from fogactors.testing import eventually
@@ -19,13 +20,13 @@ pytestmark = pytest.mark.asyncio
 @asynccontextmanager
 async def fleet(*broken: str, serve: tuple[str, ...] = ("light", "heavy")) -> AsyncGenerator[SimpleNamespace]:
     """Start workers. `save` fails immediately on the broken ones, and waits for `finish` on the others."""
-    shop, scene = Service("shop"), SimpleNamespace(broken=set(broken), finish=anyio.Event())
+    shop, scene = Service("shop"), SimpleNamespace(broken=set(broken), error=OSError, finish=anyio.Event())
 
     @shop.task
     async def save(ctx: Context = Context()) -> None:
-        [start] = [each for each in scene.fog.recorder.of(TaskStarted) if each.task_id == ctx.id]
+        *_, start = [each for each in scene.fog.recorder.of(TaskStarted) if each.task_id == ctx.id]
         if start.worker.rpartition("/")[2] in scene.broken:
-            raise OSError("read-only file system")
+            raise scene.error("read-only file system")
         await scene.finish.wait()
 
     async with shop.testing(serve=serve, timings=fast(store_timeout_s=1.0), skip_delays=False) as fog:
@@ -61,6 +62,28 @@ async def test_repaired_worker_recovers_after_one_probe():
         scene.finish.set()
         await recorder.wait_for(QuarantineEnded)
         await eventually(lambda: starts() > before + 5, "more tasks")
+
+
+async def test_worker_that_cannot_start_tasks_is_quarantined():
+    async with fleet("light") as scene:
+        scene.error = StartFailed
+        await scene.submit(200)
+        await scene.fog.recorder.wait_for(WorkerQuarantined)
+
+
+async def test_quarantine_continues_during_store_outage_unless_worker_is_last():
+    async with fleet("light") as scene:
+        await scene.submit(200)
+        fog = scene.fog
+        await fog.recorder.wait_for(WorkerQuarantined)
+        fog.store.unavailable = True
+        await anyio.sleep(0.5)  # The worker reviews its quarantine five times.
+        assert not fog.recorder.of(QuarantineEnded)
+
+        await fog.executor("heavy").ask(Pause())
+        scene.finish.set()
+        await fog.recorder.wait_for(QuarantineEnded)
+        fog.store.unavailable = False
 
 
 async def test_quarantine_never_stops_last_worker_of_a_queue():
