@@ -17,6 +17,7 @@ import pytest
 from msgspec.structs import replace
 
 from fogactors import Context, Handle, QueueTask, RetryPolicy, Service, TaskQueue, task
+from fogactors.bus.base import QueueInfo
 from fogactors.config.settings import load
 from fogactors.core import Events
 from fogactors.messages import DeadLetter
@@ -25,10 +26,12 @@ from fogactors.runtime.program import Program
 from fogactors.service.connection import hosting
 from fogactors.store.connect import embedded_store
 from fogactors.tasks.deadletter import from_delivery, replay_of
+from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.task import Registry
 from fogactors.testing import EventRecorder
 from fogactors.wire.topology import DLQ
 from tests.support.backend import Backend, RabbitBackend
+from tests.support.polling import eventually
 from tests.support.proxy import TcpProxy
 
 NAME = "behavior"
@@ -153,6 +156,16 @@ class SubmitterApi(TaskApi):
             service=self._service,
             events=self._events,
         )
+
+    async def wait_queues(self, condition: Callable[[list[QueueInfo]], bool], what: str) -> None:
+        """Poll the worker's queues, one for each priority, until they satisfy `condition`."""
+        names = TaskRoutes(("light",), self._service).queues
+        async with Session.open(self.backend.url, "operator") as session:
+
+            async def is_satisfied():
+                return condition([await session.bus.inspect(name) for name in names])
+
+            await eventually(is_satisfied, what)
 
     def _define(self, decorator, **options):
         for handler, name in self.names.items():

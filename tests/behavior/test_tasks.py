@@ -23,7 +23,6 @@ from fogactors.errors import (
 from fogactors.messaging import correlated
 from fogactors.tasks.client.tracker import THREAD
 from fogactors.tasks.events import TaskFinished, TaskRequeued, TaskRetried
-from fogactors.tasks.executor.state import BUSY_HOLD_S
 from tests.behavior.apis import COMBINATIONS, NODE
 from tests.support.polling import TIMEOUT_S, eventually
 
@@ -82,8 +81,11 @@ async def error_of(handle, kind=TaskFailed):
     return raised.value
 
 
-async def wait_offered(api, *handles):
-    """Wait until a full worker has either prefetched the tasks or left them to the broker."""
+async def wait_offered(api, *handles, others=0):
+    """Wait until a full worker has either prefetched the tasks or left them, and `others` more, to the broker."""
+
+    def are_returned(queues):
+        return sum(queue.ready for queue in queues) >= len(handles) + others
 
     async def are_prefetched():
         return all([(await handle.status()).state == "waiting" for handle in handles])
@@ -91,7 +93,7 @@ async def wait_offered(api, *handles):
     if api.prefetches:
         await eventually(are_prefetched, f"the worker holds {handles}")
     else:
-        await anyio.sleep(3 * BUSY_HOLD_S)  # Returning a task to the broker emits no event.
+        await api.wait_queues(are_returned, f"the broker holds {handles}")
 
 
 # -- results
@@ -328,7 +330,7 @@ async def test_cancelled_task_waiting_for_a_full_worker_never_runs(open_api, gat
     async with open_api(gate.hold) as api, api.worker():
         _, handle, last = [await api.submit(gate.hold, data) for data in ("first", "cancelled", "last")]
         await gate.wait_started()
-        await wait_offered(api, handle)
+        await wait_offered(api, handle, others=1)
         assert (await handle.cancel()).found == ("waiting" if api.prefetches else "not held")
         gate.open()
         await last.result(TIMEOUT_S)
@@ -366,9 +368,12 @@ async def test_status_reports_progress_until_the_task_finishes(open_api, gate):
             run.progress(25)
         await gate.hold(run)
 
+    async def has_progress():
+        return (await handle.status()).progress is not None
+
     async with open_api(report) as api, api.worker():
         handle, updates = await api.submit(report), []
-        await gate.wait_started()
+        await eventually(has_progress, "the stored progress")
         async for status in handle.progress():
             updates.append((status.state, status.progress, status.note))
             assert (status.name, status.attempts) == (api.names[report], 1)
@@ -384,7 +389,8 @@ async def test_drain_finishes_running_tasks_and_requeues_the_rest(open_api, gate
         if api.prefetches:
             await api.recorder.wait_for(TaskRequeued, task_id=waiting, timeout=TIMEOUT_S)
         else:
-            await anyio.sleep(0.3)  # Let the drain begin.
+            # A drain cancels the consumers of the empty queues.
+            await api.wait_queues(lambda queues: not all(queue.consumers for queue in queues), "the drain")
         gate.open()
 
     async with open_api(gate.hold) as api:
