@@ -13,6 +13,8 @@ from tests.support.timings import fast
 
 pytestmark = pytest.mark.asyncio
 
+RECORDS = "fog:attempt:threads:*"
+
 
 @pytest.fixture
 def release():
@@ -33,7 +35,7 @@ async def test_schedule_skips_runs_until_stuck_thread_exits(in_step, release):
 
     shop.every(seconds=60)(shop.task(time_limit=0.3)(with_step if in_step else blocking))
 
-    async with shop.testing(limit_lease_s=0.5, timings=fast()) as fog:
+    async with shop.testing(timings=fast()) as fog:
 
         async def runs_after_next_due_time() -> int:
             fog.advance(60)
@@ -42,11 +44,13 @@ async def test_schedule_skips_runs_until_stuck_thread_exits(in_step, release):
 
         assert await runs_after_next_due_time() == 1
         await fog.recorder.wait_for(TaskDeadLettered)
-        await anyio.sleep(0.7)  # The record of the thread expires by then unless it is renewed.
+        await eventually(lambda: fog.store.keys(RECORDS), "the record of the thread")
+        fog.store.delete(RECORDS)  # The record would expire unless it were renewed.
+        await eventually(lambda: fog.store.keys(RECORDS), "the renewal of the record")
         assert await runs_after_next_due_time() == 1
         assert (await fog.load()).running == 1
         release.set()
-        await eventually(lambda: not fog.store.keys("fog:attempt:threads:*"), "the removal of the record")
+        await eventually(lambda: not fog.store.keys(RECORDS), "the removal of the record")
         assert await runs_after_next_due_time() == 2
 
 

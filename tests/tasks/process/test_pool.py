@@ -301,10 +301,10 @@ async def test_expired_permit_kills_task_while_event_loop_is_blocked(tmp_path: P
 async def test_permit_of_finished_task_does_not_kill_its_process() -> None:
     async with ProcessPool(1) as pool:
         before = await value(pool, "pid")
-        token = current_deadline.set(PermitDeadline(0.5))
+        token = current_deadline.set(deadline := PermitDeadline(2))  # The task must finish in time on a busy machine.
         await value(pool, "pid")
         current_deadline.reset(token)
-        await anyio.sleep(0.7)
+        await anyio.sleep(deadline.at + 0.2 - time.monotonic())
         assert await value(pool, "pid") == before
 
 
