@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from datetime import UTC, datetime
 from typing import Any
 
@@ -18,6 +19,21 @@ from fogactors.wire import encode
 from fogactors.wire.topology import TASKS
 from tests.support.timings import FAST
 from tests.tasks import fog_tasks
+from tests.tasks.crash_points import run_virtual
+
+
+def virtual(test):
+    """Run an asynchronous test in virtual time, so that its sleeps are free and its timing is exact.
+
+    The test must not use threads, processes or sockets. The kit's clock and store still use real time, so the test
+    must not wait for a key to expire, or for a broker delay that is not skipped.
+    """
+
+    @functools.wraps(test)
+    def run(*args, **kwargs):
+        run_virtual(test(*args, **kwargs))
+
+    return run
 
 
 def fog(timings=FAST, **options):

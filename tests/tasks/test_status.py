@@ -4,18 +4,19 @@ import anyio
 import pytest
 
 from fogactors import Context
+from fogactors.errors import StoreUnavailable
 from fogactors.store import local_store
 from fogactors.store.statuses import StatusStore, StatusUpdate
 from fogactors.tasks.client.submitter import Submitter
+from fogactors.tasks.client.tracker import Tracker
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.task import Registry, task
 from fogactors.testing import eventually
 from fogactors.testing.kit import fog as any_fog
+from fogactors.testing.store import KitKeyspace
 from tests.support.timings import fast
 from tests.tasks import fog_tasks as tasks
-from tests.tasks.harness import Hanging, Refusing, fog
-
-pytestmark = pytest.mark.asyncio
+from tests.tasks.harness import Hanging, Refusing, fog, virtual
 
 EXECUTOR = ("tier-executor",)
 QUICK = fast(status_s=0.02)
@@ -26,6 +27,7 @@ def stored(system):
 
 
 @pytest.mark.parametrize("tiers", [("light",), ("light", "medium", "heavy")], ids=["one worker", "three workers"])
+@virtual
 async def test_status_sends_no_broker_messages(tiers):
     buses = []
 
@@ -46,6 +48,7 @@ async def test_status_sends_no_broker_messages(tiers):
         tasks.gate("a").set()
 
 
+@virtual
 async def test_short_tasks_write_no_status(monkeypatch):
     written = set()
 
@@ -62,6 +65,7 @@ async def test_short_tasks_write_no_status(monkeypatch):
         tasks.gate("a").set()
 
 
+@virtual
 async def test_status_is_removed_when_task_finishes_or_worker_stops():
     async with fog(fast(status_s=0.02, status_ttl_s=60), roles=EXECUTOR, drain_s=0) as system:
         await system.submit(tasks.hold, "a")
@@ -73,28 +77,46 @@ async def test_status_is_removed_when_task_finishes_or_worker_stops():
         assert not stored(system)
 
 
+@virtual
 async def test_status_expires_unless_its_worker_renews_it(monkeypatch):
-    async with fog(fast(status_s=0.02, status_ttl_s=0.3), roles=EXECUTOR) as system:
+    keyspace = KitKeyspace(anyio.current_time)  # Its keys expire in virtual time.
+    store = local_store(keyspace)
+    async with fog(fast(status_s=0.02, status_ttl_s=0.3), roles=EXECUTOR, wrap_store=lambda _: store) as system:
+        tracker = Tracker(system.bus, store)
         handle = await system.submit(tasks.hold, "a")
-        await eventually(lambda: stored(system), "the status")
-        await anyio.sleep(0.5)
-        assert (await handle.status()).state == "running"
+        await eventually(lambda: keyspace.keys("fog:status:*"), "the status")
+        for _ in range(20):
+            await anyio.sleep(0.05)
+            assert (await tracker.where(handle.id, wait_s=0)).state == "running"
         monkeypatch.setattr(StatusStore, "update", lambda *_: anyio.sleep_forever())  # The worker is frozen.
-        await eventually(lambda: not stored(system), "the status expires")
-        assert (await system.submitter._tracker.where(handle.id, wait_s=0)).state == "queued or unknown"
+        await anyio.sleep(0.31)
+        assert not keyspace.keys("fog:status:*")
+        assert (await tracker.where(handle.id, wait_s=0)).state == "queued or unknown"
         tasks.gate("a").set()
 
 
-async def test_status_is_written_after_store_recovers():
+@virtual
+async def test_status_is_written_after_store_recovers(monkeypatch):
+    failed, update = [], StatusStore.update
+
+    async def record_failures(self, updates, ttl_s):
+        try:
+            await update(self, updates, ttl_s)
+        except StoreUnavailable:
+            failed.extend(updates)
+            raise
+
+    monkeypatch.setattr(StatusStore, "update", record_failures)
     async with fog(fast(status_s=0.02, status_ttl_s=60), roles=EXECUTOR) as system:
         system.store.unavailable = True
         await system.submit(tasks.hold, "a")
-        await anyio.sleep(0.1)
+        await eventually(lambda: failed, "a failed write")
         system.store.unavailable = False
         await eventually(lambda: stored(system), "the status")
         tasks.gate("a").set()
 
 
+@virtual
 async def test_previous_worker_does_not_overwrite_or_remove_newer_status():
     async with fog(roles=()) as system:
         statuses = local_store(system.store).statuses
@@ -103,6 +125,7 @@ async def test_previous_worker_does_not_overwrite_or_remove_newer_status():
         assert await statuses.get("a-1") == b"new"
 
 
+@virtual
 async def test_status_follows_progress_of_suspended_task():
     registry, contexts = Registry(), []
 
@@ -122,6 +145,7 @@ async def test_status_follows_progress_of_suspended_task():
         await eventually(has_progress, "the new progress")
 
 
+@virtual
 async def test_waiting_callers_share_one_poll():
     async with fog(roles=()) as system:
         store = Hanging(Hanging(local_store(system.store), "result"), "finished")
@@ -138,6 +162,7 @@ async def test_waiting_callers_share_one_poll():
             waits.cancel_scope.cancel()
 
 
+@virtual
 async def test_result_is_found_if_acl_rejects_shared_poll():
     async with fog() as system:
         store = Refusing(local_store(system.store), "finished")

@@ -17,9 +17,7 @@ from fogactors.timings import Timings
 from fogactors.wire import decode, fog_topology
 from tests.support.errors import raises
 from tests.tasks import fog_tasks as tasks
-from tests.tasks.harness import Hanging, Refusing, fog, settled
-
-pytestmark = pytest.mark.asyncio
+from tests.tasks.harness import Hanging, Refusing, fog, settled, virtual
 
 ORDER_7 = tasks.note.options(idempotency_key="order-7")
 
@@ -62,6 +60,7 @@ class Shops:
         return [decode(delivery.body, TaskMessage) for delivery in got]
 
 
+@virtual
 async def test_second_submit_with_same_key_publishes_nothing():
     async with Shops() as shops:
         one, other = await shops.shop(), await shops.shop()
@@ -72,6 +71,7 @@ async def test_second_submit_with_same_key_publishes_nothing():
         assert (task.id, task.idempotency_key, task.hops) == (first.id, "order-7", 0)
 
 
+@virtual
 async def test_expired_key_creates_new_task():
     async with Shops() as shops:
         shop = await shops.shop()
@@ -82,6 +82,7 @@ async def test_expired_key_creates_new_task():
         assert (await shop.submit(ORDER_7, "a")).id != first.id
 
 
+@virtual
 async def test_concurrent_submits_create_one_task():
     async with Shops() as shops:
         got = []
@@ -98,6 +99,7 @@ async def test_concurrent_submits_create_one_task():
         assert len(set(got)) == 1
 
 
+@virtual
 async def test_submit_reuses_id_after_crash_before_publish():
     async with Shops() as shops:
         dying = await shops.shop()
@@ -112,6 +114,7 @@ async def test_submit_reuses_id_after_crash_before_publish():
         assert task.hops == 1  # The first submit may have published it, so the worker checks for a result.
 
 
+@virtual
 async def test_crash_before_confirm_may_rerun_task_but_records_one_result():
     async with fog(timings=TIMINGS) as system:
         store = Hanging(local_store(system.store), "confirm")
@@ -130,6 +133,7 @@ async def test_crash_before_confirm_may_rerun_task_but_records_one_result():
         assert (ended.task_id, duplicate.task_id) == (handle.id, handle.id)
 
 
+@virtual
 async def test_finished_task_with_unconfirmed_key_is_not_republished():
     async with fog(timings=TIMINGS) as system:
         store = Hanging(local_store(system.store), "confirm")
@@ -142,6 +146,7 @@ async def test_finished_task_with_unconfirmed_key_is_not_republished():
         assert tasks.runs == {"a": 1}
 
 
+@virtual
 async def test_key_is_confirmed_after_store_recovers():
     async with Shops() as shops:
         lost = []
@@ -166,6 +171,7 @@ async def test_key_is_confirmed_after_store_recovers():
         assert len(await shops.published()) == 1
 
 
+@virtual
 async def test_key_confirmation_is_retried_until_store_accepts_it():
     async with Shops() as shops:
         refusing = []
@@ -185,6 +191,7 @@ async def test_key_confirmation_is_retried_until_store_accepts_it():
         assert len(await shops.published()) == 1
 
 
+@virtual
 async def test_task_with_unconfirmed_key_runs_again_after_its_result_expires():
     """The next submit republishes the task, and the earlier attempts must not prevent it from running."""
     async with fog(timings=TIMINGS) as system:
@@ -201,6 +208,7 @@ async def test_task_with_unconfirmed_key_runs_again_after_its_result_expires():
 
 
 @pytest.mark.parametrize("condition", ["unavailable", "full"])
+@virtual
 async def test_nothing_is_published_during_store_outage(condition):
     async with Shops() as shops:
         shop = await shops.shop()
@@ -212,6 +220,7 @@ async def test_nothing_is_published_during_store_outage(condition):
         assert [task.idempotency_key for task in await shops.published()] == [None]
 
 
+@virtual
 async def test_rejected_task_is_published_with_same_id_on_resubmit():
     async with Shops() as shops:
         shop = await shops.shop()
@@ -224,6 +233,7 @@ async def test_rejected_task_is_published_with_same_id_on_resubmit():
         assert len(await shops.published()) == 1
 
 
+@virtual
 async def test_resubmitted_task_has_same_id_and_is_marked_as_republished():
     async with Shops() as shops:
         shop = await shops.shop()
@@ -235,6 +245,7 @@ async def test_resubmitted_task_has_same_id_and_is_marked_as_republished():
 
 
 @pytest.mark.parametrize("key", ["", "x" * 201, 7])
+@virtual
 async def test_invalid_key_is_rejected(key):
     async with Shops() as shops:
         shop = await shops.shop()

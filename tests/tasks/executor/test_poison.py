@@ -16,9 +16,7 @@ from fogactors.wire.topology import DLQ_STREAM
 from tests.support.timings import fast
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.executor.connection import reconnect
-from tests.tasks.harness import fog, message, nothing_in_hand, publish
-
-pytestmark = pytest.mark.asyncio
+from tests.tasks.harness import fog, message, nothing_in_hand, publish, virtual
 
 EXECUTOR = "tier-executor-light"
 
@@ -28,8 +26,14 @@ async def letters(system):
     return [decode(each.body, DeadLetter) for each in parked]
 
 
+def is_registered(system):
+    """Return whether the light worker has registered an attempt and not yet released it."""
+    keys = system.store.keys("fog:attempt:starts:*")
+    return any(start.startswith(b"node/light:") for key in keys for start in system.store.execute("SMEMBERS", key))
+
+
 async def registered(system):
-    await eventually(lambda: system.store.keys("fog:attempt:starts:*"), "the registration of the attempt")
+    await eventually(lambda: is_registered(system), "the registration of the attempt")
 
 
 async def submit_with_failed_deliveries(system, count):
@@ -45,6 +49,7 @@ async def submit_with_failed_deliveries(system, count):
     return handle
 
 
+@virtual
 async def test_delivery_that_never_started_is_not_an_attempt():
     async with fog() as system:
         handle = await submit_with_failed_deliveries(system, 1)
@@ -52,6 +57,7 @@ async def test_delivery_that_never_started_is_not_an_attempt():
         assert (await handle.outcome(5)).attempts == 1
 
 
+@virtual
 async def test_lost_deliveries_during_store_outage_are_not_crashes():
     async with fog(skip_delays=False) as system:
         await submit_with_failed_deliveries(system, RECYCLE_AFTER)
@@ -63,6 +69,7 @@ async def test_lost_deliveries_during_store_outage_are_not_crashes():
 
 
 @pytest.mark.parametrize(("fault", "attempts"), [("crash", 2), ("disconnect", 1)])
+@virtual
 async def test_long_first_attempt_counts_only_if_its_worker_dies(fault, attempts):
     async with fog(serve=("light", "heavy"), timings=fast()) as system:
         await eventually(lambda: system.broker.depths()["tasks.normal"].consumers == 2, "both workers")
@@ -70,14 +77,15 @@ async def test_long_first_attempt_counts_only_if_its_worker_dies(fault, attempts
         await registered(system)
         (system.kill if fault == "crash" else system.cut)(EXECUTOR)
         await eventually(lambda: tasks.runs["a"] == 2, "the second run")
-        await anyio.sleep(0.1)  # A worker that has survived releases its registration.
         if fault == "disconnect":
+            await eventually(lambda: not is_registered(system), "the release of the first registration")
             system.kill(EXECUTOR)  # The result must come from the second run.
         tasks.gate("a").set()
         result = await handle.outcome(5)
         assert result.attempts == attempts
 
 
+@virtual
 async def test_many_long_tasks_do_not_flood_the_store():
     class Counting:
         """A store that counts the registrations in progress, and accepts results only in batches."""
@@ -110,6 +118,7 @@ async def test_many_long_tasks_do_not_flood_the_store():
     assert max(peaks) <= BACKGROUND_REQUESTS
 
 
+@virtual
 async def test_only_poison_task_among_fifty_fails_permanently():
     async with fog() as system:
         poison = await system.submit(tasks.hold, "poison")  # Its executor is killed on every run.
@@ -130,6 +139,7 @@ async def test_only_poison_task_among_fifty_fails_permanently():
         assert [letter.task_id for letter in await letters(system)] == [poison.id]
 
 
+@virtual
 async def test_lost_connections_do_not_count_as_crashes():
     async with fog() as system:
         held = [await system.submit(tasks.hold, name, "all") for name in "abc"]
@@ -141,6 +151,7 @@ async def test_lost_connections_do_not_count_as_crashes():
         assert not system.recorder.of(TaskIsolated)
 
 
+@virtual
 async def test_waiting_task_is_not_blamed_for_crashes():
     async with fog(lookahead=1) as system:
         large = tasks.hold.options(cpu=0.5)
@@ -158,6 +169,7 @@ async def test_waiting_task_is_not_blamed_for_crashes():
         assert {event.task_id for event in system.recorder.of(TaskIsolated)} == {poison.id}
 
 
+@virtual
 async def test_crashes_during_store_outage_isolate_task_without_failing_it():
     async with fog() as system:
         system.store.unavailable = True
@@ -171,6 +183,7 @@ async def test_crashes_during_store_outage_isolate_task_without_failing_it():
         assert await handle.result(5) == "a"
 
 
+@virtual
 async def test_delay_does_not_count_as_attempt():
     async with fog() as system:
         handle = await system.submit(tasks.note.options(delay_s=1.0), "a")
@@ -180,6 +193,7 @@ async def test_delay_does_not_count_as_attempt():
         assert not system.recorder.of(TaskIsolated)
 
 
+@virtual
 async def test_requeue_does_not_count_lost_connections_as_crashes():
     async with fog(drain_s=0.1) as system:
         handle = await system.submit(tasks.hold, "a")
@@ -193,6 +207,7 @@ async def test_requeue_does_not_count_lost_connections_as_crashes():
         assert (task.id, task.crashes) == (handle.id, 0)
 
 
+@virtual
 async def test_suspect_task_runs_alone():
     async with fog() as system:
         others = [await system.submit(tasks.hold, name, "others") for name in "abc"]
@@ -216,6 +231,7 @@ async def test_suspect_task_runs_alone():
         await nothing_in_hand(system)
 
 
+@virtual
 async def test_isolation_requeues_waiting_tasks_without_counting_attempt():
     async with fog(lookahead=4) as system:
         for name in "abcdefgh":
@@ -232,6 +248,7 @@ async def test_isolation_requeues_waiting_tasks_without_counting_attempt():
         assert {event.attempt for event in system.recorder.of(TaskStarted)} == {1}
 
 
+@virtual
 async def test_requeue_preserves_crash_count():
     async with fog(drain_s=0.1, timings=fast()) as system:
         handle = await system.submit(tasks.hold, "a")
@@ -247,6 +264,7 @@ async def test_requeue_preserves_crash_count():
         assert (task.id, task.crashes, task.attempt) == (handle.id, 2, 1)
 
 
+@virtual
 async def test_task_over_crash_limit_fails_without_running():
     async with fog() as system:
         await publish(system, message(tasks.note, b'{"name": "a"}', crashes=CRASHES_ALLOWED + 1, hops=1))
@@ -257,6 +275,7 @@ async def test_task_over_crash_limit_fails_without_running():
         assert (letter.reason, letter.attempts) == ("worker_lost", CRASHES_ALLOWED + 1)
 
 
+@pytest.mark.asyncio
 async def test_task_in_worker_process_is_never_isolated():
     async with fog() as system:
         await publish(system, message(tasks.die, crashes=2, hops=1))

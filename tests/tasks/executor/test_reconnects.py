@@ -24,18 +24,17 @@ from fogactors.timings import DEFAULT_TIMINGS
 from fogactors.wire.topology import DLQ_STREAM
 from tests.support.timings import FAST, fast
 from tests.tasks import fog_tasks as tasks
-from tests.tasks.crash_points import run_virtual
 from tests.tasks.executor.connection import reconnect
 from tests.tasks.executor.model import SIZE, SLOT, Cluster
 from tests.tasks.executor.process_tasks import limited_process, registry
 from tests.tasks.executor.test_cancellations import cancel
-from tests.tasks.harness import fog, nothing_in_hand
+from tests.tasks.harness import fog, nothing_in_hand, virtual
 
 WORKER = "tier-executor-light"
 
 
-@pytest.mark.asyncio
 @pytest.mark.parametrize("function", [tasks.hold, tasks.block], ids=["async", "thread"])
+@pytest.mark.asyncio
 async def test_redelivery_joins_running_attempt(function):
     async with fog() as system:
         handle = await system.submit(function, "a")
@@ -61,8 +60,8 @@ def test_copies_that_arrive_together_do_not_run_concurrently(verdict):
     assert worker.state.budget.free == SIZE - SLOT
 
 
-@pytest.mark.asyncio
 @pytest.mark.parametrize("store_is_down", [False, True])
+@virtual
 async def test_outcome_reached_without_broker_is_kept_until_redelivery(store_is_down):
     async with fog(publish_timeout_s=0.05, intensity=Intensity(1000)) as system:
         handle = await system.submit(tasks.hold, "a")
@@ -83,32 +82,30 @@ async def test_outcome_reached_without_broker_is_kept_until_redelivery(store_is_
 
 
 @pytest.mark.parametrize("store_is_down", [False, True])
-def test_fifty_disconnects_do_not_affect_running_task(store_is_down):
-    async def scenario():
-        async with fog(intensity=Intensity(1000), roles=("tier-executor",)) as system:
-            handle = await system.submit(tasks.hold, "a")
-            await system.recorder.wait_for(TaskStarted)
-            system.store.unavailable = store_is_down
-            for _ in range(50):
-                await reconnect(system)
-                await anyio.sleep(0.01)
-            system.store.unavailable = False
-            await anyio.sleep(1)
-            tasks.gate("a").set()
-            result = await handle.outcome(5)
-            await nothing_in_hand(system)
-            assert (result.state, result.attempts, tasks.runs["a"]) == ("succeeded", 1, 1)
-            assert not system.recorder.of(TaskIsolated)
-            assert system.ready("dlq") == system.ready(DLQ_STREAM) == 0
-
-    run_virtual(scenario())
+@virtual
+async def test_fifty_disconnects_do_not_affect_running_task(store_is_down):
+    async with fog(intensity=Intensity(1000), roles=("tier-executor",)) as system:
+        handle = await system.submit(tasks.hold, "a")
+        await system.recorder.wait_for(TaskStarted)
+        system.store.unavailable = store_is_down
+        for _ in range(50):
+            await reconnect(system)
+            await anyio.sleep(0.01)
+        system.store.unavailable = False
+        await anyio.sleep(1)
+        tasks.gate("a").set()
+        result = await handle.outcome(5)
+        await nothing_in_hand(system)
+        assert (result.state, result.attempts, tasks.runs["a"]) == ("succeeded", 1, 1)
+        assert not system.recorder.of(TaskIsolated)
+        assert system.ready("dlq") == system.ready(DLQ_STREAM) == 0
 
 
 # -- deadlines
 
 
-@pytest.mark.asyncio
 @pytest.mark.parametrize("cause", ["drain", "crash"])
+@virtual
 async def test_deadline_does_not_expire_task_that_has_started(cause):
     async with fog(drain_s=0.05) as system:
         handle = await system.submit(tasks.hold.options(deadline_s=60), "a")
@@ -123,7 +120,7 @@ async def test_deadline_does_not_expire_task_that_has_started(cause):
         assert await handle.result(5) == "a"
 
 
-@pytest.mark.asyncio
+@virtual
 async def test_deadline_expires_task_that_was_only_waiting_during_crash():
     async with fog(lookahead=1) as system:
         await system.submit(tasks.hold.options(cpu=0.5), "large")
@@ -139,38 +136,35 @@ async def test_deadline_expires_task_that_was_only_waiting_during_crash():
 # -- cancellations during a broker outage
 
 
-def test_running_task_is_cancelled_while_executor_cannot_reach_broker():
-    async def scenario():
-        async with fog(fast(cancel_poll_s=0.1), intensity=Intensity(1000), roles=("tier-executor",)) as system:
-            handle = await system.submit(tasks.hold, "a")
-            await system.recorder.wait_for(TaskStarted)
-            system.broker.faults.down()
-            await cancel(system, handle.id)
-            await system.recorder.wait_for(TaskFinished, task_id=handle.id, state="cancelled", timeout=5)
-            system.broker.faults.up()
-
-    run_virtual(scenario())
+@virtual
+async def test_running_task_is_cancelled_while_executor_cannot_reach_broker():
+    async with fog(fast(cancel_poll_s=0.1), intensity=Intensity(1000), roles=("tier-executor",)) as system:
+        handle = await system.submit(tasks.hold, "a")
+        await system.recorder.wait_for(TaskStarted)
+        system.broker.faults.down()
+        await cancel(system, handle.id)
+        await system.recorder.wait_for(TaskFinished, task_id=handle.id, state="cancelled", timeout=5)
+        system.broker.faults.up()
 
 
-def test_cancellation_during_broker_outage_survives_later_store_outage():
-    async def scenario():
-        async with fog(fast(cancel_poll_s=0.1), intensity=Intensity(1000), roles=("tier-executor",)) as system:
-            await system.executor().ask(Pause())
-            pending = await system.submit(tasks.note, "pending")
-            system.broker.faults.down()
-            await cancel(system, pending.id)
-            await anyio.sleep(0.2)
-            system.store.unavailable = True
-            system.broker.faults.up()
-            await system.executor().ask(Resume())
-            finished = await system.recorder.wait_for(TaskFinished, task_id=pending.id, timeout=60)
-            system.store.unavailable = False
-            assert (finished.state, tasks.runs["pending"]) == ("cancelled", 0)
-
-    run_virtual(scenario())
+@virtual
+async def test_cancellation_during_broker_outage_survives_later_store_outage():
+    async with fog(fast(cancel_poll_s=0.1), intensity=Intensity(1000), roles=("tier-executor",)) as system:
+        await system.executor().ask(Pause())
+        pending = await system.submit(tasks.note, "pending")
+        system.broker.faults.down()
+        await cancel(system, pending.id)
+        await anyio.sleep(0.2)
+        system.store.unavailable = True
+        system.broker.faults.up()
+        await system.executor().ask(Resume())
+        finished = await system.recorder.wait_for(TaskFinished, task_id=pending.id, timeout=60)
+        system.store.unavailable = False
+        assert (finished.state, tasks.runs["pending"]) == ("cancelled", 0)
 
 
-def test_slow_loads_are_polled_less_often():
+@virtual
+async def test_slow_loads_are_polled_less_often():
     class Slow:
         loads = 0
 
@@ -179,22 +173,19 @@ def test_slow_loads_are_polled_less_often():
             await anyio.sleep(1)
             return {}
 
-    async def scenario():
-        store = Slow()
-        known = Cancellations(store, lambda: None, DEFAULT_TIMINGS)
-        with anyio.move_on_after(2.5 * POLL_BACKOFF):
-            async with anyio.create_task_group() as group:
-                group.start_soon(known.run)
-                group.start_soon(known.poll)
-        assert store.loads == 3
-
-    run_virtual(scenario())
+    store = Slow()
+    known = Cancellations(store, lambda: None, DEFAULT_TIMINGS)
+    with anyio.move_on_after(2.5 * POLL_BACKOFF):
+        async with anyio.create_task_group() as group:
+            group.start_soon(known.run)
+            group.start_soon(known.poll)
+    assert store.loads == 3
 
 
 # -- store outages
 
 
-@pytest.mark.asyncio
+@virtual
 async def test_cancelled_flow_is_remembered_across_reconnect_without_store():
     shop, started = Service("shop"), []
 
@@ -236,13 +227,16 @@ async def test_limited_task_leaves_worker_that_cannot_reach_store():
 
 @pytest.mark.asyncio
 async def test_process_task_is_killed_when_its_permit_expires_while_event_loop_is_blocked(tmp_path):
-    async with kit.fog(registry=registry, limit_lease_s=1.0, drain_s=0.05) as system:
+    lease_s = 3.0  # The guard process uses real time. A permit of this length survives a stall of 1.8 s.
+    async with kit.fog(registry=registry, limit_lease_s=lease_s, drain_s=0.05) as system:
         await system.submit(limited_process, tmp_path)
+        await system.recorder.wait_for(TaskStarted)
+        first_expiry = anyio.current_time() + lease_s
         await eventually((tmp_path / "pid").exists, "the process", timeout=20)
         process = psutil.Process(int((tmp_path / "pid").read_text()))
-        await anyio.sleep(1.2)
+        await anyio.sleep_until(first_expiry + 0.2)
         assert is_alive(process), "a permit that is being renewed must not expire"
-        deadline = time.monotonic() + 5
+        deadline = time.monotonic() + lease_s + 4
         while is_alive(process) and time.monotonic() < deadline:
             time.sleep(0.02)  # noqa: ASYNC251 - the event loop must not run
         assert not is_alive(process)

@@ -1,7 +1,5 @@
 """A worker packs tasks into its capacity, in order of priority, and leaves the other tasks in the broker."""
 
-import functools
-
 import anyio
 import pytest
 
@@ -15,20 +13,9 @@ from fogactors.wire import decode
 from fogactors.wire.topology import TASK_DELIVERY_LIMIT
 from tests.support.errors import Mentions
 from tests.tasks import fog_tasks as tasks
-from tests.tasks.crash_points import run_virtual
-from tests.tasks.harness import fog, message, nothing_in_hand, publish
+from tests.tasks.harness import fog, message, nothing_in_hand, publish, virtual
 
 QUEUES = ("tasks.high_priority", "tasks.normal", "tasks.low_priority")
-
-
-def virtual(test):
-    """Run an asynchronous test in virtual time, so that its sleeps are free and its timing is exact."""
-
-    @functools.wraps(test)
-    def run(*args, **kwargs):
-        run_virtual(test(*args, **kwargs))
-
-    return run
 
 
 def broker_version(version):
