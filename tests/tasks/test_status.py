@@ -11,6 +11,7 @@ from fogactors.errors import StoreUnavailable
 from fogactors.store import local_store
 from fogactors.store.statuses import StatusStore, StatusUpdate
 from fogactors.tasks.client.submitter import Submitter
+from fogactors.tasks.client.tracker import Tracker
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.executor.statuses import StatusWriter
 from fogactors.tasks.requests import HeldTaskStatus
@@ -18,12 +19,11 @@ from fogactors.tasks.task import Registry, task
 from fogactors.tasks.times import utc_now
 from fogactors.testing import eventually
 from fogactors.testing.kit import fog as any_fog
+from fogactors.testing.store import KitKeyspace
 from fogactors.wire.codec import encode
 from tests.support.timings import fast
 from tests.tasks import fog_tasks as tasks
-from tests.tasks.harness import Hanging, Refusing, fog
-
-pytestmark = pytest.mark.asyncio
+from tests.tasks.harness import Hanging, Refusing, fog, virtual
 
 EXECUTOR = ("tier-executor",)
 QUICK = fast(status_s=0.02)
@@ -34,6 +34,7 @@ def stored(system):
 
 
 @pytest.mark.parametrize("tiers", [("light",), ("light", "medium", "heavy")], ids=["one worker", "three workers"])
+@virtual
 async def test_status_sends_no_broker_messages(tiers):
     buses = []
 
@@ -54,6 +55,7 @@ async def test_status_sends_no_broker_messages(tiers):
         tasks.gate("a").set()
 
 
+@virtual
 async def test_short_tasks_write_no_status(monkeypatch):
     written = set()
 
@@ -70,6 +72,7 @@ async def test_short_tasks_write_no_status(monkeypatch):
         tasks.gate("a").set()
 
 
+@virtual
 async def test_status_is_removed_when_task_finishes_or_worker_stops():
     async with fog(fast(status_s=0.02, status_ttl_s=60), roles=EXECUTOR, drain_s=0) as system:
         await system.submit(tasks.hold, "a")
@@ -81,28 +84,46 @@ async def test_status_is_removed_when_task_finishes_or_worker_stops():
         assert not stored(system)
 
 
+@virtual
 async def test_status_expires_unless_its_worker_renews_it(monkeypatch):
-    async with fog(fast(status_s=0.02, status_ttl_s=0.3), roles=EXECUTOR) as system:
+    keyspace = KitKeyspace(anyio.current_time)  # Its keys expire in virtual time.
+    store = local_store(keyspace)
+    async with fog(fast(status_s=0.02, status_ttl_s=0.3), roles=EXECUTOR, wrap_store=lambda _: store) as system:
+        tracker = Tracker(system.bus, store)
         handle = await system.submit(tasks.hold, "a")
-        await eventually(lambda: stored(system), "the status")
-        await anyio.sleep(0.5)
-        assert (await handle.status()).state == "running"
+        await eventually(lambda: keyspace.keys("fog:status:*"), "the status")
+        for _ in range(20):
+            await anyio.sleep(0.05)
+            assert (await tracker.where(handle.id, wait_s=0)).state == "running"
         monkeypatch.setattr(StatusStore, "update", lambda *_: anyio.sleep_forever())  # The worker is frozen.
-        await eventually(lambda: not stored(system), "the status expires")
-        assert (await system.submitter._tracker.where(handle.id, wait_s=0)).state == "queued or unknown"
+        await anyio.sleep(0.31)
+        assert not keyspace.keys("fog:status:*")
+        assert (await tracker.where(handle.id, wait_s=0)).state == "queued or unknown"
         tasks.gate("a").set()
 
 
-async def test_status_is_written_after_store_recovers():
+@virtual
+async def test_status_is_written_after_store_recovers(monkeypatch):
+    failed, update = [], StatusStore.update
+
+    async def record_failures(self, updates, ttl_s):
+        try:
+            await update(self, updates, ttl_s)
+        except StoreUnavailable:
+            failed.extend(updates)
+            raise
+
+    monkeypatch.setattr(StatusStore, "update", record_failures)
     async with fog(fast(status_s=0.02, status_ttl_s=60), roles=EXECUTOR) as system:
         system.store.unavailable = True
         await system.submit(tasks.hold, "a")
-        await anyio.sleep(0.1)
+        await eventually(lambda: failed, "a failed write")
         system.store.unavailable = False
         await eventually(lambda: stored(system), "the status")
         tasks.gate("a").set()
 
 
+@virtual
 async def test_workers_provide_status_while_store_is_full():
     async with fog(QUICK, roles=EXECUTOR) as system:
         system.store.full = True
@@ -114,6 +135,7 @@ async def test_workers_provide_status_while_store_is_full():
         tasks.gate("a").set()
 
 
+@virtual
 async def test_previous_worker_does_not_overwrite_or_remove_newer_status():
     async with fog(roles=()) as system:
         statuses = local_store(system.store).statuses
@@ -141,6 +163,7 @@ async def is_reported(system, worker):
 
 
 @pytest.mark.parametrize("is_overtaken_by", ["another worker", "the same worker"])
+@virtual
 async def test_failed_write_does_not_overwrite_newer_status(monkeypatch, is_overtaken_by):
     update, failed = StatusStore.update, []
 
@@ -169,6 +192,7 @@ async def test_failed_write_does_not_overwrite_newer_status(monkeypatch, is_over
         writers.cancel_scope.cancel()
 
 
+@virtual
 async def test_closing_repeats_interrupted_removal(monkeypatch):
     async with fog(roles=()) as system:
         worker = Worker(system, "first")
@@ -187,6 +211,7 @@ async def test_closing_repeats_interrupted_removal(monkeypatch):
         assert not stored(system)
 
 
+@virtual
 async def test_status_follows_progress_of_suspended_task():
     registry, contexts = Registry(), []
 
@@ -206,6 +231,7 @@ async def test_status_follows_progress_of_suspended_task():
         await eventually(has_progress, "the new progress")
 
 
+@virtual
 async def test_waiting_callers_share_one_poll():
     async with fog(roles=()) as system:
         store = Hanging(Hanging(local_store(system.store), "result"), "finished")
@@ -222,6 +248,7 @@ async def test_waiting_callers_share_one_poll():
             waits.cancel_scope.cancel()
 
 
+@virtual
 async def test_result_is_found_if_acl_rejects_shared_poll():
     async with fog() as system:
         store = Refusing(local_store(system.store), "finished")
