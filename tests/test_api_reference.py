@@ -115,7 +115,7 @@ def test_docs_and_examples_use_only_public_modules(path: Path):
         '{"()": "fogactors.tasks.logs.JsonFormatter"}',
     ],
 )
-def test_internal_names_are_detected(text: str):
+def test_use_of_internal_names_in_docs_is_detected(text: str):
     assert internal_names(text)
 
 

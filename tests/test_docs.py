@@ -62,7 +62,7 @@ def run(command: list[str], folder: Path) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize(("kind", "text", "files", "name"), BLOCKS)
-def test_block(kind, text, files, name, tmp_path):
+def test_documentation_code_block_is_valid(kind, text, files, name, tmp_path):
     match kind:
         case "python":
             for file, content in files.items():

@@ -192,7 +192,7 @@ def isolate(monkeypatch, tmp_path):
 
 
 @pytest.mark.parametrize(("name", "source"), EXAMPLES, ids=[name for name, _ in EXAMPLES])
-def test_example_runs(name: str, source: str):
+def test_docstring_example_runs(name: str, source: str):
     Example(name, source).run()
 
 
@@ -211,7 +211,7 @@ def test_examples_are_found_in_every_kind_of_docstring():
         ("def unused():\n    missing()", "did not run"),
     ],
 )
-def test_wrong_example_fails(source: str, error: str):
+def test_incorrect_docstring_example_fails(source: str, error: str):
     with pytest.raises(Exception) as raised:  # noqa: PT011 - the error may be in an exception group
         Example("wrong", source).run()
     assert error in repr(raised.value)

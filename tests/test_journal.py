@@ -241,7 +241,7 @@ async def test_permits_and_steps_survive_restart(tmp_path):
             assert await store.steps.put("task", "charge", holder, 60) == "1"
 
 
-async def test_unencodable_key_fails_only_its_caller(tmp_path):
+async def test_unencodable_key_raises_without_affecting_later_writes(tmp_path):
     async with Life(tmp_path) as life:
         keyspace = Keyspace()
         keyspace.keep(life.journal)

@@ -111,7 +111,7 @@ async def test_flood_does_not_evict_slow_client_from_another_host():
 
 
 @on_both_loops
-async def test_burst_beyond_the_limit_waits_and_succeeds():
+async def test_connections_beyond_the_pending_limit_wait_and_are_served():
     async with echoing(grace_s=NEVER_S) as (connect, _):
         for client in [connect(b"a") for _ in range(10 * LIMIT)]:
             assert await receive(client) == b"a"
@@ -140,7 +140,7 @@ async def test_input_beyond_the_size_limit_is_held_back_until_login():
 
 
 @on_both_loops
-async def test_activity_does_not_extend_the_deadline():
+async def test_client_activity_does_not_extend_login_deadline():
     async with echoing(timeout_s=0.1) as (connect, opened):
         never_reads, client = connect(b"*"), connect(b"a")
         await anyio.wait_readable(never_reads)
@@ -151,7 +151,7 @@ async def test_activity_does_not_extend_the_deadline():
 
 
 @on_both_loops
-async def test_unfinished_tls_handshakes_count_as_pending():
+async def test_unfinished_tls_handshakes_count_toward_pending_connection_limit():
     async with echoing(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)) as (connect, _):
         flood = [connect(b"\x16") for _ in range(LIMIT + 1)]
         assert await receive(flood[0]) == b""
@@ -175,7 +175,7 @@ async def running(name):
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("name", ["broker", "probe", "metrics"])
-async def test_server_evicts_idle_connections_and_responds(name):
+async def test_server_evicts_oldest_idle_connection_to_serve_new_client(name):
     async with running(name) as address:
         with ExitStack() as stack, anyio.fail_after(30):
             oldest, *_, newest = (

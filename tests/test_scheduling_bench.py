@@ -23,7 +23,7 @@ def test_capacity_is_idle_only_if_a_waiting_task_fits(is_sized: bool, idle_slot_
     assert (measured["high_p99_s"], measured["makespan_ratio"]) == (2, 1.5)
 
 
-def test_trace_is_scaled_to_the_span_and_load(tmp_path: Path) -> None:
+def test_workload_trace_is_scaled_to_requested_duration_and_load(tmp_path: Path) -> None:
     trace = tmp_path / "trace.csv"
     trace.write_text("arrival_s,duration_s,cpu,memory_mb,priority\n0,10,,,high\n50,20,,,\n100,9000,,,low\n")
     workload = workloads.scale(workloads.read_trace(trace), [Node(2, 0.5)], span_s=10, load=0.7, is_sized=False)

@@ -326,7 +326,7 @@ async def test_cancel_reports_that_a_thread_keeps_running(open_api, gate):
         await error_of(handle, TaskCancelled)
 
 
-async def test_cancelled_task_waiting_for_a_full_worker_never_runs(open_api, gate):
+async def test_task_cancelled_while_waiting_for_a_worker_slot_never_runs(open_api, gate):
     async with open_api(gate.hold) as api, api.worker():
         _, handle, last = [await api.submit(gate.hold, data) for data in ("first", "cancelled", "last")]
         await gate.wait_started()
@@ -417,7 +417,7 @@ async def test_drain_timeout_requeues_without_counting_an_attempt(open_api, gate
         assert sorted(gate.started) == ["slow", "slow", "waiting"]
 
 
-async def test_submit_fails_during_a_broker_outage_and_recovers(open_api):
+async def test_submit_fails_during_a_broker_outage_and_succeeds_afterward(open_api):
     async def round_trip():
         with suppress(BusUnavailable):
             return await result_of(api.submit(echo, True))

@@ -68,7 +68,7 @@ def test_records_survive_a_json_round_trip(record):
     assert record.from_dict(json.loads(json.dumps(record.to_dict())) | {"unknown": 1}) == record
 
 
-def test_old_and_new_keyword_cannot_be_combined():
+def test_passing_both_url_and_rabbitmq_url_raises_type_error():
     with raises(TypeError, "url"):
         EventBus("memory://", rabbitmq_url="memory://")
 
@@ -76,7 +76,7 @@ def test_old_and_new_keyword_cannot_be_combined():
 @pytest.mark.parametrize(
     ("kind", "args"), [(EventBus, ()), (TaskQueue, ("tasks",)), (RPCServer, ("rpc",)), (RPCClient, ())]
 )
-def test_client_attribute_shares_the_connection(kind, args, name):
+def test_client_attribute_shares_its_owners_connection(kind, args, name):
     owner = kind(f"memory://{name}", *args)
     owner.client.declare_queue(name)
     assert owner.is_connected
@@ -84,7 +84,7 @@ def test_client_attribute_shares_the_connection(kind, args, name):
     assert not owner.is_connected
 
 
-def test_handler_receives_the_old_task_attributes(backend, name):
+def test_handler_receives_task_with_legacy_attributes(backend, name):
     with TaskQueue(rabbitmq_url=backend.url, queue_name=name) as queue:
         task_id = queue.submit("work", {"n": 1}, 7, 2, timeout_seconds=50)
         [task] = run_tasks(queue, 1)
@@ -162,7 +162,7 @@ def test_message_reaches_a_bound_queue_with_its_properties(client, name):
     assert (method.routing_key, properties.correlation_id, body) == ("a.b", "c", {"n": 1})
 
 
-def test_undeliverable_messages_raise(client, name):
+def test_publishing_unroutable_message_raises_error(client, name):
     client.declare_exchange(name)
     with pytest.raises(Unroutable):
         client.publish(name, "a", {}, mandatory=True)

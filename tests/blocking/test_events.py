@@ -156,7 +156,7 @@ def test_all_subscriptions_stop_concurrently(backend: BlockingBackend, how: str)
         assert sorted(heard.all) == [0, 1, 2, 3]
 
 
-def test_stop_before_start_consuming_takes_effect(backend: BlockingBackend):
+def test_start_consuming_returns_immediately_if_stop_was_already_called(backend: BlockingBackend):
     with bus_at(backend) as bus:
         s, heard = word(), Heard()
         bus.subscribe(f"{s}.#", lambda event: (bus.stop(), heard.add(event)))

@@ -114,7 +114,7 @@ async def test_blocking_calls_are_rejected_in_event_loop_thread():
 
 
 @pytest.mark.parametrize("delay_s", [0, 0.001, 0.003, 0.01, None])
-def test_disconnect_interrupts_pending_and_starting_calls(delay_s: float | None):
+def test_disconnect_interrupts_blocking_calls_even_while_they_are_starting(delay_s: float | None):
     bus, client, server = facades()
     queue = TaskQueue(f"memory://{word()}", "research.tasks")
     queue.register_handler("work", print)
@@ -139,7 +139,7 @@ def test_all_blocking_objects_share_one_thread_and_broker():
         assert [each.name for each in threading.enumerate()].count("fogactors loop") == 1
 
 
-def test_stopping_loop_waits_for_shielded_block():
+def test_loop_stop_waits_for_shielded_code_to_finish():
     loop, entered = LoopThread(), threading.Event()
 
     async def work() -> str:
@@ -193,7 +193,7 @@ def test_stopping_loop_ends_its_thread():
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_signal_stops_all_waits_and_restores_handlers(number: signal.Signals):
+def test_signal_stops_blocking_calls_and_previous_signal_handler_is_restored(number: signal.Signals):
     before = signal.getsignal(number)
     bus, _, server = facades()
     with bus, server:
@@ -240,7 +240,7 @@ def test_application_signal_handler_is_preserved():
     assert got == [signal.SIGTERM]
 
 
-def test_signal_interrupts_wait_at_any_point():
+def test_signal_stops_server_regardless_of_timing():
     _, _, server = facades()
     with server:
         for delay_s in (0.0001, 0.001, 0.01):

@@ -228,7 +228,7 @@ def test_process_forked_by_handler_can_be_stopped_by_signals(programs: Programs)
     assert started.lines == ["-15"]
 
 
-def test_calls_fail_when_loop_thread_dies_and_connect_restarts_it(programs: Programs):
+def test_calls_fail_after_loop_thread_dies_until_connect_is_called(programs: Programs):
     started = programs.start(
         """
         import asyncio, threading, time

@@ -71,7 +71,7 @@ class Cost:
     usd: float
 
 
-def test_call_propagates_types_errors_and_correlation_id(backend: BlockingBackend):
+def test_call_returns_typed_reply_and_propagates_errors_and_correlation_id(backend: BlockingBackend):
     def estimate(volume: float, material: str = "pla") -> Cost:
         return Cost(volume * {"pla": 2.0}[material])
 

@@ -187,7 +187,7 @@ def test_queued_tasks_can_be_cancelled_and_deduplicated_by_key(backend: Blocking
 
 
 @pytest.mark.services
-def test_without_a_store_tasks_run_and_results_are_unknown(rabbit: BlockingBackend):
+def test_tasks_run_without_a_store_but_requesting_a_result_raises(rabbit: BlockingBackend):
     heard, name = Heard(), f"{word()}.tasks"
     with TaskQueue(rabbit.url, name) as queue:
         queue.register_handler("work", lambda task: heard.add(task.data))  # after connect(), as in the guide
@@ -400,7 +400,7 @@ def test_submitting_and_working_continue_after_a_lost_connection(backend: Blocki
     assert set(heard.all) == {0, 1, 2, 3}
 
 
-def test_submit_times_out_and_stop_is_immediate_during_outage(backend: BlockingBackend):
+def test_submit_fails_and_worker_can_be_stopped_during_outage(backend: BlockingBackend):
     heard, name = Heard(), f"{word()}.tasks"
     with TaskQueue(backend.url, name, store=backend.store, publish_timeout_s=2) as queue:
         queue.register_handler("work", lambda task: heard.add(task.data))

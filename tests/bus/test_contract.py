@@ -60,7 +60,7 @@ async def test_body_of_any_size_arrives_intact(open_world: OpenWorld, n: Names):
         assert bodies(await inbox.take(5)) == sent
 
 
-async def test_fire_and_forget_message_arrives_or_is_silently_dropped(open_world: OpenWorld, n: Names):
+async def test_fire_and_forget_send_delivers_routable_messages_and_never_raises(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, inbox = await world.client(), Inbox()
         await bus.declare(work(n))
@@ -92,7 +92,7 @@ async def test_confirmed_message_is_queued(open_world: OpenWorld, n: Names):
         assert (info.name, info.ready, info.consumers) == (n("q"), 3, 0)
 
 
-async def test_unroutable_mandatory_publish_raises_with_message(open_world: OpenWorld, n: Names):
+async def test_unroutable_mandatory_publish_raises_error_containing_unsent_message(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus = await world.client()
         await bus.declare(work(n))
@@ -163,7 +163,7 @@ async def test_oversized_body_is_rejected_before_sending(open_world: OpenWorld, 
         assert (await bus.inspect(n("q"))).ready == 1
 
 
-async def test_prefix_policy_applies_regardless_of_who_declares_the_queue(open_world: OpenWorld, n: Names):
+async def test_prefix_policy_applies_only_to_queues_with_matching_names(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus = await world.client()
         names = (n("f.durable"), n("other"))
@@ -277,7 +277,9 @@ async def test_requeued_message_is_delivered_next_and_marked_redelivered(open_wo
         assert (again.body, again.redelivered, again.delivery_count) == (b"1", True, 1)
 
 
-async def test_released_message_is_delivered_next_and_is_counted_only_by_old_brokers(open_world: OpenWorld, n: Names):
+async def test_release_redelivers_message_and_increments_delivery_count_only_on_old_brokers(
+    open_world: OpenWorld, n: Names
+):
     async with open_world() as world:
         bus, inbox = await world.client(), Inbox()
         await bus.declare(work(n, Policy(delivery_limit=20)))
@@ -292,7 +294,7 @@ async def test_released_message_is_delivered_next_and_is_counted_only_by_old_bro
         assert counts == ([None, 1, 1] if bus.version >= UNCOUNTED_REQUEUE else [1, 2, 3])
 
 
-async def test_releases_reach_the_delivery_limit_only_on_old_brokers(open_world: OpenWorld, n: Names):
+async def test_releases_count_toward_the_delivery_limit_only_on_old_brokers(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, inbox = await world.client(), Inbox()
         await bus.declare(work(n, Policy(delivery_limit=2)))

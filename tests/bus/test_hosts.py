@@ -21,7 +21,7 @@ def test_url_may_contain_multiple_hosts_ports_addresses_and_quoted_parts():
     assert hosts == Hosts("amqp", "u@x", "p/?", (("fog1", 5673), ("fog2", 5672), ("::1", 5674), ("::2", 5672)), "/fog")
 
 
-def test_tls_options_are_kept_and_others_are_rejected():
+def test_url_accepts_tls_options_and_rejects_other_query_options():
     hosts = parse_hosts("amqps://u:p@fog1/v?cafile=/run/ca.pem&no_verify_ssl=1")
     assert (hosts.vhost, hosts.options) == ("v", (("cafile", "/run/ca.pem"), ("no_verify_ssl", "1")))
     with raises(ConfigError, "cafile"):

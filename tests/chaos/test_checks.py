@@ -87,7 +87,7 @@ def test_correct_ledger_has_no_violations():
 
 
 @pytest.mark.parametrize(("check", "entries"), BAD_LEDGERS, ids=[check.__name__ for check, _ in BAD_LEDGERS])
-def test_check_detects_its_violation(check, entries):
+def test_each_invariant_check_detects_a_sample_violation(check, entries):
     assert violated(*entries) == [check]
 
 
@@ -111,7 +111,7 @@ def test_every_check_is_tested_with_a_violation():
         pytest.param([fault("freeze", "process", 9, 29, "worker-2")], False, id="another worker"),
     ],
 )
-def test_only_workers_that_could_not_learn_of_cancellation_are_exempt(faults, is_exempt):
+def test_cancelled_task_may_start_only_on_worker_that_missed_the_cancellation(faults, is_exempt):
     found = violated(Cancelled("a", since=10, at=10), *run("plain", "a", 30), *faults)
     assert found == ([] if is_exempt else [checks.cancelled_tasks_do_not_start])
 
@@ -119,7 +119,7 @@ def test_only_workers_that_could_not_learn_of_cancellation_are_exempt(faults, is
 @pytest.mark.parametrize(
     ("task", "frozen_s", "is_exempt"), [("one_thread", 8, True), ("one_thread", 1, False), ("one_process", 8, False)]
 )
-def test_long_freeze_excuses_overlap_unless_task_runs_in_process(task, frozen_s, is_exempt):
+def test_concurrency_check_allows_overlap_after_long_freeze_except_for_process_tasks(task, frozen_s, is_exempt):
     runs = run(task, "a", 10, seconds=9) + run(task, "b", 18, node="worker-2")
     found = violated(*runs, fault("freeze", "process", 10.1, 10.1 + frozen_s))
     assert found == ([] if is_exempt else [checks.at_once_is_respected])

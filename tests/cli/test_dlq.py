@@ -133,7 +133,7 @@ def test_show_prints_all_task_details_and_readable_arguments(capsys):
         assert text in out
 
 
-def test_state_includes_time_and_author(capsys):
+def test_show_prints_when_and_by_whom_dead_letter_was_replayed(capsys):
     out = shown(capsys, letter_of("a-1"), state="replayed", since=NOW, by="dlq-reaper")
     assert "replayed 2030-01-01 12:00:00 UTC by dlq-reaper" in out
 
@@ -209,6 +209,6 @@ def test_editing_some_arguments_leaves_the_others_unchanged():
     }
 
 
-def test_non_object_arguments_require_args_option():
+def test_editing_non_object_arguments_by_key_fails_and_suggests_args_option():
     with pytest.raises(ConfigError, match="--args"):
         commands.merged(task_of(letter_of("a", args=b"[1]")), {"b": 1})

@@ -14,7 +14,7 @@ from tests.support.errors import Mentions
 NOW = datetime(2030, 1, 2, 3, 4, 5, tzinfo=UTC)
 
 
-def test_row_shows_tier_capacity_and_usage(capsys):
+def test_node_table_shows_capacity_usage_and_clock_skew(capsys):
     busy = {"tier": "light", "cpu": 0.5, "memory_mb": 512, "cpu_used": 0.25, "memory_used_mb": 256, "running": 1}
     print_heartbeats(
         [

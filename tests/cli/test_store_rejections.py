@@ -84,7 +84,7 @@ async def test_sentinel_starts_broker_and_retries_when_store_rejects_login(tmp_p
         assert recorder.of(ShutdownStep)[-1].outcome == "done"
 
 
-async def test_other_roles_wait_for_store_login():
+async def test_non_sentinel_roles_wait_until_store_accepts_login():
     up = anyio.Event()
     async with Answering.open(refuses) as redis:
         with anyio.fail_after(10):
@@ -98,7 +98,7 @@ async def test_other_roles_wait_for_store_login():
 
 
 @pytest.mark.parametrize("wait_s", [0.0, 0.5])
-async def test_other_roles_exit_with_original_error_after_timeout(wait_s):
+async def test_non_sentinel_roles_raise_store_login_error_after_timeout(wait_s):
     async with Answering.open(refuses) as redis:
         with anyio.fail_after(10), pytest.raises(StoreRejected) as refused:
             await opened(settings(redis, wait_s), anyio.Event())

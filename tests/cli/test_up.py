@@ -211,7 +211,7 @@ def test_tasks_drain_before_service_resources_close(shop: subprocess.Popen[str],
     assert not (here / "mark").exists()
 
 
-def test_broker_does_not_wait_for_service_resources(here: Path):
+def test_up_starts_broker_without_waiting_for_service_resources(here: Path):
     (here / "shop.py").write_text(SHOP)
     for name in ("mark", "shut"):
         (here / name).touch()
@@ -277,7 +277,7 @@ def test_results_survive_a_restart(data: Path):
         assert "succeeded" in fog("where", result["task_id"])
 
 
-def test_second_instance_on_same_data_directory_reports_first_instance(data: Path):
+def test_second_instance_on_same_data_directory_exits_with_pid_of_first(data: Path):
     with running("up", "--no-live", until="up is up") as first:
         second = start("up", "--no-live")
         _, err = second.communicate(timeout=20)
@@ -303,7 +303,7 @@ def test_up_starts_its_own_broker_regardless_of_client_url(here: Path, monkeypat
         pass
 
 
-def test_commands_report_a_killed_instance(up: subprocess.Popen[str]):
+def test_ping_suggests_restart_or_forget_after_up_is_killed(up: subprocess.Popen[str]):
     up.kill()
     up.wait()
     assert fog("ping") == Mentions("fogactors up", "fogactors forget")

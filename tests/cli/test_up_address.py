@@ -46,7 +46,7 @@ def free_port() -> int:
         return server.getsockname()[1]
 
 
-def test_program_fails_after_up_is_killed(monkeypatch: pytest.MonkeyPatch):
+def test_program_raises_bus_unavailable_after_fogactors_up_is_killed(monkeypatch: pytest.MonkeyPatch):
     with running("up", "shop:shop", "--data", "data", until="up is up") as up:
         up.kill()
     monkeypatch.setenv("FOGACTORS_BUS__BOOT_WAIT_S", "0")
@@ -70,7 +70,7 @@ def test_upgrade_preserves_url_from_runtime_file():
     assert url_of_run() == url
 
 
-def test_password_changes_if_another_program_took_the_port():
+def test_broker_password_changes_if_another_program_took_the_saved_port():
     before = urlsplit(url_of_run())
     with socket.create_server(("127.0.0.1", before.port)):
         assert urlsplit(url_of_run()).password != before.password
@@ -85,7 +85,7 @@ def test_clients_use_the_configured_address_and_password(monkeypatch: pytest.Mon
         assert "ran in another process" in run("shop.py")
 
 
-def test_unavailable_listen_address_is_an_error():
+def test_up_reports_listen_address_already_in_use():
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         assert fog("up", "--memory", "--listen", address) == Mentions(address, "--listen")
@@ -102,7 +102,7 @@ def test_listen_address_may_be_ipv6():
 
 
 @pytest.mark.parametrize("task", ["submits", "submits_and_blocks"])
-def test_tasks_submit_to_broker_specified_by_config_option(monkeypatch: pytest.MonkeyPatch, task: str):
+def test_running_task_submits_to_the_broker_specified_by_config_option(monkeypatch: pytest.MonkeyPatch, task: str):
     with running("up", "--data", "data", until="up is up"):
         Path("other.toml").write_text(f'[bus]\nurl = "{saved_url()}"\n[store]\nurl = "{saved_url()}"\n')
         monkeypatch.setenv("FOGACTORS_RUNTIME_DIR", "other-machine")

@@ -21,7 +21,7 @@ def filled(base, *names):
         (base / name / "something").write_text("of value")
 
 
-def test_missing_directory_is_blank(tmp_path):
+def test_missing_data_directory_is_reported_as_blank(tmp_path):
     assert DataDir(tmp_path / "new", NODE).state() == "blank"
 
 
@@ -61,7 +61,7 @@ def test_archive_preserves_data(tmp_path):
     assert (tmp_path / "rabbit@ab" / "something").exists()
 
 
-def test_incarnation_moves_with_data(tmp_path):
+def test_incarnation_number_is_archived_and_cleared_with_node_data(tmp_path):
     filled(tmp_path, NODE)
     data = DataDir(tmp_path, NODE)
     assert data.incarnation() == 0

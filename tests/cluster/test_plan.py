@@ -358,7 +358,7 @@ TABLE: dict[str, tuple[View, type, str]] = {
 
 
 @pytest.mark.parametrize("case", TABLE)
-def test_plan_returns_expected_action(case):
+def test_plan_chooses_expected_action_for_each_cluster_state(case):
     seen, kind, why = TABLE[case]
 
     action = plan(seen)
@@ -419,7 +419,7 @@ def all_views() -> Iterator[View]:
         )
 
 
-def test_no_cluster_view_produces_forbidden_action():
+def test_plan_never_chooses_an_unsafe_action_in_any_cluster_state():
     kinds: set[type] = set()
     for seen in all_views():
         action = plan(seen)

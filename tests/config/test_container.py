@@ -105,7 +105,7 @@ def test_worker_uses_the_available_cores_unless_configured_otherwise(limits, ask
     assert capacity_of(Settings(node=NodeSettings(cpu=asked))).size.cpu == cores
 
 
-def test_worker_with_a_tier_has_its_size_within_the_container_memory_limit(limits):
+def test_worker_capacity_defaults_to_tier_size_capped_by_container_memory(limits):
     assert capacity_of(Settings(), "heavy").size == Amount(1, 1024)
     assert capacity_of(Settings(node=NodeSettings(cpu=2, memory_mb=600)), "heavy").size == Amount(2, 600)
     limits.cpu, limits.memory_mb = 0.5, 1024
@@ -119,7 +119,7 @@ def test_worker_with_a_tier_has_its_size_within_the_container_memory_limit(limit
     ("concurrency", "tier", "tasks", "process_tasks"),
     [(0, "", 32, 4), (0, "light", 4, 4), (7, "", 7, 7)],
 )
-def test_number_of_concurrent_tasks_without_requirements(concurrency, tier, tasks, process_tasks):
+def test_tier_and_concurrency_setting_determine_default_number_of_task_slots(concurrency, tier, tasks, process_tasks):
     settings = Settings(executor=ExecutorSettings(concurrency=concurrency))
     capacity, light = capacity_of(settings, tier), settings.tiers[0]
     assert capacity.size.count(capacity.need(light)) == tasks

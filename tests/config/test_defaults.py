@@ -33,7 +33,7 @@ WEEK_S = 7 * 86_400
         ("dlq.retention_s", WEEK_S, " {} week", "dead-letters"),
     ],
 )
-def test_docs_state_the_default(key, unit, template, pages):
+def test_documented_defaults_match_actual_defaults(key, unit, template, pages):
     amount = DEFAULTS[key] / unit
     words = ("1", "a", "an", "one") if amount == 1 else (f"{amount:g}",)
     for page in pages.split():
@@ -48,5 +48,5 @@ def test_docs_state_the_default(key, unit, template, pages):
         ("Dockerfile", f"FOGACTORS_CLUSTER__DATA_DIR={DEFAULTS['cluster.data_dir']} "),
     ],
 )
-def test_broker_image_matches_the_default(file, line):
+def test_broker_image_configuration_matches_default_settings(file, line):
     assert line in (ROOT / "images/rabbitmq" / file).read_text()

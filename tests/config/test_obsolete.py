@@ -51,7 +51,7 @@ def test_old_names_follow_normal_precedence(text, env, source):
         ("coord = 1", {}, ["[coord]"]),
     ],
 )
-def test_errors_use_setting_names_as_written(text, env, names):
+def test_errors_name_settings_as_the_user_spelled_them(text, env, names):
     message = error(text, env)
     assert [name for name in names if name not in message] == []
 
@@ -70,7 +70,7 @@ def test_check_reports_old_names():
 
 
 @pytest.mark.parametrize("old", [key for key in RENAMED if key != "coord.url"])
-def test_alias_sets_the_current_key(old):
+def test_old_setting_name_sets_the_renamed_setting(old):
     for settings in (read(f"{old} = 123"), read("", {env_name(old): "123"})):
         assert dict(settings.items())[RENAMED[old]] == 123
 

@@ -128,7 +128,7 @@ def test_value_is_read_from_secret_file():
     assert settings.source("bus.url") == "FOGACTORS_BUS__URL_FILE"
 
 
-def test_other_variables_are_ignored():
+def test_unrelated_environment_variables_are_ignored():
     env = {"FOGACTORS_DEBUG": "1", "FOGACTORS_TEST_A__B": "1", "OTHER__X": "1", "FOGACTORS": "1"}
     assert load(None, env, default_ok=True) == Settings()
 

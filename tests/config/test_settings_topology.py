@@ -202,7 +202,7 @@ def test_queues_inherit_prefix_policy():
     assert queue_in(found, "audit.stream").policy == queue_in(found, "other").policy == Policy()
 
 
-def test_definitions_include_custom_topology_and_prefer_narrow_policies():
+def test_definitions_include_custom_topology_and_rank_specific_policies_higher():
     text = SHOP + '[queues.q]\nbindings = ["all"]\n[policies."events.audit."]\nmax_length = 9\n'
     made = definitions(topology_of(read(text)), "/shop")
     assert {"q", "tasks.normal"} <= {each["name"] for each in made["queues"]}

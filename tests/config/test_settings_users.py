@@ -45,7 +45,7 @@ def test_login_overrides_user_name():
     assert "fog-worker" in {user.name for user in users_of(settings)}
 
 
-def test_configured_users_replace_defaults_and_require_only_roles():
+def test_configured_users_replace_default_users_and_must_specify_roles():
     settings = read('[users.me]\nroles = ["admin"]\n')
     [me] = settings.users
     assert (me.name, me.roles, me.tiers, me.login, me.password) == ("me", ("admin",), (), "", "")
@@ -96,5 +96,5 @@ def test_invalid_user_settings_are_rejected(text, env, said):
     assert "17" not in error(text, **env)
 
 
-def test_custom_tiers_do_not_invalidate_users_without_passwords():
+def test_default_users_remain_valid_with_custom_tiers():
     assert read("[tiers.tiny]\ncpu = 1\nmemory_mb = 64\nslots = 1\n").users == DEFAULT_USERS

@@ -152,7 +152,7 @@ async def test_traceparent_reaches_children_events_and_calls():
 
 
 @pytest.mark.asyncio
-async def test_retry_stays_in_its_trace():
+async def test_retried_task_keeps_its_traceparent():
     async with shop.testing():
         with traced(PARENT):
             assert await (await flaky.submit()).result(timeout=30) == PARENT

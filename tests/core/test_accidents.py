@@ -12,7 +12,7 @@ from tests.panics import PanicException
 from tests.support.errors import raises
 
 
-async def test_shielded_child_is_reported_and_not_replaced(tree, script):
+async def test_child_that_ignores_cancellation_is_reported_as_stuck_and_not_replaced(tree, script):
     with raises(ChildStuckError, "root/b"):
         async with tree:
             await tree.grow(script.child("a"), script.child("b", shutdown_s=1), strategy="one_for_all")
@@ -24,7 +24,7 @@ async def test_shielded_child_is_reported_and_not_replaced(tree, script):
     assert script.ids("started") == ["a", "b"]
 
 
-async def test_shielded_start_is_reported_as_stuck(tree):
+async def test_child_that_ignores_cancellation_during_start_is_reported_as_stuck(tree):
     starts = []
 
     class Shielded(Actor):

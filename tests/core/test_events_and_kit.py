@@ -58,7 +58,7 @@ def test_failing_subscriber_can_unsubscribe_or_emit():
     assert [event for event in recorder.events if isinstance(event, str)] == ["two", "one"]
 
 
-def test_subscriber_receives_only_requested_types():
+def test_subscriber_receives_only_requested_event_types():
     events, got = Events(), []
     stop = events.subscribe(got.append, lambda kind: issubclass(kind, str))
     events.emit(1)
@@ -125,7 +125,7 @@ async def test_unknown_event_field_raises():
 
 
 @pytest.mark.every_loop
-async def test_script_records_each_start_and_stop(tree, script):
+async def test_scripted_children_record_each_start_and_stop(tree, script):
     async with tree:
         await tree.grow(script.child("a", fail_starts=0), script.child("b", shutdown_s=0.01))
         script["a"].fail_starts = 1

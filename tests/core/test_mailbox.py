@@ -117,7 +117,7 @@ async def test_drop_oldest_policy_evicts_oldest_message_and_fails_its_ask(tree, 
 
 
 @pytest.mark.every_loop
-async def test_cancelled_sender_loses_nothing_and_blocks_no_others(tree, gate):
+async def test_cancelling_blocked_sender_does_not_lose_or_block_other_messages(tree, gate):
     async with tree, anyio.create_task_group() as group:
         ref = await gate.grow(tree, mailbox=1)
         scopes = [anyio.CancelScope() for _ in range(6)]
@@ -136,7 +136,7 @@ async def test_cancelled_sender_loses_nothing_and_blocks_no_others(tree, gate):
 
 
 @pytest.mark.every_loop
-async def test_cancelled_reader_loses_nothing(tree):
+async def test_cancelled_mailbox_get_loses_no_messages(tree):
     read = []
 
     class Impatient(Actor):

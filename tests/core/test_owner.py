@@ -50,7 +50,7 @@ async def test_failure_propagates_to_closing_task(tree):
         await in_another_task(stack.aclose)
 
 
-async def test_root_failure_cancels_with_block_but_not_enclosing_task(tree):
+async def test_root_failure_cancels_context_body_but_not_enclosing_task(tree):
     async def use():
         async with tree:
             await tree.start(ChildSpec(id="neighbour", factory=Actor))

@@ -101,7 +101,7 @@ async def test_supervisor_can_be_dynamic_child(tree, script):
         assert tree.incarnations == {"root": 1, "root/a": 1, "root/s/d": 1}
 
 
-async def test_dynamic_children_stop_first_and_follow_strategy(tree, script):
+async def test_dynamic_children_stop_first_and_follow_restart_strategy(tree, script):
     async with tree:
         await tree.grow(script.child("a"), script.child("b"), strategy="rest_for_one")
         await tree.root.ask(StartChild(script.child("c")))
@@ -294,7 +294,7 @@ async def test_factory_error_counts_as_failed_start(tree):
             await tree.grow(ChildSpec(id="a", factory=factory))
 
 
-def test_scripted_children_are_recreated_for_each_incarnation(script):
+def test_scripted_child_factory_returns_new_instance_on_each_call(script):
     spec = script.child("a")
     assert isinstance(spec.factory(), ScriptedChild)
     assert spec.factory() is not spec.factory()

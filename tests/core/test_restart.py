@@ -199,7 +199,7 @@ class TestPause:
             *children, **{"exceeded": "pause", "intensity": Intensity(1, 5), "backoff": self.backoff, **policy}
         )
 
-    async def test_delays_grow_to_maximum(self, tree, script):
+    async def test_restart_delays_double_up_to_the_maximum(self, tree, script):
         async with tree:
             await self.grow(tree, script.child("a"))
             script["a"].fail_starts = 100
@@ -225,7 +225,7 @@ class TestPause:
             assert delays["a"][:4] == [0.1, 0.2, 0.2, 0.2]
             assert delays["b"][:3] == [1, 2, 4]
 
-    async def test_selected_errors_use_supervisor_backoff_instead_of_child_backoff(self, tree, script):
+    async def test_slow_after_errors_use_supervisor_backoff_instead_of_child_backoff(self, tree, script):
         async with tree:
             own = replace(script.child("a"), backoff=Backoff(first_s=0.1, max_s=0.1, jitter=0), slow_after=(Refusal,))
             await self.grow(tree, own)
@@ -373,7 +373,7 @@ class TestBackgroundRestart:
             await tree.recorder.wait_for(ActorStarted, path="root/with-b/b", incarnation=2, timeout=0.5)
         assert anyio.current_time() < 1
 
-    async def test_first_start_waits_for_all_children(self, tree, script):
+    async def test_initial_or_manual_supervisor_start_fails_if_a_child_fails(self, tree, script):
         async with tree:
             spec = self.branch(script, "a", "b")
             script["b"].fail_starts = 1
@@ -407,7 +407,7 @@ class TestBackgroundRestart:
             await anyio.sleep(0.5)
             assert script.ids("started", before) == started
 
-    async def test_too_many_failures_escalate(self, tree, script):
+    async def test_repeated_child_start_failures_escalate_to_parent_supervisor(self, tree, script):
         async with tree:
             spec = self.branch(script, "a", exceeded="escalate", intensity=Intensity(2, 5))
             await tree.grow(spec, exceeded="pause")
@@ -418,7 +418,7 @@ class TestBackgroundRestart:
 
 
 @pytest.mark.every_loop
-async def test_too_many_failures_escalate_and_asks_fail_immediately(tree, script):
+async def test_asks_fail_immediately_after_supervisor_escalates(tree, script):
     async with tree:
         branch = SupervisorSpec(
             id="branch", children=tuple(map(script.child, "ab")), intensity=Intensity(3, 10), restart="transient"

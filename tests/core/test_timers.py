@@ -64,7 +64,7 @@ async def test_unread_ticks_do_not_pile_up(tree):
         assert ref.queued <= 1
 
 
-async def test_equal_message_is_not_mistaken_for_tick(tree):
+async def test_message_equal_to_timer_message_is_not_treated_as_pending_tick(tree):
     class NeverEqual(str):
         def __eq__(self, other):
             raise RuntimeError("not comparable")

@@ -71,7 +71,7 @@ def rows_of(out: Path) -> list[dict]:
 # -- the whole command
 
 
-def test_each_file_and_task_kind_has_one_result(fogactors, folder, tmp_path):
+def test_demo_writes_one_result_per_file_and_task_kind(fogactors, folder, tmp_path):
     out = tmp_path / "out.jsonl"
     code, stdout, _ = fogactors("demo", folder, "--out", out)
     assert code == 0
@@ -196,7 +196,7 @@ def test_full_disk_is_reported(fogactors, folder):
     assert stderr == Mentions("--out", "/dev/full", "No space left on device")
 
 
-def test_output_file_is_excluded_from_scan_and_preserved_if_input_path_is_invalid(fogactors, folder):
+def test_output_file_is_not_scanned_and_survives_run_with_invalid_path(fogactors, folder):
     out = folder / "out.jsonl"
     for _ in range(2):
         code, stdout, _ = fogactors("demo", folder, "--out", out)

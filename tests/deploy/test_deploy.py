@@ -160,7 +160,7 @@ def test_unknown_secret_is_reported(fog, client, env, tmp_path):
     assert err == Mentions("stack.yml", "mine")
 
 
-def test_outdated_task_does_not_count_as_running(client):
+def test_swarm_task_with_outdated_image_does_not_count_as_running(client):
     new = service("redis", image="redis:2", update="updating")
     on_services(client, ([new], [task(new, image="redis:1")]))
     (state,) = service_states(Docker(), "fog")

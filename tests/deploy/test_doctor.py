@@ -139,7 +139,7 @@ def test_ports_used_by_running_stack_are_not_reported_as_conflicts():
     assert examine(FIVE, NEEDS, hosts, running=["rabbitmq1"]) == []
 
 
-def test_unknown_constraint_excludes_no_nodes():
+def test_unknown_placement_constraint_leaves_all_nodes_eligible():
     assert eligible_nodes(Need(service="x", constraints=("node.platform.arch == x86_64",)), FIVE) == FIVE
 
 
@@ -168,7 +168,7 @@ def answer(host: str, **facts) -> str:
     return json.dumps({"host": host, "disk_free_mb": 20_000, "taken": [], **facts}) + "\n"
 
 
-def test_job_is_removed_after_all_hosts_respond(client):
+def test_host_check_job_is_removed_after_all_hosts_respond(client):
     client.on("service logs", answer("m1"), "noise\n" + answer("m1") + answer("w1", taken=[15672], tcp_retries2=15))
     client.on("service ps", "Running 1 second ago\n")
     client.on("service create")
@@ -182,7 +182,7 @@ def test_job_is_removed_after_all_hosts_respond(client):
     assert gone.words[-1] == made.words[made.words.index("--name") + 1]
 
 
-def test_failed_job_is_removed_without_waiting(client):
+def test_failed_host_check_job_is_removed_without_waiting_for_timeout(client):
     client.on("service logs", err="no such image", code=1)
     client.on("service ps", "Rejected 1 second ago\nFailed 2 seconds ago\n")
     client.on("service create")
@@ -247,7 +247,7 @@ def test_command_lists_errors_and_exits_1(fog, swarm):
     assert "guest" not in out
 
 
-def test_command_ignores_ports_of_deployed_services(fog, swarm):
+def test_doctor_ignores_ports_used_by_deployed_services(fog, swarm):
     swarm.on("service ls", "fog_rabbitmq2\n")
     swarm.on("service logs", "".join(answer(name, taken=[15673]) for name in PLACES))
     code, out, _ = fog("doctor", *STACK)

@@ -47,7 +47,7 @@ def test_cluster_problems_are_reported(status, queues, lacking):
     assert view_of({**STATUS, **status}, queues, 3).lacking(3) == lacking
 
 
-def test_command_queries_local_broker(fog, client):
+def test_rabbitmq_command_queries_local_broker_container(fog, client):
     client.on("ps", "", "c0ffee\n")
     client.on("exec", STATUS, f"Listing queues\n{json.dumps(QUEUES)}")
     code, out, err = fog("rabbitmq", "--file", STACK)

@@ -60,7 +60,7 @@ def test_labeling_is_idempotent():
     assert plan(there, {}) == []
 
 
-def test_empty_labels_are_assigned_values():
+def test_node_labels_with_empty_values_are_set_to_true():
     old = [
         swarm_node("a", manager=True, manager_rep2=""),
         swarm_node("b", manager=True, manager_master=""),
@@ -87,7 +87,7 @@ def test_each_worker_has_one_fog_label_after_two_workers_swap_hosts():
     }
 
 
-def test_moved_placement_removes_old_labels():
+def test_moving_placement_removes_labels_from_previous_node():
     there = [
         *(swarm_node(name, manager=name < "n", **FRESH[name]) for name in FRESH),
         swarm_node("w3"),
@@ -209,7 +209,7 @@ def test_moving_two_brokers_of_running_stack_is_rejected(found, asked, wrong):
     assert consequences(found, chosen, "fog", running=False)
 
 
-def test_unavailable_node_is_assigned_last():
+def test_labeling_prefers_available_nodes():
     found = [swarm_node("m0", manager=True, ready=False), *FIVE]
     assert after(found, plan(found, {})) == {"m0": {}, **FRESH}
 

@@ -37,7 +37,7 @@ def redis_conf(day: int) -> str:
     return f"fog_redis_conf_0000000{day}"
 
 
-def test_current_rollback_and_newest_unused_versions_are_kept():
+def test_prune_keeps_current_version_rollback_version_and_newest_unused_version():
     there = [made(redis_conf(day), day) for day in (3, 1, 5, 2, 4)]
     now = uses("redis", configs=(redis_conf(5),), before=uses("redis", configs=(redis_conf(3),)))
     assert superseded("config", "fog", there, [now]) == [redis_conf(1), redis_conf(2)]

@@ -118,7 +118,7 @@ def test_config_change_affects_only_services_that_use_it(switch, tmp_path):
     assert {name for name, used in names().items() if used != before[name]} == {"redis", *read_stack(FILE, {}).brokers}
 
 
-def test_single_service_files_preserve_definitions_and_config_paths(tmp_path):
+def test_stack_filtered_to_one_service_keeps_shared_definitions_and_config_paths(tmp_path):
     stack = read_stack(FILE, {"FOG_NETWORK_ENCRYPTED": "on"})
     first, second = (json.loads(path.read_text()) for path in stack.only(["rabbitmq2"], tmp_path))
     whole = yaml.safe_load(FILE.read_text())

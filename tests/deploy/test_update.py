@@ -209,7 +209,7 @@ def test_tier_rollback_does_not_block_other_services(fog, client, running):
     assert err.endswith("; other services were updated\n")
 
 
-def test_update_does_not_wait_for_tiers_on_unavailable_host_until_the_end(fog, client, running):
+def test_update_continues_past_tiers_on_unavailable_host_and_then_fails(fog, client, running):
     whole(client)
     lost = {f"id-{name}" for name in TIERS[1:]}
     tasks = [task(each, "pending", err=NO_NODE) if each["ID"] in lost else task(each) for each in running]

@@ -45,7 +45,7 @@ def test_responding_redis_is_healthy_even_while_loading(tmp_path, answer):
         ("NOAUTH Authentication required.\n\n", "AUTH failed: WRONGPASS invalid username-password pair\n", 0),
     ],
 )
-def test_unresponsive_or_rejecting_redis_is_unhealthy(tmp_path, answer, error, code):
+def test_redis_is_unhealthy_if_it_is_unresponsive_or_returns_an_error(tmp_path, answer, error, code):
     assert healthy(tmp_path, answer, error, code) == 1
 
 

@@ -257,7 +257,7 @@ async def test_concurrent_cancellations_share_one_reply_queue(fog):
         assert duration_s < 30  # each cancellation waits 1 s for replies, so they must run concurrently
 
 
-async def test_same_key_from_two_processes_creates_one_task(fog):
+async def test_same_idempotency_key_from_two_processes_creates_one_task(fog):
     async with ticking(fog) as it:
         words = ("submit", f"{MODULE}.once", f"folder={it.folder}", "--tier", "light", "--key", "order-7", "--json")
         first, second = fog.start(*words), fog.start(*words)

@@ -65,5 +65,5 @@ async def test_tasks_survive_hundreds_of_crashes(services, tmp_path):
 
 @pytest.mark.asyncio
 @pytest.mark.skipif(not SEEDS, reason="no FOGACTORS_TEST_CRASH_SEED to play again")
-async def test_crash_schedule_is_replayed_from_environment_seed(services, tmp_path):
+async def test_crash_scenario_can_be_reproduced_from_seed_in_environment(services, tmp_path):
     await play(services, tmp_path, Schedule.random(SEEDS, SCENES))

@@ -73,7 +73,7 @@ def put(services: Services, queue: str, **arguments: Any) -> None:
     services.api("PUT", f"/queues/{quote(services.vhost, safe='')}/{queue}", body)
 
 
-def test_declared_topology_is_created_compared_and_updated(shop, bare):
+def test_apply_creates_and_updates_declared_topology_and_diff_reports_changes(shop, bare):
     assert shop("apply").out.startswith(f"{COUNT}: ")
     assert json.loads(shop("apply", "--json").out) == UNCHANGED
     assert (done := shop("diff")).code == 0, done.out
@@ -119,7 +119,7 @@ def test_immutable_differences_are_reported_before_any_change(shop, bare):
     }
 
 
-def test_limits_retries_and_narrow_policies_are_enforced(shop, bare):
+def test_declared_retry_queue_and_per_prefix_length_limit_take_effect(shop, bare):
     assert shop("apply").code == 0
     anyio.run(_hold, bare)
 

@@ -93,7 +93,7 @@ async def queued(services: Services, queue: str = "tasks.normal") -> list[str]:
 
 @pytest.mark.also_up
 @pytest.mark.asyncio
-async def test_list_show_edit_and_replay_until_task_succeeds(fog):
+async def test_dead_letter_can_be_listed_shown_edited_and_successfully_replayed(fog):
     await fog.role("dlq-reaper")
     await fog.executor()
     async with submitting(fog.services) as submitter:
@@ -270,7 +270,7 @@ async def test_inspection_does_not_consume_messages_or_change_delivery_counts(fo
 
 
 @pytest.mark.asyncio
-async def test_purge_export_and_raw_output_work_from_command_line(fog, tmp_path):
+async def test_dlq_commands_export_show_and_purge_dead_letters(fog, tmp_path):
     await fog.role("dlq-reaper")
     body = bytes(range(256))
     letters = (letter_of("a-1"), letter_of("a-2", reason="expired"), letter_of("b-1", body=body, task_id=None))

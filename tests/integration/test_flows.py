@@ -53,7 +53,7 @@ async def test_errors_propagate_and_poison_step_fails_its_flow(fog: Fog):
             await poisoned.result(60)
 
 
-async def test_gather_joins_once_despite_worker_kills(fog: Fog):
+async def test_step_after_gather_runs_once_even_if_workers_are_killed(fog: Fog):
     fog.start("run", "dlq-reaper")
     async with shop:
         handle = await submit_many(fog.folder / "joins")

@@ -62,7 +62,7 @@ async def test_documented_script_submits_task_and_prints_result(fog):
     assert result["created"] < result["started"] < result["finished"]
 
 
-async def test_documented_permissions_suffice_and_expose_only_own_replies(fog):
+async def test_documented_permissions_allow_submitting_but_not_reading_other_clients_replies(fog):
     name, vhost = f"fog-test-{uuid4().hex[:6]}", quote(fog.services.vhost, safe="")
     rights = [each.replace("\\|", "|") for each in PERMISSIONS]  # pipes are escaped in Markdown tables
     fog.services.api("PUT", f"/users/{name}", {"password": "secret", "tags": ""})
@@ -88,7 +88,7 @@ async def test_documented_permissions_suffice_and_expose_only_own_replies(fog):
         ('{"a": 40, "b": 2}', "[40, 2]", "TaskArgumentError"),
     ],
 )
-async def test_unrunnable_task_also_gets_reply(fog, old, new, error):
+async def test_client_receives_failure_reply_for_task_that_cannot_run(fog, old, new, error):
     await executor(fog)
     await fog.role("dlq-reaper")
     result = await run(fog, changed(old, new))

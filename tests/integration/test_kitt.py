@@ -117,7 +117,7 @@ def test_delayed_messages_are_delivered():
 
 
 @pytest.mark.asyncio
-async def test_fabrication_subscribes_to_events_before_serving_calls(monkeypatch: pytest.MonkeyPatch):
+async def test_fabrication_service_subscribes_to_events_before_serving_calls(monkeypatch: pytest.MonkeyPatch):
     """The brain requests prints right after the reply. On first start, the group has no queue until it subscribes."""
     settings, subscribe = declared(), EventBus.subscribe
     await apply_topology(settings, create_vhost=True)

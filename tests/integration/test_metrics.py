@@ -75,7 +75,7 @@ async def _gone(port, key):
     return key not in await Scraped.of(port)
 
 
-async def test_unconsumed_reports_expire_on_broker(fog):
+async def test_unconsumed_metrics_reports_expire_on_broker(fog):
     async with connected(fog.services) as bus:
         await bus.purge("metrics.node")
         executor = await fog.executor("light", METRICS__INTERVAL_S="0.2")
@@ -91,7 +91,7 @@ async def test_unconsumed_reports_expire_on_broker(fog):
         await eventually(none, "none is left")
 
 
-async def test_sink_reports_missing_port(fog):
+async def test_metrics_sink_exits_with_error_if_no_port_is_configured(fog):
     done = await fog.start("run", "metrics-sink").wait()
     assert (done.code, done.said) == (
         2,

@@ -229,7 +229,7 @@ async def test_malformed_message_is_fully_indexed_on_first_delivery(fog):
         assert [each.body for each in letters] == [b"\xff\x00garbage"] * 2
 
 
-async def test_policy_replays_unknown_task_until_worker_can_run_it(fog):
+async def test_unknown_task_is_replayed_automatically_until_a_worker_can_run_it(fog):
     """An unknown task fails permanently, is replayed automatically, and then runs on an updated worker."""
     policy = {"DLQ__UNKNOWN_TASK__REPLAY_AFTER_S": "1", "DLQ__UNKNOWN_TASK__MAX_REPLAYS": "1000"}
     async with own_index(fog) as store, submitting(fog.services) as submitter:

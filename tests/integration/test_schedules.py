@@ -62,7 +62,7 @@ async def start_worker(fog: Fog, name: str) -> Command:
 
 
 @pytest.mark.parametrize(("schedules", "seconds"), [(10, 10), pytest.param(10, 100, marks=pytest.mark.slow)])
-async def test_each_due_time_runs_once_while_workers_are_killed(fog: Fog, skewed, schedules, seconds):
+async def test_each_scheduled_run_is_submitted_once_while_workers_are_killed(fog: Fog, skewed, schedules, seconds):
     seed = random.randrange(10**6)
     print(f"seed {seed}")  # noqa: T201
     rng, keys = random.Random(seed), 'every_s = 1\noverlap = "allow"'
@@ -132,7 +132,7 @@ async def test_policy_for_missed_runs_applies_after_a_week_without_workers(fog: 
     assert {line["schedule"].partition("/")[2]: line["kept"] for line in worker.logged("RunsMissed")} == policies
 
 
-async def test_schedule_commands_work_and_state_survives_kill(tmp_path):
+async def test_schedule_can_be_paused_run_and_resumed_across_a_crash(tmp_path):
     fog = Fog(Services("", ""), tmp_path)
     name = write_service(fog, {"leap": 'cron = "0 0 29 2 *"'}, process=True)
     leap, env = f"{name}/leap", {"RUNTIME_DIR": str(tmp_path)}
@@ -163,7 +163,7 @@ async def test_schedule_commands_work_and_state_survives_kill(tmp_path):
         fog.clean_up()
 
 
-async def test_up_and_list_report_schedule_with_mistyped_service(tmp_path):
+async def test_schedule_with_mistyped_service_name_triggers_warning_in_up_and_list(tmp_path):
     fog, env = Fog(Services("", ""), tmp_path), {"RUNTIME_DIR": str(tmp_path)}
     name = write_service(fog, {"daily": "every_s = 86400"})
     settings = tmp_path / "actors.toml"

@@ -12,7 +12,7 @@ from tests.support.polling import eventually
 pytestmark = pytest.mark.services
 
 
-def test_alarm_and_recovery_are_reported_and_stop_is_clean():
+def test_sentinel_reports_broker_alarm_and_recovery_then_stops_cleanly():
     with Brokers.open(version_here()) as brokers:
         node = brokers.nodes[0]
         node.start(CLUSTER__NODES=node.name, CLUSTER__WATCH_INTERVAL_S="1")

@@ -97,7 +97,7 @@ async def test_full_queue_is_reported(alone):
     alone.services.api("DELETE", f"/operator-policies/{vhost}/small")
 
 
-async def test_unstored_results_are_reported(alone):
+async def test_status_reports_results_waiting_to_be_stored(alone):
     async with connected(alone.services) as bus:
         await bus.publish(RESULTS, RESULTS_PENDING, Message(b"{}"))
         await see(alone.services, ("results_pending", 1))
@@ -133,7 +133,7 @@ async def test_store_that_rejects_writes_is_reported(own, setting, value, normal
         client.config_set(setting, normal)
 
 
-async def test_replica_store_is_reported(own):
+async def test_status_reports_that_redis_is_a_replica(own):
     with redis.Redis.from_url(own.services.redis_url) as client:
         client.execute_command("REPLICAOF", "127.0.0.1", "1")
         await see(own.services, "store_is_replica")

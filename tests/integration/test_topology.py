@@ -137,7 +137,7 @@ def test_limits_lowered_by_operator_policy_are_reported(command, bare):
 
 
 @pytest.mark.versions
-def test_owner_can_log_in_after_blank_broker_loads_export(command, bare, tmp_path):
+def test_exporting_user_can_log_in_after_broker_imports_the_definitions(command, bare, tmp_path):
     """A broker that loads definitions on first boot does not create a default user."""
     definitions = tmp_path / "definitions.json"
     with user(bare, "") as owner:

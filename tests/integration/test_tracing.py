@@ -57,7 +57,7 @@ with traced("00-{TRACE}-{SPAN}-01"):
 """
 
 
-async def test_one_trace_spans_program_worker_and_worker_process(fog: Fog):
+async def test_program_worker_and_worker_subprocess_share_one_trace(fog: Fog):
     (fog.folder / "shop.py").write_text(SHOP)
     worker = fog.start("worker", "shop:shop")
     await worker.line(" is up ")

@@ -24,7 +24,7 @@ def fog(fog, monkeypatch):
     return fog
 
 
-async def test_task_runs_once_despite_more_lost_connections_than_the_delivery_limit(fog, tmp_path):
+async def test_task_runs_once_even_if_connection_losses_exceed_delivery_limit(fog, tmp_path):
     at = urlsplit(fog.services.amqp_url)
     async with TcpProxy.to(at.hostname, at.port) as proxy, submitting(fog.services) as submitter:
         worker = await fog.executor(services=through(fog.services, proxy.port))

@@ -280,7 +280,7 @@ async def test_handlers_propagate_correlation_id(open_backend: OpenBackend):
 
 
 @pytest.mark.parametrize("concurrency", [1, 4])
-async def test_same_event_is_handled_once_per_group(open_backend: OpenBackend, concurrency: int):
+async def test_duplicate_events_are_handled_once_per_group(open_backend: OpenBackend, concurrency: int):
     async with open_backend() as backend, bus_at(backend) as bus:
         s, got, other = word(), Got(), Got()
 

@@ -316,7 +316,7 @@ async def test_publish_without_broker_times_out_and_can_be_retried(open_backend:
 
 
 @pytest.mark.asyncio
-async def test_only_event_that_crashes_process_is_dead_lettered(open_backend: OpenBackend):
+async def test_event_that_crashes_process_is_dead_lettered_and_others_are_handled(open_backend: OpenBackend):
     """Simulate a process crash by dropping the connection, which looks the same to the broker."""
     async with open_backend() as backend, bus_at(backend) as (bus, recorder):
         s, got, published = word(), Got(), anyio.Event()
@@ -457,9 +457,7 @@ async def test_slow_group_drops_oldest_events_without_blocking_publishers(open_b
 
 
 @pytest.mark.asyncio
-async def test_failures_are_logged_without_log_events_subscriber(
-    open_backend: OpenBackend, caplog: pytest.LogCaptureFixture
-):
+async def test_handler_failures_are_logged_by_default(open_backend: OpenBackend, caplog: pytest.LogCaptureFixture):
     async with open_backend() as backend, EventBus(backend.url, source="shop") as bus:
         s = word()
 

@@ -184,7 +184,7 @@ async def test_handlers_with_unsupported_types_are_rejected_at_registration(
 
 
 @pytest.mark.parametrize("way", [as_event, as_queue_handler], ids=["event", "queue handler"])
-async def test_handler_annotated_with_bare_data_type_is_rejected(way: Any):
+async def test_handler_annotated_with_data_type_instead_of_message_type_is_rejected(way: Any):
     with raises(ConfigError, "[Order]"):
         async with way(typed(lambda given: None, "Order")):
             pass
@@ -198,7 +198,7 @@ async def test_nan_is_rejected_by_sender(way: Any, envelope: str):
         assert not isinstance(caught.value, RemoteError)
 
 
-async def test_unserializable_reply_error_says_that_handler_ran():
+async def test_unserializable_reply_raises_remote_error_in_caller():
     async with as_call(typed(lambda given: math.inf, "Any")) as send:
         with raises(RemoteError, "NaN") as caught:
             await send(1)

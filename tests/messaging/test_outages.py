@@ -17,7 +17,7 @@ from .support import Got, word
 
 
 @pytest.mark.asyncio
-async def test_subscriptions_ended_by_connection_loss_log_nothing(caplog: pytest.LogCaptureFixture):
+async def test_outage_is_logged_once_rather_than_once_per_subscription(caplog: pytest.LogCaptureFixture):
     caplog.set_level("INFO", "fogactors.connection")
     url, got = f"memory://{word()}", Got()
     async with EventBus(url, source="shop") as bus:

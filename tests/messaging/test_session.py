@@ -310,7 +310,7 @@ async def test_invalid_url_is_rejected():
 # -- the in-process broker
 
 
-async def test_sessions_with_same_memory_url_share_persistent_broker():
+async def test_sessions_with_same_memory_url_share_a_broker_that_outlives_them():
     url = f"memory://{uuid4().hex[:8]}"
     async with Session.open(url, "one") as one:
         queue = await bound(one)

@@ -250,7 +250,7 @@ async def test_cancelled_subscribe_leaves_no_subscription(monkeypatch: pytest.Mo
 # -- functions that are cancelled
 
 
-async def test_sync_function_is_notified_of_timeout(open_backend: OpenBackend):
+async def test_sync_handler_is_cancelled_when_caller_times_out(open_backend: OpenBackend):
     ended = list[bool]()
 
     def work(endless: bool) -> str:
@@ -271,7 +271,7 @@ async def test_sync_function_is_notified_of_timeout(open_backend: OpenBackend):
             assert await client.call(server.service, False) == "done"  # its thread is free again
 
 
-async def test_function_cancelling_its_own_task_does_not_block_others(open_backend: OpenBackend):
+async def test_handler_cancelling_its_own_asyncio_task_does_not_block_later_calls(open_backend: OpenBackend):
     async def work(cancels: bool) -> str:
         if cancels:
             task = asyncio.current_task()

@@ -9,7 +9,7 @@ from fogactors.store.connect import Storeless
 
 
 @pytest.mark.asyncio
-async def test_results_are_accepted_but_not_kept():
+async def test_storeless_backend_accepts_results_but_does_not_keep_them():
     store = Storeless("work")
     result = TaskResult(task_id="a", name="work", state="succeeded", finished=datetime.now(UTC))
     assert await store.record_new([result]) == []

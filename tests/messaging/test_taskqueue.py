@@ -303,7 +303,7 @@ async def test_priority_levels_are_strict(open_backend: OpenBackend):
         assert order.all == [(10, 1), (10, 5), (7, 3), (4, 6), (3, 2), (3, 4), (0, 0)]
 
 
-async def test_high_priority_delays_do_not_block_low_priority_delays(open_backend: OpenBackend):
+async def test_delayed_high_priority_tasks_do_not_block_delayed_low_priority_task(open_backend: OpenBackend):
     async with open_backend() as backend, levels_at(backend, word()) as queue:
         order = Got()
         queue.register_handler("t", order.hear)
@@ -417,7 +417,7 @@ async def test_worker_replies_to_pings_and_ignores_other_commands(open_backend: 
 
 @pytest.mark.services
 @pytest.mark.parametrize("open_backend", ["rabbitmq"], indirect=True)  # A memory:// URL always has a store.
-async def test_without_store_tasks_run_and_store_features_are_rejected(open_backend: OpenBackend):
+async def test_tasks_run_without_a_store_but_features_that_need_it_raise(open_backend: OpenBackend):
     async with open_backend() as backend, queue_at(backend, word(), store=None) as queue:
         got, gate = Got(), Gate()
 

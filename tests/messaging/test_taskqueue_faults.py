@@ -138,7 +138,7 @@ async def test_task_reruns_after_worker_kill_and_finishes_once(open_backend: Ope
 
 @pytest.mark.parametrize("stored", [True, False])
 @pytest.mark.asyncio
-async def test_only_task_that_crashes_worker_is_dead_lettered(open_backend: OpenBackend, stored: bool):
+async def test_task_that_crashes_worker_is_dead_lettered_and_others_finish(open_backend: OpenBackend, stored: bool):
     async with (
         open_backend() as backend,
         queue_at(backend, word(), store=backend.store if stored else None) as (queue, _),
@@ -346,7 +346,7 @@ async def test_stop_waits_up_to_drain_timeout():
 
 
 @pytest.mark.asyncio
-async def test_failures_are_logged_without_log_events_subscriber(
+async def test_task_retries_and_failures_are_logged_by_default(
     open_backend: OpenBackend, caplog: pytest.LogCaptureFixture
 ):
     async with open_backend() as backend, TaskQueue(backend.url, word(), store=backend.store) as queue:

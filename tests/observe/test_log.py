@@ -93,7 +93,7 @@ def test_only_application_errors_have_exc_info(caplog):
     assert [each.exc_info and each.exc_info[1] for each in caplog.records] == [bug, None]
 
 
-def test_closed_stderr_does_not_unsubscribe_logger(stream, caplog):
+def test_events_are_still_logged_after_stderr_is_closed(stream, caplog):
     with cli_logging(stream, "json"):
         logging.root.handlers.insert(0, caplog.handler)
         stream.close()
@@ -122,7 +122,7 @@ shop.blocking.submit(charge).outcome(timeout=30)
 """
 
 
-def test_dict_config_receives_a_task_failure_once(tmp_path):
+def test_task_failure_is_logged_once_when_application_uses_dict_config(tmp_path):
     (tmp_path / "shop.py").write_text(DICT_CONFIG)
     done = subprocess.run([sys.executable, "shop.py"], cwd=tmp_path, capture_output=True, text=True, timeout=60)
     assert done.stderr == ""
@@ -217,7 +217,7 @@ def test_event_handler_traceback_is_printed_on_separate_lines(stream):
     assert rest == ["Traceback (most recent call last):", "KeyError: 'x'"]
 
 
-def test_user_text_logs_include_traceback_and_cannot_forge_lines(stream):
+def test_application_logs_in_text_format_include_traceback_and_escape_newlines(stream):
     with cli_logging(stream, "text"):
         try:
             raise KeyError("price")

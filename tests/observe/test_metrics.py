@@ -157,7 +157,7 @@ def test_counters_start_at_zero_before_first_event(reports, scrape):
     assert {before[key] for key in counted} == {0, 1}  # 1: the report itself
 
 
-def test_sentinel_exports_state_of_every_condition(reports, scrape):
+def test_every_cluster_condition_is_exported_as_a_metric(reports, scrape):
     assert reports.take(SENTINEL) == "accepted"
     samples, _ = scrape()
     facts = {key[1]: value for key, value in samples.items() if key[0] == "fogactors_cluster_conditions"}

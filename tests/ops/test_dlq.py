@@ -125,7 +125,7 @@ async def test_already_replayed_dead_letter_is_skipped_unless_forced():
         assert [each.generation for each in await here.tasks()] == [3]
 
 
-async def test_replay_all_does_not_repeat_task_that_fails_again(monkeypatch):
+async def test_replay_all_skips_tasks_dead_lettered_again_during_the_replay(monkeypatch):
     async with desk() as here:
         await here.park(*map(letter_of, ids(3)))
 
@@ -142,7 +142,7 @@ async def test_replay_all_does_not_repeat_task_that_fails_again(monkeypatch):
         assert await here.states() == {"a-0": "parked", "a-1": "parked", "a-2": "replayed"}
 
 
-async def test_limit_applies_across_pages():
+async def test_selection_limit_applies_across_pages_of_dead_letters():
     async with desk() as here:
         await here.park(*map(letter_of, ids(5)))
         assert await chosen(here, limit=3, page_size=1) == ids(3)
@@ -203,7 +203,7 @@ async def test_stop_interrupts_rate_limit_wait():
         assert (tally.done, tally.stopped) == (1, True)
 
 
-async def test_replay_waits_for_full_queue():
+async def test_replay_retries_until_full_queue_accepts_the_task():
     async with desk() as here:
         await here.park(*map(letter_of, ids(2)))
         here.broker.faults.reject("tasks.normal", 2)
@@ -304,7 +304,7 @@ async def test_replay_after_edit_uses_edited_task():
         assert found == {"a": b'{"a":7,"b":7}', "b": b'{"a":1,"b":2}'}
 
 
-async def test_edit_raises_error_if_no_reaper_indexes_it():
+async def test_saving_edit_times_out_if_no_reaper_is_running():
     async with desk() as here:
         await here.park(letter_of("a"))
         new = edited(letter_of("a"), b'{"a":7}', add)

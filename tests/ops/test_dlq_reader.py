@@ -33,7 +33,7 @@ def entries(letters):
     return [entry_of(letter, offset) for offset, letter in enumerate(letters)]
 
 
-async def test_ascending_offsets_use_one_consumer():
+async def test_reading_offsets_in_ascending_order_reuses_one_consumer():
     async with desk() as here:
         letters = [letter_of(f"a-{n}") for n in range(1_000)]
         await here.park(*letters)
@@ -75,7 +75,7 @@ async def test_expired_offsets_are_reported_as_missing_after_a_single_lookup():
 
 
 @pytest.mark.parametrize("other", [letter_of("b"), None])
-async def test_different_message_at_offset_is_not_returned(other):
+async def test_read_raises_if_offset_holds_a_different_message(other):
     async with desk() as here:
         await here.bus.publish(DLQ_STREAM, "", Message(b"{}")) if other is None else await here.park(other)
         async with aclosing(StreamReader(here.bus)) as reader:

@@ -29,12 +29,12 @@ def test_valid_settings_produce_no_findings():
     assert told() == []
 
 
-def test_history_that_could_fill_redis_is_reported():
+def test_history_size_limit_that_could_fill_redis_is_reported():
     [line] = with_store(max_mb=100.0)
     assert line == Mentions("history_too_large", "[history] max_mb = 50")
 
 
-def test_unknown_values_produce_no_finding():
+def test_unavailable_redis_settings_produce_no_findings():
     assert with_store(eviction=None, append_only=None, sync=None) == []
 
 

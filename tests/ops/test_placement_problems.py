@@ -15,7 +15,7 @@ def worker(node: str = "edge1", service: str = "lab", **fields) -> Heartbeat:
     return Heartbeat(node=node, role=f"worker-{service}", at=NOW, services=(service,), **fields)
 
 
-def test_status_names_missing_label_and_size():
+def test_status_reports_label_and_size_that_no_worker_provides():
     others = (
         worker(labels=("gpu",)),
         worker("big", memory_mb=9000),
@@ -44,15 +44,15 @@ def test_status_explains_why_no_worker_qualifies(placement, need, reason):
     assert reason in problem.impact
 
 
-def test_busy_eligible_worker_is_not_a_problem():
+def test_queue_with_busy_eligible_worker_is_not_reported():
     assert with_queue("work.lab.light@edge1", 3, 0, worker()) == []
 
 
-def test_idle_eligible_worker_is_presumed_paused():
+def test_queue_with_idle_eligible_worker_is_reported_as_having_no_worker():
     assert with_queue("work.lab.light@edge1", 3, 0, worker(running=0)) == [Mentions("no_worker", "MODULE:lab")]
 
 
-def test_passed_on_task_is_reported_unless_a_worker_fits():
+def test_task_too_large_for_one_worker_is_reported_unless_another_fits():
     small = worker(too_large={"train": (1, 8000)})
     assert told(processes=(small,)) == [Mentions("no_eligible_worker", "train", "8000 MiB")]
     assert told(processes=(small, worker("big", memory_mb=8000))) == []

@@ -42,7 +42,7 @@ HOST, PORT = "FOGACTORS_PROBE__HOST", "FOGACTORS_PROBE__PORT"
         ("[probe]\nport = 9101\n", {f"{HOST}_FILE": "host"}, False),
     ],
 )
-def test_fast_address_lookup_agrees_with_settings_loader_or_falls_back(file, env, plain, tmp_path, monkeypatch):
+def test_fast_probe_finds_same_address_as_settings_loader_or_falls_back(file, env, plain, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     if file is not None:
         Path("actors.toml").write_text(file)
@@ -98,13 +98,13 @@ async def test_failed_probe_prints_problems_and_exits_1(tmp_path):
         (["livez"], {PORT: "many"}, (PORT, "[probe] port")),
     ],
 )
-def test_unusable_probe_prints_one_line_and_exits_2(words, env, says, tmp_path):
+def test_probe_usage_error_prints_one_line_and_exits_2(words, env, says, tmp_path):
     done = fogactors("probe", *words, folder=tmp_path, **env)
     assert (done.returncode, len(done.stderr.splitlines())) == (2, 1)
     assert done.stderr == Mentions(says)
 
 
-def test_fast_path_imports_no_libraries(tmp_path):
+def test_fast_probe_does_not_import_heavy_modules(tmp_path):
     code = "import sys; from fogactors.ops.probe import main; main(['livez']); print(sorted(sys.modules))"
     done = subprocess.run(
         [sys.executable, "-c", code], cwd=tmp_path, env={PORT: "1"}, capture_output=True, text=True, timeout=30

@@ -120,7 +120,7 @@ def test_waiting_tasks_are_not_reported_if_a_larger_tier_can_run_them():
         ("worker-mail", "heavy", 1),
     ],
 )
-def test_waiting_tasks_are_not_reported_if_their_worker_is_full(role, tier, problems):
+def test_queued_tasks_are_not_reported_as_a_problem_if_their_worker_is_full(role, tier, problems):
     assert len(with_queue("work.shop.medium", 3, 0, replace(executor(role, tier), running=2))) == problems
 
 
@@ -215,5 +215,5 @@ def test_output_starts_with_overall_status(capsys):
     ]
 
 
-def test_member_without_statistics_counts_as_stopped():
+def test_broker_node_without_statistics_is_parsed_as_stopped():
     assert node_of_row({"name": "r2", "type": "disc", "running": False}) == BrokerNode(name="r2", running=False)

@@ -122,7 +122,7 @@ async def test_paused_executor_requeues_tasks_and_continues_after_resume():
         assert [(await each.outcome(1)).attempts for each in (waiting, later)] == [1, 1]
 
 
-async def test_pause_survives_lost_connection():
+async def test_executor_stays_paused_after_connection_loss():
     async with operator() as (system, give, _):
         await give("pause", role="tier-executor")
         system.kill("tier-executor-light")
@@ -184,7 +184,7 @@ def state_of(nodes, id_):
     return None
 
 
-async def test_draining_program_still_handles_where_and_cancel():
+async def test_draining_program_still_handles_status_and_cancel_commands():
     """The control actor of a role stops before its executor, but a program drains its executors before it stops."""
     gates["d"], events, found = anyio.Event(), Events(), []
 

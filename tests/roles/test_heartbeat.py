@@ -162,7 +162,7 @@ async def test_first_heartbeat_with_capacity_is_sent_immediately():
         assert len(watched.beats) <= 2
 
 
-async def test_heartbeat_lists_waiting_unknown_tasks():
+async def test_heartbeat_lists_unknown_task_names_while_those_tasks_wait():
     roles, config = ("heartbeat", "tier-executor"), HeartbeatConfig(interval_s=0.05)
     async with any_fog(roles=roles, heartbeat=config, unknown_for_s=3600, skip_delays=False) as system:
 

@@ -69,7 +69,7 @@ async def test_roles_restart_with_their_connection_and_pause_during_an_outage(co
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize(("tier", "name"), [("", "tier-executor"), ("light", "tier-executor-light")])
-async def test_executor_is_independent_of_its_connection_and_has_enough_drain_time(context, tier, name):
+async def test_executor_is_supervised_separately_from_connection_and_given_time_to_drain(context, tier, name):
     [tree] = ROLES["tier-executor"].trees(context, (tier,))
     assert (tree.id, tree.strategy, tree.exceeded) == (name, "one_for_one", "pause")
     assert [child.id for child in tree.children] == ["connection", "executor"]

@@ -79,7 +79,7 @@ async def test_stop_interrupts_wait_for_broker():
 @pytest.mark.parametrize(
     ("cause", "starts"), [(BusUnavailable("reset"), 3), (AccessRefused("wrong password"), 1)], ids=["outage", "login"]
 )
-def test_only_broker_outage_is_retried_until_boot_wait_expires(cause, starts):
+def test_startup_is_retried_after_broker_outage_but_not_rejected_login(cause, starts):
     errors = []
 
     @asynccontextmanager

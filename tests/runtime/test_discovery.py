@@ -138,7 +138,7 @@ def test_explicit_memory_url_skips_discovery(home: Path, monkeypatch: pytest.Mon
 
 
 @pytest.mark.asyncio
-async def test_in_memory_client_rejects_work_once_up_starts(home: Path):
+async def test_in_memory_client_raises_on_publish_once_local_instance_starts(home: Path):
     async with service_in(home / "shop") as shop:
         with instance(home / "shop", "shop"), raises(ConfigError, "shop", "fogactors up"):
             await shop.publish("order.paid")
@@ -212,7 +212,7 @@ def test_changing_the_data_directory_warns_about_queued_tasks(home: Path):
 
 
 @pytest.mark.parametrize(("directory", "service"), [("shop", ""), ("blog", "shop")])
-def test_forgotten_service_runs_in_memory(home: Path, directory: str, service: str):
+def test_client_uses_in_memory_broker_after_its_instance_is_forgotten(home: Path, directory: str, service: str):
     stopped_instance(home / "shop", "shop")
     with chdir(home / directory):
         discovery.forget(service)

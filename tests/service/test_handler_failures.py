@@ -202,7 +202,7 @@ async def test_locals_are_released_before_the_retry(task):
         assert await (await task.submit()).result(timeout=60) == 0
 
 
-async def test_blocking_task_queue_releases_locals():
+async def test_blocking_task_queue_releases_locals_of_failed_handler():
     queue = blocking.TaskQueue(f"memory://{uuid.uuid4().hex}", "work")
     queue.register_handler("work", fail_chained)
     await asyncio.to_thread(queue.connect)

@@ -80,7 +80,7 @@ async def start(fog: Fog, node: str, *labels: str, cpu: float = 1, memory_mb: in
         ("@gpu", 10, 10_000, "8cpu-8192mb@gpu"),
     ],
 )
-def test_placement_follows_needs_and_is_stable(wanted, cpu, memory_mb, placement):
+def test_placement_is_derived_from_cpu_memory_and_label_and_is_idempotent(wanted, cpu, memory_mb, placement):
     assert place(TIERS, wanted, cpu, memory_mb, is_service=True) == placement
     assert place(TIERS, placement, cpu, memory_mb, is_service=True) == placement
 
@@ -126,7 +126,7 @@ def test_worker_fits_whole_size_class_only_from_next_step(size_class, cpu, memor
 
 
 @pytest.mark.asyncio
-async def test_worker_reports_task_that_it_passed_on():
+async def test_worker_reports_task_that_is_too_large_for_it():
     async with fleet() as fog:
         await start(fog, "almost", memory_mb=7000)
         await where.options(cpu=1, memory_mb=8000).submit()
@@ -181,7 +181,7 @@ async def test_migration_copies_placements():
     assert await target.members(placements_key("lab")) == {"light@gpu"}
 
 
-def test_older_version_cannot_ignore_label_of_schedule():
+def test_older_version_rejects_labeled_schedule_instead_of_ignoring_label():
     service = Service("older")
     service.every(hours=1, name="a")(service.task(name="a", on="gpu")(where.fn))
     template = asdict(service.schedules.declared()["older/a"].task)
@@ -190,7 +190,7 @@ def test_older_version_cannot_ignore_label_of_schedule():
 
 
 @pytest.mark.asyncio
-async def test_process_task_knows_its_node_and_submits_with_label():
+async def test_task_in_worker_process_reads_its_node_and_submits_labeled_task():
     async with fleet() as fog:
         await start(fog, "edge", "gpu")
         node, task_id = await (await relay.options(on="small").submit()).result(30)
@@ -206,7 +206,7 @@ async def test_unused_label_has_no_queues():
 
 
 @pytest.mark.asyncio
-async def test_pause_applies_to_queue_that_worker_finds_later():
+async def test_pause_applies_to_queue_that_worker_discovers_later():
     async with fleet() as fog:
         await local_store(fog.store).join(PAUSED_QUEUES, "work.lab.light@gpu")
         await start(fog, "edge", "gpu")
@@ -226,7 +226,7 @@ async def test_worker_restores_placements_that_store_has_lost():
 
 
 @pytest.mark.asyncio
-async def test_new_placement_is_not_published_without_store():
+async def test_submit_with_new_placement_raises_during_store_outage():
     async with fleet() as fog:
         fog.store.unavailable = True
         with raises(StoreUnavailable):
@@ -272,7 +272,7 @@ async def test_nodes_are_not_listed_while_store_rejects_heartbeats():
 
 
 @pytest.mark.asyncio
-async def test_test_kit_runs_any_label_and_size():
+async def test_test_kit_runs_tasks_with_any_label_or_size():
     async with lab.testing():
         assert await (await where.options(on="gpu", cpu=64).submit("retry")).result(5) == "retry node"
         handles = await (await everywhere.submit()).result(5)
@@ -280,7 +280,7 @@ async def test_test_kit_runs_any_label_and_size():
 
 
 @pytest.mark.asyncio
-async def test_in_process_mode_runs_any_label_and_size():
+async def test_in_process_mode_runs_tasks_with_any_label_or_size():
     service = Service("alone", url="memory://")
     anywhere = service.task(name="anywhere", on="gpu", cpu=4096)(where.fn)
     async with service:
@@ -309,7 +309,7 @@ async def test_worker_that_reconnects_during_store_outage_finds_new_queues():
         await eventually(lambda: fog.broker.depths()["work.lab.light@small"].consumers, "a consumer", timeout=10)
 
 
-def test_size_classes_include_every_class_that_fits():
+def test_worker_serves_every_size_class_that_fits_its_capacity():
     names = size_classes(TIERS.largest.size, Amount(5, 7000))
     by_cpu = {place(TIERS, None, millicores / 1000, None, is_service=True) for millicores in range(1001, 5001)}
     by_memory = {place(TIERS, None, None, memory_mb, is_service=True) for memory_mb in range(1025, 7001)}

@@ -276,7 +276,7 @@ async def test_store_outage_is_logged_once_and_delays_run():
         assert (shop.ran, len(fog.recorder.of(ScheduleFailed))) == ([1], 1)
 
 
-async def test_run_that_cannot_be_published_is_reported_and_submitted_once_fixed():
+async def test_unpublishable_run_is_reported_then_submitted_after_schedule_is_fixed():
     shop = Shop("0 0 1 1 *")
     async with shop.testing() as fog:
         await shop.schedules.add("big", shop.report.options(tier="huge").call(), hours=1)

@@ -135,7 +135,7 @@ async def publishes_late() -> None:
     seen.append("published")
 
 
-async def test_tasks_that_wait_for_other_tasks_through_calls_do_not_deadlock():
+async def test_tasks_waiting_on_rpc_calls_that_await_other_tasks_do_not_deadlock():
     async with shop:
         handles = [await ask_for_total.submit([1, 2]) for _ in range(12)]
         assert [await handle.result(timeout=20) for handle in handles] == [6] * 12
@@ -161,7 +161,7 @@ async def test_other_threads_can_use_the_open_service():
         assert await anyio.to_thread.run_sync(lambda: anyio.run(page)) == "THERE"
 
 
-async def test_blocked_event_loop_is_reported_to_calling_thread():
+async def test_call_from_another_thread_raises_if_event_loop_is_blocked():
     shop = Service("blocked")
     shop.connection.timings = Timings(loop_call_s=0.1)
 

@@ -144,7 +144,7 @@ async def test_sweep_stops_orphaned_servers() -> None:
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("redis_here")
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-async def test_run_stops_its_services_after_a_signal(number: signal.Signals) -> None:
+async def test_run_command_stops_its_services_after_a_signal(number: signal.Signals) -> None:
     code = "import os, time; print(os.environ['FOGACTORS_TEST_REDIS_URL'], flush=True); time.sleep(60)"
     command = (*COMMAND, "run", "--redis", "--", sys.executable, "-c", code)
     process = await anyio.open_process(command, cwd=REPOSITORY, stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
@@ -158,7 +158,7 @@ async def test_run_stops_its_services_after_a_signal(number: signal.Signals) -> 
 
 
 @pytest.mark.usefixtures("redis_here")
-def test_run_propagates_the_exit_code_and_reuses_existing_services() -> None:
+def test_run_command_propagates_exit_code_and_reuses_existing_services() -> None:
     environment = {**os.environ, "FOGACTORS_TEST_REDIS_URL": "redis://elsewhere"}
     program = ("sh", "-c", 'echo "$FOGACTORS_TEST_REDIS_URL"; exit 7')
     for given in (os.environ, environment):
@@ -170,7 +170,7 @@ def test_run_propagates_the_exit_code_and_reuses_existing_services() -> None:
         assert not is_open(urlsplit(done.stdout.strip()).port or 1)
 
 
-def test_missing_docker_and_root_access_causes_skip_locally_and_failure_in_ci(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tests_skip_locally_but_fail_in_ci_without_docker_or_root(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     monkeypatch.setenv("PATH", "/nonexistent")
     with pytest.raises(ServiceUnavailable, match="needs root") as caught:

@@ -49,7 +49,7 @@ async def test_read_that_succeeds_after_a_failure_does_not_close_the_breaker():
 
 
 @pytest.mark.parametrize("error", [StoreError(), WireError()])
-async def test_unrelated_errors_close_the_breaker(error: Exception):
+async def test_breaker_closes_when_trial_call_raises_non_outage_error(error: Exception):
     breaker = CircuitBreaker(60, 0, opens_on=StoreUnavailable)
     await breaker.try_call(fail, StoreUnavailable())
     await breaker.try_call(fail, error)

@@ -33,13 +33,13 @@ def test_local_clock_change_affects_only_skew(monkeypatch):
     assert clock.skew_s == pytest.approx(-50 * 365 * 24 * HOUR_S, abs=0.5)
 
 
-def test_offset_assumes_reply_at_round_trip_midpoint():
+def test_clock_offset_assumes_store_time_was_read_halfway_through_round_trip():
     clock = Clock()
     clock.measured(time.time() + HOUR_S, Clock.steady() - 10)
     assert ahead_s(clock) == pytest.approx(HOUR_S + 5, abs=0.5)
 
 
-def test_slow_measurement_does_not_replace_fast_one():
+def test_clock_keeps_measurement_with_shorter_round_trip():
     clock = Clock()
     clock.measured(time.time(), Clock.steady())
     clock.measured(time.time(), Clock.steady() - 10)

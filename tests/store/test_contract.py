@@ -123,7 +123,7 @@ async def test_expired_result_can_be_recorded_again(store, harness):
     assert await store.record(result("me-1")) == "recorded"
 
 
-async def test_duplicate_does_not_extend_expiry_time(store, harness):
+async def test_duplicate_result_does_not_extend_expiry_time(store, harness):
     await store.record(result(), ttl_s=1)
     await store.record(result(), ttl_s=60)
     await harness.advance(1.1)

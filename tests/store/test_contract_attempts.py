@@ -105,14 +105,14 @@ async def test_attempt_record_expires_together_with_the_task_result(store, other
         assert not await other.start_attempt(replace(each, attempt=1, mark=""), ttl_s=60)
 
 
-async def test_result_from_older_generation_does_not_expire_attempt(store, harness):
+async def test_existing_result_of_older_generation_does_not_shorten_new_attempt_ttl(store, harness):
     await record(store)
     assert await store.start_attempt(replace(COPY, generation=1), ttl_s=60)
     await harness.advance(1.1)
     assert not await store.start_attempt(replace(AGAIN, generation=1), ttl_s=60)
 
 
-async def test_result_from_another_generation_never_makes_an_attempt_expire(store, harness):
+async def test_late_result_of_older_generation_does_not_shorten_attempt_ttl(store, harness):
     assert await store.start_attempt(replace(COPY, generation=1), ttl_s=60)
     await record(store)
     await harness.advance(1.1)
@@ -132,7 +132,7 @@ async def test_attempt_counter_includes_each_start_until_it_is_released(store, o
     assert await other.start_attempt(start("n4:d"), ttl_s=60) == 3
 
 
-async def test_starts_can_be_counted_without_adding_one(store, other):
+async def test_counting_attempt_starts_does_not_record_a_new_start(store, other):
     assert await other.count_starts(start("n3:c")) == Starts(has_started=False, unreleased=0)
     for name in ("n1:a", "n2:b"):
         await store.start_attempt(start(name), ttl_s=60)
@@ -142,7 +142,7 @@ async def test_starts_can_be_counted_without_adding_one(store, other):
     assert await other.count_starts(start("n3:c")) == Starts(has_started=True, unreleased=0)
 
 
-async def test_starts_of_another_copy_are_not_counted(store):
+async def test_start_count_excludes_other_copies_of_the_task_message(store):
     await store.start_attempt(start("n1:a"), ttl_s=60)
     assert await store.count_starts(replace(COPY, hops=2)) == Starts(has_started=True, unreleased=0)
     assert await store.count_starts(replace(COPY, generation=1)) == Starts(has_started=False, unreleased=0)

@@ -103,7 +103,7 @@ async def test_applying_records_at_the_current_position_advances_the_index(index
 
 
 @pytest.mark.parametrize("after", [None, 0, 4, 6])
-async def test_records_from_another_position_are_not_applied(index, second, after):
+async def test_records_are_not_applied_if_expected_index_position_is_wrong(index, second, after):
     await index.apply(None, [letter("a", 5)], 5)
     assert await second.apply(after, [letter("b", 7), fate("purged")], 7) == 5
     assert await second.get("b") is None
@@ -193,7 +193,7 @@ async def test_new_dead_letter_is_indexed_with_the_initial_state(index):
 
 @pytest.mark.parametrize("how", ["apply", "mark"])
 @pytest.mark.parametrize("generation", [0, 2])
-async def test_update_for_other_generation_changes_nothing(index, how, generation):
+async def test_dead_letter_update_for_another_generation_is_ignored(index, how, generation):
     known = letter("a", 0, generation=1)
     await build(index, known)
     for state in ("replayed", "purged"):
@@ -204,7 +204,7 @@ async def test_update_for_other_generation_changes_nothing(index, how, generatio
     assert await all_of(index) == [known]
 
 
-async def test_dead_letter_can_be_parked_again(index):
+async def test_replayed_dead_letter_can_return_to_parked_state(index):
     await build(index, letter("a", 0), fate("replayed"), fate("parked", at=LATER, by="reaper"))
     assert await index.get("a") == letter("a", 0, since=LATER, by="reaper")
 
@@ -311,7 +311,7 @@ async def test_dead_letter_age_is_based_on_latest_revision(index):
     assert len(await all_of(index)) == 1
 
 
-async def test_purge_marker_expires_based_on_its_own_age(index):
+async def test_purge_marker_expiry_is_measured_from_time_of_purge(index):
     await build(index, letter("a", 0), fate("purged", at=LATER))
     assert await index.sweep(LATER) == 0
     await build(index, letter("a", 2))

@@ -23,7 +23,7 @@ async def test_clients_share_the_permits_for_a_key(store, other):
     assert await store.limits.acquire(permit("d", key="another")) is None
 
 
-async def test_repeated_calls_acquire_and_release_one_permit(store):
+async def test_acquiring_and_releasing_a_permit_are_idempotent(store):
     for ticket in "aab":
         assert await store.limits.acquire(permit(ticket, at_once=2)) is None
     for _ in range(2):
@@ -91,7 +91,7 @@ async def test_rate_limit_spaces_starts_evenly_even_after_idle_period(store, har
     assert wait.retry_after_s == wait.rate_s == pytest.approx(100, abs=10)
 
 
-async def test_waiting_tasks_receive_the_average_run_time(store):
+async def test_permit_wait_response_includes_average_task_run_time(store):
     for ticket, run_s in (("a", 1.0), ("b", 2.0)):
         await store.limits.acquire(permit(ticket))
         await store.limits.release(permit(ticket), run_s)

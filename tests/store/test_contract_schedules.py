@@ -51,7 +51,7 @@ async def test_upcoming_schedules_are_listed_per_service_in_wake_time_order(stor
     assert await store.schedules.upcoming("shop", at + 2, 1) == [(at, "shop/b")]
 
 
-async def test_ids_are_paginated(store):
+async def test_schedule_ids_are_paginated(store):
     for each in ("b/a", "a/b", "a/a"):
         await store.schedules.swap(each, "", stored(each, "a"))
     assert await store.schedules.ids("", 2) == ["a/a", "a/b"]

@@ -55,14 +55,14 @@ def test_outage_logs_one_warning_and_one_info_line(events, logged):
 
 
 @pytest.mark.parametrize("error", [StoreUnavailable("full"), StoreRejected("no permission")])
-def test_error_reply_is_not_an_outage(events, logged, error):
+def test_error_reply_from_store_is_not_treated_as_an_outage(events, logged, error):
     request(OutageMonitor(), error)
     events.emit(LOST)
     events.emit(RECOVERED)
     assert logged() == [("WARNING", "HeartbeatLost"), ("INFO", "HeartbeatRecovered")]
 
 
-def test_error_reply_after_an_outage_is_a_warning(logged):
+def test_error_reply_after_an_outage_is_logged_as_a_warning(logged):
     monitor = OutageMonitor()
     for error in (StoreUnreachable("no reply"), None, StoreUnavailable("full"), StoreUnavailable("full")):
         request(monitor, error)
@@ -81,7 +81,7 @@ def test_late_timeout_does_not_start_another_outage(logged):
 @pytest.mark.asyncio
 @pytest.mark.parametrize("scheme", ["redis", "amqp"])
 @pytest.mark.parametrize("is_frozen", [False, True], ids=["refused", "frozen"])
-async def test_clients_of_one_store_log_one_warning(logged, scheme, is_frozen):
+async def test_outage_logs_one_warning_for_all_clients_of_a_store(logged, scheme, is_frozen):
     with socket.socket() as server:
         server.bind(("127.0.0.1", 0))
         if is_frozen:

@@ -34,7 +34,7 @@ async def ids(store: Store) -> list[str]:
 
 
 @pytest.mark.usefixtures("store")
-async def test_repeated_scripts_return_same_replies(server: RedisServer):
+async def test_script_retried_after_lost_reply_returns_same_result(server: RedisServer):
     async with far(server) as (store, proxy), client(server.url) as other:
         async with other.listen(done_channel("me-1")) as notices:
             assert await lose_the_answer(proxy, store.cancel(CANCELLED)) == CANCELLED
@@ -99,7 +99,7 @@ async def test_unreadable_dead_letters_are_skipped_and_replaced(store: Store, ju
 
 
 @pytest.mark.parametrize("junk", ["", "x", "-1", "nan", "1e3"])
-async def test_invalid_position_is_treated_as_missing(store: Store, junk: str):
+async def test_invalid_index_position_is_treated_as_missing(store: Store, junk: str):
     await store.dlq.apply(None, LETTERS, 2)
     await store.transport._client.set(KEYS[4], junk)
     assert await store.dlq.position() is None

@@ -18,7 +18,9 @@ REPORT = {
 }
 
 
-def test_rerun_replaces_earlier_row(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rerunning_a_scenario_replaces_its_row_in_failover_report(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     path = tmp_path / "failover.json"
     monkeypatch.setenv("FOG_FAILOVER", str(path))
     failover.record("cold start", "4.3", 7, 0, {"whole, s": 70.0})
@@ -59,7 +61,7 @@ def test_measurement_is_shown_with_its_limit(tmp_path: Path, monkeypatch: pytest
     assert failover.missed({}, must) == dict.fromkeys(must)
 
 
-def test_nothing_is_written_without_output_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_measurements_are_not_written_without_output_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("FOG_FAILOVER", raising=False)
     monkeypatch.chdir(tmp_path)
     failover.record("cold start", "4.3", 7, 0, {})

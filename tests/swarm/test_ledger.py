@@ -120,7 +120,7 @@ async def published(system: Fog, folder: Path, settle: float) -> dict[str, Any]:
 
 
 @pytest.mark.asyncio
-async def test_load_accounts_for_every_published_task(tmp_path: Path) -> None:
+async def test_load_report_accounts_for_every_published_task(tmp_path: Path) -> None:
     async with fog(serve=("light", "medium", "heavy")) as system:
         report = await published(system, tmp_path, settle=10.0)
     entries = read(tmp_path / "ledger")

@@ -147,7 +147,7 @@ def test_killing_all_brokers_loses_no_confirmed_tasks(stack: Stack, time_of_five
 
 @pytest.mark.overload
 @pytest.mark.slow
-def test_quorum_loss_destroys_nothing_and_recovers_after_restart(stack: Stack) -> None:
+def test_cluster_recovers_from_quorum_loss_without_destructive_actions(stack: Stack) -> None:
     with scenario(stack, "the majority down for a minute") as it:
         it.strike()
         with kept_down(stack, "rabbitmq2", "rabbitmq3"):

@@ -48,7 +48,7 @@ def test_five_hosts_form_swarm_with_three_managers(bed: Testbed) -> None:
     assert sum("Leader" in line or "Reachable" in line for line in nodes) == 3
 
 
-def test_each_host_responds_to_doctor(bed: Testbed) -> None:
+def test_doctor_collects_ports_and_disk_space_from_every_host(bed: Testbed) -> None:
     image = bed.push(ensure_base(bed.builder, "python"), "stand-in/python:test")
     docker = Docker(DOCKER, {**os.environ, "DOCKER_HOST": bed.hosts["manager1"].socket})
     names = {"manager1", "manager2", "manager3", "worker1", "worker2"}

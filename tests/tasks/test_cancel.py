@@ -124,7 +124,7 @@ async def test_second_cancel_returns_same_response():
         assert await it.store_client.cancelled() == {"a-1": 0}
 
 
-async def test_cancelled_unnamed_task_has_readable_error():
+async def test_cancellation_error_shows_task_id_when_task_name_is_unknown():
     async with listening() as system:
         await system.submitter._tracker.cancel("a-1", wait_s=0.01)
         with raises(TaskCancelled, "a-1"):

@@ -77,13 +77,13 @@ def test_crash_schedule_can_be_replayed_from_environment_variable():
     assert not (faults := Play(schedule).run()), explain(schedule, faults)
 
 
-def test_schedule_round_trips_through_text():
+def test_crash_schedule_round_trips_through_text():
     for seed in range(1, 20):
         schedule = Schedule.random(seed, MIXED)
         assert Schedule.read(str(schedule)) == schedule
 
 
-def test_schedule_is_reproducible():
+def test_same_crash_schedule_produces_identical_runs():
     crashes = {"tier-executor": ((9, "after"), (12, "before")), "dlq-reaper": ((8, "before"),)}
     first, second = (Play(Schedule(("works", "gives_up", "children_die"), crashes, seed=7)) for _ in range(2))
     assert (first.run(), second.run()) == ([], [])

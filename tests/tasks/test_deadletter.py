@@ -68,7 +68,7 @@ def test_attempt_count_of_lost_task_includes_deliveries_that_crashed():
 
 
 @pytest.mark.parametrize(("reason", "runs"), [("rejected", 2), ("expired", 1), ("maxlen", 1)])
-def test_undelivered_task_has_no_attempts(reason, runs):
+def test_attempt_count_of_dead_letter_excludes_attempt_that_was_never_delivered(reason, runs):
     assert from_delivery(delivery(death=Death("tasks.normal", reason)), NOW).attempts == runs
 
 
@@ -177,5 +177,5 @@ def test_fogactors_errors_have_no_traceback():
     assert "ValueError" in error_info(ValueError("x")).traceback
 
 
-def test_brief_formats_error_type_and_message():
+def test_error_summary_shows_type_and_message():
     assert [brief(None), brief(ErrorInfo(type="A")), brief(ErrorInfo(type="A", message="b"))] == ["", "A", "A: b"]

@@ -63,7 +63,7 @@ def test_replay_uses_routing_key_of_original_queue(origin, key):
     assert replay_of(letter(origin=origin)).key == key
 
 
-def test_task_from_other_queue_is_replayed_through_delay_queue():
+def test_task_from_unrecognized_queue_is_replayed_through_delay_queue():
     replay = replay_of(letter(origin="elsewhere"))
     assert (replay.exchange, replay.key) == ("retry.1", "elsewhere")
     assert decode(replay.message.body, TaskMessage).generation == 2

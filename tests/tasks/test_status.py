@@ -212,7 +212,7 @@ async def test_closing_repeats_interrupted_removal(monkeypatch):
 
 
 @virtual
-async def test_status_follows_progress_of_suspended_task():
+async def test_status_shows_latest_progress_of_task_waiting_for_subtask():
     registry, contexts = Registry(), []
 
     @task(name="parent", registry=registry)

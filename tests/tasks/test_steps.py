@@ -192,7 +192,7 @@ async def twice(ctx, _):
         (lambda ctx, _: ctx.step("a", mistyped), "annotation"),
     ],
 )
-async def test_misuse_fails_task_permanently_with_one_line_error(body, text):
+async def test_invalid_step_usage_fails_task_permanently_with_one_line_error(body, text):
     result = await outcome_of(body)
     assert result.error is not None
     assert result.error.message == Mentions(text)

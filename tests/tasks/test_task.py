@@ -381,7 +381,7 @@ def test_invalid_arguments_are_rejected_by_executor(raw: bytes, why: str) -> Non
 
 
 @pytest.mark.parametrize("raw", [b'{"source": 5}', b'{"source": null}'])
-def test_path_must_be_text(raw: bytes) -> None:
+def test_non_string_value_for_path_argument_is_rejected(raw: bytes) -> None:
     with raises(TaskArgumentError, "source", "Expected"):
         resize.decode_args(raw)
 

@@ -44,7 +44,7 @@ async def test_task_can_run_its_own_event_loop(pool):
     assert await call(pool, lambda: anyio.run(anyio.sleep, 0)) is None
 
 
-async def test_cancelling_call_cancels_coroutine_it_is_waiting_for(pool):
+async def test_cancelling_thread_call_cancels_the_coroutine_it_is_waiting_for(pool):
     begun, cancelled = asyncio.Event(), asyncio.Event()
 
     async def wait() -> None:

@@ -62,7 +62,7 @@ async def hold() -> None:
 # -- basic usage
 
 
-async def test_task_fails_twice_then_succeeds():
+async def test_task_succeeds_after_two_injected_failures():
     async with fog() as system:
         system.fail_next(charge, ConnectionError("reset"), times=2)
         handle = await system.submit(charge, 7)
@@ -197,7 +197,7 @@ async def test_failure_injection_rejects_unknown_tasks_and_invalid_counts():
 # -- time
 
 
-async def test_task_scheduled_for_tomorrow_runs_immediately():
+async def test_clock_skips_ahead_to_run_task_scheduled_for_tomorrow():
     async with fog() as system:
         tomorrow = (system.now() + timedelta(days=1)).replace(hour=8, minute=0)
         handle = await system.submit(charge.options(not_before=tomorrow), 7)

@@ -120,7 +120,7 @@ async def test_history_beyond_the_default_limits_is_preserved(data):
         assert len(sql(data, "SELECT * FROM history")) == 1
 
 
-async def test_flow_does_not_restore_expired_results(data):
+async def test_upgrading_a_flow_does_not_restore_expired_task_results(data):
     sql(data, "DELETE FROM entries WHERE kind = 'result'")
     async with upgraded(data) as store:
         assert await store.result(f"{IDS['flow']}.1") is None

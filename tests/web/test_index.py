@@ -132,7 +132,7 @@ async def test_totals_count_flow_steps_but_not_flows(index):
         ("bank.send", b'"a result"', '"(hidden)"'),
     ],
 )
-def test_values_are_hidden_by_key_and_by_task(task, raw, shown):
+def test_sensitive_values_are_hidden_by_key_or_task_name(task, raw, shown):
     assert HIDER.shown(task, raw) == shown
 
 

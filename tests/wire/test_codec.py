@@ -100,7 +100,7 @@ def test_raw_fields_with_default_values_are_omitted_from_messagepack():
     assert bytes(decode(body, TaskMessage, MSGPACK).args) == b"{}"
 
 
-def test_absent_value_stays_absent():
+def test_result_without_value_round_trips_without_value():
     result = TaskResult(task_id="a-1", name="n", state="failed", finished=AT)
     for content_type in (JSON, MSGPACK):
         assert decode(encode(result, content_type), TaskResult, content_type).value is None

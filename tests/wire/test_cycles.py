@@ -38,7 +38,7 @@ def test_builtin_topology_has_no_cycle():
         Policy(dead_letter_exchange="x", max_length=5, overflow="drop-head"),
     ],
 )
-def test_automatic_dead_lettering_creates_cycle(policy):
+def test_dead_lettering_by_broker_policy_is_detected_as_cycle(policy):
     assert ("work", "wait", "work") in cycles_of(policy)
 
 

@@ -141,7 +141,7 @@ def test_task_queue_policies_reject_messages_when_full_and_lose_none():
 
 
 @pytest.mark.parametrize("exchange", ["taskqueues.topic", "kitty.tasks"])
-def test_task_queue_declares_three_queues_with_one_delay_queue_each(exchange):
+def test_task_queue_topology_has_one_queue_and_delay_queue_per_priority(exchange):
     topology = work_topology("research.tasks", exchange)
     names = ["work.research.tasks.high", "work.research.tasks", "work.research.tasks.low"]
     assert {each.name for each in topology.queues} == {*names, *(f"due.{name}" for name in names)}
@@ -173,7 +173,7 @@ def test_priority_numbers_map_to_three_priorities():
             priority_of(wrong)
 
 
-def test_no_queue_bound_to_dlx_receives_stored_dead_letters():
+def test_dead_letter_exchange_is_bound_only_to_dlq():
     assert [each.queue for each in fog_topology().bindings if each.exchange == "dlx"] == ["dlq"]
 
 
@@ -192,7 +192,7 @@ def test_routing_key_and_queue_name_are_derived_from_priority_and_tier(priority,
     assert task_queue(priority, tier) == f"tasks.{key}"
 
 
-def test_first_tier_is_light_tier():
+def test_first_tier_uses_queue_names_without_tier_suffix():
     topology = fog_topology(tiers=("nano", "giant"))
     assert task_queue("normal", "nano", light="nano") == "tasks.normal"
     tasks = {each.name for each in topology.queues if each.name.startswith("tasks.normal")}

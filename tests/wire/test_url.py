@@ -21,6 +21,6 @@ from fogactors.wire.url import with_quoted_login
         ("nonsense", "nonsense"),
     ],
 )
-def test_credentials_are_quoted_once(url, quoted):
+def test_url_credentials_are_not_percent_encoded_twice(url, quoted):
     assert with_quoted_login(url) == quoted
     assert with_quoted_login(quoted) == quoted

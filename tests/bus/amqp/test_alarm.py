@@ -12,7 +12,7 @@ from fogactors.bus.amqp.connection import AmqpConnection
 
 @pytest.mark.asyncio
 @pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="only Linux has this timeout")
-async def test_unread_message_times_out_only_without_alarm(monkeypatch):
+async def test_tcp_user_timeout_is_suspended_during_broker_alarm(monkeypatch):
     monkeypatch.setattr("fogactors.bus.amqp.connection.TCP_USER_TIMEOUT_MS", 100)
     with socket.create_server(("127.0.0.1", 0)) as broker:
         loop = asyncio.get_running_loop()

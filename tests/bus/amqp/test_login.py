@@ -96,7 +96,7 @@ async def test_unreadable_certificate_is_reported(certified: Certified):
             await AmqpBus(f"{certified.broker.amqp_url}&certfile=/none").open()
 
 
-async def test_channels_are_reused_and_limited(certified: Certified, n: Names):
+async def test_channels_are_reused_and_exceeding_channel_limit_raises(certified: Certified, n: Names):
     async with quiet():
         bus, inbox = AmqpBus(certified.broker.amqp_url), Inbox()
         await bus.open()

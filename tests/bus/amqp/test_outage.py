@@ -241,7 +241,7 @@ async def reopened_onto(rabbit: RabbitMQ, bus: AmqpBus, one: TcpProxy, two: TcpP
     return one if one.connections else two
 
 
-async def test_host_that_never_confirms_a_publish_causes_only_one_failover(rabbit: RabbitMQ, n: Names):
+async def test_unconfirmed_first_publish_triggers_failover_but_not_twice_in_a_row(rabbit: RabbitMQ, n: Names):
     async with quiet(), TcpProxy.to("127.0.0.1", rabbit.port) as one, TcpProxy.to("127.0.0.1", rabbit.port) as two:
         url = through(one, rabbit.amqp_url).replace(f":{one.port}", f":{one.port},127.0.0.1:{two.port}")
         bus = AmqpBus(url)
@@ -425,7 +425,7 @@ async def test_cancelled_close_still_closes_connection(rabbit: RabbitMQ, n: Name
         await it.left_nothing_behind()
 
 
-async def test_every_reconnect_wakes_waiters(rabbit: RabbitMQ, n: Names):
+async def test_every_reconnect_wakes_callers_waiting_for_the_connection(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n) as it:
         for _ in range(3):
             await it.bus.close()

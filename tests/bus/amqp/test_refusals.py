@@ -152,7 +152,7 @@ async def test_buffered_messages_survive_channel_error(rabbit: RabbitMQ, n: Name
         assert (len(failed), it.bus.stats.published, it.bus.stats.connections, it.bus.is_open) == (10, 300, 1, True)
 
 
-async def test_publishing_during_channel_close_keeps_connection_open(rabbit: RabbitMQ, n: Names):
+async def test_connection_survives_publishes_while_channel_is_closing(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n) as it:
         failed = []
 

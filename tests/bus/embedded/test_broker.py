@@ -87,7 +87,7 @@ async def test_without_a_dead_letter_exchange_messages_are_lost():
 
 
 @pytest.mark.asyncio
-async def test_at_most_once_dead_letters_are_forced_into_a_full_queue():
+async def test_at_most_once_dead_lettering_ignores_target_queue_length_limit():
     dropping = Policy(max_length=1, overflow="drop-head", dead_letter_exchange="x", dead_letter_routing_key="full")
     topology = queue(dropping) + Topology(
         queues=(Queue("full", policy=Policy(max_length=0, overflow="reject-publish")),),
@@ -197,7 +197,7 @@ async def test_redeclaring_with_different_type_is_rejected():
 
 
 @pytest.mark.asyncio
-async def test_invalid_subscriptions_are_programming_errors():
+async def test_consume_with_invalid_prefetch_or_offset_raises_value_error():
     async with client(queue()) as (_, bus):
         with pytest.raises(ValueError, match="prefetch"):
             await bus.consume("q", Inbox(), prefetch=0)
@@ -257,7 +257,7 @@ async def test_publish_flood_does_not_starve_other_tasks():
 
 
 @pytest.mark.asyncio
-async def test_handler_that_causes_deliveries_does_not_recurse():
+async def test_handler_that_publishes_to_its_own_queue_is_not_called_recursively():
     async with client(queue()) as (broker, bus):
         depth, deepest, seen = 0, 0, 0
 

@@ -146,7 +146,7 @@ def test_slow_stream_reader_resumes_at_oldest_retained_message():
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("name", ["x", "q"])
-async def test_injected_rejection_occurs_the_given_number_of_times(name):
+async def test_reject_fault_fails_the_specified_number_of_publishes(name):
     async with client(queue()) as (broker, bus):
         assert isinstance(broker.faults, Faults)
         broker.faults.reject(name, times=2)

@@ -191,7 +191,7 @@ async def test_delayed_messages_are_released_when_clock_advances_to_due_time():
         await eventually(lambda: broker.depths()["later"].ready == 1)
 
 
-async def test_publishing_consuming_and_acking_each_signal_a_change():
+async def test_publish_consume_and_ack_each_set_the_broker_change_event():
     async with world() as it:
         inbox = Inbox()
 

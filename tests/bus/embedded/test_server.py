@@ -121,7 +121,7 @@ async def test_consumer_without_prefetch_drains_queue_larger_than_socket_buffers
         assert await by_pika(port, work) == 300
 
 
-async def test_client_errors_are_rejected_as_on_rabbitmq():
+async def test_pika_client_gets_the_same_errors_as_from_rabbitmq():
     def unroutable(channel: Any) -> None:
         channel.confirm_delivery()
         with pytest.raises(UnroutableError):
@@ -238,7 +238,7 @@ async def test_dead_letter_records_its_origin():
         await by_pika(port, work)
 
 
-async def test_names_allow_any_characters_and_limits_must_be_numeric():
+async def test_non_ascii_names_are_accepted_and_string_max_length_is_rejected():
     def names(channel: Any) -> Any:
         channel.exchange_declare("aufträge", "fanout")
         channel.queue_declare("größe [1]", arguments={"x-max-length": 10})
@@ -413,7 +413,7 @@ async def test_channel_can_be_closed_and_reopened_after_error(tmp_path):
         assert await by_pika(port, work) == "q"
 
 
-async def test_acking_all_messages_in_transaction_excludes_later_deliveries():
+async def test_ack_all_in_transaction_does_not_cover_later_deliveries():
     def work(channel: Any) -> bytes:
         channel.queue_declare("q", durable=True)
         for body in (b"one", b"two"):

@@ -139,7 +139,7 @@ async def test_crash_at_any_step_loses_neither_result_nor_dead_letter(monkeypatc
         assert system.ready("results.failed") <= 1
 
 
-async def test_reaper_killed_while_recording_result_retries_it():
+async def test_result_is_recorded_after_reaper_is_killed_while_recording_it():
     hanging = []
 
     def wrap(store):
@@ -156,7 +156,7 @@ async def test_reaper_killed_while_recording_result_retries_it():
         await all_done(system)
 
 
-async def test_second_result_is_reported_as_duplicate():
+async def test_second_result_for_same_task_is_reported_as_duplicate():
     async with reaper_alone() as system:
         done = TaskResult(task_id="b-1", name="t", state="succeeded", finished=NOW, attempts=1, worker="edge-1")
         await local_store(system.store).record(done)
@@ -448,7 +448,7 @@ async def test_result_rejected_by_store_and_broker_is_retried():
         assert (await system.submitter.handle("lost-1").outcome(5)).state == "failed"
 
 
-async def test_result_is_queued_only_once_even_if_the_stream_rejects_the_dead_letter():
+async def test_result_is_queued_once_even_if_dead_letter_publish_is_retried():
     async with reaper_alone(timings=fast(retry_s=0.01)) as system:
         system.store.unavailable = True
         system.broker.faults.reject("dlq.parked", 5)

@@ -267,7 +267,7 @@ async def test_sink_rejects_malformed_report_and_continues():
         await eventually(lambda: not system.broker.depths()["metrics.node"].unsettled, "both are settled")
 
 
-async def test_page_survives_broker_outage_and_drops_stale_processes():
+async def test_metrics_page_survives_broker_outage_and_drops_stale_processes():
     port = free_port()
     async with fog(("metrics-sink", "tier-executor"), port=port, interval_s=0.1) as system:
         page = Page(port)

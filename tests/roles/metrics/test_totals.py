@@ -119,7 +119,7 @@ def test_known_tiers_have_counters_before_first_task():
     assert {(lane.started, sum(lane.wait.counts)) for lane in queue_totals} == {(0, 0)}
 
 
-def test_every_start_after_the_first_counts_as_restart():
+def test_every_actor_start_after_the_first_counts_as_restart():
     started = [ActorStarted(path="a", at=0.0, incarnation=n, duration_s=0.0) for n in (1, 2, 3)]
     assert counted(*started).restarts == 2
 

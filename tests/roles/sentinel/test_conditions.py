@@ -31,5 +31,5 @@ def status(running=ALL, members=ALL, **more):
         (status(partitions={A: (B, C)}), "", {Condition("partition", A, B), Condition("partition", A, C)}),
     ],
 )
-def test_conditions_are_derived_from_status(seen, critical, facts):
+def test_cluster_conditions_are_derived_from_broker_status(seen, critical, facts):
     assert conditions_of(seen, NODES, critical, A) == facts

@@ -59,7 +59,7 @@ async def test_incarnation_is_published_only_after_node_joins(tmp_path):
             await until_known(here, mine)
 
 
-async def test_rejected_incarnation_key_does_not_block_new_cluster(tmp_path):
+async def test_new_cluster_forms_even_if_store_denies_access_to_incarnation_key(tmp_path):
     """Brokers are updated before Redis, which then still has the access rules of the earlier version."""
     async with stage(tmp_path, A) as here:
         here.says(A, A, A)

@@ -202,7 +202,7 @@ async def test_wrong_erlang_cookie_is_reported(tmp_path):
             assert here.sentinel.reason == refused.reason  # Probes report this reason.
 
 
-async def test_waiting_blank_node_announces_that_it_is_blank(tmp_path):
+async def test_node_without_data_registers_as_blank_while_waiting_for_peers(tmp_path):
     async with stage(tmp_path, A, B) as here, running(here) as recorder:
         await recorder.wait_for(ClusterPlanned, action="Wait")
         assert await here.sentinel.store.holder(blank_lease(A)) == A

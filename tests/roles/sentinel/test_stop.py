@@ -19,7 +19,7 @@ from tests.support.errors import Mentions
 pytestmark = pytest.mark.asyncio
 
 
-async def test_stop_waits_its_turn_then_drains_and_stops_server(tmp_path):
+async def test_shutdown_waits_for_stop_lease_then_drains_and_stops_server(tmp_path):
     async with stage(tmp_path, A) as here:
         here.says(A, A, A)
         other = await here.sentinel.store.acquire("fog:cluster:stopping", B, 60)

@@ -177,7 +177,7 @@ async def test_unused_keyspace_is_garbage_collected():
     assert reference() is None
 
 
-async def test_setting_the_system_clock_moves_timestamps_but_not_leases(store, monkeypatch):
+async def test_system_clock_change_affects_timestamps_but_does_not_expire_permits(store, monkeypatch):
     assert await store.limits.acquire(Permit("k", "c", "1", "1", 1, 0, 60)) is None
     tomorrow = int(time.time()) + 86_400
     monkeypatch.setattr(time, "time", lambda: tomorrow)

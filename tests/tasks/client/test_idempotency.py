@@ -115,7 +115,7 @@ async def test_submit_reuses_id_after_crash_before_publish():
 
 
 @virtual
-async def test_crash_before_confirm_may_rerun_task_but_records_one_result():
+async def test_crash_before_key_confirmation_may_rerun_task_but_records_one_result():
     async with fog(timings=TIMINGS) as system:
         store = Hanging(local_store(system.store), "confirm")
         async with Submitter(system.bus, store, system.tiers) as dying, anyio.create_task_group() as group:

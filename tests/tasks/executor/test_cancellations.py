@@ -157,7 +157,7 @@ async def test_task_delivered_just_after_cancel_command_is_cancelled():
         assert (ended.state, tasks.runs["a"]) == ("cancelled", 0)
 
 
-async def test_older_generation_does_not_replace_newer():
+async def test_cancellation_of_older_generation_does_not_replace_newer_cancellation():
     known = Cancellations(Recorded({"a": 1, "b": 0}), lambda: None, FAST)
     known.add("a")
     known.add("c")
@@ -171,7 +171,7 @@ async def test_older_generation_does_not_replace_newer():
     assert of("b", 1) not in known
 
 
-async def test_cancel_commands_do_not_replace_stored_cancellations():
+async def test_flood_of_cancel_commands_does_not_evict_stored_cancellations():
     known = Cancellations(Recorded({f"r{n}": 0 for n in range(10)}), lambda: None, FAST)
     async with anyio.create_task_group() as group:
         group.start_soon(known.run)

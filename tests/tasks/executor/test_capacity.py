@@ -36,7 +36,7 @@ def test_rounding_errors_do_not_change_capacity():
     assert budget.free == budget.size
 
 
-def test_executors_take_turns_in_order():
+def test_executors_wait_for_shared_capacity_in_fifo_order():
     budget, woken = Budget(SIZE), []
     budget.reserve(SIZE)
     for name in "abc":
@@ -76,7 +76,7 @@ def test_small_tasks_do_not_starve_large_task_of_another_executor():
     assert len(small.results) == 60
 
 
-def test_task_that_another_worker_took_does_not_block_shared_budget():
+def test_task_taken_by_another_worker_does_not_block_shared_capacity():
     small, large, run = two_services()
     small.publish(run_s=100)
     run(0.1)

@@ -12,12 +12,12 @@ from tests.tasks.harness import fog, message, nothing_in_hand, publish
 
 
 @pytest.mark.parametrize(("limit_s", "wait_s"), [(1740.0, 30.0), (10.0, 1760.0)])
-def test_task_with_longer_time_limit_may_wait_less_in_run_queue(limit_s, wait_s):
+def test_longer_time_limit_shortens_maximum_wait_in_run_queue(limit_s, wait_s):
     assert ExecutorConfig(node="n", tier="light").max_wait_s(limit_s) == wait_s
 
 
 @pytest.mark.asyncio
-async def test_overdue_task_is_requeued_and_runs_later(monkeypatch):
+async def test_task_waiting_too_long_in_run_queue_is_requeued_and_runs_later(monkeypatch):
     monkeypatch.setattr(ExecutorConfig, "max_wait_s", lambda self, limit_s: 0.2 if limit_s == 7 else 60.0)
     async with fog(lookahead=4, timings=Timings(executor_tick_s=0.05)) as system:
         for name in "abcd":

@@ -129,7 +129,7 @@ async def test_tasks_are_requeued_to_their_original_queue():
             assert len(await back_in_its_queue(system, queue)) == 1
 
 
-async def test_rejected_requeue_loses_no_task():
+async def test_task_is_not_lost_if_broker_rejects_requeue_during_drain():
     async with fog(drain_s=0.05, publish_timeout_s=0.05) as system:
         handle = await system.submit(tasks.hold, "a", "never")
         await system.recorder.wait_for(TaskStarted)

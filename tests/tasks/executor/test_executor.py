@@ -96,7 +96,7 @@ async def test_failing_task_does_not_affect_others(task, how, kind, text):
         (tasks.bad_process, "large", (70002, 65536)),
     ],
 )
-async def test_task_succeeds_even_if_value_cannot_be_stored(task, how, why):
+async def test_task_succeeds_even_if_return_value_cannot_be_stored(task, how, why):
     async with fog() as system:
         handle = await system.submit(task, how)
         with raises(TaskResultError, why):
@@ -151,7 +151,7 @@ async def test_unstarted_thread_releases_its_capacity():
         assert not system.recorder.of(ThreadAbandoned)
 
 
-async def test_call_abandoned_before_start_never_runs():
+async def test_thread_call_abandoned_before_start_never_runs():
     thread = ThreadCall(tasks.block, ("late",))
     assert not thread.abandon(lambda: pytest.fail("it has not begun"))
     thread.run()
@@ -186,7 +186,7 @@ async def test_task_is_requeued_when_no_process_can_start(monkeypatch, tmp_path)
 # -- retries
 
 
-async def test_early_task_is_delayed_again_without_counting_attempt():
+async def test_task_delivered_early_is_delayed_again_without_using_an_attempt():
     async with fog(skip_delays=False) as system:
         not_before = system.now() + timedelta(seconds=20)
         early = message(tasks.note, args=b'{"name": "x"}', not_before=not_before)

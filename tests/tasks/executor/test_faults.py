@@ -153,7 +153,7 @@ async def test_each_task_finishes_once_under_random_faults(seed):
         assert len(ended) == len(set(ended))
 
 
-async def test_lost_confirm_may_repeat_attempt_but_records_it_once():
+async def test_lost_publisher_confirm_may_repeat_attempt_but_task_finishes_once():
     async with fog() as system:
         handle = await system.submit(tasks.flaky, "a", 1)
         system.broker.faults.lose_confirms()

@@ -112,7 +112,7 @@ async def test_waiting_tasks_do_not_block_other_tasks_or_keys():
 
 
 @pytest.mark.parametrize(("at_once", "interval_s", "run_s"), [(1, 0, 600), (3, 0, 1), (0, 0.1, 0), (0, 60, 0)])
-async def test_backlogged_tasks_use_long_delays_that_end_before_their_turn(at_once, interval_s, run_s):
+async def test_tasks_far_back_in_waiting_list_are_delayed_without_missing_their_turn(at_once, interval_s, run_s):
     permit = Permit("", "", "", "", at_once, interval_s, 15.0)
     spare = [limiter.delay_for(permit, PermitWait(position, 0, 0, run_s, 0, 0)) for position in range(10_000)]
     assert all(each <= position * (interval_s or run_s / at_once) for position, each in enumerate(spare))
@@ -132,7 +132,7 @@ async def test_rate_limit_spaces_starts_in_virtual_time(rate, interval_s):
     assert min(b - a for a, b in pairwise(starts)) > interval_s - 5
 
 
-async def test_waiting_is_not_an_attempt_and_failure_releases_permit():
+async def test_waiting_for_permit_uses_no_attempt_and_failure_releases_permit():
     shop = Shop(at_once=1, retry=1)
     async with shop.testing(limit_lease_s=3600) as fog:
         fog.fail_next(shop.work, OSError)
@@ -154,7 +154,7 @@ async def test_cancelled_task_leaves_waiting_list():
     assert shop.started == [0, 2]
 
 
-async def test_waiting_task_starts_without_notification():
+async def test_waiting_task_starts_even_if_permit_notification_is_lost():
     shop = Shop(at_once=1)
     async with shop.testing(limit_lease_s=3600, timings=fast(limit_poll_s=0.05)) as fog:
         fog.store.drop_notifications = True

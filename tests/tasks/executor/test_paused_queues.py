@@ -36,14 +36,14 @@ async def test_paused_queue_is_not_consumed_until_resumed():
         assert await waits.result(timeout=5) == 3
 
 
-async def test_executor_reads_missed_pause_from_store():
+async def test_restarted_executor_loads_paused_queues_from_store():
     async with fog() as system:
         await local_store(system.store).join(PAUSED_QUEUES, QUEUE)
         system.kill("tier-executor-light")
         await assert_only_other_queues_run(system)
 
 
-async def test_journal_persists_pause(tmp_path):
+async def test_queue_pause_is_restored_from_journal_after_restart(tmp_path):
     for paused in (set(), {QUEUE}):
         async with Journal.open(tmp_path, sync="normal") as journal:
             store = Keyspace()

@@ -59,7 +59,7 @@ async def test_delivery_that_never_started_is_not_an_attempt():
 
 @virtual
 @pytest.mark.parametrize("fault", ["unavailable", "full"])
-async def test_lost_deliveries_during_store_outage_are_not_crashes(fault):
+async def test_failed_deliveries_do_not_count_as_crashes_during_store_outage(fault):
     async with fog(skip_delays=False) as system:
         await submit_with_failed_deliveries(system, RECYCLE_AFTER)
         setattr(system.store, fault, True)
@@ -71,7 +71,7 @@ async def test_lost_deliveries_during_store_outage_are_not_crashes(fault):
 
 @pytest.mark.parametrize(("fault", "attempts"), [("crash", 2), ("disconnect", 1)])
 @virtual
-async def test_long_first_attempt_counts_only_if_its_worker_dies(fault, attempts):
+async def test_interrupted_attempt_counts_after_worker_crash_but_not_after_disconnect(fault, attempts):
     async with fog(serve=("light", "heavy"), timings=fast()) as system:
         await eventually(lambda: system.broker.depths()["tasks.normal"].consumers == 2, "both workers")
         handle = await system.submit(tasks.hold, "a")

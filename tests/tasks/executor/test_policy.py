@@ -54,7 +54,7 @@ def test_every_tenth_slot_goes_to_low_priority_under_high_load():
     assert Queues({"high light": SMALL, "low light": SMALL}).starts(30) == (["high light"] * 9 + ["low light"]) * 3
 
 
-def test_lower_priority_does_not_pass_task_that_does_not_fit():
+def test_lower_priority_task_does_not_overtake_task_waiting_for_capacity():
     queues = Queues({"high heavy": ALL, "normal light": SMALL})
     assert queues.policy.choose(queues.sources, HALF) == (None, queues.sources[:1])
     assert queues.starts(1) == ["high heavy"]
@@ -72,7 +72,7 @@ amounts = st.builds(Amount, st.sampled_from([0.1, 0.25, 0.5, 1.0]), st.sampled_f
 
 
 @given(st.dictionaries(st.sampled_from(QUEUES), amounts, min_size=1), st.lists(amounts, max_size=60))
-def test_chosen_task_fits_and_idle_worker_always_starts_one(needs, moments):
+def test_chosen_task_fits_free_capacity_and_idle_worker_always_starts_a_task(needs, moments):
     queues = Queues(needs)
     for free in moments:
         [chosen] = queues.starts(1, free)

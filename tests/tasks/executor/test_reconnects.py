@@ -35,7 +35,7 @@ WORKER = "tier-executor-light"
 
 @pytest.mark.parametrize("function", [tasks.hold, tasks.block], ids=["async", "thread"])
 @pytest.mark.asyncio
-async def test_redelivery_joins_running_attempt(function):
+async def test_task_redelivered_while_running_is_not_started_again(function):
     async with fog() as system:
         handle = await system.submit(function, "a")
         await eventually(lambda: tasks.runs["a"], "it runs")
@@ -62,7 +62,7 @@ def test_copies_that_arrive_together_do_not_run_concurrently(verdict):
 
 @pytest.mark.parametrize("store_is_down", [False, True])
 @virtual
-async def test_outcome_reached_without_broker_is_kept_until_redelivery(store_is_down):
+async def test_task_that_finishes_during_broker_outage_is_not_rerun_on_redelivery(store_is_down):
     async with fog(publish_timeout_s=0.05, intensity=Intensity(1000)) as system:
         handle = await system.submit(tasks.hold, "a")
         await system.recorder.wait_for(TaskStarted)
@@ -121,7 +121,7 @@ async def test_deadline_does_not_expire_task_that_has_started(cause):
 
 
 @virtual
-async def test_deadline_expires_task_that_was_only_waiting_during_crash():
+async def test_unstarted_task_redelivered_after_worker_crash_expires_at_its_deadline():
     async with fog(lookahead=1) as system:
         await system.submit(tasks.hold.options(cpu=0.5), "large")
         handle = await system.submit(tasks.note.options(deadline_s=60), "late")
@@ -164,7 +164,7 @@ async def test_cancellation_during_broker_outage_survives_later_store_outage():
 
 
 @virtual
-async def test_slow_loads_are_polled_less_often():
+async def test_cancellations_are_polled_less_often_when_store_is_slow():
     class Slow:
         loads = 0
 
@@ -207,7 +207,7 @@ async def test_cancelled_flow_is_remembered_across_reconnect_without_store():
 
 
 @pytest.mark.asyncio
-async def test_limited_task_leaves_worker_that_cannot_reach_store():
+async def test_task_needing_a_permit_is_delayed_while_worker_cannot_reach_store():
     shop = Service("shop")
 
     @shop.task(at_once=1)

@@ -106,7 +106,7 @@ async def test_task_does_not_wait_in_full_worker_while_another_is_idle(version):
 
 
 @virtual
-async def test_broker_before_4_3_gets_copy_instead_of_counted_requeue():
+async def test_requeue_republishes_task_to_avoid_delivery_limit_before_rabbitmq_4_3():
     async with fog(wrap_bus=broker_version((4, 0))) as system:
         await system.submit(tasks.hold.options(cpu=0.3), "blocker")
         await system.recorder.wait_for(TaskStarted)
@@ -125,7 +125,7 @@ async def test_broker_before_4_3_gets_copy_instead_of_counted_requeue():
 
 
 @virtual
-async def test_large_task_is_not_passed_forever_on_broker_before_4_3():
+async def test_large_task_is_not_starved_before_rabbitmq_4_3():
     async with fog(wrap_bus=broker_version((4, 0))) as system:
         for number in range(4):
             await system.submit(tasks.nap, 1 + number / 4)
@@ -137,7 +137,7 @@ async def test_large_task_is_not_passed_forever_on_broker_before_4_3():
 
 
 @pytest.mark.asyncio
-async def test_task_that_stuck_thread_keeps_from_starting_does_not_block_others():
+async def test_task_blocked_by_stuck_thread_does_not_block_other_tasks():
     async with fog(serve=("heavy",)) as system:
         await (await system.submit(tasks.hang_thread, "stuck")).outcome(5)
         large = await system.submit(tasks.note.options(cpu=1), "large")
@@ -165,7 +165,7 @@ async def test_long_tasks_start_in_order_after_short_tasks_have_raised_prefetch(
 
 
 @virtual
-async def test_large_high_priority_task_is_not_passed_by_low_priority_tasks():
+async def test_large_high_priority_task_is_not_overtaken_by_low_priority_tasks():
     async with fog(drain_s=0) as system:
         for n in range(40):
             await system.submit(tasks.doze.options(priority="low"), f"low {n}", 1.0 + n % 4 / 4)

@@ -243,7 +243,7 @@ async def test_oversized_dead_letter_is_published_without_body():
 # -- messages from external clients
 
 
-async def test_reply_to_cannot_publish_to_feed():
+async def test_forged_reply_to_address_cannot_publish_to_result_feed():
     async with fog() as system:
         got = []
         queue = await system.bus.open_exclusive("", ((RESULTS, "results.success.forged"),))

@@ -87,7 +87,7 @@ def test_failures_to_subscribe_back_off_up_to_limit(source):
     assert delays == [0.1, 0.2, 0.4, 0.8, MAX_RETRY_S, MAX_RETRY_S, MAX_RETRY_S]
 
 
-def test_single_busy_queue_needs_no_further_consumers():
+def test_worker_does_not_resubscribe_while_consuming_a_single_busy_queue():
     cluster = Cluster()
     cluster.add_worker()
     cluster.run(1)
@@ -98,7 +98,7 @@ def test_single_busy_queue_needs_no_further_consumers():
     assert cluster.subscribes == before
 
 
-def test_suspects_that_share_a_budget_do_not_run_together():
+def test_tasks_suspected_of_crashes_do_not_run_together_on_shared_capacity():
     budget, share, started = Budget(Amount(4, 4096)), Amount(1, 1024), []
     for name in "ab":
         state = WorkerState(budget, [Source(name, "light", "normal", share)])

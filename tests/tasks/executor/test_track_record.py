@@ -39,7 +39,7 @@ def test_failed_probes_double_the_pause_up_to_a_limit():
     assert pauses == [6, 12, 24, 30, 30]
 
 
-def test_only_a_failure_after_the_probe_starts_quarantines():
+def test_failure_before_probe_task_starts_does_not_quarantine_worker():
     record = failing()
     record.review(["save"], has_other_consumers=False)
     record.failed("save")
@@ -55,20 +55,20 @@ def test_success_ends_quarantine():
     assert not record.is_backing_off
 
 
-def test_quarantine_ends_when_no_worker_vouches():
+def test_quarantine_ends_when_no_other_worker_reports_success_with_the_task():
     record = quarantined()
     record.review([], has_other_consumers=True)
     assert not record.is_quarantined
     assert not record.is_backing_off
 
 
-def test_only_worker_never_pauses():
+def test_sole_worker_never_pauses_despite_repeated_failures():
     record = failing(times=1000)
     record.review([], has_other_consumers=False)
     assert not record.is_paused
 
 
-def test_pause_without_evidence_ends_if_other_workers_pause_too():
+def test_failing_worker_resumes_if_all_other_workers_also_pause():
     record = failing()
     record.review([], has_other_consumers=True)
     assert record.is_paused
@@ -76,7 +76,7 @@ def test_pause_without_evidence_ends_if_other_workers_pause_too():
     assert not record.is_paused
 
 
-def test_bad_input_costs_one_pause_per_minute():
+def test_bad_input_pauses_worker_once_per_minute_without_quarantine():
     record, paused = failing(), 0
     for _ in range(2 * MEMORY):
         record.review([], has_other_consumers=True)
@@ -88,7 +88,7 @@ def test_bad_input_costs_one_pause_per_minute():
     assert paused == 2 * FIRST_PAUSE
 
 
-def test_failures_of_unvouched_task_do_not_count():
+def test_failures_of_task_that_succeeds_on_no_worker_do_not_cause_pause():
     record = failing("buggy")
     record.failed("save")
     record.review(["save"], has_other_consumers=False)
@@ -96,14 +96,14 @@ def test_failures_of_unvouched_task_do_not_count():
 
 
 @pytest.mark.parametrize(("outcomes", "vouches"), [("+-++++++", True), ("+-+-+-+", False), ("+" * 50 + "---", False)])
-def test_worker_vouches_only_if_failures_are_rare(outcomes, vouches):
+def test_worker_reports_task_as_healthy_only_if_failures_are_rare(outcomes, vouches):
     record = TrackRecord()
     for outcome in outcomes:
         (record.succeeded if outcome == "+" else record.failed)("save")
     assert record.vouched_names([]) == ["save"] * vouches
 
 
-def test_idle_worker_stops_vouching():
+def test_idle_worker_stops_reporting_task_as_healthy():
     record = TrackRecord()
     record.succeeded("save")
     for _ in range(MEMORY):

@@ -28,7 +28,7 @@ LIMIT_S = 10.0
         pytest.param(9, 4, True, Silence(3, 5, backoff=6), Silence(4, 9), False, id="a delivery resets the backoff"),
     ],
 )
-def test_idle_period_triggers_broker_check(now, received, has_capacity, seen, remembered, asks):
+def test_idle_consumer_triggers_queue_depth_check(now, received, has_capacity, seen, remembered, asks):
     assert check_silence(now, received, has_capacity, seen, LIMIT_S) == (remembered, asks)
 
 

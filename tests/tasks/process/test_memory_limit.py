@@ -134,7 +134,7 @@ async def test_idle_processes_are_limited_by_capacity(processes: int, reserved_m
         assert set(pool.pids()) == ({cached, other} if is_kept else {other})
 
 
-async def test_leak_mistaken_for_cache_requeues_task_only_once() -> None:
+async def test_exceeding_memory_limit_in_reused_process_requeues_task_only_once() -> None:
     limit = 100 + BASE_MB
     async with ProcessPool(1) as pool:
         await run(pool, tasks.cache, memory_mb=limit, mb=100)
@@ -184,7 +184,7 @@ async def test_short_and_unlimited_jobs_are_not_checked(monkeypatch: pytest.Monk
         assert looks
 
 
-async def test_kernel_kills_worker_processes_first() -> None:
+async def test_worker_processes_have_maximum_oom_score_adjustment() -> None:
     before = willingness()
     assert before < 1000
     async with ProcessPool(1) as pool:

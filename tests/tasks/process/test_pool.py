@@ -299,7 +299,7 @@ async def test_expired_permit_kills_task_while_event_loop_is_blocked(tmp_path: P
         assert time.monotonic() >= deadline.at
 
 
-async def test_permit_of_finished_task_does_not_kill_its_process() -> None:
+async def test_permit_expiry_after_task_finishes_does_not_kill_worker_process() -> None:
     async with ProcessPool(1) as pool:
         before = await value(pool, "pid")
         token = current_deadline.set(deadline := PermitDeadline(2))  # The task must finish in time on a busy machine.
