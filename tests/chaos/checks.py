@@ -32,6 +32,8 @@ CANCEL_S = 5.0
 """The documented time within which a cancellation takes effect."""
 RECONNECT_S = 5.0
 """How long a process may take to reconnect to a server after a fault, including a request timeout and a retry delay."""
+TIMER_DELAY_S = 2.0
+"""The time that a process may take to handle its expired timers after a fault."""
 DELAY_TOLERANCE_S = 1.0
 RATE_WINDOW_S = 5
 
@@ -192,7 +194,16 @@ def processes_exit_cleanly(ledger: Ledger) -> Iterator[str]:
 
 
 def no_unexpected_errors(ledger: Ledger) -> Iterator[str]:
-    return (f"{entry.node}: {entry.error}" for entry in ledger[Unexpected])
+    for entry in ledger[Unexpected]:
+        if not any(_explains_timeout(fault, entry) for fault in ledger.faults_of(entry.node)):
+            yield f"{entry.node}: {entry.error}"
+
+
+def _explains_timeout(fault: Fault, entry: Unexpected) -> bool:
+    """Return whether a fault made a timeout unavoidable. An actor needs the broker to start, but not to stop."""
+    if entry.timeout is None or not fault.since <= entry.at <= fault.at + TIMER_DELAY_S:
+        return False
+    return fault.kind == "freeze" or (fault.kind, fault.target, entry.timeout) == ("stall", "broker", "start")
 
 
 # -- recovery

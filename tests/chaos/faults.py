@@ -20,6 +20,7 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
 from datetime import datetime
+from itertools import zip_longest
 from pathlib import Path
 from random import Random
 from typing import Any, get_args
@@ -28,7 +29,7 @@ from urllib.parse import urlsplit
 import anyio
 from anyio.abc import TaskStatus
 
-from tests.chaos.ledger import Exited, Fault, FaultKind, Target, Unexpected, record
+from tests.chaos.ledger import Exited, Fault, FaultKind, Target, Timeout, Unexpected, record
 from tests.integration.fog import Command, Fog, Services
 from tests.support.proxy import TcpProxy
 
@@ -54,8 +55,6 @@ EXPECTED_ERRORS = ("PlannedError", "BusUnavailable", "StoreUnavailable")
 MEAN_INTERVAL_S = 2.0
 MAX_RESTART_DELAY_S = 2.0
 MAX_DEAF_S = 1.5
-THAW_S = 2.0
-"""The time that a process may take to handle its expired timers after a freeze."""
 
 
 @dataclass(frozen=True)
@@ -127,7 +126,6 @@ class Process:
         self._name = name
         self._fog = Fog(services, folder)
         self._command: Command
-        self._thawed_at: list[float] = []
 
     async def start(self) -> None:
         self._command = self._fog.start(*COMMANDS[self._name], NODE__NAME=self._name, **SETTINGS)
@@ -142,16 +140,16 @@ class Process:
         else:
             await command.stop(TIMEOUT_S)
         record(Exited(self._name, cause, command.process.returncode))
-        for line in command.log:
-            if is_internal_error(line) and not self._is_timeout_after_freeze(line):
-                record(Unexpected(self._name, str(line)))
+        errors = [line for line in command.log if is_internal_error(line)]
+        for line, following in zip_longest(errors, errors[1:], fillvalue={}):
+            logged_at = datetime.fromisoformat(line["ts"]).timestamp()
+            record(Unexpected(self._name, str(line), _timeout_of(line, following), at=logged_at))
 
     async def inject(self, kind: FaultKind, seconds: float) -> None:
         if kind == "freeze":
             self._command.process.send_signal(signal.SIGSTOP)
             await anyio.sleep(seconds)
             self._command.process.send_signal(signal.SIGCONT)
-            self._thawed_at.append(time.time())
         else:
             await self.stop(kind)
             await anyio.sleep(min(seconds, MAX_RESTART_DELAY_S))
@@ -160,17 +158,22 @@ class Process:
     def clean_up(self) -> None:
         self._fog.clean_up()
 
-    def _is_timeout_after_freeze(self, line: dict[str, Any]) -> bool:
-        """Return whether a log line reports that an actor's start or stop timed out while the process was frozen."""
-        logged_at = datetime.fromisoformat(line["ts"]).timestamp()
-        is_timeout = line.get("exit") == "killed" or "did not start within" in line.get("error", "")
-        return is_timeout and any(abs(logged_at - thawed_at) < THAW_S for thawed_at in self._thawed_at)
-
 
 def is_internal_error(line: dict[str, Any]) -> bool:
     """Return whether a log line reports a bug. A supervisor could otherwise hide the bug by restarting the actor."""
     is_failure = line["level"] in ("error", "critical") or line["event"] in ("ActorExited", "RestartFailed")
     return is_failure and not line.get("error", "").startswith(EXPECTED_ERRORS)
+
+
+def _timeout_of(line: dict[str, Any], following: dict[str, Any]) -> Timeout | None:
+    """Return which timeout a log line reports. A start timeout takes two lines, because the actor is killed first."""
+    if line.get("exit") == "killed":
+        return "start" if following.get("actor") == line["actor"] and _is_start_timeout(following) else "stop"
+    return "start" if _is_start_timeout(line) else None
+
+
+def _is_start_timeout(line: dict[str, Any]) -> bool:
+    return "did not start within" in line.get("error", "")
 
 
 class Cluster:

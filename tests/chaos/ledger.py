@@ -18,6 +18,7 @@ VARIABLE = "CHAOS_LEDGER"
 
 FaultKind = Literal["kill", "term", "freeze", "cut", "stall", "down", "deaf"]
 Target = Literal["process", "broker", "store"]
+Timeout = Literal["start", "stop"]
 
 
 class Entry(Struct, tag=True, kw_only=True):
@@ -102,10 +103,14 @@ class Exited(Entry):
 
 
 class Unexpected(Entry):
-    """A client call raised an undocumented exception, or a process logged an internal error."""
+    """A client call raised an undocumented exception, or a process logged an internal error.
+
+    If a supervisor timed out while waiting for an actor, `timeout` is the operation that took too long.
+    """
 
     node: str
     error: str
+    timeout: Timeout | None = None
 
 
 class Snapshot(Entry):

@@ -125,6 +125,22 @@ def test_concurrency_check_allows_overlap_after_long_freeze_except_for_process_t
     assert found == ([] if is_exempt else [checks.at_once_is_respected])
 
 
+@pytest.mark.parametrize(
+    ("timeout", "during", "is_exempt"),
+    [
+        ("stop", fault("freeze", "process", 10, 29), True),
+        ("start", fault("stall", "broker", 10, 35), True),
+        ("stop", fault("stall", "broker", 10, 35), False),
+        ("start", fault("stall", "store", 10, 35), False),
+        ("start", fault("freeze", "process", 10, 20), False),
+        (None, fault("freeze", "process", 10, 29), False),
+    ],
+)
+def test_supervisor_timeout_is_allowed_only_if_a_fault_made_it_unavoidable(timeout, during, is_exempt):
+    found = violated(Unexpected("worker-1", "timed out", timeout, at=30), during)
+    assert found == ([] if is_exempt else [checks.no_unexpected_errors])
+
+
 def test_actor_crash_is_an_internal_error_unless_caused_by_outage():
     line = {"level": "warning", "event": "ActorExited"}
     assert is_internal_error(line | {"error": "RuntimeError: invalid transition"})
