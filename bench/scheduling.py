@@ -64,7 +64,8 @@ def run_once(system: str, workload: Workload, number: int, options: argparse.Nam
 def compare(name: str, systems: list[str], options: argparse.Namespace) -> list[dict]:
     """Run the systems in turn on one workload. Return each system's rounds and their medians.
 
-    Each round generates new tasks, because a makespan depends heavily on which node gets the last long task.
+    Each round generates its tasks from a different seed, because the makespan (the time to finish all tasks) depends
+    heavily on which node gets the last long task.
     """
     variants = [load_workload(name, options.seed + number, options) for number in range(options.rounds)]
     is_sized = variants[0].is_sized
@@ -119,7 +120,7 @@ def create_parser() -> argparse.ArgumentParser:
     add("--load", type=float, default=0.75, help="the fraction of the fleet that the tasks need (default: 0.75)")
     add("--span", type=float, help="the time during which tasks arrive, in seconds (default for traces: 20)")
     add("--tasks", type=int, default=1200, help="the number of tasks to generate (default: 1200)")
-    add("--seed", type=int, default=0, help="the seed that generates the first round's tasks (default: 0)")
+    add("--seed", type=int, default=0, help="the random seed for the first round's tasks (default: 0)")
     add("--sized", action="store_true", help="declare the cpu and memory_mb of each task in a trace")
     add("--cpu-divisor", type=float, default=1, help="divide the cpu column of a trace by this number")
     add("--memory-divisor", type=float, default=1, help="divide the memory_mb column of a trace by this number")

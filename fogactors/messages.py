@@ -157,7 +157,7 @@ class TaskResult(Struct, kw_only=True, omit_defaults=True):
 
     Attributes:
         value: The task's return value, if it succeeded.
-        note: Why a successful task has no stored value, or why a task was cancelled.
+        note: An explanation of why a successful task has no stored return value, or of why a task was cancelled.
         error: The error, if the task did not succeed.
         attempts: The number of times the task ran.
     """

@@ -16,34 +16,37 @@ class Timings:
     retry_s: float = 1.0
     """Delay before retrying a store call or publish that failed."""
     placement_poll_s: float = 60.0
-    """How often workers and submitters check that their size classes and labels are listed in the store."""
+    """Interval in seconds at which workers and submitters check that the store lists their size classes and labels."""
     cancel_poll_s: float = 2.0
-    """How often an executor reloads cancellations from the store while it is disconnected from the broker."""
+    """Interval in seconds at which an executor with no broker connection reloads cancellations from the store."""
     store_load_s: float = 30.0
     """Timeout for loading all cancellations or paused queues. Loading 100,000 cancellations takes about 0.3 s."""
 
     result_poll_s: float = 1.0
-    """How often a submitter looks for the results that its handles are waiting for, in case notifications were lost."""
+    """Interval in seconds at which a submitter polls for awaited results, in case notifications were lost."""
     status_s: float = 0.2
     """Delay before an executor first stores a task's status, and the interval between later status updates.
 
     A client waits one second for a status to appear, so this value must be well below half a second.
     """
     status_ttl_s: float = 10.0
-    """How long the status of an unfinished task stays in the store after its worker stops renewing it."""
+    """Time in seconds until the stored status of an unfinished task expires, unless its worker renews the status."""
     claim_wait_s: float = 1.0
-    """How long to wait for another submitter to confirm its claim on an idempotency key."""
+    """Timeout for another submitter to confirm its claim on an idempotency key, in seconds."""
     executor_tick_s: float = 1.0
     """Interval between an executor's periodic checks."""
     limit_poll_s: float = 2.0
-    """How often the first task in line for a limit polls the store, in case a wake-up notification was lost."""
+    """Interval in seconds at which the first task in a limit's waiting list polls the store.
+
+    Polling is needed in case a wake-up notification was lost.
+    """
     step_wait_s: float = 60.0
-    """How long `ctx.step` waits for the store to become available before the task is requeued."""
+    """Maximum time in seconds that `ctx.step` waits for an unavailable store. The task is then requeued."""
     stuck_grace_s: float = 15.0
-    """How long a thread may run past its time limit before it counts toward `WorkerStuck`."""
+    """Time in seconds that a thread may run past its time limit before it counts toward `WorkerStuck`."""
 
     process_exit_s: float = 2.0
-    """How long a child process is given to exit on its own. The wait allows its `atexit` functions to run."""
+    """Timeout for a child process to exit on its own, in seconds. The wait allows its `atexit` functions to run."""
     memory_check_min_s: float = 0.05
     """Interval between memory checks when a process is near its memory limit.
 
@@ -58,11 +61,11 @@ class Timings:
     Without this limit, a flow whose steps are generated slowly could be mistaken for an abandoned flow.
     """
     flow_abandoned_s: float = 300.0
-    """How long to wait for the next batch of steps before a partially submitted flow is marked as failed."""
+    """Timeout for the next batch of steps of a partially submitted flow, in seconds. The flow then fails."""
     flow_lease_s: float = 10.0
-    """How long to wait before republishing unconfirmed flow steps. This must be longer than the publish timeout."""
+    """Delay in seconds before unconfirmed flow steps are republished. This must be longer than the publish timeout."""
     flow_cache_s: float = 0.1
-    """How long an executor caches a flow's completion status.
+    """Time for which an executor caches a flow's completion status, in seconds.
 
     The status is cached because querying the store can take longer than running a short step.
     """
@@ -72,9 +75,9 @@ class Timings:
     index_timeout_s: float = 2.0
     """Timeout for a call to the dead-letter index. A single call may apply a whole batch of records."""
     index_poll_s: float = 2.0
-    """How often the dead-letter indexer checks the stream position saved in the index."""
+    """Interval in seconds at which the dead-letter indexer checks the stream position that is saved in the index."""
     index_verify_s: float = 5.0
-    """How long the dead-letter indexer waits for the broker to deliver the record at the last saved stream position.
+    """Timeout in seconds for the dead-letter indexer to receive the record at the last saved stream position.
 
     If the record does not arrive in time, the indexer rewinds the dead-letter stream.
     """
@@ -84,17 +87,17 @@ class Timings:
     supervisor_timeout_s: float = 30.0
     """Timeout for a request to a session's supervisor, which may be busy reconnecting."""
     loop_call_s: float = 5.0
-    """How long a call from another thread waits for the service's event loop to start running it."""
+    """Timeout for the service's event loop to start a call from another thread, in seconds."""
     worker_call_s: float = 90.0
-    """How long a cross-thread call waits for a worker process's event loop, which a task may be blocking.
+    """Timeout in seconds for a worker's event loop, which a task may be blocking, to start a cross-thread call.
 
     A worker whose event loop is blocked for this long has also lost its broker connection.
     """
     event_drain_s: float = 10.0
-    """How long in-progress event handlers are given to finish after their subscription stops."""
+    """Timeout for running event handlers to finish after their subscription stops, in seconds."""
 
     login_timeout_s: float = 10.0
-    """How long a client has to complete the TLS handshake and log in before its connection is closed."""
+    """Timeout in seconds for a client to complete the TLS handshake and log in. The connection is then closed."""
     login_grace_s: float = 1.0
     """The minimum age at which an unauthenticated connection can be evicted in favor of a new connection."""
 
@@ -105,12 +108,12 @@ class Timings:
     peer_poll_s: float = 5.0
     """Interval at which a node that has not joined the cluster queries its peers."""
     cluster_wait_s: float = 180.0
-    """How long a new cluster node, which has no data yet, waits for the store, the master node or its peers.
+    """Timeout in seconds for a new cluster node (with no data) to wait for the store, the master node or its peers.
 
     When the timeout expires, the node logs what it was waiting for and retries.
     """
     slow_boot_s: float = 30.0
-    """How long a node may take to boot before the boot is considered slow.
+    """Time after which a node's boot is considered slow, in seconds.
 
     After this time, the node's peers are queried to check that the node is still a cluster member.
     """
@@ -120,7 +123,7 @@ class Timings:
     The delay is long because each check adds CPU load to a cluster that is already degraded.
     """
     stop_lease_wait_s: float = 30.0
-    """How long a node that is shutting down waits for the store to become available.
+    """Maximum time that a node waits for an unavailable store during shutdown, in seconds.
 
     The store may be briefly unavailable because deploying the stack restarts Redis and the brokers at the same time.
     """

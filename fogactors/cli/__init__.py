@@ -97,7 +97,8 @@ def _failed_command(error: typer.TyperException) -> str:
     """Return the command that a usage error refers to, such as `fogactors dlq list`."""
     names: list[str] = []
     context = getattr(error, "ctx", None)
-    while context is not None and context.parent is not None:  # The root's name depends on how Python was started.
+    # Skip the root command, because its name depends on how Python was started.
+    while context is not None and context.parent is not None:
         names.insert(0, context.info_name)
         context = context.parent
     return " ".join(["fogactors", *names])

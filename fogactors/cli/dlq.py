@@ -48,7 +48,7 @@ from fogactors.wire.codec import encode
 
 EXIT_FAILED: Final = 1
 LAG_S: Final = 3.0
-"""How many seconds `dlq list` waits for the broker, which it needs only to check that the index is up to date."""
+"""The timeout in seconds for `dlq list` to query the broker. The query only checks that the index is up to date."""
 _UNITS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 Id = Annotated[str, typer.Argument(metavar="ID", help="The dead letter's ID. For a task, this is the task ID.")]

@@ -66,7 +66,7 @@ from fogactors.timings import DEFAULT_TIMINGS
 def _parse_memory(text: str) -> int:
     if not text.isdecimal() or int(text) < 1:
         raise typer.BadParameter(
-            f"expected a positive number of MiB with no unit, such as 4096 for 4 GiB, not {text!r}"
+            f"expected a positive number of MiB with no suffix, such as 4096 for 4 GiB, not {text!r}"
         )
     return int(text)
 

@@ -113,7 +113,7 @@ class ServiceConnection:
 
     @property
     def start_timeout_s(self) -> float:
-        """How long to wait for the pinned event loop to start a call that was forwarded from another thread."""
+        """The timeout in seconds for the pinned event loop to start a call that was forwarded from another thread."""
         return self.timings.loop_call_s if self._loop else self.timings.worker_call_s
 
     @contextmanager

@@ -28,7 +28,7 @@ class Node(Struct, frozen=True):
 async def live_nodes(store: Store, service: str, label: str | None) -> list[Node]:
     """Return the nodes whose heartbeats list the service, sorted by name and optionally filtered by `label`."""
     try:
-        # A full store still serves reads, but the heartbeats of live nodes expire.
+        # A full store serves reads but rejects new heartbeats, so live nodes would be missing from the list.
         await store.check_writable(RESULT_PREFIX)
     except StoreUnavailable as error:
         raise StoreUnavailable(f"the nodes of {service} cannot be listed: {error}") from error

@@ -15,8 +15,9 @@ and advance the flow in the same atomic operation that stores the result, regard
   `error_slot`.
 - A gather succeeds when its set of open slots is empty. A set is used because a counter would count a redelivered step
   twice.
-- A result recorded under the ID of the flow itself, such as a cancellation, fills `END`. So does a step with the note
-  `FLOW_CANCELLED`, because a cancellation during a store outage reaches only the executors.
+- A result recorded under the ID of the flow itself, such as a cancellation, fills `END`. A step whose result has the
+  note `FLOW_CANCELLED` also fills `END`. This is needed because only the executors, and not the store, learn of a
+  cancellation during a store outage.
 
 Ready steps form a transactional outbox: a client calls `take`, publishes the steps, and calls `confirm`. The flow keeps
 a copy of each result, and its keys do not expire until `close` is called, so a flow can outlive the result TTL.

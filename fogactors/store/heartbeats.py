@@ -54,7 +54,7 @@ class HeartbeatOperations(Operations):
         """Check that the store accepts writes.
 
         Args:
-            prefix: The prefix of keys that this user may write. The default is that of heartbeats.
+            prefix: A key prefix that the store user has permission to write to. Defaults to the heartbeat prefix.
 
         Raises:
             StoreUnavailable: The store is unreachable, full or a replica, or Redis cannot write to its disk.

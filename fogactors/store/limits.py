@@ -31,7 +31,7 @@ The reservation is long enough for the task to be requeued and delivered again.
 """
 SKIP_NEXT_S: Final = 0.2
 HURRY_S: Final = 15.0
-"""How many seconds to use shorter permit reservations after a waiting task misses its turn.
+"""The duration of the period of shorter permit reservations after a waiting task misses its turn, in seconds.
 
 During this period, a free permit is reserved for `SKIP_NEXT_S` instead of `SKIP_AFTER_S`. This prevents a series of
 stale tickets from stalling the waiting list.

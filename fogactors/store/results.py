@@ -53,7 +53,8 @@ redis.call('PUBLISH', ARGV[4], ARGV[5])
 return 1
 """)
 
-# The `#!lua` line makes Redis reject this script when memory is full. Otherwise, `pcall` would hide that error.
+# The `#!lua` line makes Redis reject the whole script when its memory is full. Without that line, the script's `pcall`
+# would hide the out-of-memory error.
 _RECORD_NEW: Final = LuaScript(f"""#!lua{ON_RECORDED}
 -- KEYS: results, and then attempts, which expire with the results as in RECORD. ARGV: ttl in ms, the number of results,
 -- a body for each result, and then pairs of a channel and the ids to publish there.

@@ -31,11 +31,11 @@ return 1
 
 
 class StatusUpdate(NamedTuple):
-    """A change to the stored status of a task. It has no effect if the store has a newer version.
+    """A change to the stored status of a task. The change is ignored if the stored status has a newer version.
 
     Attributes:
         task_id: The ID of the task.
-        version: When the worker first observed this status, in microseconds on the store's clock.
+        version: The time at which the worker first observed this status, in microseconds on the store's clock.
         body: The encoded status. An empty body removes the status.
     """
 

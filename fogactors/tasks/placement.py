@@ -50,7 +50,10 @@ class Placement(NamedTuple):
         return is_large_enough and (not self.label or self.label in labels)
 
     def always_fits(self, size: Amount) -> bool:
-        """Return whether every task in this size class fits a worker of the given capacity. This is true for a tier."""
+        """Return whether every task in this size class fits a worker with the capacity `size`.
+
+        If the placement is a tier instead of a size class, the result is always `True`.
+        """
         least = self.least
         return least is None or size.fits(Amount(_next_step(least.cpu), _next_step(least.memory_mb)))
 

@@ -198,7 +198,8 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
             raise TaskDefinitionError(f"priority must be one of {', '.join(PRIORITIES)}, not {self.priority!r}")
         if self.on is not None:
             check_label(self.on)
-        # Workers reject a message whose fields have other types, and the submitter would never receive a result.
+        # Check the types before submission. Workers reject a message that has a field of the wrong type, so the
+        # submitter would never receive a result.
         for field, types, expected in (
             ("cpu", (int, float), "number of cores"),
             ("memory_mb", (int,), "integer number of MiB"),

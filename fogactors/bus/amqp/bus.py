@@ -189,10 +189,10 @@ class AmqpBus:
                 await self._sender.open()
 
     def _is_expendable(self, message: Message) -> bool:
-        """Return whether a message may be lost, because it is transient or was passed to `send`.
+        """Return whether losing a message is acceptable, which is the case if it is transient or was passed to `send`.
 
-        A late confirm for such a message, for example a metrics report, must not abort the connections. That would make
-        the broker redeliver the running tasks of every bus that shares them.
+        If the broker is slow to confirm such a message, for example a metrics report, the connections must stay open.
+        Aborting them would make the broker redeliver the running tasks of every bus that shares these connections.
         """
         return not message.persistent or asyncio.current_task() in self._sending
 

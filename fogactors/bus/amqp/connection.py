@@ -49,7 +49,7 @@ A tick is half a heartbeat interval. Counting ticks instead of elapsed time prev
 dropped just because the event loop was blocked.
 """
 TCP_USER_TIMEOUT_MS: Final = 4000
-"""How long the kernel waits for a TCP acknowledgment before it reports an error.
+"""The time that the kernel waits for a TCP acknowledgment before it reports an error, in milliseconds.
 
 The timeout is short enough for publishers to fail over within 5 s, and long enough to survive a brief outage of a
 radio link.

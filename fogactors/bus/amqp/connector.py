@@ -27,7 +27,7 @@ With this value, the event loop can be blocked for 30 s without losing the conne
 within 90 s. The kernel detects an unreachable host within 7 s.
 """
 CLOSE_S: Final = 1.0
-"""How long to wait for the broker to confirm that a connection or a channel is closed.
+"""The timeout for the broker to confirm that a connection or a channel is closed, in seconds.
 
 `BusLink` allows a total of 3 s for closing the bus.
 """

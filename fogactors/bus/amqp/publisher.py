@@ -161,7 +161,9 @@ class Publisher(AmqpChannel):
 
     def on_closed(self, reason: CloseReason) -> None:
         self.connection.writers.remove(self._send_waiting)
-        if reason.code:  # The broker rejected a message by closing the channel, so it is reading from the connection.
+        # If the broker closed the channel to reject a message, then the broker is reading from the connection. This
+        # shows that the connection is responsive, just as a confirm does.
+        if reason.code:
             self.connection.has_confirmed = True
         pending = (*self._unconfirmed.values(), *self._waiting)
         self._unconfirmed.clear()

@@ -17,7 +17,7 @@ from fogactors.bus.embedded.queue import MemoryQueue, MessageSource, Pump
 from fogactors.core.timers import Timers
 
 IDLE_S: Final = 0.001
-"""How many seconds of real time the broker must be inactive before it counts as idle.
+"""The period of inactivity after which the broker counts as idle, in seconds of real time.
 
 The value is longer than the usual gap between an ack and the next publish.
 """

@@ -49,8 +49,8 @@ class FlowRepairer(Actor[None]):
         async def advance(flow_id: str) -> None:
             advanced.append(await self._advancer.advance(flow_id) is not None)
 
-        # Stop promptly, because the broker link cannot reconnect until this actor exits. Interrupted steps are
-        # published again when their lease expires.
+        # Stop promptly, because the broker link cannot reconnect until this actor exits. If stopping interrupts the
+        # publishing of a flow's steps, those steps are published again when their lease expires.
         async with move_on_when(self.ctx.wait_stop), anyio.create_task_group() as group:
             for flow_id in await self._due():
                 group.start_soon(advance, flow_id)

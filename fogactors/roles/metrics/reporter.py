@@ -103,7 +103,8 @@ class Reporter(Actor[Any]):
     async def run(self) -> None:
         interval_s = self._config.interval_s
         due = self.ctx.now() + min(FIRST_S, interval_s)
-        async with move_on_when(self.ctx.wait_stop):  # The final report replaces a report that is still being sent.
+        # A stop request cancels any report that is still being sent, because the final report supersedes it.
+        async with move_on_when(self.ctx.wait_stop):
             while True:
                 await anyio.sleep(max(0.0, due - self.ctx.now()))
                 with anyio.move_on_after(interval_s):

@@ -74,7 +74,7 @@ class PlacementClient:
         except StoreError as error:
             if not is_recorded:
                 raise type(error)(
-                    f"the first task for {placement} needs a store that accepts writes: {error}"
+                    f"the first task for {placement} cannot be submitted until the store accepts writes: {error}"
                 ) from error
         try:
             await self._bus.declare(self._routes.topology_of(placement))

@@ -1,8 +1,8 @@
 """Task status lookup and cancellation.
 
 The store holds the results of finished tasks, and the statuses that executors report for unfinished ones. A task that
-has neither is queued, delayed or nonexistent. The executors are asked for a status only if the store cannot be read,
-or if it has no status and rejects writes.
+has neither is queued, delayed or nonexistent. The client asks the executors for a status in only two cases: the store
+cannot be read, or the store has no status for the task and is rejecting writes.
 
 A cancellation is sent to all executors, because any of them may receive the task later.
 """
@@ -221,7 +221,7 @@ class Tracker:
             await anyio.sleep(min(rest_s, REREAD_S))
 
     async def _unwritten_status(self, task_id: str, wait_s: float) -> HeldTaskStatus | None:
-        """Ask the executors for a task's status if the store rejects their writes, for example because it is full."""
+        """Ask the executors for a task's status if the store rejects writes, for example because the store is full."""
         try:
             await self._store.check_writable(RESULT_PREFIX)
         except StoreError:

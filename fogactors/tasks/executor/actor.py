@@ -86,7 +86,7 @@ from fogactors.tasks.tracing import NO_SPAN, Span, handling
 from fogactors.wire.topology import Topology
 
 KILL_S = 3.0
-"""How long cancelled work may take to stop, in seconds. This covers reaping a process and closing a channel."""
+"""The timeout for cancelled work to stop, in seconds. This covers reaping a process and closing a channel."""
 
 RESULT_BATCH: Final = 200
 """The maximum number of results per store request, so that no request blocks the store for long."""

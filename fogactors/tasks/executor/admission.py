@@ -30,7 +30,7 @@ from fogactors.wire.codec import decode
 from fogactors.wire.topology import delayed_s
 
 GROWTH_BYTES: Final = 1024
-"""How many bytes a message may grow when republishing adds counters, a timestamp and the message's origin."""
+"""The allowance in bytes for the counters, timestamp and origin that are added to a message when it is republished."""
 
 
 @define(name="unknown", registry=Registry())

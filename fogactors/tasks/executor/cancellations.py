@@ -21,7 +21,7 @@ from fogactors.tasks.executor.flows import flow_of
 from fogactors.timings import Timings
 
 MAX_NOTIFIED: Final = 100_000
-"""How many cancellations received as commands are kept in memory. The store keeps the complete set."""
+"""The maximum number of cancellations from commands to keep in memory. The store keeps the complete set."""
 POLL_BACKOFF: Final = 20
 """The minimum ratio of the polling interval to the time that it takes to load the cancellations.
 
@@ -84,7 +84,7 @@ class Cancellations(Loader):
         return task in self or self.has_flow_of(task)
 
     def has_flow_of(self, task: TaskMessage) -> bool:
-        """Return whether a task is a step of a cancelled flow. A replayed step is independent of its flow."""
+        """Return whether a task is a step of a cancelled flow. Replayed steps do not count as part of their flow."""
         flow_id = flow_of(task) if FLOW in task.id and not task.generation else None
         return flow_id in self._recorded or flow_id in self._notified
 

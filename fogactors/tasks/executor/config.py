@@ -41,15 +41,18 @@ class ExecutorConfig:
     lookahead: int | None = None
     """A fixed number of extra tasks to prefetch from each queue. By default, the number is adjusted automatically."""
     drain_s: float = DRAIN_S
-    """How long to wait for running tasks to finish during shutdown."""
+    """The timeout for running tasks to finish during shutdown, in seconds."""
     watchdog_s: float = 10.0
-    """How long a consumer may be idle before the executor asks the broker whether its queue has messages."""
+    """The time in seconds that a consumer may be idle before the executor checks the broker's queue for messages."""
     time_limit_s: float = TIME_LIMIT_S
     """The default time limit for tasks that do not specify one."""
     unknown_for_s: float = UNKNOWN_FOR_S
-    """How long a task with an unknown name or signature waits for another worker before it is dead-lettered."""
+    """The maximum time that a task with an unknown name or signature waits for another worker, in seconds.
+
+    After this time, the task is dead-lettered.
+    """
     limit_lease_s: float = LEASE_S
-    """How long a permit for an `at_once` limit lasts without being renewed."""
+    """The time until a permit for an `at_once` limit expires unless it is renewed, in seconds."""
     step_ttl_s: float = STEP_TTL_S
     result_ttl_s: float = RESULT_TTL_S
     result_inline_bytes: int = 65_536
@@ -57,7 +60,7 @@ class ExecutorConfig:
     publish_timeout_s: float = PUBLISH_TIMEOUT_S
     max_body_bytes: int = MAX_BODY
     consumer_timeout_s: float = CONSUMER_TIMEOUT_S
-    """How long the broker allows a consumer to hold an unacknowledged message."""
+    """The maximum time that the broker allows a consumer to hold an unacknowledged message, in seconds."""
     now: Callable[[], datetime] = utc_now
     """A function that returns the current time. A test that replaces it must also replace its submitters' clock."""
     routes: TaskRoutes | None = None

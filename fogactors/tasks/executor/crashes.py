@@ -24,15 +24,18 @@ from fogactors.tasks.executor.store import GuardedStore
 from fogactors.wire.topology import TASK_DELIVERY_LIMIT
 
 CRASHES_ALLOWED: Final = 3
-"""How many times an attempt may crash its process. The task fails permanently after one more crash."""
+"""The maximum number of times that an attempt may crash its process. One more crash fails the task permanently."""
 SUSPECT_AFTER: Final = 2
 """The number of crashes after which a task runs alone."""
 RECYCLE_AFTER: Final = TASK_DELIVERY_LIMIT // 2
 """The delivery count at which a message is replaced by a copy, so that the broker does not dead-letter it."""
 RECYCLE_DELAY_S: Final = 16.0
-"""How many seconds to delay a recycled message if the store cannot confirm whether the task has crashed its workers."""
+"""The delay for the copy that replaces a message after `RECYCLE_AFTER` deliveries, in seconds.
+
+The delay applies only if the store cannot confirm whether the task has crashed its workers.
+"""
 RECHECK_S: Final = 1.0
-"""How many seconds to wait before rechecking the crash count of a task that seems to have crashed too often."""
+"""The delay before rechecking the crash count of a task that seems to have crashed too often, in seconds."""
 BACKGROUND_REQUESTS: Final = 8
 """The maximum number of concurrent store requests for attempts that have already started.
 

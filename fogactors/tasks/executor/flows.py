@@ -23,7 +23,7 @@ from fogactors.tasks.flows.advance import WINDOW, Advancer
 from fogactors.tasks.flows.results import paged_type, read_items, read_value
 
 COLLECT_S: Final = 0.1
-"""How many seconds to wait before advancing a flow that has `WINDOW` steps in flight. Larger batches are cheaper."""
+"""The delay in seconds before advancing a flow that has `WINDOW` steps in flight. Larger batches are cheaper."""
 
 
 class FlowSteps:

@@ -26,7 +26,10 @@ from fogactors.tasks.executor.state import WorkerState
 from fogactors.wire.topology import Topology
 
 PREFERRED_PRIORITY: Final = 10
-"""The consumer priority of a queue's preferred workers. Other workers receive tasks only when these are full."""
+"""The consumer priority of the workers that are best suited to a queue.
+
+The broker delivers the queue's tasks to other workers only when all consumers with this priority are full.
+"""
 
 
 @dataclass(slots=True)

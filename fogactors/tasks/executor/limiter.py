@@ -36,12 +36,12 @@ from fogactors.tasks.retry import MIN_STEP_S, backoff_for_hops
 from fogactors.tasks.task import Limit
 
 AHEAD_S: Final = 4.0
-"""How many seconds before its turn a task should return from a delay queue.
+"""The time in seconds by which a task's return from a delay queue should precede its turn to get a permit.
 
 This is also the minimum delay, because a pass through a delay queue costs as much as running a task.
 """
 FRONT: Final = 500
-"""How many tasks at the front of a limit's waiting list may wait in executors instead of in a delay queue."""
+"""The number of tasks at the front of a limit's waiting list that may wait in executors instead of a delay queue."""
 MAX_WAITING: Final = 1000
 """The maximum number of tasks that may wait for permits in one executor."""
 STORE_TIMEOUT_S: Final = 2.0

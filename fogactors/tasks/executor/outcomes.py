@@ -31,7 +31,7 @@ class FailedPermanently(Struct, frozen=True):
 
 
 class Cancelled(Struct, frozen=True):
-    """The task was cancelled. `with_flow` is true if the task is a step and its whole flow was cancelled."""
+    """The task was cancelled. `with_flow` is true if the task is a step of a flow that was cancelled as a whole."""
 
     with_flow: bool = False
 

@@ -59,7 +59,8 @@ class Placements(Loader):
             return
         if config.runs_everything or placement.suits(self._served, self._capacity.size, (config.node, *config.labels)):
             self._known.add(text)
-            # Without this preference, a task could visit every worker that is slightly too small for it.
+            # Prefer workers that fit every task in the size class. Otherwise, a task could be delivered to, and
+            # requeued by, every worker that is slightly too small for it.
             sources = self._sources(placement, is_preferred=placement.always_fits(self._capacity.size))
             self._consume(sources, self._routes.topology_of(text))
 
@@ -70,15 +71,15 @@ class Placements(Loader):
             self.refresh()
 
     async def reload(self) -> None:
-        """Reload after connecting to the broker. Announcements that were sent before then have been missed."""
+        """Reload the placements after connecting to the broker, because a disconnected worker misses announcements."""
         self._has_loaded, self._needs_search = False, True
         await super().reload()
 
     async def search_broker(self) -> None:
         """Discover placements by querying the broker whenever the worker connects while the store is unavailable.
 
-        AMQP cannot list queues, so a search checks each placement that the worker is eligible for. It stops when the
-        store replies. This method runs until it is cancelled.
+        AMQP cannot list queues, so each search checks every placement that the worker is eligible for. A search stops
+        early if the store replies. The method then waits until another search is needed, and runs until cancelled.
         """
         labels = (self._config.node, *self._config.labels)
         while True:

@@ -24,7 +24,7 @@ T = TypeVar("T")
 GUARANTEE_EVERY: Final = 10
 """Each priority that has waiting tasks is guaranteed roughly one start in every `GUARANTEE_EVERY`."""
 PASSES: Final = 10
-"""How many tasks may start ahead of a task that does not fit in the free capacity."""
+"""The maximum number of tasks that may start ahead of a task that does not fit in the free capacity."""
 
 ROUND_TRIP_S: Final = 0.05
 """The time allowed for recording a result, acknowledging the task and receiving the next one, in seconds."""

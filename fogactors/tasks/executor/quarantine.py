@@ -33,7 +33,10 @@ from fogactors.tasks.executor.track_record import FIRST_PAUSE, MEMORY, STREAK, T
 
 FAILING: Final = "this worker keeps failing tasks"
 FAILURES: Final = (RetryLater, FailedPermanently, Crashed, NotRun)
-"""The outcomes that count against a worker. `NotRun` includes a process or resource that fails to start."""
+"""The outcomes that count as failures when deciding whether to quarantine a worker.
+
+`NotRun` includes tasks whose child process or resource fails to start.
+"""
 RECHECK_S: Final = 0.1
 """The delay before a new pause is reviewed, in seconds.
 
@@ -127,7 +130,7 @@ class Quarantine:
         self._reviewing.remove(source)
 
     async def _compare(self, source: Source[HeldTask]) -> None:
-        """Check whether a queue's failing tasks succeed elsewhere, and whether the queue has other consumers."""
+        """Check whether a queue's failing tasks succeed on other workers, and whether the queue has other consumers."""
         record, has_others = self._records[source], False
         vouched: list[str] | None = None
         with anyio.move_on_after(self._timings.store_timeout_s), suppress(StoreError):

@@ -196,7 +196,9 @@ class Settler:
             case Early(rest_s):
                 await self._delay(held, rest_s)
             case Recycled():
-                await self._store.probe()  # A full store would report no crashes, because it could not register any.
+                # Check that the store accepts writes. A full store cannot register attempts, so it would wrongly report
+                # that the task has never crashed.
+                await self._store.probe()
                 held.crashes = await self._crashes.count(held)
                 await self._requeue_copy(held, RECYCLE_DELAY_S if held.crashes is None else 0)
             case Mismatch() | TooLarge():

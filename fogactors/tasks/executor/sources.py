@@ -25,7 +25,7 @@ from fogactors.tasks.tiers import Amount
 T = TypeVar("T")
 
 SUBSCRIBE_S: Final = 0.5
-"""How many seconds capacity stays reserved for a queue while waiting for the broker to confirm a new consumer."""
+"""The maximum time to reserve capacity for a queue until the broker confirms the queue's new consumer, in seconds."""
 FIRST_DELIVERY_S: Final = 0.01
 """How long capacity is reserved for a queue after the broker confirms the queue's new consumer, in seconds."""
 REFILL_S: Final = 0.03
@@ -100,7 +100,7 @@ class Source(Generic[T]):
         priority: The priority of the queue's tasks.
         need: The CPU and memory that the next task is presumed to need, based on the most recent task.
         precedence: Among queues of the same priority, those with a higher value are served first.
-        is_preferred: Whether the broker should deliver to this worker before workers that suit the queue less well.
+        is_preferred: Whether the broker should prefer this worker to workers that are less suited to the queue.
         level: The index of `priority`, where 0 is the highest priority.
         least: The smallest CPU and memory requirements seen so far.
         waiting: The delivered tasks that are waiting for capacity, in order.

@@ -101,18 +101,18 @@ within that time.
 MAX_HOLD_S: Final = 1.0
 """The maximum number of seconds that a task may wait for capacity, even if the tasks ahead of it keep starting."""
 RECHECK_S: Final = 0.5
-"""How long a returned task is presumed to remain in its queue before the executor checks again, in seconds."""
+"""The time in seconds for which the executor assumes that a task it requeued is still queued, before checking again."""
 RATE_WINDOW_S: Final = 0.25
 """The minimum interval between throughput measurements, in seconds."""
 ORPHAN_RETRY_S: Final = 1.0
 """Seconds between attempts to record the outcome of a task whose delivery was lost."""
 ORPHAN_S: Final = 300.0
-"""How many seconds a connected worker keeps a task's outcome after the task's delivery is lost.
+"""The time for which a connected worker keeps a task's outcome after the task's delivery is lost, in seconds.
 
 This exceeds the time that the broker needs to detect a dead connection and to redeliver its messages.
 """
 DUPLICATE_DELAY_S: Final = 4.0
-"""How many seconds to postpone a duplicate of a task that is already running."""
+"""The delay for a duplicate of a task that is already running, in seconds."""
 
 ISOLATING: Final = "another task must run alone"
 _NOTHING: Final = Amount(-1.0, -1.0)

@@ -3,8 +3,8 @@
 The executor compares its tasks with the stored statuses at short intervals, and writes the differences in batches. A
 task that finishes within one interval is never written. The statuses of a dead worker expire.
 
-A status keeps its version until it changes. A renewal, a retry or a request that arrives late therefore cannot replace
-a newer status.
+Each status has a version, which increases only when the status changes. The store ignores writes of an older version,
+so a renewal, a retried write or a delayed write cannot replace a newer status.
 """
 
 from __future__ import annotations
@@ -58,7 +58,8 @@ class StatusWriter:
                 # The stored statuses are now unknown, so write them all again. Obsolete statuses will expire.
                 self._renew_at = -math.inf
                 await anyio.sleep(self._timings.retry_s)
-            # Forget removed statuses only now, so that `close` repeats a removal that was interrupted.
+            # Keep the versions of removed statuses until after the write, so that `close` can repeat the removal if the
+            # write is interrupted.
             self._versions = {id_: self._versions[id_] for id_ in statuses}
 
     async def close(self) -> None:
@@ -80,7 +81,9 @@ class StatusWriter:
         updates = [StatusUpdate(id_, version) for id_, version in self._versions.items() if id_ not in statuses]
         next_version = int(self._clock.now().timestamp() * 1e6)
         changed = {id_ for id_, status in statuses.items() if status != self._known.get(id_)}
-        for id_ in changed:  # The clock can step back when its offset is measured again.
+        # Versions must increase even if the clock jumps backward, which can happen when its offset from the store's
+        # clock is measured again.
+        for id_ in changed:
             self._versions[id_] = max(next_version, self._versions.get(id_, 0) + 1)
         self._known = statuses
         for id_ in statuses if is_renewal_due else changed:

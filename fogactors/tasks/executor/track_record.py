@@ -8,7 +8,7 @@ not show whether the worker or the input is at fault, so workers compare their o
   Other workers may not have had time to vouch yet, so for the first pause it is enough that they consume the queue.
 * After each pause, the worker runs one task as a *probe*. If the probe fails, the worker is quarantined.
 * The queue resumes as soon as a task succeeds, or no other worker vouches for the tasks.
-* While the store is unavailable, a quarantine continues as long as another worker consumes the queue.
+* While the store is unavailable, an existing quarantine continues as long as another worker consumes from the queue.
 
 Time is counted in the executor's ticks, which are one second apart.
 """
@@ -35,7 +35,7 @@ MAX_PAUSE: Final = 30
 The first pause gives other workers time to vouch for the tasks that failed.
 """
 MEMORY: Final = 60
-"""How long an outcome counts as recent, in ticks.
+"""The number of ticks for which an outcome counts as recent.
 
 This is also the minimum interval between pauses that start before any other worker has vouched.
 """
@@ -132,7 +132,7 @@ class TrackRecord:
         """Decide whether to pause or resume the queue.
 
         Args:
-            vouched: The names in `streak` that another worker vouches for, or `None` if the store is unavailable.
+            vouched: The task names in `streak` that another worker vouches for, or `None` if the store is unavailable.
             has_other_consumers: Whether another worker is consuming from the queue.
         """
         if not self.needs_review:

@@ -137,10 +137,10 @@ class _Child:
 
     @contextmanager
     def killing_leftovers(self) -> Generator[None]:
-        """If the current task has a permit, kill the programs that it leaves running at the end of the block.
+        """On exit from the block, kill any programs that the task left running, if the task holds an `at_once` permit.
 
-        They would otherwise run alongside the permit's next holder. A library may depend on a program that it started,
-        so this process must not be reused afterward.
+        The programs would otherwise run alongside the next task that gets the permit. If any program is killed, this
+        child process is not reused, because a library in the process may depend on that program.
         """
         if current_deadline.get() is None:
             yield

@@ -23,13 +23,13 @@ from fogactors.store.schedules import Definition, Schedule, ScheduleRun
 from fogactors.tasks.schedules.timing import describe, due_since, next_due
 
 ON_TIME_S: Final = 60
-"""How many seconds late a run can be before it counts as missed. This allows enough time for a worker to restart."""
+"""The maximum delay in seconds before a late run counts as missed. This allows enough time for a worker to restart."""
 PUBLISH: Final = timedelta(seconds=5)
-"""How long a worker has to publish the runs in the outbox. After this time, any worker may republish them."""
+"""The timeout for a worker to publish the runs in the outbox. After this time, any worker may republish them."""
 CHECK_RESULT: Final = timedelta(seconds=10)
-"""How often to poll for the result of an unfinished run, so that the result is read before it expires."""
+"""The interval between polls for the result of an unfinished run, so that the result is read before it expires."""
 DECLARATION: Final = timedelta(seconds=60)
-"""How long a schedule defined in code or settings stays in effect after a worker last reported using it."""
+"""The time until a schedule that is defined in code or settings expires, unless a worker confirms that it is in use."""
 QUEUED_S: Final = 3600
 """How long a run may spend in queues before it is presumed lost, in seconds."""
 

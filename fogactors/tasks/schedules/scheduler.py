@@ -46,11 +46,11 @@ from fogactors.tasks.schedules.timing import describe
 POLL_S: Final = 1.0
 """How often to poll the store for schedules that other clients have changed, in seconds."""
 CONFIRM: Final = DECLARATION / 4
-"""How often a worker confirms in the store that its schedule definitions are still in use."""
+"""The interval at which a worker confirms in the store that its schedule definitions are still in use."""
 CONCURRENCY: Final = 8
 """The maximum number of schedules that a worker advances concurrently."""
 GRACE_S: Final = 1.0
-"""How many seconds a worker waits for the scheduler during startup and shutdown."""
+"""The maximum time that a worker waits for the scheduler during startup and shutdown, in seconds."""
 
 
 @dataclass(kw_only=True)
