@@ -134,7 +134,7 @@ def print_replies(replies: list[ControlReply], *, json: bool) -> None:
 
 @asynccontextmanager
 async def _tracker() -> AsyncGenerator[Tracker]:
-    """Yield a task tracker. It connects to the broker only for requests that need more than the store."""
+    """Yield a task tracker. It connects to the broker only when it must send a command to the workers."""
     async with connect(remote_settings(), "command") as clients:
         # All requests share one connection attempt, so the command times out only once if the broker is unreachable.
         open_bus = cache(lambda: asyncio.create_task(clients.open_bus()))

@@ -240,7 +240,7 @@ def _as_json(name: str, value: Any) -> Any:
         received = from_json(to_json(normalize_json(value)))
         check_unchanged(name, value, received)
     except ValueError as error:
-        raise TypeError(f"{error} (Django tasks ignore annotations, so only JSON types arrive unchanged)") from error
+        raise TypeError(f"{error} (Django tasks accept only JSON types; convert the value first)") from error
     return received
 
 

@@ -66,7 +66,7 @@ class Clock:
 
     @staticmethod
     def steady() -> float:
-        """Return the monotonic time in seconds, for use as the `asked` argument of `measured`."""
+        """Return the monotonic time in seconds. Call this just before requesting the time from the store."""
         return _steady()
 
     def measured(self, store_s: float, asked: float) -> None:

@@ -96,7 +96,7 @@ class _Child:
         self.resource_mb: dict[str, float] = {}
         """The increase in memory usage caused by opening each resource, in MiB, keyed by resource name."""
         self.cache_mb: dict[str, float] = {}
-        """The memory that each task retained after its first run, for example by caching a model globally."""
+        """The memory in MiB that each task's first run allocated and did not free, such as a cached model."""
         self._stdin = cast("ByteSendStream", process.stdin)
         self._stdout = BufferedByteReceiveStream(cast("ByteReceiveStream", process.stdout))
 
