@@ -65,6 +65,8 @@ class TrackRecord:
         self._probe_at = 0
         self._guessed_at = -MEMORY
         """The last tick at which this worker paused the queue although no other worker had vouched for the tasks."""
+        self._outage_at = -MEMORY
+        """The last tick at which the store was unavailable."""
 
     @property
     def is_backing_off(self) -> bool:
@@ -138,8 +140,12 @@ class TrackRecord:
         if not self.needs_review:
             return
         if vouched is None:
-            if not (self.is_quarantined and has_other_consumers):
-                self._resume()
+            self._outage_at = self._now
+        # After an outage, the other workers need time to vouch again.
+        if self.is_quarantined and has_other_consumers and self._now - self._outage_at <= FIRST_PAUSE:
+            return
+        if vouched is None:
+            self._resume()
         elif sum(self.streak[name] for name in vouched) >= STREAK:
             if not self._pause:
                 self._start_pause(FIRST_PAUSE)

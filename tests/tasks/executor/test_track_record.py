@@ -62,6 +62,17 @@ def test_quarantine_ends_when_no_other_worker_reports_success_with_the_task():
     assert not record.is_backing_off
 
 
+def test_quarantine_outlasts_store_outage_until_other_workers_can_report_again():
+    record = quarantined()
+    record.review(None, has_other_consumers=True)
+    for _ in range(FIRST_PAUSE + 1):
+        record.review([], has_other_consumers=True)
+        assert record.is_quarantined
+        record.tick()
+    record.review([], has_other_consumers=True)
+    assert not record.is_quarantined
+
+
 def test_sole_worker_never_pauses_despite_repeated_failures():
     record = failing(times=1000)
     record.review([], has_other_consumers=False)
