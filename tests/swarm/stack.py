@@ -173,7 +173,8 @@ class Stack:
         its own tier's executor, because an executor of a larger tier could hide one that did not recover.
 
         A full executor cancels its consumers for a while. `seen` therefore collects the queue and user of each consumer
-        across several calls.
+        across several calls. Under overload, a consumer can be too short-lived for the management API to list it, so
+        for a queue with a backlog, any consumer of the right executor is enough.
         """
         found: list[str] = []
         for broker in BROKERS:
@@ -196,9 +197,11 @@ class Stack:
         users = set() if seen is None or found else seen  # Consumers from before the recovery prove nothing.
         for each in self.api(f"/consumers/{VHOST}"):
             users.add((each["queue"]["name"], (each["channel_details"] or {}).get("user")))
-        return found + [
-            f"{name} has no consumer of {user}" for name, user in WORKERS.items() if (name, user) not in users
-        ]
+        active = {user for name, user in users if name in WORKERS}
+        for name, user in WORKERS.items():
+            if (name, user) not in users and not (user in active and queues.get(name, {}).get("messages_ready")):
+                found.append(f"{name} has no consumer of {user}")
+        return found
 
     def wait_whole(self, timeout: float) -> None:
         """Wait until the cluster is healthy. Raise `SwarmFailed` with the remaining problems on a timeout."""
