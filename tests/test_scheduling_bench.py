@@ -38,6 +38,14 @@ def test_tasks_do_not_wait_in_a_full_worker() -> None:
     assert measured["makespan_ratio"] < 1.05
 
 
+@pytest.mark.parametrize("round_trip_s", [0.05, 0.3])
+def test_short_tasks_are_not_limited_to_one_per_slot_and_round_trip(round_trip_s: float) -> None:
+    jobs, slots = [Job(0, 0.001)] * 1000, 2
+    runs, _ = Simulation(Workload([Node(slots, 1)], jobs), round_trip_s).run()
+    round_trips = max(run.finished_s for run in runs) / round_trip_s
+    assert round_trips < len(jobs) / slots / 5
+
+
 @pytest.mark.parametrize("kind", workloads.GENERATED)
 def test_generated_workload_finishes_near_the_lower_bound(kind: str) -> None:
     is_sized = kind != "steady"

@@ -76,6 +76,11 @@ class Budget:
         """The total capacity minus the reservations of stuck threads."""
         return self.size - sum(self.stuck.values(), Amount(0, 0)) if self.stuck else self.size
 
+    @property
+    def utilization(self) -> float:
+        """The reserved fraction of the CPU or of the memory, whichever is larger."""
+        return 1 - min(self.free.cpu / self.size.cpu, self.free.memory_mb / self.size.memory_mb)
+
     def reserve(self, amount: Amount) -> None:
         self._reservations += 1
         self.free -= amount

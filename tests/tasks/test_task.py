@@ -123,9 +123,7 @@ def module_level(n: int) -> int:
     ],
     ids=str,
 )
-def test_cpu_option_accepts_true_or_a_number_of_cores(
-    settings: dict[str, Any], mode: str, cpu: float | None
-) -> None:
+def test_cpu_option_accepts_true_or_a_number_of_cores(settings: dict[str, Any], mode: str, cpu: float | None) -> None:
     definition = define(module_level, **settings)
     assert (definition.mode, definition.settings.cpu) == (mode, cpu)
 

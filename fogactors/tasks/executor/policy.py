@@ -30,6 +30,23 @@ ROUND_TRIP_S: Final = 0.05
 """The time allowed for recording a result, acknowledging the task and receiving the next one, in seconds."""
 MAX_LOOKAHEAD: Final = 300
 """The maximum number of tasks to prefetch from a queue in addition to those that can run."""
+STARVED_UTILIZATION: Final = 0.35
+"""The utilization below which a queue that runs out of credit is assumed to be limited by its prefetch."""
+MIN_UTILIZATION: Final = 0.025
+"""The lowest utilization used to extrapolate throughput. It limits the lookahead to two seconds' worth of tasks."""
+
+
+def adjust_lookahead(source: Source[Any], slots: int, utilization: float) -> int:
+    """Return a queue's new lookahead, given the fraction of the worker's capacity that has recently been in use.
+
+    On a slow link, the prefetch itself limits the throughput: the queue runs out of credit while the worker is mostly
+    idle. The lookahead is then based on the throughput that the worker would reach if it were fully utilized.
+    """
+    most = lookahead_for(source.rate / max(utilization, MIN_UTILIZATION), slots)
+    is_starved = source.ran_out and utilization < STARVED_UTILIZATION
+    wanted = most if is_starved else min(max(source.lookahead, lookahead_for(source.rate, slots)), most)
+    # Ignore small changes, because changing the prefetch requires a new consumer.
+    return source.lookahead if source.lookahead / 2 < wanted < 2 * source.lookahead else wanted
 
 
 def lookahead_for(rate: float, slots: int) -> int:

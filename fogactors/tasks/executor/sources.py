@@ -119,6 +119,7 @@ class Source(Generic[T]):
         started_at: When a task from this queue last started.
         starts: The number of tasks started since `rate` was last updated.
         rate: The recent number of task starts per second.
+        ran_out: Whether the credit has been used up since `rate` was last updated.
         lookahead: The part of the prefetch that compensates for the round trip to the broker.
         skipped: How many other tasks of the same priority have started while this queue was waiting.
         passed: How many other tasks have started while this queue's next task did not fit.
@@ -150,6 +151,7 @@ class Source(Generic[T]):
     started_at: float = -math.inf
     starts: int = 0
     rate: float = 0.0
+    ran_out: bool = False
     lookahead: int = 0
     skipped: int = 0
     passed: int = 0
@@ -242,8 +244,10 @@ class Source(Generic[T]):
         subscription.unsettled += 1
         if subscription.is_active:
             self.credit -= 1
-            if self.credit + self.settling <= 0:
-                self.expected_until = -math.inf
+            if self.credit <= 0:
+                self.ran_out = True
+                if self.credit + self.settling <= 0:
+                    self.expected_until = -math.inf
 
     def finished(self, subscription: Subscription[T], now: float) -> None:
         """Record that a delivery is about to be settled."""

@@ -26,7 +26,7 @@ from fogactors.tasks.executor.outcomes import (
     Recycled,
     Returned,
 )
-from fogactors.tasks.executor.policy import Policy, lookahead_for
+from fogactors.tasks.executor.policy import Policy, adjust_lookahead
 from fogactors.tasks.executor.sources import ConsumerInstruction, Source, Subscription
 from fogactors.tasks.tiers import MAX_SLOTS, Amount
 
@@ -217,7 +217,10 @@ class WorkerState(Generic[T]):
         self._resuming: dict[T, None] = {}
         self._orphans: dict[T, None] = {}
         self._connected_at = 0.0
-        self._measured_at = 0.0
+        self._measured_at = self._stepped_at = 0.0
+        self._utilization = 0.0
+        self._busy_s = 0.0
+        """The integral of `_utilization` since the last throughput measurement."""
         self._instructions: list[Instruction[T]] = []
 
     @property
@@ -441,6 +444,7 @@ class WorkerState(Generic[T]):
     def step(self, now: float) -> list[Instruction[T]]:
         """Process the events since the last step, and return the resulting instructions in order."""
         self.wake_at = math.inf
+        self._busy_s += self._utilization * (now - self._stepped_at)
         if now - self._measured_at >= RATE_WINDOW_S:
             self._adjust_prefetch(now)
         if self._orphans:
@@ -449,6 +453,7 @@ class WorkerState(Generic[T]):
         for source in self.sources:
             if source.waiting or source.is_returning:
                 self._return_if_overdue(source, now)
+        self._utilization, self._stepped_at = self.budget.utilization, now
         instructions, self._instructions = self._instructions, []
         return instructions
 
@@ -604,7 +609,7 @@ class WorkerState(Generic[T]):
         allowed = max(self._fixed_lookahead or 0, bool(source.waiting) and source.waiting[0].is_pinned)
         if not source.is_returning and len(source.waiting) > allowed:
             since = source.waiting[0].queued_at
-            hold_s = BUSY_HOLD_S if self.rate * BUSY_HOLD_S >= 2 else HOLD_S
+            hold_s = BUSY_HOLD_S if source.lookahead or self.rate * BUSY_HOLD_S >= 2 else HOLD_S
             if now < (due := min(max(since, source.started_at) + hold_s, since + MAX_HOLD_S)):
                 return self._wake_by(due)
             self._start_returning(source)
@@ -639,12 +644,17 @@ class WorkerState(Generic[T]):
     def _adjust_prefetch(self, now: float) -> None:
         """Measure each queue's throughput, and replace any consumers whose prefetch is too high or too low for it."""
         elapsed_s, self._measured_at = now - self._measured_at, now
+        utilization, self._busy_s = self._busy_s / elapsed_s, 0.0
         for source in self.sources:
             source.rate, source.starts = max(source.starts / elapsed_s, source.rate / 2), 0
             slots = self.budget.size.count(source.need)
-            wanted = lookahead_for(source.rate, slots)
-            differs = wanted != source.lookahead and not source.lookahead / 2 < wanted < 2 * source.lookahead
-            if differs and self._fixed_lookahead is None and source.active and now >= source.retry_at:
+            wanted, source.ran_out = adjust_lookahead(source, slots, utilization), False
+            if (
+                wanted != source.lookahead
+                and self._fixed_lookahead is None
+                and source.active
+                and now >= source.retry_at
+            ):
                 source.lookahead = wanted
                 self._instructions.append(source.subscribe(slots + wanted, now, replace=True))
         self.rate = sum(source.rate for source in self.sources)
