@@ -160,7 +160,8 @@ def test_cluster_recovers_from_quorum_loss_without_destructive_actions(stack: St
             it.figures["first confirm after one returned, s"] = round(time.time() - back, 1)
         it.wait_whole(180)
         done = [event["action"] for event in it.planned() if event["action"] in TAKEN_BACK]
-    assert told == "rabbit@rabbitmq2, rabbit@rabbitmq3"
+    # The sentinel also lists its own broker if that broker has stopped responding.
+    assert told.removeprefix("rabbit@rabbitmq1, ") == "rabbit@rabbitmq2, rabbit@rabbitmq3"
     assert done == []
 
 
