@@ -10,6 +10,7 @@ from pathlib import Path
 
 import anyio
 import pytest
+import redis
 
 from fogactors import cli
 from fogactors.cli.common import state
@@ -36,7 +37,11 @@ def shared_services(request: pytest.FixtureRequest) -> Services:
 
 @pytest.fixture(scope="module")
 def services(shared_services: Services) -> Iterator[Services]:
-    """Provide a virtual host with the topology applied."""
+    """Provide a virtual host with the topology applied, and a store without the heartbeats of earlier modules."""
+    if not shared_services.is_up:
+        # A killed worker's heartbeat outlives it, and would make that worker appear to serve this module's queues.
+        with redis.Redis.from_url(shared_services.redis_url) as client:
+            client.delete("fog:beats", *client.scan_iter("fog:beat:*"))
     with own_vhost(shared_services) as own:
         anyio.run(apply_topology, own)
         yield own
