@@ -90,7 +90,7 @@ def test_rabbitmq_url_without_store_url_is_rejected(command, services, words):
     assert len(done.err.splitlines()) == 1
 
 
-def test_submitting_task_that_is_not_imported_requires_tier_option(command, services):
+def test_submit_rejects_unknown_task_unless_tier_is_given(command, services):
     done = command("submit", "somebody.elses", services=services)
     assert (done.code, len(done.err.splitlines())) == (2, 1)
     assert done.err == Mentions("somebody.elses", "--import", "--tier")

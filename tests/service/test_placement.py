@@ -126,7 +126,7 @@ def test_worker_fits_whole_size_class_only_from_next_step(size_class, cpu, memor
 
 
 @pytest.mark.asyncio
-async def test_worker_reports_task_that_is_too_large_for_it():
+async def test_oversized_task_appears_in_worker_load_report():
     async with fleet() as fog:
         await start(fog, "almost", memory_mb=7000)
         await where.options(cpu=1, memory_mb=8000).submit()

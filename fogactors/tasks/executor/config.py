@@ -37,7 +37,7 @@ class ExecutorConfig:
     labels: tuple[str, ...] = ()
     """The worker's labels. The name of its node is always a label too."""
     runs_everything: bool = False
-    """Whether to ignore the labels and resource requirements of tasks. Set this if there can be only one worker."""
+    """Ignore the labels and resource requirements of tasks. Set this if the system can have only one worker."""
     lookahead: int | None = None
     """A fixed number of extra tasks to prefetch from each queue. By default, the number is adjusted automatically."""
     drain_s: float = DRAIN_S
