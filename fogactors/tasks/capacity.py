@@ -78,7 +78,7 @@ class Budget:
 
     @property
     def utilization(self) -> float:
-        """The reserved fraction of the CPU or of the memory, whichever is larger."""
+        """The fraction of CPU reserved or the fraction of memory reserved, whichever is larger."""
         return 1 - min(self.free.cpu / self.size.cpu, self.free.memory_mb / self.size.memory_mb)
 
     def reserve(self, amount: Amount) -> None:

@@ -77,7 +77,7 @@ def _mentions(annotation: Any, wanted: type) -> bool:
 
 @cache
 def _plan(message_type: type[Struct]) -> _Plan:
-    # msgspec shares a type's decoder information before it is complete. Decoding with it causes a segmentation fault.
+    # msgspec exposes a type's incomplete decoder information to other threads. Using it causes a segmentation fault.
     with _PLANNING:
         return _Plan(message_type)
 

@@ -141,7 +141,7 @@ class TrackRecord:
             return
         if vouched is None:
             self._outage_at = self._now
-        # After an outage, the other workers need time to vouch again.
+        # After a store outage, the other workers need time to report their successful tasks again.
         if self.is_quarantined and has_other_consumers and self._now - self._outage_at <= FIRST_PAUSE:
             return
         if vouched is None:
