@@ -18,8 +18,9 @@ from fogactors.store import PAUSED_QUEUES, Keyspace, local_store, placements_key
 from fogactors.store.export import copy_plan
 from fogactors.tasks.capacity import Capacity
 from fogactors.tasks.deadletter import replay_of
-from fogactors.tasks.events import TaskRequeued, TaskStarted
+from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.executor.config import ExecutorConfig
+from fogactors.tasks.executor.passed_on import PassedOn
 from fogactors.tasks.placement import Placement, place, size_classes
 from fogactors.tasks.requests import GetLoad, Refresh
 from fogactors.tasks.routes import TaskRoutes
@@ -105,7 +106,9 @@ async def test_large_task_waits_for_worker_that_fits():
 
 
 @pytest.mark.asyncio
-async def test_task_skips_workers_that_fit_only_part_of_its_size_class():
+async def test_task_skips_workers_that_fit_only_part_of_its_size_class(monkeypatch):
+    passed_on = []
+    monkeypatch.setattr(PassedOn, "add", lambda _self, held, *_args, **_kwargs: passed_on.append(held.task.id))
     async with fleet() as fog:
         await start(fog, "almost", cpu=4)
         await start(fog, "large", cpu=6)
@@ -113,8 +116,7 @@ async def test_task_skips_workers_that_fit_only_part_of_its_size_class():
         await eventually(lambda: fog.broker.depths()["work.lab.4cpu"].consumers >= 2, "both consumers")
         for _ in range(3):
             assert await (await where.options(cpu=5).submit()).result(30) == "large"
-        assert fog.recorder.of(TaskRequeued) == []
-        assert (await fog.actors.ref("almost/executor").ask(GetLoad())).too_large == ()
+        assert passed_on == []
 
 
 @pytest.mark.parametrize(
