@@ -425,9 +425,9 @@ async def test_server_finishes_running_calls_while_it_stops(open_backend: OpenBa
 # -- timeouts
 
 
-@pytest.mark.parametrize("prefetch", [1, 5], ids=["waiting in the queue", "waiting in the server's hand"])
-async def test_request_does_not_run_after_caller_times_out(open_backend: OpenBackend, prefetch: int):
-    gate = Gate()
+@pytest.mark.parametrize("prefetch", [1, 5], ids=["queued", "prefetched"])
+async def test_expired_request_does_not_run(open_backend: OpenBackend, prefetch: int):
+    gate, timeout = Gate(), 0.3
     async with (
         open_backend() as backend,
         RPCClient(backend.url) as client,
@@ -436,8 +436,15 @@ async def test_request_does_not_run_after_caller_times_out(open_backend: OpenBac
     ):
         tasks.start_soon(client.call, server.service, 1)
         await asked(gate, 1)
-        with raises(CallTimeout, 0.3):
-            await client.call(server.service, 2, timeout=0.3)
+        with raises(CallTimeout, timeout):
+            await client.call(server.service, 2, timeout=timeout)
+
+        async def left_queue() -> bool:
+            return (await server.session.bus.inspect(service_queue(server.service))).ready == 0
+
+        # The server measures the timeout from the delivery, so its deadline is later than the caller's.
+        await eventually(left_queue, "the request has expired or has been delivered")
+        await anyio.sleep(timeout)
         gate.open.set()
         assert await client.call(server.service, 3) == 3
         assert gate.asked == [1, 3]
