@@ -3,6 +3,7 @@
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import anyio
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from fogactors import Context, Service
 from fogactors.errors import StartFailed
 from fogactors.tasks.events import QuarantineEnded, TaskDeadLettered, TaskRequeued, TaskStarted, WorkerQuarantined
+from fogactors.tasks.executor.track_record import TrackRecord
 from fogactors.tasks.requests import Pause
 from fogactors.testing import eventually
 from tests.support.timings import fast
@@ -77,7 +79,8 @@ async def test_quarantine_continues_during_store_outage_unless_worker_is_last():
         fog = scene.fog
         await fog.recorder.wait_for(WorkerQuarantined)
         fog.store.unavailable = True
-        await anyio.sleep(0.5)  # The worker reviews its quarantine five times.
+        with patch.object(TrackRecord, "review", autospec=True, side_effect=TrackRecord.review) as review:
+            await eventually(lambda: review.call_count >= 3, "three reviews during the outage")
         assert not fog.recorder.of(QuarantineEnded)
 
         await fog.executor("heavy").ask(Pause())
