@@ -7,7 +7,6 @@ In JSON, `bytes` are encoded as base64.
 
 from __future__ import annotations
 
-import threading
 from datetime import UTC, datetime
 from functools import cache
 from typing import Any, Final, TypeVar, get_args, get_origin
@@ -26,8 +25,6 @@ _BAD_INPUT: Final = (msgspec.MsgspecError, ValueError, TypeError, ArithmeticErro
 
 _QUOTED: Final = 400
 """The maximum number of characters to quote from a msgspec error."""
-
-_PLANNING: Final = threading.Lock()
 
 M = TypeVar("M", bound=Struct)
 
@@ -77,9 +74,7 @@ def _mentions(annotation: Any, wanted: type) -> bool:
 
 @cache
 def _plan(message_type: type[Struct]) -> _Plan:
-    # msgspec exposes a type's incomplete decoder information to other threads. Using it causes a segmentation fault.
-    with _PLANNING:
-        return _Plan(message_type)
+    return _Plan(message_type)
 
 
 def encode(message: Struct, content_type: str = JSON) -> bytes:
