@@ -1,6 +1,6 @@
 """Run RabbitMQ's command-line tools. Only documented commands are used, and each has a timeout.
 
-Each command starts an Erlang VM, which costs at least half a second of CPU time. The sentinel therefore queries the
+Each command starts an Erlang VM, which costs up to a second of CPU time. The sentinel therefore queries the
 much cheaper port mappers first (see `fogactors.cluster.peers`), and runs commands only when necessary.
 
 Commands normally run one at a time. Commands that iterate over all queues are an exception: they run concurrently with

@@ -55,6 +55,34 @@ async def probe_peer(node: str, port: int, timeout: float = 2.0) -> Reachability
     A result of `up` only means that the node's Erlang VM is running. The broker may still be booting.
     """
     name, _, host = node.partition("@")
+    if (address := await _resolve(host, port, timeout)) is None:
+        return "unresolved"
+    reply = bytearray()
+    try:
+        with anyio.fail_after(timeout):
+            async with await anyio.connect_tcp(address, port) as stream:
+                await stream.send(_NAMES_REQ)
+                async for chunk in stream:
+                    reply += chunk
+    except (OSError, TimeoutError, anyio.BrokenResourceError) as error:
+        return "down" if _is_refusal(error) else "silent"
+    return "up" if name in _NAME.findall(reply[4:].decode(errors="replace")) else "down"
+
+
+async def is_port_closed(host: str, port: int, timeout: float = 2.0) -> bool:
+    """Return whether a host refuses TCP connections to a port. Return `False` if the host does not respond."""
+    if (address := await _resolve(host, port, timeout)) is None:
+        return False
+    try:
+        with anyio.fail_after(timeout):
+            async with await anyio.connect_tcp(address, port):
+                return False
+    except (OSError, TimeoutError) as error:
+        return _is_refusal(error)
+
+
+async def _resolve(host: str, port: int, timeout: float) -> str | None:
+    """Return a host's first IP address, or `None` if the lookup fails."""
     try:
         with anyio.fail_after(timeout):
             # Abandon the thread on timeout, because a DNS lookup cannot be canceled.
@@ -62,15 +90,9 @@ async def probe_peer(node: str, port: int, timeout: float = 2.0) -> Reachability
                 partial(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM), abandon_on_cancel=True
             )
     except (OSError, TimeoutError, UnicodeError):
-        return "unresolved"
-    reply = bytearray()
-    try:
-        with anyio.fail_after(timeout):
-            async with await anyio.connect_tcp(str(addresses[0][4][0]), port) as stream:
-                await stream.send(_NAMES_REQ)
-                async for chunk in stream:
-                    reply += chunk
-    except (OSError, TimeoutError, anyio.BrokenResourceError) as error:
-        refused = isinstance(error, ConnectionRefusedError) or isinstance(error.__cause__, ConnectionRefusedError)
-        return "down" if refused else "silent"
-    return "up" if name in _NAME.findall(reply[4:].decode(errors="replace")) else "down"
+        return None
+    return str(addresses[0][4][0])
+
+
+def _is_refusal(error: Exception) -> bool:
+    return isinstance(error, ConnectionRefusedError) or isinstance(error.__cause__, ConnectionRefusedError)

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import anyio
 
+from fogactors.bus.hosts import parse_hosts
 from fogactors.config.check import overlong
 from fogactors.config.cluster import broker_definitions
 from fogactors.config.container import capacity_of
@@ -248,6 +249,7 @@ def role_context(
         health=health or Health(dead_s=settings.heartbeat.loop_dead_s),
         request_stop=request_stop,
         cluster=settings.cluster,
+        broker_ports={} if settings.bus.is_embedded else dict(parse_hosts(settings.bus.url).hosts),
         definitions=lambda queues: broker_definitions(settings, queues=queues),
     )
 

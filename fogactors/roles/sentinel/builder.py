@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, Literal
 
@@ -31,9 +32,9 @@ from fogactors.store import CLUSTER_MASTER, CLUSTER_RECOVERING, Lease
 
 STORE_S: Final = 5.0
 POLL_S: Final = 1.0
-"""The interval in seconds between inexpensive polls, which query only the Erlang port mappers and Redis."""
+"""The interval in seconds between inexpensive polls, which run no command-line tools."""
 BOOT_POLL_S: Final = 2.0
-"""The interval in seconds between status calls during boot. Each call competes with the broker for CPU time."""
+"""The interval in seconds between polls during boot. A status call competes with the broker for CPU time."""
 PAUSE_FACTOR: Final = 2.0
 """The minimum delay between status calls, as a multiple of the previous call's duration.
 
@@ -164,18 +165,38 @@ class ClusterBuilder(SentinelActor):
             case plan.Ready(missing):
                 if self._silent or not await self._settle(missing):
                     return self._poll_interval(state.timings.cluster_poll_s)
-                # If a missing node is booting, poll again soon to detect its return promptly.
-                boots = missing and "up" in (await probe_peers(missing, state.config.epmd_port)).values()
-                return self._poll_interval(state.timings.cluster_poll_s) if boots else state.config.watch_interval_s
+                return await self._watch_missing(missing)
+
+    async def _watch_missing(self, missing: tuple[str, ...]) -> float:
+        """Wait while the missing nodes are booting. Return the number of seconds until the next poll."""
+        state = self._state
+        booting = [node for node, how in (await probe_peers(missing, state.config.epmd_port)).items() if how == "up"]
+        if not booting:
+            return state.config.watch_interval_s
+
+        async def all_refuse_clients() -> bool:
+            return all([await state.refuses_clients(node) for node in booting])
+
+        async def any_has_booted() -> None:
+            while await all_refuse_clients():  # noqa: ASYNC110 - the port of another host can only be polled
+                await anyio.sleep(POLL_S)
+
+        if not await all_refuse_clients():
+            return self._poll_interval(state.timings.cluster_poll_s)
+        await self._sleep(state.config.watch_interval_s, any_has_booted)
+        return 0.0
 
     def _poll_interval(self, rest_s: float) -> float:
         return max(rest_s, min(PAUSE_FACTOR * self._status_s, MAX_PAUSE_S))
 
-    async def _sleep(self, seconds: float) -> None:
-        """Wait until the next poll is due. Return early if the server exits, or if a poll or a stop is requested."""
+    async def _sleep(self, seconds: float, *waits: Callable[[], Awaitable[None]]) -> None:
+        """Wait until the next poll is due.
+
+        Return early if the server exits, if a poll or a stop is requested, or if a function in `waits` returns.
+        """
         server, poll_requested = self._state.server, self._state.poll_requested
         if server.running:
-            await first_of(self.ctx.wait_stop, poll_requested.wait, server.wait, timeout_s=seconds)
+            await first_of(self.ctx.wait_stop, poll_requested.wait, server.wait, *waits, timeout_s=seconds)
         elif not self._state.settled:
             # Wait only if the node is not settled. If it is still marked as settled, its server has just exited, so the
             # next poll must run immediately.
@@ -224,6 +245,10 @@ class ClusterBuilder(SentinelActor):
             if server.starts and self._exited_at < server.started_at:
                 self._exited_at = time.monotonic()
             return "stopped", None, server.starts > 0 and not state.has_started
+        # A slow boot gets status calls anyway, in case the broker URL has the wrong port for this node.
+        is_new = not state.has_started and time.monotonic() - server.started_at < state.timings.slow_boot_s
+        if is_new and await state.refuses_clients(state.node):
+            return "starting", None, False
         asked_at = time.monotonic()
         try:
             own = await state.ctl.status()

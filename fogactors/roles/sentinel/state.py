@@ -14,9 +14,10 @@ from typing import Any
 import anyio
 from msgspec import Struct
 
-from fogactors.cluster.config import ClusterConfig
+from fogactors.cluster.config import ClusterConfig, host_of
 from fogactors.cluster.ctl import Ctl, Status
 from fogactors.cluster.data import DataDir
+from fogactors.cluster.peers import is_port_closed
 from fogactors.cluster.plan import majority
 from fogactors.cluster.server import ServerProcess
 from fogactors.core import Actor, StopRequested
@@ -126,6 +127,7 @@ class SentinelState:
 
     Attributes:
         definitions: Returns the RabbitMQ definitions to import. Its argument specifies whether to include queues.
+        broker_ports: The AMQP port of each host in the broker URL.
         settled: Whether the node is running in its cluster.
         has_started: Whether the node has settled since its server was last started.
         fresh: Whether the node has just bootstrapped a cluster that has no users yet.
@@ -143,6 +145,7 @@ class SentinelState:
     data: DataDir
     store: Store
     definitions: Callable[[bool], Mapping[str, Any]]
+    broker_ports: Mapping[str, int]
     now: Callable[[], datetime]
     settled: bool = False
     has_started: bool = False
@@ -169,6 +172,15 @@ class SentinelState:
         """Whether the local node reports that a majority of its cluster is running."""
         status = self.status if self.settled else None
         return status is not None and len(status.running) >= majority(len(status.members))
+
+    async def refuses_clients(self, node: str) -> bool:
+        """Return whether a node's AMQP port is known to be closed.
+
+        RabbitMQ opens the port at the end of its boot. This check takes milliseconds, whereas repeated status calls can
+        use as much CPU time as the boot itself.
+        """
+        host = host_of(node)
+        return host in self.broker_ports and await is_port_closed(host, self.broker_ports[host])
 
     def notify_changed(self) -> None:
         self.changed.set()

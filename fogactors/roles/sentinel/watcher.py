@@ -71,13 +71,19 @@ class Watcher(SentinelActor):
         booting_s = time.monotonic() - state.server.started_at
         if state.server.running and (state.has_started or booting_s >= state.timings.slow_boot_s):
             reached = await probe_peers(config.peers, config.epmd_port)
-            if self._reached and reached != self._reached:
+            if self._needs_poll(reached):
                 state.request_poll()
             self._reached = reached
             status = state.status if state.settled else self._status_of_silent(reached)
             if status is not None and (status != self._seen or time.monotonic() >= self._ask_at):
                 await self._compare(status)
         return PROBE_INTERVAL_S
+
+    def _needs_poll(self, reached: Mapping[str, Reachability]) -> bool:
+        """Return whether a peer's reply has changed, ignoring a missing node that is still down."""
+        status = self._state.status
+        changed = [node for node, before in self._reached.items() if reached[node] != before]
+        return any(status is None or node in status.running or reached[node] == "up" for node in changed)
 
     async def _compare(self, status: Status) -> None:
         critical = await self._critical(status)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import socket
+from collections.abc import Iterator
+
 import anyio
 import pytest
 
@@ -15,7 +18,7 @@ from fogactors.roles.sentinel.state import (
 )
 from fogactors.testing.kit import eventually
 from fogactors.timings import Timings
-from tests.roles.sentinel.stage import A, B, C, running, stage
+from tests.roles.sentinel.stage import A, B, C, Stage, running, stage
 from tests.support.errors import Mentions
 
 pytestmark = pytest.mark.asyncio
@@ -158,3 +161,57 @@ async def test_polling_interval_grows_with_status_call_duration(tmp_path):
         await who_looks._own()
         assert 0.6 <= who_looks._poll_interval(0.1) <= builder.MAX_PAUSE_S
         assert who_looks._poll_interval(20.0) == 20.0
+
+
+def status_calls(here: Stage) -> int:
+    return sum("cluster_status" in call for call in here.calls)
+
+
+@pytest.fixture
+def amqp_port(monkeypatch) -> Iterator[socket.socket]:
+    """Provide a port that refuses connections until its `listen` method is called, and shorten the polling delays."""
+    monkeypatch.setattr(builder, "POLL_S", 0.02)
+    monkeypatch.setattr(builder, "BOOT_POLL_S", 0.02)
+    with socket.socket() as port:
+        port.bind(("127.0.0.1", 0))
+        yield port
+
+
+async def test_booting_node_gets_no_status_calls_until_its_port_opens(tmp_path, amqp_port):
+    async with stage(tmp_path, A) as here:
+        here.sentinel.broker_ports = dict([amqp_port.getsockname()])
+        here.says(A, A, A)
+        async with running(here) as recorder:
+            await eventually((tmp_path / "up").exists, "the server has started")
+            await anyio.sleep(0.3)
+            assert status_calls(here) == 0
+            amqp_port.listen()
+            await recorder.wait_for(ClusterSettled)
+
+
+async def test_node_settles_even_if_broker_url_has_wrong_port(tmp_path, amqp_port):
+    async with stage(tmp_path, A, timings=Timings(slow_boot_s=0.3)) as here:
+        here.sentinel.broker_ports = dict([amqp_port.getsockname()])
+        here.says(A, A, A)
+        async with running(here) as recorder:
+            await recorder.wait_for(ClusterSettled)
+
+
+async def test_polling_pauses_until_booting_peer_opens_its_port(tmp_path, amqp_port):
+    timings = Timings(slow_boot_s=0, cluster_poll_s=0.02)
+    async with stage(tmp_path, A, B, C, watch_interval_s=600.0, timings=timings) as here:
+        here.sentinel.broker_ports = dict([amqp_port.getsockname()])
+        here.data.mkdir(parents=True)
+        (here.data / "kept").touch()
+        here.registered = {"other", "third"}
+        for node in (A, B):
+            here.says(node, f"{A} {B} {C}", f"{A} {B}")
+        async with running(here) as recorder:
+            await recorder.wait_for(ClusterSettled, missing=(C,))
+            before = status_calls(here)
+            await anyio.sleep(0.5)
+            assert status_calls(here) == before
+            for node in (A, B, C):
+                here.says(node, f"{A} {B} {C}", f"{A} {B} {C}")
+            amqp_port.listen()
+            await recorder.wait_for(ClusterSettled, missing=())
