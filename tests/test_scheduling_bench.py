@@ -7,6 +7,7 @@ import pytest
 from bench.replay import metrics, workloads
 from bench.replay.simulation import Simulation
 from bench.replay.workloads import Job, Node, Run, Workload
+from fogactors.tasks.executor.state import RATE_WINDOW_S
 
 
 def simulate(workload: Workload) -> dict[str, float]:
@@ -44,6 +45,14 @@ def test_short_tasks_are_not_limited_to_one_per_slot_and_round_trip(round_trip_s
     runs, _ = Simulation(Workload([Node(slots, 1)], jobs), round_trip_s).run()
     round_trips = max(run.finished_s for run in runs) / round_trip_s
     assert round_trips < len(jobs) / slots / 5
+
+
+def test_long_task_on_idle_worker_does_not_raise_the_prefetch() -> None:
+    """The low-priority tasks trigger two throughput measurements, the second just after the long task has started."""
+    long_at = RATE_WINDOW_S - 0.005
+    jobs = [Job(0, 0.001, "low"), Job(long_at, 5), Job(long_at + 0.012, 0.001, "low"), *[Job(long_at + 0.05, 5)] * 5]
+    _, extras = Simulation(Workload([Node(1, 1)], jobs), 0.002).run()
+    assert extras["returns_per_task"] * len(jobs) == 1  # Only the second low-priority task reaches the full worker.
 
 
 @pytest.mark.parametrize("kind", workloads.GENERATED)

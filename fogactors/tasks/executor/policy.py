@@ -36,14 +36,15 @@ MIN_UTILIZATION: Final = 0.025
 """The lowest utilization used to extrapolate throughput. It limits the lookahead to two seconds' worth of tasks."""
 
 
-def adjust_lookahead(source: Source[Any], slots: int, utilization: float) -> int:
-    """Return a queue's new lookahead, given the fraction of the worker's capacity that has recently been in use.
+def adjust_lookahead(source: Source[Any], slots: int, utilization: float, current_utilization: float) -> int:
+    """Return a queue's new lookahead, given the fractions of the worker's capacity in use recently and now.
 
     On a slow link, the prefetch itself limits the throughput: the queue runs out of credit while the worker is mostly
     idle. The lookahead is then based on the throughput that the worker would reach if it were fully utilized.
     """
     most = lookahead_for(source.rate / max(utilization, MIN_UTILIZATION), slots)
-    is_starved = source.ran_out and utilization < STARVED_UTILIZATION
+    # The recent utilization is also low if long tasks have only just started on an idle worker.
+    is_starved = source.ran_out and max(utilization, current_utilization) < STARVED_UTILIZATION
     wanted = most if is_starved else min(max(source.lookahead, lookahead_for(source.rate, slots)), most)
     # Ignore small changes, because changing the prefetch requires a new consumer.
     return source.lookahead if source.lookahead / 2 < wanted < 2 * source.lookahead else wanted

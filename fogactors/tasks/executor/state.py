@@ -648,7 +648,7 @@ class WorkerState(Generic[T]):
         for source in self.sources:
             source.rate, source.starts = max(source.starts / elapsed_s, source.rate / 2), 0
             slots = self.budget.size.count(source.need)
-            wanted, source.ran_out = adjust_lookahead(source, slots, utilization), False
+            wanted, source.ran_out = adjust_lookahead(source, slots, utilization, self._utilization), False
             if (
                 wanted != source.lookahead
                 and self._fixed_lookahead is None
