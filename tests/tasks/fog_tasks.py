@@ -118,7 +118,7 @@ async def hang() -> None:
     await anyio.sleep(60)
 
 
-@task(registry=registry, time_limit=0.05)
+@task(registry=registry, time_limit=0.75)  # The thread must start within this limit, even on a busy machine.
 def hang_thread(name: str) -> None:
     began(name)
     lock(name).wait(10)

@@ -14,7 +14,7 @@ from fogactors.tasks.task import Registry, task
 registry = Registry()
 kept: list[bytearray] = []
 
-EATER = "import time; eaten = bytearray(b'x') * ({mb} << 20); time.sleep(60)"
+EATER = "import sys, time; sys.stdin.read(); eaten = bytearray(b'x') * ({mb} << 20); time.sleep(60)"
 
 
 def take(mb: int) -> bytearray:
@@ -51,9 +51,12 @@ def pid() -> int:
 @task(registry=registry, process=True)
 def start_eaters(note: Path, n: int, mb: int, own_session: bool) -> None:
     command = [sys.executable, "-c", EATER.format(mb=mb)]
-    programs = [subprocess.Popen(command, start_new_session=own_session) for _ in range(n)]
+    programs = [subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=own_session) for _ in range(n)]
     note.with_suffix(".part").write_text(" ".join(str(each.pid) for each in programs))
     note.with_suffix(".part").rename(note)
+    for each in programs:  # The limit must not be exceeded until all the programs have started.
+        assert each.stdin is not None
+        each.stdin.close()
     time.sleep(60)
 
 

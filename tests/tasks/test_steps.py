@@ -160,7 +160,7 @@ async def test_step_releases_its_slot_while_it_waits_for_store(in_thread):
 async def test_step_result_is_stored_even_if_thread_finishes_after_time_limit():
     service, go = Service("other"), threading.Event()
 
-    @service.task(time_limit=0.5)
+    @service.task(time_limit=1.0)
     def slow(ctx: Context = Context()) -> None:
         ctx.blocking_step("a", go.wait, 30)
 

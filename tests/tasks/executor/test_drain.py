@@ -34,7 +34,7 @@ async def back_in_its_queue(system, queue="tasks.normal"):
 
 
 async def test_drain_finishes_running_tasks_and_requeues_others():
-    async with fog(drain_s=0.3, lookahead=1) as system:
+    async with fog(drain_s=1.0, lookahead=1) as system:
         handles = [await system.submit(tasks.hold, name, "quick" if name in "ab" else "never") for name in "abcdefgh"]
         await eventually(lambda: all(tasks.runs[name] for name in "abcd"), "four run")
         async with anyio.create_task_group() as group:
@@ -107,13 +107,14 @@ async def test_drain_requeues_task_whose_result_lookup_hangs():
 
 async def test_drain_waits_for_tasks_that_are_being_finalized():
     """Cancelling a task between publishing its retry and acknowledging it would requeue it, creating a duplicate."""
-    async with fog(drain_s=0.05) as system:
+    async with fog(drain_s=0.05, skip_delays=False) as system:
         await system.submit(tasks.flaky, "a", 1)
         system.broker.faults.confirm_delay_s = 0.3
         await eventually(lambda: system.ready("retry.1") > 0, "the retry is on its way")
         await system.stop()
         system.broker.faults.confirm_delay_s = 0
         await nothing_in_hand(system)
+        system.advance(1)
         await eventually(lambda: not system.ready("retry.1"), "the delay queue is empty")
         copies = [decode(delivery.body, TaskMessage) for delivery in await system.peek("tasks.normal")]
         assert [task.attempt for task in copies] == [2]

@@ -201,7 +201,8 @@ async def test_task_delivered_early_is_delayed_again_without_using_an_attempt():
 
 async def test_deadline_applies_only_to_first_attempt():
     async with fog() as system:
-        assert await (await system.submit(tasks.flaky.options(deadline_s=0.4), "a", 1)).result(5) == 2
+        # The retry spends one second in its delay queue, so it starts after the deadline.
+        assert await (await system.submit(tasks.flaky.options(deadline_s=0.9), "a", 1)).result(5) == 2
 
 
 # -- tasks that cannot run

@@ -93,7 +93,9 @@ async def test_executors_share_and_saturate_limit():
     assert (shop.most, len(shop.started)) == (3, 20)
 
 
-async def test_short_tasks_start_in_order_without_delay_or_polling():
+async def test_short_tasks_start_in_order_without_delay_or_polling(monkeypatch):
+    # A stall would otherwise make the tasks look long, and send some of them to a delay queue.
+    monkeypatch.setattr(limiter, "MAX_INTERVAL_S", 0.02)
     shop = Shop(at_once=1)
     async with shop.testing(skip_delays=False, timings=fast(limit_poll_s=3600)):
         with anyio.fail_after(30):
@@ -297,7 +299,7 @@ async def test_abandoned_thread_holds_its_permit_until_it_exits(cause):
         go.wait(30)
 
     async with shop.testing(limit_lease_s=1.0, serve=("light",)) as fog:
-        await hang.options(time_limit=0.5 if cause == "time limit" else None).submit()
+        await hang.options(time_limit=1.0 if cause == "time limit" else None).submit()
         await eventually(lambda: bool(runs), "the first run")
         if cause == "killed executor":
             fog.executor().kill()

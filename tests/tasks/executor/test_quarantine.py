@@ -19,6 +19,12 @@ from tests.support.timings import fast
 pytestmark = pytest.mark.asyncio
 
 
+@pytest.fixture(autouse=True)
+def lasting_vouches(monkeypatch):
+    """Keep each vouch in the store for ten ticks. Three ticks can pass during a stall, which would end a quarantine."""
+    monkeypatch.setattr("fogactors.tasks.executor.quarantine.FIRST_PAUSE", 10)  # Pauses keep their usual length.
+
+
 @asynccontextmanager
 async def fleet(*broken: str, serve: tuple[str, ...] = ("light", "heavy")) -> AsyncGenerator[SimpleNamespace]:
     """Start workers. `save` fails immediately on the broken ones, and waits for `finish` on the others."""

@@ -14,6 +14,7 @@ from tests.support.timings import fast
 pytestmark = pytest.mark.asyncio
 
 RECORDS = "fog:attempt:threads:*"
+LIMIT_S = 0.75  # A thread becomes stuck only if it starts within its time limit, even on a busy machine.
 
 
 @pytest.fixture
@@ -33,7 +34,7 @@ async def test_schedule_skips_runs_until_stuck_thread_exits(in_step, release):
     async def with_step(ctx: Context = Context()) -> None:
         await ctx.step("wait", blocking)
 
-    shop.every(seconds=60)(shop.task(time_limit=0.3)(with_step if in_step else blocking))
+    shop.every(seconds=60)(shop.task(time_limit=LIMIT_S)(with_step if in_step else blocking))
 
     async with shop.testing(timings=fast()) as fog:
 
@@ -57,7 +58,7 @@ async def test_schedule_skips_runs_until_stuck_thread_exits(in_step, release):
 async def test_worker_is_stuck_once_hung_threads_hold_most_capacity(release):
     shop = Service("shop")
 
-    @shop.task(time_limit=0.2)
+    @shop.task(time_limit=LIMIT_S)
     def hang() -> None:
         release.wait(30)
 
@@ -75,7 +76,7 @@ async def test_worker_is_stuck_once_hung_threads_hold_most_capacity(release):
 async def test_other_tasks_continue_if_stuck_worker_keeps_running(release):
     shop = Service("shop")
 
-    @shop.task(time_limit=0.2)
+    @shop.task(time_limit=LIMIT_S)
     def hang() -> None:
         release.wait(30)
 

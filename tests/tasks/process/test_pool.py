@@ -186,12 +186,12 @@ async def test_child_can_import_same_modules_as_parent(tmp_path: Path, monkeypat
 async def test_slow_import_does_not_count_toward_time_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     source = "import time; time.sleep({})\nfrom fogactors.tasks.task import task\n"
     source += "@task(process=True)\ndef one() -> int: return 1\n"
-    (tmp_path / "slow_to_import.py").write_text(source.format(0.6))
+    (tmp_path / "slow_to_import.py").write_text(source.format(1.0))
     (tmp_path / "never_imported.py").write_text(source.format(60))
     monkeypatch.syspath_prepend(tmp_path)
     async with ProcessPool(1) as pool:
-        assert await pool.run("slow_to_import", "slow_to_import.one", b"{}", timeout=0.4) == Done(b"1")
-    async with ProcessPool(1, start_s=1) as pool:
+        assert await pool.run("slow_to_import", "slow_to_import.one", b"{}", timeout=0.8) == Done(b"1")
+        monkeypatch.setattr(pool, "_start_s", 0.5)  # Set this late, because it also limits the start of the process.
         with raises(TimeLimitExceeded, "never_imported"):
             await pool.run("never_imported", "never_imported.one", b"{}", timeout=30)
 
