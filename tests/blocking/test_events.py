@@ -348,7 +348,8 @@ def test_publishing_and_handling_continue_after_a_lost_connection(backend: Block
 
         for number in range(4):
             eventually_sync(partial(publish, number), "it is published")
-            heard.wait(number + 1)
+            # An event that was unacknowledged when the connection was cut is redelivered, so do not count events.
+            eventually_sync(lambda n=number: n in [event.data for event in heard.all], "the event is handled")
             backend.cut()
         assert {event.data for event in heard.all} == {0, 1, 2, 3}
 

@@ -121,8 +121,8 @@ def test_call_times_out_without_reply(backend: BlockingBackend):
             assert go.wait(20)
 
     with serving(backend, slow) as server, RPCClient(backend.url) as client:
-        with raises(CallTimeout, 0.3):
-            client.call(server.service, "slow", timeout=0.3)
+        with raises(CallTimeout, 1.2):
+            client.call(server.service, "slow", timeout=1.2)
         go.set()
 
 

@@ -96,12 +96,16 @@ def test_handler_receives_task_and_returns_result(backend: BlockingBackend):
 
 def test_worker_concurrency_limits_running_tasks(backend: BlockingBackend):
     running, most, lock, heard = 0, 0, threading.Lock(), Heard()
+    full = threading.Event()
 
     def count(task: QueueTask[Any]) -> None:
         nonlocal running, most
         with lock:
             running += 1
             most = max(most, running)
+            if running == 3:
+                full.set()
+        assert full.wait(TIMEOUT_S)  # Otherwise, tasks could finish as fast as they are submitted.
         time.sleep(0.05)
         with lock:
             running -= 1

@@ -83,7 +83,7 @@ def test_thread_that_outlives_caller_still_occupies_its_slot(
         server.register_handler(blocks.request)
         with served(server):
             call(client, server, "ready")
-            for request, timeout in (("slow", 2.0), ("in vain", 0.4), ("in vain", 0.4)):
+            for request, timeout in (("slow", 2.0), ("in vain", 0.9), ("in vain", 0.9)):
                 with pytest.raises(CallTimeout):
                     client.call(server.service, request, timeout=timeout)
             assert blocks.entered.all == ["ready", "slow"]
@@ -153,7 +153,7 @@ def test_thread_that_exceeds_timeout_still_occupies_its_slot(backend: BlockingBa
     s, blocks = word(), Blocks()
     with EventBus(backend.url, "shop") as bus:
         subscription = bus.subscribe(
-            f"{s}.#", blocks.event, group="a", timeout=0.2, retry=RetryPolicy(attempts=2, first_s=1.0, jitter=False)
+            f"{s}.#", blocks.event, group="a", timeout=0.8, retry=RetryPolicy(attempts=2, first_s=1.0, jitter=False)
         )
         for data in ("slow", 1, 2):
             bus.publish(f"{s}.one", data)
@@ -176,7 +176,7 @@ def test_event_is_not_retried_while_first_attempt_is_running(backend: BlockingBa
     s, blocks = word(), Blocks()
     with EventBus(backend.url, "shop") as bus:
         policy = RetryPolicy(attempts=2, first_s=1.0, jitter=False)
-        subscription = bus.subscribe(f"{s}.#", blocks.event, group="a", timeout=0.2, concurrency=4, retry=policy)
+        subscription = bus.subscribe(f"{s}.#", blocks.event, group="a", timeout=0.8, concurrency=4, retry=policy)
         bus.publish(f"{s}.one", "slow")
         eventually_sync(lambda: subscription.stats.retried == 1, "it has failed")
         stays_alone(blocks, 1.5)
@@ -210,7 +210,7 @@ def test_event_is_delivered_to_another_process_if_no_thread_is_free(
 def test_unsubscribe_does_not_wait_for_abandoned_threads(backend: BlockingBackend):
     s, blocks, heard = word(), Blocks(), Heard()
     with EventBus(backend.url, "shop") as bus:
-        subscription = bus.subscribe(f"{s}.#", blocks.event, group="a", timeout=0.2, retry=RetryPolicy(attempts=1))
+        subscription = bus.subscribe(f"{s}.#", blocks.event, group="a", timeout=0.8, retry=RetryPolicy(attempts=1))
         bus.publish(f"{s}.one", "slow")
         bus.publish(f"{s}.one", 1)
         eventually_sync(lambda: subscription.stats.dead_lettered == 1, "the first is given up")

@@ -245,9 +245,9 @@ async def test_deleting_queue_discards_messages_and_notifies_consumer(open_world
 async def test_queue_does_not_expire_while_it_has_consumer(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, inbox = await world.client(), Inbox()
-        await bus.declare(work(n, Policy(expires_ms=300)))
+        await bus.declare(work(n, Policy(expires_ms=800)))
         consumer = await bus.consume(n("q"), inbox, prefetch=1)
-        await anyio.sleep(0.6)  # Wait past the expiry time, which does not apply while the queue has a consumer.
+        await anyio.sleep(1.1)  # Wait past the expiry time, which does not apply while the queue has a consumer.
         await send(bus, n, b"1")
         await (await inbox.one()).ack()
         await consumer.close()
@@ -255,7 +255,7 @@ async def test_queue_does_not_expire_while_it_has_consumer(open_world: OpenWorld
         async def gone() -> bool:
             # Avoid `inspect`, because a declare resets the expiry timer. Poll slowly, because on RabbitMQ 4.0
             # publishing just as the queue expires closes the connection with INTERNAL_ERROR.
-            await anyio.sleep(1.0)
+            await anyio.sleep(1.5)
             try:
                 await bus.publish(n("x"), "k", Message(b"2"))
             except Unroutable:

@@ -33,6 +33,11 @@ async def test_connection_loss_requeues_deliveries_in_order(open_world: OpenWorl
         with anyio.fail_after(DEADLINE_S):
             assert await victim.wait_lost()
         assert not victim.is_open
+
+        async def requeued() -> bool:
+            return (await heir.inspect(n("q"))).ready == 3
+
+        await eventually(requeued)  # The broker may detect the loss later than the client does.
         await heir.consume(n("q"), second, prefetch=10)
         got = await second.take(3)
         assert bodies(got) == [b"1", b"2", b"3"]

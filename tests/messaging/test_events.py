@@ -166,7 +166,7 @@ async def test_data_is_converted_to_annotated_type(open_backend: OpenBackend):
 
         class Service:
             def on_made(self, event: Event[Made]) -> None:
-                got.add(event.data)
+                got.add_from_thread(event.data)
 
         await bus.subscribe(f"{s}.print.started", on_started, group="audit")
         await bus.subscribe(f"{s}.model.made", Service().on_made, group="audit")

@@ -216,6 +216,8 @@ async def test_event_without_group_is_retried_locally_then_dropped(open_backend:
         async def handle(event: Event[Any]) -> None:
             got.add((event.data, event.attempt))
             if event.data == "bad":
+                # The retry delay must not start before the second event has arrived.
+                await eventually(lambda: bus.session.bus.stats.delivered == 2, "both events are delivered")
                 raise ValueError("no luck")
 
         policy = RetryPolicy(attempts=2, first_s=0.1, jitter=False)

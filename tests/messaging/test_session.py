@@ -30,6 +30,7 @@ from fogactors.wire.topology import EVENTS
 from tests.support.backend import OpenBackend
 from tests.support.errors import raises
 from tests.support.polling import eventually
+from tests.tasks.crash_points import run_virtual
 
 from .support import DEADLINE_S, Got
 
@@ -226,14 +227,19 @@ async def test_cancelled_start_leaves_nothing_running(open_backend: OpenBackend)
 
 
 async def test_start_that_times_out_leaves_nothing_running():
-    async with Session.open(f"memory://{uuid4().hex[:8]}", "shop") as session:
-        starting, go = anyio.Event(), anyio.Event()
-        slow = ChildSpec(id="slow", factory=lambda: Slow(starting, go), start_s=DEADLINE_S)
-        session.timings = Timings(supervisor_timeout_s=0.1)
-        with pytest.raises(AskTimeout):
-            await session.start(slow)
-        assert starting.is_set()
-        assert [each.id for each in session.actors.tree()[0].children] == ["link"]
+    """Use virtual time, because the short timeout also applies to undoing the start."""
+
+    async def scenario() -> None:
+        async with Session.open(f"memory://{uuid4().hex[:8]}", "shop") as session:
+            starting, go = anyio.Event(), anyio.Event()
+            slow = ChildSpec(id="slow", factory=lambda: Slow(starting, go), start_s=DEADLINE_S)
+            session.timings = Timings(supervisor_timeout_s=0.1)
+            with pytest.raises(AskTimeout):
+                await session.start(slow)
+            assert starting.is_set()
+            assert [each.id for each in session.actors.tree()[0].children] == ["link"]
+
+    await anyio.to_thread.run_sync(run_virtual, scenario())
 
 
 async def test_child_start_failure_raises_and_is_not_retried(open_backend: OpenBackend):

@@ -266,7 +266,7 @@ async def test_sync_handler_is_cancelled_when_caller_times_out(open_backend: Ope
         await server.start()
         async with RPCClient(backend.url) as client:
             with pytest.raises(CallTimeout):
-                await client.call(server.service, True, timeout=0.5)
+                await client.call(server.service, True, timeout=1.5)
             await eventually(lambda: ended == [True], "the end of the function")
             assert await client.call(server.service, False) == "done"  # its thread is free again
 

@@ -217,7 +217,8 @@ async def test_tasks_run_by_priority_then_in_submission_order(open_backend: Open
         @queue.handler("t")
         async def handle(task: QueueTask[int]) -> None:
             order.add((task.priority, task.data))
-            await anyio.sleep(0.02)  # Let the broker deliver all available tasks before the next is chosen.
+            await eventually(lambda: queue.session.bus.stats.delivered >= 9, "all tasks are delivered")
+            await anyio.sleep(0.02)  # Let the executor enqueue the deliveries before it chooses the next task.
 
         for number, priority in enumerate((0, 3, 5, 4, 7, 10, 6, 8, 1)):
             await queue.submit("t", number, priority=priority)

@@ -28,6 +28,7 @@ from fogactors.wire.topology import DLQ, work_policy
 from fogactors.wire.work import work_queue
 from tests.support.backend import Backend, MemoryBackend, OpenBackend
 from tests.support.polling import eventually
+from tests.tasks.crash_points import run_virtual
 
 from .support import DEADLINE_S, Got, word
 
@@ -132,6 +133,7 @@ async def test_task_reruns_after_worker_kill_and_finishes_once(open_backend: Ope
             assert (await handle.status()).worker == f"mortal/{queue.name}"
             kill()
             assert await handle.result(timeout=DEADLINE_S) == 7
+        await recorder.wait_for(TaskFinished, timeout=DEADLINE_S)  # It is emitted after the result is stored.
         assert len(recorder.of(TaskFinished)) == 1
         assert await queue.size() == 0
 
@@ -324,22 +326,27 @@ async def test_close_finishes_running_tasks_and_requeues_others_without_counting
 
 @pytest.mark.asyncio
 async def test_stop_waits_up_to_drain_timeout():
-    async with TaskQueue(f"memory://{word()}", "t") as queue:
-        began, got = anyio.Event(), Got()
+    """Use virtual time, because the short timeout also applies to the supervisor requests that must succeed."""
 
-        @queue.handler("t")
-        async def slow(task: QueueTask[Any]) -> None:
-            began.set()
-            await anyio.sleep(0.5)
-            got.add(task)
+    async def scenario() -> None:
+        async with TaskQueue(f"memory://{word()}", "t") as queue:
+            began, got = anyio.Event(), Got()
 
-        await queue.submit("t")
-        await queue.start(drain_s=5)
-        await began.wait()
-        queue.session.timings = Timings(supervisor_timeout_s=0.1)
-        await queue.stop()
-        assert len(got.all) == 1
-        await queue.start()  # The worker has fully stopped, so it can restart.
+            @queue.handler("t")
+            async def slow(task: QueueTask[Any]) -> None:
+                began.set()
+                await anyio.sleep(0.5)
+                got.add(task)
+
+            await queue.submit("t")
+            await queue.start(drain_s=5)
+            await began.wait()
+            queue.session.timings = Timings(supervisor_timeout_s=0.1)
+            await queue.stop()
+            assert len(got.all) == 1
+            await queue.start()  # The worker has fully stopped, so it can restart.
+
+    await anyio.to_thread.run_sync(run_virtual, scenario())
 
 
 # -- logging
