@@ -260,7 +260,7 @@ def test_signal_stops_job(tmp_path):
 @pytest.mark.asyncio
 async def test_killed_worker_process_loses_no_tasks(tmp_path):
     big = tmp_path / "big.py"
-    big.write_text("x = 1\n" * 40_000)
+    big.write_text("x\n" * 500_000)  # The file must stay open long enough for the test to notice, even if it stalls.
     (tmp_path / "other.py").write_text("y = 2\n")
     rows: list[Row] = []
     events, ledger = Events(), Ledger(scan(tmp_path), ("light", "medium", "heavy"))
@@ -271,6 +271,7 @@ async def test_killed_worker_process_loses_no_tasks(tmp_path):
             for child in psutil.Process().children():
                 if any(file.path == str(big) for file in child.open_files()):
                     os.kill(child.pid, signal.SIGKILL)
+                    big.write_text("x\n")  # Keep the second attempt short.
                     return
             await anyio.sleep(0.002)
 

@@ -259,7 +259,7 @@ async def test_unshielded_waits_in_cancelled_thread_raise_cancelled_error(run):
             except asyncio.CancelledError:
                 outcomes.append("cancelled")
 
-    async with run(handler, TIME_LIMIT_S):
+    async with run(handler, 2 * TIME_LIMIT_S):  # The thread must start before the time limit expires.
         resume.set()
         await eventually(lambda: len(outcomes) == 4, "the end of the handler")
     assert outcomes == ["cancelled", "cancelled", "finished", "cancelled"]

@@ -29,15 +29,15 @@ async def test_members_are_not_removed_until_lease_is_old_enough(store, other, h
     """All heartbeats may be missing because the store was unavailable."""
     await store.join(CLUSTER_MEMBERS, ONE)
     lease = await store.acquire(CLUSTER_MASTER, ONE, 60)
-    assert await store.expire_members(lease, 1) == []
-    await harness.advance(1.1)
+    assert await store.expire_members(lease, 1.5) == []
+    await harness.advance(1.6)
     await store.release(lease)
     lease = await other.acquire(CLUSTER_MASTER, TWO, 60)  # The new holder has only just started monitoring.
-    assert await other.expire_members(lease, 1) == []
-    await harness.advance(0.6)
-    assert await other.expire_members(lease, 1) == []
-    await harness.advance(0.6)
-    assert await other.expire_members(lease, 1) == [ONE]
+    assert await other.expire_members(lease, 1.5) == []
+    await harness.advance(0.8)
+    assert await other.expire_members(lease, 1.5) == []
+    await harness.advance(0.8)
+    assert await other.expire_members(lease, 1.5) == [ONE]
 
 
 async def test_cluster_leases_are_independent(store, other):
