@@ -132,10 +132,12 @@ async def test_delays_and_dead_lettering_resume_after_restart(tmp_path):
         await life.bus.declare(Topology(queues=(delay,), bindings=(Binding("x", "later", "delay"),)))
         await life.bus.publish("x", "later", Message(b"late"))
     async with Life(tmp_path) as life:
-        [late] = await life.take("q", 1)
+        inbox = Inbox()
+        await life.bus.consume("q", inbox, prefetch=100)
+        [late] = await inbox.take(1)
         assert (late.body, late.queue) == (b"late", "q")
         await life.bus.publish("x", "later", Message(b"declared by a client, and still bound"))
-        assert life.broker.depths()["delay"].ready == 1
+        assert (await inbox.one()).body == b"declared by a client, and still bound"
 
 
 async def test_restart_restores_exchange_bindings_but_not_auto_delete_queues(tmp_path):

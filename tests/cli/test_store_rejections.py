@@ -97,7 +97,7 @@ async def test_non_sentinel_roles_wait_until_store_accepts_login():
                 await up.wait()
 
 
-@pytest.mark.parametrize("wait_s", [0.0, 0.5])
+@pytest.mark.parametrize("wait_s", [0.0, 1.0])
 async def test_non_sentinel_roles_raise_store_login_error_after_timeout(wait_s):
     async with Answering.open(refuses) as redis:
         with anyio.fail_after(10), pytest.raises(StoreRejected) as refused:

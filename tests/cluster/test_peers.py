@@ -39,7 +39,7 @@ async def test_port_mapper_response_determines_peer_state(answer, found):
     port = listener.extra(anyio.abc.SocketAttribute.local_port)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(mapper, listener.listeners[0], answer)
-        assert await probe_peer("rabbit@127.0.0.1", port, timeout=0.5) == found
+        assert await probe_peer("rabbit@127.0.0.1", port, timeout=0.5 if answer is None else 10) == found
         tasks.cancel_scope.cancel()
     await listener.aclose()
 

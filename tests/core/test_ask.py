@@ -125,7 +125,7 @@ async def test_ask_times_out(tree, script):
         error, took = await asked(tree["a"], Hang(), timeout=0.05)
         assert isinstance(error, AskTimeout)
         assert str(error) == Mentions("root/a", "Hang", 0.05)
-        assert 0.05 <= took < 5
+        assert 0.05 <= round(took, 6) < 5  # uvloop counts whole milliseconds, so `took` can be 0.04999999999.
 
 
 async def test_ask_timeout_includes_wait_for_mailbox_space(tree, gate):

@@ -8,6 +8,7 @@ import pytest
 
 from fogactors.core import Actor, ActorExited, ChildSpec, MailboxOverflow, MessagesDiscarded
 from fogactors.errors import ActorDead, MailboxFull
+from fogactors.testing import eventually
 from tests.support.errors import raises
 
 
@@ -47,7 +48,7 @@ async def test_nonblocking_sends_do_not_overtake_blocked_sender(tree, gate):
             await turns()
         group.start_soon(barge)
         read = await gate.open(10)
-        await anyio.sleep(0.01)
+        await eventually(lambda: len(read) - read.count("barged") >= 10, "the messages of all blocked senders")
         assert [message for message in read if message != "barged"] == list(range(10))
 
 

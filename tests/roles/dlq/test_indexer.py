@@ -213,6 +213,15 @@ async def test_unreadable_record_is_skipped_and_counted(kind):
 # -- retention
 
 
+async def index_holds(system, *ids):
+    """Wait for exactly these IDs. The offset is unpredictable, because consecutive sweeps can repeat a purge."""
+
+    async def matches():
+        return set(await table(system)) == set(ids)
+
+    await eventually(matches, f"an index with only {ids}")
+
+
 async def test_dead_letters_are_purged_after_per_reason_retention():
     config = DlqConfig(expired=DlqPolicy(retention_s=60))
     async with reaper(skip_delays=False, dlq=config, timings=timings(index_sweep_s=0.02)) as system:
@@ -223,14 +232,11 @@ async def test_dead_letters_are_purged_after_per_reason_retention():
             letter("young", reason="expired", last=now),
             letter("kept", last=now - timedelta(seconds=61)),
         )
-        await indexed(system, 3)
-        assert set(await table(system)) == {"young", "kept"}
+        await index_holds(system, "young", "kept")
         system.advance(61)
-        await indexed(system, 4)
-        assert set(await table(system)) == {"kept"}
+        await index_holds(system, "kept")
         system.store.delete("fog:dlq:*")
-        await indexed(system, 4)
-        assert set(await table(system)) == {"kept"}  # The rebuilt index matches.
+        await index_holds(system, "kept")  # The rebuilt index matches.
 
 
 async def test_dead_letters_expired_from_stream_are_removed_from_index():

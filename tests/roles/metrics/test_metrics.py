@@ -158,7 +158,7 @@ async def test_broker_outage_is_reported_once_and_loses_no_counts():
 
 
 async def test_restarted_reporter_keeps_its_counts():
-    async with fog(("tier-executor",)) as system:
+    async with fog(("tier-executor",), interval_s=3600) as system:
         await (await system.submit(add, 1)).result(5)
         system.actors.ref("fogactors/metrics/reporter").kill()
         await system.recorder.wait_for(ActorStarted, path="fogactors/metrics/reporter", incarnation=2)
@@ -187,10 +187,10 @@ async def test_unresponsive_executor_does_not_block_reports():
 
 async def test_unconsumed_reports_expire():
     """Otherwise, a sink that restarts after an hour would show processes that exited long ago."""
-    async with fog(("tier-executor",)) as system:
+    async with fog(("tier-executor",), interval_s=60) as system:
         await system.stop()
         assert system.ready("metrics.node") > 0
-        system.advance(0.15)  # three intervals
+        system.advance(180)  # three intervals
         await eventually(lambda: system.ready("metrics.node") == 0, "none is left")
 
 
