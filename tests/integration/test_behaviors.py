@@ -47,18 +47,23 @@ def fog(fog, monkeypatch):
     return fog
 
 
-async def notices(services: Services, feed: str = "results.success") -> list[str]:
-    """Consume the results feed and return its IDs. There is one for each record that was written."""
-    ids: list[str] = []
+async def notices(services: Services, task_id: str, feed: str = "results.success") -> list[str]:
+    """Consume the results feed and return its IDs. There is one for each record that was written.
+
+    Wait until `task_id` is among them, because a result is published to the feed only after it is stored.
+    """
     async with connected(services) as bus:
         ready = (await bus.inspect(feed)).ready
         deliveries = []
         await bus.consume(feed, deliveries.append, prefetch=1000)
-        await eventually(lambda: len(deliveries) == ready, f"{ready} notices")
+
+        def ids() -> list[str]:
+            return [decode(delivery.body, TaskResult).task_id for delivery in deliveries]
+
+        await eventually(lambda: len(deliveries) >= ready and task_id in ids(), f"the notification for {task_id}")
         for delivery in deliveries:
-            ids.append(decode(delivery.body, TaskResult).task_id)
             await delivery.ack()
-    return ids
+    return ids()
 
 
 # -- 1: a worker dies or is presumed dead
@@ -84,7 +89,7 @@ async def test_tasks_of_killed_executor_rerun_and_are_recorded_once(fog, tmp_pat
         result = await handle.outcome(AGAIN_S)
     assert took < AGAIN_S
     assert (result.state, result.attempts, bytes(result.value)) == ("succeeded", 2, b"2")
-    assert (await notices(fog.services)).count(handle.id) == 1
+    assert (await notices(fog.services, handle.id)).count(handle.id) == 1
 
 
 @pytest.mark.versions
@@ -106,7 +111,7 @@ async def test_late_result_from_disconnected_executor_is_treated_as_duplicate(fo
         assert duplicate["message_id"] == handle.id
         assert not other.logged("DuplicateResult")
         assert (await handle.outcome(1)).worker == "other/light"
-        assert (await notices(fog.services)).count(handle.id) == 1
+        assert (await notices(fog.services, handle.id)).count(handle.id) == 1
 
 
 async def close_connections(services: Services, name: str) -> None:
@@ -216,7 +221,7 @@ async def test_attempt_limit_holds_if_worker_is_killed_between_retry_and_ack(fog
         outcome = await handle.outcome(AGAIN_S)
         assert (outcome.state, outcome.attempts) == ("failed", cap)
         await eventually(lambda: bool(other.logged("DuplicateResult")), f"the other copy comes to its end in {other}")
-        assert (await notices(fog.services, "results.failed")).count(handle.id) == 1
+        assert (await notices(fog.services, handle.id, "results.failed")).count(handle.id) == 1
     assert max(task.attempt for task in retries) == cap
     assert len(list(tmp_path.glob("run *"))) <= cap + 1
 

@@ -167,7 +167,7 @@ async def test_cancelled_pending_and_delayed_tasks_never_run(fog):
 @pytest.mark.also_up
 async def test_task_awaiting_retry_can_be_cancelled(fog):
     async with ticking(fog) as it, connected(fog.services) as bus:
-        await it.executor()
+        executor = await it.executor()
         handle = await it.submit("fails", max_attempts=3)
 
         async def ready() -> int:
@@ -180,6 +180,7 @@ async def test_task_awaiting_retry_can_be_cancelled(fog):
             return await ready() == 0
 
         await eventually(waits, "it waits for its second attempt")
+        await executor.line("TaskRetried")  # The executor holds the task until the broker confirms the retry.
         await cancelled(handle, "not held")
         await eventually(has_come_back, "it is due")
         assert await (await it.submit("once")).result(10) == 1

@@ -81,6 +81,7 @@ async def test_all_consumers_recover_after_each_broker_restart(own, times, recor
             rounds[-1].set()
             assert await (await system.submitter.submit(hold, len(rounds) - 1)).result(BACK_S) == len(rounds) - 1
         assert len(system.recorder.of(ActorExited, "fogactors/tier-executor-light/connection/link")) >= times
+        await system.recorder.wait_for(TaskFinished, count=times)  # The event is emitted after the result is stored.
         assert len(system.recorder.of(TaskFinished)) == times
     record_property("seconds_until_all_are_back", sorted(round(each, 2) for each in took))
 
