@@ -1,6 +1,5 @@
 """The life cycle of a task. Every test runs once for each task API and backend."""
 
-import math
 import threading
 import traceback
 from contextlib import suppress
@@ -24,7 +23,7 @@ from fogactors.errors import (
 from fogactors.messaging import correlated
 from fogactors.tasks.client.tracker import THREAD
 from fogactors.tasks.events import TaskFinished, TaskRequeued, TaskRetried
-from fogactors.tasks.executor import sources, state
+from fogactors.tasks.executor import sources
 from tests.behavior.apis import COMBINATIONS, NODE
 from tests.support.polling import TIMEOUT_S, eventually
 
@@ -71,12 +70,6 @@ def gate():
     gate = Gate()
     yield gate
     gate.open()
-
-
-@pytest.fixture
-def fixed_prefetch(monkeypatch):
-    """Disable prefetch adjustment, which can make a full worker briefly fetch the tasks that wait in the broker."""
-    monkeypatch.setattr(state, "RATE_WINDOW_S", math.inf)
 
 
 async def result_of(submit):
@@ -276,7 +269,6 @@ async def test_delayed_task_starts_later_without_blocking_others(open_api):
         assert (await handle.outcome(TIMEOUT_S)).started - submitted > timedelta(seconds=0.5)
 
 
-@pytest.mark.usefixtures("fixed_prefetch")
 async def test_higher_priorities_start_first(open_api, gate, monkeypatch):
     async with open_api(gate.hold) as api, api.worker():
         await api.submit(gate.hold, "first")
@@ -338,7 +330,6 @@ async def test_cancel_reports_that_a_thread_keeps_running(open_api, gate):
         await error_of(handle, TaskCancelled)
 
 
-@pytest.mark.usefixtures("fixed_prefetch")
 async def test_task_cancelled_while_waiting_for_a_worker_slot_never_runs(open_api, gate):
     async with open_api(gate.hold) as api, api.worker():
         _, handle, last = [await api.submit(gate.hold, data) for data in ("first", "cancelled", "last")]
@@ -397,7 +388,6 @@ async def test_status_reports_progress_until_the_task_finishes(open_api, gate):
 # -- shutdown and outages
 
 
-@pytest.mark.usefixtures("fixed_prefetch")
 async def test_drain_finishes_running_tasks_and_requeues_the_rest(open_api, gate):
     async def open_gate_during_drain():
         if api.prefetches:
