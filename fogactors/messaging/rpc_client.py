@@ -46,6 +46,8 @@ from fogactors.tasks.tracing import causation_id, correlation_id, sending
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import REPLIES, RPC
 
+TIMER_TOLERANCE_S: Final = 0.01
+"""The time in seconds by which a timer may fire early, because event loops round their deadlines."""
 FIRST_CHECK_S: Final = 1.0
 """Seconds that a call waits for a reply before the client checks that the RPC server is still running."""
 CHECK_INTERVAL_S: Final = 5.0
@@ -199,9 +201,11 @@ class RPCClient(Connected):
             except BusUnavailable as error:
                 if not error.sent:
                     raise
-                # The request was sent but not confirmed. Fail the call, unless a reply has already arrived.
-                text = f"call to {service}: the broker did not confirm the request; the handler may have run"
-                call.resolve(CallLost(text))
+                # The request was sent but not confirmed. Fail the call, unless a reply has already arrived or the call
+                # is timing out. The two timers can fire in either order.
+                if clock() < deadline - TIMER_TOLERANCE_S:
+                    text = f"call to {service}: the broker did not confirm the request; the handler may have run"
+                    call.resolve(CallLost(text))
             outcome = await call.waiter
         finally:
             timers.forget(bucket, waiter)

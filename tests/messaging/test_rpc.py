@@ -579,6 +579,17 @@ async def test_connection_loss_fails_calls_immediately_and_both_sides_recover(op
         await answers_again(client, server)
 
 
+async def test_call_times_out_if_confirm_is_slower_than_timeout():
+    gate = Gate()
+    async with memory_backend() as backend, RPCClient(backend.url) as client, serving(backend, gate) as server:
+        gate.open.set()
+        assert await client.call(server.service, 1) == 1
+        gate.open = anyio.Event()
+        embedded_broker(backend.url).faults.confirm_delay_s = 60
+        with raises(CallTimeout, 0.1):
+            await client.call(server.service, 2, timeout=0.1)
+
+
 async def test_unconfirmed_call_reports_that_it_may_have_run():
     gate = Gate()
     async with memory_backend() as backend, RPCClient(backend.url) as client, serving(backend, gate) as server:
