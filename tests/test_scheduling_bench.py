@@ -47,7 +47,7 @@ def test_short_tasks_are_not_limited_to_one_per_slot_and_round_trip(round_trip_s
     assert round_trips < len(jobs) / slots / 5
 
 
-def test_long_task_on_idle_worker_does_not_raise_the_prefetch() -> None:
+def test_long_task_on_idle_worker_does_not_increase_prefetch() -> None:
     """The low-priority tasks trigger two throughput measurements, the second just after the long task has started."""
     long_at = RATE_WINDOW_S - 0.005
     jobs = [Job(0, 0.001, "low"), Job(long_at, 5), Job(long_at + 0.012, 0.001, "low"), *[Job(long_at + 0.05, 5)] * 5]

@@ -70,7 +70,7 @@ async def probe_peer(node: str, port: int, timeout: float = 2.0) -> Reachability
 
 
 async def is_port_closed(host: str, port: int, timeout: float = 2.0) -> bool:
-    """Return whether a host refuses TCP connections to a port. Return `False` if the host does not respond."""
+    """Return whether a host refuses TCP connections on a port. Return `False` if the host does not respond."""
     if (address := await _resolve(host, port, timeout)) is None:
         return False
     try:

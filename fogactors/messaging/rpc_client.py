@@ -202,7 +202,7 @@ class RPCClient(Connected):
                 if not error.sent:
                     raise
                 # The request was sent but not confirmed. Fail the call, unless a reply has already arrived or the call
-                # is timing out. The two timers can fire in either order.
+                # is about to time out. The publish timeout and the call timeout can expire in either order.
                 if clock() < deadline - TIMER_TOLERANCE_S:
                     text = f"call to {service}: the broker did not confirm the request; the handler may have run"
                     call.resolve(CallLost(text))

@@ -275,7 +275,7 @@ async def test_higher_priorities_start_first(open_api, gate, monkeypatch):
         await gate.wait_started()
         handles = [await api.submit(gate.hold, each, priority=each) for each in ("low", "normal", "high")]
         await wait_offered(api, *handles)
-        # By default, the worker waits only milliseconds for a delivery before it starts a task of a lower priority.
+        # By default, the worker waits only a few milliseconds for a delivery before it starts a lower-priority task.
         monkeypatch.setattr(sources, "FIRST_DELIVERY_S", 0.5)
         monkeypatch.setattr(sources, "REFILL_S", 0.5)
         gate.open()

@@ -103,7 +103,7 @@ async def test_timers_stop_when_actor_instance_exits(tree):
         await ref.ask(lambda ctx: ctx.send_every(0.02, "every") and None)
         ref.kill()
         await tree.recorder.wait_for(ActorStarted, path="root/a", incarnation=2)
-        del notes[1:]  # In real time, a timer may have fired before the first instance exited.
+        del notes[1:]  # With a real clock, a timer may have fired before the first instance exited.
         await anyio.sleep(0.1)
         assert notes[1:] == []
 

@@ -260,7 +260,7 @@ def test_signal_stops_job(tmp_path):
 @pytest.mark.asyncio
 async def test_killed_worker_process_loses_no_tasks(tmp_path):
     big = tmp_path / "big.py"
-    big.write_text("x\n" * 500_000)  # The file must stay open long enough for the test to notice, even if it stalls.
+    big.write_text("x\n" * 500_000)  # Keep the file open long enough to be detected, even if the test stalls.
     (tmp_path / "other.py").write_text("y = 2\n")
     rows: list[Row] = []
     events, ledger = Events(), Ledger(scan(tmp_path), ("light", "medium", "heavy"))

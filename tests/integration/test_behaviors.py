@@ -48,7 +48,7 @@ def fog(fog, monkeypatch):
 
 
 async def notices(services: Services, task_id: str, feed: str = "results.success") -> list[str]:
-    """Consume the results feed and return its IDs. There is one for each record that was written.
+    """Consume the results feed and return its task IDs, one for each record that was written.
 
     Wait until `task_id` is among them, because a result is published to the feed only after it is stored.
     """

@@ -442,7 +442,7 @@ async def test_expired_request_does_not_run(open_backend: OpenBackend, prefetch:
         async def left_queue() -> bool:
             return (await server.session.bus.inspect(service_queue(server.service))).ready == 0
 
-        # The server measures the timeout from the delivery, so its deadline is later than the caller's.
+        # The server measures the timeout from when it receives the request, so its deadline is later than the caller's.
         await eventually(left_queue, "the request has expired or has been delivered")
         await anyio.sleep(timeout)
         gate.open.set()

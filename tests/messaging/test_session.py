@@ -227,7 +227,7 @@ async def test_cancelled_start_leaves_nothing_running(open_backend: OpenBackend)
 
 
 async def test_start_that_times_out_leaves_nothing_running():
-    """Use virtual time, because the short timeout also applies to undoing the start."""
+    """Use virtual time, because the short timeout also applies to the cleanup after the failed start."""
 
     async def scenario() -> None:
         async with Session.open(f"memory://{uuid4().hex[:8]}", "shop") as session:

@@ -133,7 +133,7 @@ async def test_task_reruns_after_worker_kill_and_finishes_once(open_backend: Ope
             assert (await handle.status()).worker == f"mortal/{queue.name}"
             kill()
             assert await handle.result(timeout=DEADLINE_S) == 7
-        await recorder.wait_for(TaskFinished, timeout=DEADLINE_S)  # It is emitted after the result is stored.
+        await recorder.wait_for(TaskFinished, timeout=DEADLINE_S)  # The result is stored before the event is emitted.
         assert len(recorder.of(TaskFinished)) == 1
         assert await queue.size() == 0
 

@@ -178,7 +178,7 @@ class ClusterBuilder(SentinelActor):
             return all([await state.refuses_clients(node) for node in booting])
 
         async def any_has_booted() -> None:
-            while await all_refuse_clients():  # noqa: ASYNC110 - the port of another host can only be polled
+            while await all_refuse_clients():  # noqa: ASYNC110 - a remote port can only be polled
                 await anyio.sleep(POLL_S)
 
         if not await all_refuse_clients():
@@ -245,7 +245,7 @@ class ClusterBuilder(SentinelActor):
             if server.starts and self._exited_at < server.started_at:
                 self._exited_at = time.monotonic()
             return "stopped", None, server.starts > 0 and not state.has_started
-        # A slow boot gets status calls anyway, in case the broker URL has the wrong port for this node.
+        # If the boot is slow, fall back to status calls, in case the broker URL has the wrong port for this node.
         is_new = not state.has_started and time.monotonic() - server.started_at < state.timings.slow_boot_s
         if is_new and await state.refuses_clients(state.node):
             return "starting", None, False

@@ -176,8 +176,8 @@ class SentinelState:
     async def refuses_clients(self, node: str) -> bool:
         """Return whether a node's AMQP port is known to be closed.
 
-        RabbitMQ opens the port at the end of its boot. This check takes milliseconds, whereas repeated status calls can
-        use as much CPU time as the boot itself.
+        RabbitMQ opens the port when it finishes booting. This check takes milliseconds, whereas repeated status calls
+        can use as much CPU time as the boot itself.
         """
         host = host_of(node)
         return host in self.broker_ports and await is_port_closed(host, self.broker_ports[host])

@@ -80,7 +80,7 @@ class Watcher(SentinelActor):
         return PROBE_INTERVAL_S
 
     def _needs_poll(self, reached: Mapping[str, Reachability]) -> bool:
-        """Return whether a peer's reply has changed, ignoring a missing node that is still down."""
+        """Return whether any peer's reachability has changed, ignoring missing nodes that are still down."""
         status = self._state.status
         changed = [node for node, before in self._reached.items() if reached[node] != before]
         return any(status is None or node in status.running or reached[node] == "up" for node in changed)

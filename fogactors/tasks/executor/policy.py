@@ -37,7 +37,7 @@ MIN_UTILIZATION: Final = 0.025
 
 
 def adjust_lookahead(source: Source[Any], slots: int, utilization: float, current_utilization: float) -> int:
-    """Return a queue's new lookahead, given the fractions of the worker's capacity in use recently and now.
+    """Return a queue's new lookahead, given the worker's recent and current utilization as fractions of capacity.
 
     On a slow link, the prefetch itself limits the throughput: the queue runs out of credit while the worker is mostly
     idle. The lookahead is then based on the throughput that the worker would reach if it were fully utilized.

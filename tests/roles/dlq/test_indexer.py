@@ -214,7 +214,10 @@ async def test_unreadable_record_is_skipped_and_counted(kind):
 
 
 async def index_holds(system, *ids):
-    """Wait for exactly these IDs. The offset is unpredictable, because consecutive sweeps can repeat a purge."""
+    """Wait until the index contains exactly these IDs.
+
+    Waiting for a specific offset is unreliable, because consecutive sweeps can repeat a purge.
+    """
 
     async def matches():
         return set(await table(system)) == set(ids)

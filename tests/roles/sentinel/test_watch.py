@@ -177,7 +177,7 @@ def amqp_port(monkeypatch) -> Iterator[socket.socket]:
         yield port
 
 
-async def test_booting_node_gets_no_status_calls_until_its_port_opens(tmp_path, amqp_port):
+async def test_booting_node_is_not_queried_until_its_port_opens(tmp_path, amqp_port):
     async with stage(tmp_path, A) as here:
         here.sentinel.broker_ports = dict([amqp_port.getsockname()])
         here.says(A, A, A)

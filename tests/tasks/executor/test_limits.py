@@ -94,7 +94,7 @@ async def test_executors_share_and_saturate_limit():
 
 
 async def test_short_tasks_start_in_order_without_delay_or_polling(monkeypatch):
-    # A stall would otherwise make the tasks look long, and send some of them to a delay queue.
+    # Without this cap, a stall would inflate the estimated wait and send some tasks to a delay queue.
     monkeypatch.setattr(limiter, "MAX_INTERVAL_S", 0.02)
     shop = Shop(at_once=1)
     async with shop.testing(skip_delays=False, timings=fast(limit_poll_s=3600)):

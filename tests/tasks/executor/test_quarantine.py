@@ -21,7 +21,10 @@ pytestmark = pytest.mark.asyncio
 
 @pytest.fixture(autouse=True)
 def lasting_vouches(monkeypatch):
-    """Keep each vouch in the store for ten ticks. Three ticks can pass during a stall, which would end a quarantine."""
+    """Keep the records that vouch for tasks in the store for ten ticks instead of three.
+
+    Otherwise, they could expire during a stall, which would end the quarantine.
+    """
     monkeypatch.setattr("fogactors.tasks.executor.quarantine.FIRST_PAUSE", 10)  # Pauses keep their usual length.
 
 

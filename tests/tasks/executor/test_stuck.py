@@ -14,7 +14,7 @@ from tests.support.timings import fast
 pytestmark = pytest.mark.asyncio
 
 RECORDS = "fog:attempt:threads:*"
-LIMIT_S = 0.75  # A thread becomes stuck only if it starts within its time limit, even on a busy machine.
+LIMIT_S = 0.75  # To become stuck, a thread must start within this limit, even on a busy machine.
 
 
 @pytest.fixture
