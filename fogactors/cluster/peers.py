@@ -55,12 +55,12 @@ async def probe_peer(node: str, port: int, timeout: float = 2.0) -> Reachability
     A result of `up` only means that the node's Erlang VM is running. The broker may still be booting.
     """
     name, _, host = node.partition("@")
-    if (address := await _resolve(host, port, timeout)) is None:
+    if not (addresses := await _resolve(host, port, timeout)):
         return "unresolved"
     reply = bytearray()
     try:
         with anyio.fail_after(timeout):
-            async with await anyio.connect_tcp(address, port) as stream:
+            async with await anyio.connect_tcp(addresses[0], port) as stream:
                 await stream.send(_NAMES_REQ)
                 async for chunk in stream:
                     reply += chunk
@@ -70,28 +70,30 @@ async def probe_peer(node: str, port: int, timeout: float = 2.0) -> Reachability
 
 
 async def is_port_closed(host: str, port: int, timeout: float = 2.0) -> bool:
-    """Return whether a host refuses TCP connections on a port. Return `False` if the host does not respond."""
-    if (address := await _resolve(host, port, timeout)) is None:
-        return False
-    try:
-        with anyio.fail_after(timeout):
-            async with await anyio.connect_tcp(address, port):
+    """Return whether all of a host's addresses refuse TCP connections on a port. A timeout is not a refusal."""
+    addresses = await _resolve(host, port, timeout)
+    for address in addresses:
+        try:
+            with anyio.fail_after(timeout):
+                async with await anyio.connect_tcp(address, port):
+                    return False
+        except (OSError, TimeoutError) as error:
+            if not _is_refusal(error):
                 return False
-    except (OSError, TimeoutError) as error:
-        return _is_refusal(error)
+    return bool(addresses)
 
 
-async def _resolve(host: str, port: int, timeout: float) -> str | None:
-    """Return a host's first IP address, or `None` if the lookup fails."""
+async def _resolve(host: str, port: int, timeout: float) -> list[str]:
+    """Return a host's IP addresses, or an empty list if the lookup fails."""
     try:
         with anyio.fail_after(timeout):
             # Abandon the thread on timeout, because a DNS lookup cannot be canceled.
-            addresses = await anyio.to_thread.run_sync(
+            found = await anyio.to_thread.run_sync(
                 partial(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM), abandon_on_cancel=True
             )
     except (OSError, TimeoutError, UnicodeError):
-        return None
-    return str(addresses[0][4][0])
+        return []
+    return [str(address[0]) for *_, address in found]
 
 
 def _is_refusal(error: Exception) -> bool:

@@ -249,7 +249,7 @@ def role_context(
         health=health or Health(dead_s=settings.heartbeat.loop_dead_s),
         request_stop=request_stop,
         cluster=settings.cluster,
-        broker_ports={} if settings.bus.is_embedded else dict(parse_hosts(settings.bus.url).hosts),
+        broker_addresses=() if settings.bus.is_embedded else parse_hosts(settings.bus.url).hosts,
         definitions=lambda queues: broker_definitions(settings, queues=queues),
     )
 

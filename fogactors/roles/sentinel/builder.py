@@ -90,11 +90,14 @@ class ClusterBuilder(SentinelActor):
         self._status_s = 0.0
         self._disagreements = 0
         self._silent = 0
+        self._poll_requested = state.poll_requested
 
     async def run(self) -> None:
         install_cookie(self._state.config)
         write_inetrc(self._state.config)
         while not self.ctx.stop_requested:
+            # Get the event before the tick, so that a request during the tick is not missed.
+            self._poll_requested = self._state.poll_requested
             await self._sleep(await self._tick())
         raise StopRequested
 
@@ -194,7 +197,7 @@ class ClusterBuilder(SentinelActor):
 
         Return early if the server exits, if a poll or a stop is requested, or if a function in `waits` returns.
         """
-        server, poll_requested = self._state.server, self._state.poll_requested
+        server, poll_requested = self._state.server, self._poll_requested
         if server.running:
             await first_of(self.ctx.wait_stop, poll_requested.wait, server.wait, *waits, timeout_s=seconds)
         elif not self._state.settled:
@@ -246,8 +249,9 @@ class ClusterBuilder(SentinelActor):
                 self._exited_at = time.monotonic()
             return "stopped", None, server.starts > 0 and not state.has_started
         # If the boot is slow, fall back to status calls, in case the broker URL has the wrong port for this node.
-        is_new = not state.has_started and time.monotonic() - server.started_at < state.timings.slow_boot_s
-        if is_new and await state.refuses_clients(state.node):
+        slow_at = server.started_at + min(state.timings.slow_boot_s, state.config.boot_timeout_s)
+        if not state.has_started and time.monotonic() < slow_at and await state.refuses_clients(state.node):
+            self._status_s = 0.0
             return "starting", None, False
         asked_at = time.monotonic()
         try:

@@ -127,7 +127,7 @@ class SentinelState:
 
     Attributes:
         definitions: Returns the RabbitMQ definitions to import. Its argument specifies whether to include queues.
-        broker_ports: The AMQP port of each host in the broker URL.
+        broker_addresses: The hosts and ports in the broker URL.
         settled: Whether the node is running in its cluster.
         has_started: Whether the node has settled since its server was last started.
         fresh: Whether the node has just bootstrapped a cluster that has no users yet.
@@ -145,7 +145,7 @@ class SentinelState:
     data: DataDir
     store: Store
     definitions: Callable[[bool], Mapping[str, Any]]
-    broker_ports: Mapping[str, int]
+    broker_addresses: tuple[tuple[str, int], ...]
     now: Callable[[], datetime]
     settled: bool = False
     has_started: bool = False
@@ -180,7 +180,10 @@ class SentinelState:
         can use as much CPU time as the boot itself.
         """
         host = host_of(node)
-        return host in self.broker_ports and await is_port_closed(host, self.broker_ports[host])
+        ports = {port for name, port in self.broker_addresses if name == host}
+        # If nodes share a host, any of its ports may be this node's, and the URL may not list them all.
+        is_listed = len(ports) >= sum(host_of(each) == host for each in self.config.nodes)
+        return is_listed and all([await is_port_closed(host, port) for port in ports])
 
     def notify_changed(self) -> None:
         self.changed.set()

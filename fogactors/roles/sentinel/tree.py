@@ -64,7 +64,7 @@ def state_of(context: RoleContext, inherited: Mapping[str, str] = os.environ) ->
         data=DataDir(Path(config.data_dir), config.node),
         store=context.store,
         definitions=definitions,
-        broker_ports=context.broker_ports,
+        broker_addresses=context.broker_addresses,
         now=context.now,
         timings=context.timings,
     )

@@ -179,7 +179,7 @@ def amqp_port(monkeypatch) -> Iterator[socket.socket]:
 
 async def test_booting_node_is_not_queried_until_its_port_opens(tmp_path, amqp_port):
     async with stage(tmp_path, A) as here:
-        here.sentinel.broker_ports = dict([amqp_port.getsockname()])
+        here.sentinel.broker_addresses = (amqp_port.getsockname(),)
         here.says(A, A, A)
         async with running(here) as recorder:
             await eventually((tmp_path / "up").exists, "the server has started")
@@ -191,7 +191,7 @@ async def test_booting_node_is_not_queried_until_its_port_opens(tmp_path, amqp_p
 
 async def test_node_settles_even_if_broker_url_has_wrong_port(tmp_path, amqp_port):
     async with stage(tmp_path, A, timings=Timings(slow_boot_s=0.3)) as here:
-        here.sentinel.broker_ports = dict([amqp_port.getsockname()])
+        here.sentinel.broker_addresses = (amqp_port.getsockname(),)
         here.says(A, A, A)
         async with running(here) as recorder:
             await recorder.wait_for(ClusterSettled)
@@ -200,7 +200,8 @@ async def test_node_settles_even_if_broker_url_has_wrong_port(tmp_path, amqp_por
 async def test_polling_pauses_until_booting_peer_opens_its_port(tmp_path, amqp_port):
     timings = Timings(slow_boot_s=0, cluster_poll_s=0.02)
     async with stage(tmp_path, A, B, C, watch_interval_s=600.0, timings=timings) as here:
-        here.sentinel.broker_ports = dict([amqp_port.getsockname()])
+        # The three nodes share a host, so the URL lists three ports. Nothing listens on ports 1 and 2.
+        here.sentinel.broker_addresses = (amqp_port.getsockname(), ("127.0.0.1", 1), ("127.0.0.1", 2))
         here.data.mkdir(parents=True)
         (here.data / "kept").touch()
         here.registered = {"other", "third"}
@@ -215,3 +216,26 @@ async def test_polling_pauses_until_booting_peer_opens_its_port(tmp_path, amqp_p
                 here.says(node, f"{A} {B} {C}", f"{A} {B} {C}")
             amqp_port.listen()
             await recorder.wait_for(ClusterSettled, missing=())
+
+
+async def test_port_check_is_skipped_if_the_port_may_belong_to_another_node(tmp_path, amqp_port):
+    async with stage(tmp_path, A, B, C) as here:
+        here.sentinel.broker_addresses = (amqp_port.getsockname(),)
+        assert not await here.sentinel.refuses_clients(A)
+
+
+async def test_poll_requested_during_a_poll_is_not_lost(tmp_path):
+    async with stage(tmp_path, A, watch_interval_s=600.0) as here:
+        here.says(A, A, A)
+        async with running(here) as recorder:
+            await recorder.wait_for(ClusterSettled)
+            before, status = status_calls(here), here.sentinel.ctl.status
+
+            async def status_with_request():
+                here.sentinel.ctl.status = status
+                here.sentinel.request_poll()
+                return await status()
+
+            here.sentinel.ctl.status = status_with_request
+            here.sentinel.request_poll()
+            await eventually(lambda: status_calls(here) == before + 2, "two polls")
