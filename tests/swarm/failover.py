@@ -90,8 +90,9 @@ _SECTIONS = {
     ),
     "host of rabbitmq1 and Redis lost": (
         "Host powered off",
-        "The host that runs `rabbitmq1` and Redis is powered off for a minute. Coordination recovery is the time from "
-        "power-on until Redis contains a master lease and heartbeats from two brokers.",
+        "The host that runs `rabbitmq1` and Redis is powered off for a minute. Container start is the time from "
+        "power-on until Docker starts Redis. Coordination recovery is the time from then until Redis contains a master "
+        "lease and heartbeats from two brokers.",
     ),
     "Redis killed": (
         "Redis killed",
@@ -114,7 +115,8 @@ _LABELS = {
     "whole after the other was started, s": "Recovery after restart (s)",
     "whole after the link, s": "Recovery after reconnection (s)",
     "one cluster after healing, s": "Recovery after reconnection (s)",
-    "coordination after the host, s": "Coordination recovery (s)",
+    "container after the host, s": "Container start (s)",
+    "coordination after the container, s": "Coordination recovery (s)",
     "heartbeats after Redis, s": "Heartbeat recovery (s)",
     "noticed by the others after, s": "Failure detection (s)",
     "another master, s": "Lease takeover (s)",

@@ -36,7 +36,7 @@ from tests.swarm.scenario import (
     start_in_random_order,
     wait_coordination,
 )
-from tests.swarm.shell import wait_for
+from tests.swarm.shell import SwarmFailed, wait_for
 from tests.swarm.stack import BROKERS, VHOST, Stack
 
 pytestmark = pytest.mark.swarm
@@ -262,15 +262,29 @@ def test_stack_keeps_serving_while_host_is_disconnected(stack: Stack) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("time_of_three", [1, 2, 3])
 def test_stack_survives_outage_of_rabbitmq1_and_redis_host(stack: Stack, time_of_three: int) -> None:
-    """This runs three times, because the time to find Redis depends on what the engines have already exchanged."""
-    must = {"coordination after the host, s": 10, FIRST_CONFIRM: SERVES_S, NO_RUN: SERVES_S}
+    """This runs three times, because the time to find Redis depends on what the engines have already exchanged.
+
+    The time that Docker needs to start the container has no limit. It is sometimes 30 seconds longer, because the
+    engine waits for an overlay network synchronization to time out.
+    """
+    must = {"coordination after the container, s": 10, FIRST_CONFIRM: SERVES_S, NO_RUN: SERVES_S}
     with scenario(stack, f"host of rabbitmq1 and Redis lost for a minute {time_of_three}", must=must) as it:
         it.strike()
         with powered_off(stack.bed.hosts, "manager1"):
             time.sleep(max(0.0, it.at + FAULT_S - time.time()))  # The duration of the fault.
             again = time.time()
-        it.figures["coordination after the host, s"] = round(wait_coordination(stack, 2, again, 120), 1)
+        wait_for("the Redis container", lambda: has_container(stack, "redis", "manager1"), timeout=120, every=0.5)
+        it.figures["container after the host, s"] = round(time.time() - again, 1)
+        it.figures["coordination after the container, s"] = round(wait_coordination(stack, 2, again, 120), 1)
         it.figures[WHOLE] = round(it.wait_whole(240), 1)
+
+
+def has_container(stack: Stack, service: str, host: str) -> bool:
+    try:
+        stack.container(service, host)
+    except SwarmFailed:
+        return False
+    return True
 
 
 @pytest.mark.slow
