@@ -46,6 +46,7 @@ async def test_rabbitmq_accepts_and_applies_configuration(version):
     assert limit == pytest.approx(0.6 * 1536 * 2**20, rel=0.001)
     for term in (
         "{consumer_timeout,1800000}",
+        "{consumer_disconnected_timeout,5000}",
         "{dead_letter_worker_consumer_prefetch,1000}",
         "{dead_letter_worker_publisher_confirm_timeout,5000}",
         '{disk_free_limit,"2GB"}',

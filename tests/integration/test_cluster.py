@@ -78,6 +78,21 @@ async def test_killed_node_rejoins_with_its_data(brokers):
 
 
 @pytest.mark.slow
+async def test_deliveries_of_killed_node_are_requeued_while_it_is_down(brokers):
+    """By default, RabbitMQ 4.3 would hold the messages for a minute, which is longer than `take_all` waits."""
+    sent, node, held = await brokers.publish(3, "held"), brokers.nodes[1], list[Delivery]()
+    async with brokers.bus(node) as bus:
+        await bus.consume("tasks.normal", held.append, prefetch=10)
+        await eventually(lambda: len(held) == len(sent), "the deliveries")
+        node.kill9()
+    try:
+        assert await brokers.take_all(sent) == sent
+    finally:
+        node.start()
+        await brokers.wait_whole()
+
+
+@pytest.mark.slow
 async def test_confirmed_messages_survive_node_kill_under_load(brokers, record_property):
     node = brokers.nodes[1]
     confirmed: set[str] = set()
