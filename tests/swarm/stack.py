@@ -14,7 +14,7 @@ import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Any
 from urllib.parse import quote, urlencode
 
@@ -328,13 +328,19 @@ class Stack:
         return self.bed.hosts[host].docker("exec", self.container("rabbitmq1", host), *command, timeout=30)
 
     def said(self, service: str, since: float) -> list[str]:
-        """Return the lines that a service has printed since `since`, a Unix timestamp."""
-        at = datetime.fromtimestamp(since, UTC).isoformat()
-        command = ("service", "logs", "--raw", "--since", at, f"{NAME}_{service}")
-        # The command fails while a task is waiting to be scheduled, and hangs on the log of a task whose host was lost.
-        # In both cases, it has already printed the available output.
-        program = ("sh", "-c", 'timeout 20 "$@" 2>&1 || true', "sh", DOCKER, "--host", self.manager.socket, *command)
-        return run(program, timeout=30).splitlines()
+        """Return the lines that a service has printed since `since`, a Unix timestamp.
+
+        Read the hosts' log files, because `docker service logs` can hang and omit lines after a host was unreachable.
+        """
+        records: list[tuple[float, str]] = []
+        for path in (path for engine in self.bed.hosts.engines.values() for path in engine.logs()):
+            with suppress(FileNotFoundError):  # The container may have just been removed.
+                labels = json.loads(path.with_name("config.v2.json").read_bytes())["Config"]["Labels"] or {}
+                if labels.get("com.docker.swarm.service.name") == f"{NAME}_{service}":
+                    *lines, _incomplete = path.read_text(encoding="utf-8", errors="replace").split("\n")
+                    entries = map(json.loads, lines)
+                    records += [(datetime.fromisoformat(each["time"]).timestamp(), each["log"]) for each in entries]
+        return [line.rstrip() for at, line in sorted(records) if at >= since]
 
     def events(self, service: str, since: float) -> list[dict[str, Any]]:
         """Return the structured events that a fogactors service has logged since `since`."""
