@@ -29,7 +29,7 @@ from tests.support.errors import Mentions
 
 pytestmark = pytest.mark.asyncio
 
-NODE = "rabbit@127.0.0.1"
+NODE = "rabbit@localhost"  # Not the host in the broker URL, whose closed port would make the node appear to be booting.
 _TOOL = """#!/bin/sh
 case "$*" in
 *rabbitmq-server*) trap 'exit 0' TERM; while :; do sleep 0.02; done ;;
