@@ -165,7 +165,11 @@ class CrashCounter:
 
     async def flush(self) -> None:
         """Remove the released registrations from the store. Failed removals are retried on the next call."""
+        # A lost connection schedules one call per task, and each call would otherwise send one request per task.
+        if not self._is_flushing:
+            await self._remove_released()
 
+    async def _remove_released(self) -> None:
         async def remove(start: AttemptStart) -> None:
             async with self._background:
                 if await self._store.release_start(start):
@@ -183,7 +187,7 @@ class CrashCounter:
         """Remove all registrations when the executor stops."""
         for held in tuple(self._registered):
             self.release(held)
-        await self.flush()
+        await self._remove_released()
 
     def _start_of(self, held: HeldTask) -> AttemptStart:
         # `not_before` distinguishes two publishes of the same retry. Republishing a message does not change it.

@@ -1,6 +1,7 @@
 """Attempts survive the loss of the broker and the store, and only the death of a process counts as a crash."""
 
 import time
+from unittest.mock import patch
 
 import anyio
 import psutil
@@ -17,6 +18,7 @@ from fogactors.tasks.events import (
     TaskStarted,
 )
 from fogactors.tasks.executor.cancellations import POLL_BACKOFF, Cancellations
+from fogactors.tasks.executor.store import GuardedStore
 from fogactors.tasks.requests import Cancel, Pause, Resume
 from fogactors.testing import kit
 from fogactors.testing.kit import eventually
@@ -247,3 +249,22 @@ def is_alive(process):
         return process.status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
         return False
+
+
+@pytest.mark.asyncio
+async def test_lost_connection_releases_each_attempt_once():
+    """A request for every pair of tasks would exhaust the memory of a worker that holds a few hundred tasks."""
+    async with fog() as system:
+        with (
+            patch.object(GuardedStore, "start_attempt", autospec=True, side_effect=GuardedStore.start_attempt) as start,
+            patch.object(GuardedStore, "release_start", autospec=True, side_effect=GuardedStore.release_start) as end,
+        ):
+            for name in "abcd":
+                await system.submit(tasks.hold, name)
+            await eventually(lambda: start.call_count >= 4, "the attempts are registered")
+            await reconnect(system)
+            await eventually(lambda: end.call_count >= 4, "the attempts are released")
+            released = [call.args[1] for call in end.call_args_list]
+        for name in "abcd":
+            tasks.gate(name).set()
+        assert len(released) == len(set(released))
