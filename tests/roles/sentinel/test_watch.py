@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Iterator
+from unittest.mock import patch
 
 import anyio
 import pytest
@@ -12,6 +13,7 @@ from fogactors.roles.sentinel import builder
 from fogactors.roles.sentinel.state import (
     ClusterChanged,
     ClusterSettled,
+    SentinelState,
     SetupDone,
     StoreLost,
     StoreRecovered,
@@ -167,6 +169,11 @@ def status_calls(here: Stage) -> int:
     return sum("cluster_status" in call for call in here.calls)
 
 
+async def wait_for_port_checks(here: Stage) -> None:
+    with patch.object(SentinelState, "refuses_clients", wraps=here.sentinel.refuses_clients) as check:
+        await eventually(lambda: check.call_count >= 5, "five port checks")
+
+
 @pytest.fixture
 def amqp_port(monkeypatch) -> Iterator[socket.socket]:
     """Provide a port that refuses connections until its `listen` method is called, and shorten the polling delays."""
@@ -183,7 +190,7 @@ async def test_booting_node_is_not_queried_until_its_port_opens(tmp_path, amqp_p
         here.says(A, A, A)
         async with running(here) as recorder:
             await eventually((tmp_path / "up").exists, "the server has started")
-            await anyio.sleep(0.3)
+            await wait_for_port_checks(here)
             assert status_calls(here) == 0
             amqp_port.listen()
             await recorder.wait_for(ClusterSettled)
@@ -210,7 +217,7 @@ async def test_polling_pauses_until_booting_peer_opens_its_port(tmp_path, amqp_p
         async with running(here) as recorder:
             await recorder.wait_for(ClusterSettled, missing=(C,))
             before = status_calls(here)
-            await anyio.sleep(0.5)
+            await wait_for_port_checks(here)
             assert status_calls(here) == before
             for node in (A, B, C):
                 here.says(node, f"{A} {B} {C}", f"{A} {B} {C}")
