@@ -29,7 +29,8 @@ from tests.support.errors import Mentions
 
 pytestmark = pytest.mark.asyncio
 
-NODE = "rabbit@localhost"  # Not the host in the broker URL, whose closed port would make the node appear to be booting.
+# Use a host that is not in the broker URL. Otherwise, the closed port would make the node appear to be booting.
+NODE = "rabbit@localhost"
 _TOOL = """#!/bin/sh
 case "$*" in
 *rabbitmq-server*) trap 'exit 0' TERM; while :; do sleep 0.02; done ;;

@@ -264,8 +264,8 @@ def test_stack_keeps_serving_while_host_is_disconnected(stack: Stack) -> None:
 def test_stack_survives_outage_of_rabbitmq1_and_redis_host(stack: Stack, time_of_three: int) -> None:
     """This runs three times, because the time to find Redis depends on what the engines have already exchanged.
 
-    The time that Docker needs to start the container has no limit. It is sometimes 30 seconds longer, because the
-    engine waits for an overlay network synchronization to time out.
+    The container start time has no pass/fail threshold. Docker sometimes takes 30 seconds longer than usual, because
+    the engine waits for an overlay network synchronization to time out.
     """
     must = {"coordination after the container, s": 10, FIRST_CONFIRM: SERVES_S, NO_RUN: SERVES_S}
     with scenario(stack, f"host of rabbitmq1 and Redis lost for a minute {time_of_three}", must=must) as it:

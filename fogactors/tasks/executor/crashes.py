@@ -165,7 +165,8 @@ class CrashCounter:
 
     async def flush(self) -> None:
         """Remove the released registrations from the store. Failed removals are retried on the next call."""
-        # A lost connection schedules one call per task, and each call would otherwise send one request per task.
+        # A lost connection schedules one flush per task. Without this check, each flush would send a store request
+        # for every task.
         if not self._is_flushing:
             await self._remove_released()
 

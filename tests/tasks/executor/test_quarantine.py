@@ -21,7 +21,7 @@ pytestmark = pytest.mark.asyncio
 
 @pytest.fixture(autouse=True)
 def lasting_vouches(monkeypatch):
-    """Keep the records that vouch for tasks in the store for ten ticks instead of three.
+    """Make the store records that vouch for tasks expire after ten ticks instead of three.
 
     Otherwise, they could expire during a stall, which would end the quarantine.
     """

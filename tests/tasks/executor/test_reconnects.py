@@ -253,7 +253,7 @@ def is_alive(process):
 
 @pytest.mark.asyncio
 async def test_lost_connection_releases_each_attempt_once():
-    """A request for every pair of tasks would exhaust the memory of a worker that holds a few hundred tasks."""
+    """A quadratic number of store requests would exhaust the memory of a worker that holds a few hundred tasks."""
     async with fog() as system:
         with (
             patch.object(GuardedStore, "start_attempt", autospec=True, side_effect=GuardedStore.start_attempt) as start,
