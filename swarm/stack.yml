@@ -44,7 +44,7 @@ x-broker: &broker
   read_only: true
   cap_drop: [ALL]
   # This covers the sentinel's entire shutdown: waiting for its turn, draining the node and stopping RabbitMQ.
-  stop_grace_period: 300s
+  stop_grace_period: 600s
   configs:
     - {source: actors_toml, target: /srv/fogactors/actors.toml}
     - {source: rabbitmq_conf, target: /etc/rabbitmq/rabbitmq.conf}

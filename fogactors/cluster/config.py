@@ -63,9 +63,14 @@ class ClusterConfig:
         object.__setattr__(self, "nodes", tuple(map(node_name, self.nodes)))
 
     @property
+    def total_stop_wait_s(self) -> float:
+        """The maximum wait before a node is drained. Each node that stops, including this one, adds `stop_wait_s`."""
+        return max(len(self.nodes), 1) * self.stop_wait_s
+
+    @property
     def stop_budget_s(self) -> float:
         """The maximum duration of a graceful shutdown, including a margin of 30 seconds."""
-        return self.stop_wait_s + STOP_DRAIN_S + self.stop_timeout_s + 30.0
+        return self.total_stop_wait_s + STOP_DRAIN_S + self.stop_timeout_s + 30.0
 
     @property
     def peers(self) -> tuple[str, ...]:

@@ -82,7 +82,7 @@ def test_brokers_use_dedicated_network():
 
 
 def test_broker_grace_period_covers_sentinel_shutdown():
-    assert {SERVICES[name]["stop_grace_period"] for name in BROKERS} == {"300s"}
+    assert {SERVICES[name]["stop_grace_period"] for name in BROKERS} == {"600s"}
 
 
 def test_broker_memory_setting_matches_container_limit():

@@ -60,11 +60,11 @@ class Stopper(SentinelActor):
         raise StopRequested
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
-        state, config = self._state, self._state.config
+        state = self._state
         if exit.kind != "stopped" or not state.server.running:
             return
-        deadline = anyio.current_time() + config.stop_wait_s
-        self._emit("acquire stop lease", await self._acquire_stop_lease(deadline))
+        outcome, deadline = await self._acquire_stop_lease()
+        self._emit("acquire stop lease", outcome)
         # Skip the remaining steps only if the server never started successfully. A server that did start may host
         # queues, regardless of its current status.
         if not state.has_started:
@@ -75,25 +75,41 @@ class Stopper(SentinelActor):
             await self._step("drain", anyio.current_time() + STOP_DRAIN_S, state.ctl.drain)
             tasks.cancel_scope.cancel()
 
-    async def _acquire_stop_lease(self, deadline: float) -> str:
-        """Acquire the stop lease, which ensures that only one node shuts down at a time."""
+    async def _acquire_stop_lease(self) -> tuple[str, float]:
+        """Acquire the stop lease, which ensures that only one node shuts down at a time.
+
+        The timeout restarts whenever the lease passes to another node. Otherwise, the last node in line would time out
+        while the others are restarting normally, and its shutdown would cause a loss of quorum.
+
+        Returns:
+            The outcome to log, and the deadline for the quorum check.
+        """
         state, wait_s = self._state, self._state.config.stop_wait_s
-        holder: str | None = None
+        previous: str | None = None
         replied_at = anyio.current_time()
+        deadline, latest = replied_at + wait_s, replied_at + state.config.total_stop_wait_s
         outage_s = min(state.timings.stop_lease_wait_s, wait_s / 2)  # Leave half of the time for the quorum check.
         while anyio.current_time() < deadline:
             try:
-                with anyio.fail_after(STORE_S):
-                    state.stop_lease = await state.store.acquire(CLUSTER_STOPPING, state.node, self._lease_s)
-                    if state.stop_lease is not None:
-                        return "done"
-                    holder = await state.store.holder(CLUSTER_STOPPING)
-                replied_at = anyio.current_time()
+                holder = await self._request_stop_lease()
             except (StoreError, TimeoutError) as error:
                 if anyio.current_time() - replied_at >= outage_s:
-                    return f"Redis was unavailable for {outage_s:g} s; stopping without the lease: {error}"
+                    return f"Redis was unavailable for {outage_s:g} s; stopping without the lease: {error}", deadline
+            else:
+                replied_at = anyio.current_time()
+                if holder is not None and holder != previous:
+                    previous, deadline = holder, min(replied_at + wait_s, latest)
+                if state.stop_lease is not None:
+                    return "done", deadline
             await anyio.sleep(POLL_S)
-        return f"timed out after {wait_s:g} s while {holder} held the lease; stopping anyway"
+        return f"timed out after {wait_s:g} s while {previous} held the lease; stopping anyway", deadline
+
+    async def _request_stop_lease(self) -> str | None:
+        """Try once to acquire the stop lease. Return its holder, or `None` if the lease has just been released."""
+        state = self._state
+        with anyio.fail_after(STORE_S):
+            state.stop_lease = await state.store.acquire(CLUSTER_STOPPING, state.node, self._lease_s)
+            return state.node if state.stop_lease is not None else await state.store.holder(CLUSTER_STOPPING)
 
     @property
     def _lease_s(self) -> float:

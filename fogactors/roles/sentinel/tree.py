@@ -71,13 +71,17 @@ def state_of(context: RoleContext, inherited: Mapping[str, str] = os.environ) ->
 
 
 def tree(context: RoleContext, state: SentinelState | None = None) -> SupervisorSpec:
-    """Return the sentinel's supervision tree. On shutdown, `Stopper` stops first and `ServerKeeper` stops last."""
+    """Return the sentinel's supervision tree.
+
+    Children stop in reverse order. `ClusterSetup` and `Watcher` stop before `Stopper` prepares the shutdown, so that
+    they do not run commands on a node that is being drained. `ServerKeeper` stops last.
+    """
     state = state or state_of(context)
     config, bus = state.config, context.create_bus(ROLE)
     context.health.ready("broker", lambda: state.reason)
     bus_branch = controlled(context, ROLE, bus, ChildSpec(id="announcer", factory=lambda: Announcer(state, bus)))
     beats = replace(context, broker_node=lambda: state.node if state.has_started and state.server.running else "")
-    prepare_s = config.stop_wait_s + STOP_DRAIN_S
+    prepare_s = config.total_stop_wait_s + STOP_DRAIN_S
     return SupervisorSpec(
         id=ROLE,
         exceeded="pause",
@@ -86,11 +90,11 @@ def tree(context: RoleContext, state: SentinelState | None = None) -> Supervisor
         children=(
             ChildSpec(id="server", factory=lambda: ServerKeeper(state), shutdown_s=config.stop_timeout_s + 15.0),
             ChildSpec(id="builder", factory=lambda: ClusterBuilder(state)),
-            ChildSpec(id="setup", factory=lambda: ClusterSetup(state)),
             ChildSpec(id="leases", factory=lambda: LeaseKeeper(state, context.heartbeat.ttl_s)),
-            ChildSpec(id="watcher", factory=lambda: Watcher(state)),
             heartbeat.tree(beats),
             ChildSpec(id="bus", factory=lambda: BusBranchStarter(state, bus_branch), restart="transient"),
             ChildSpec(id="stopper", factory=lambda: Stopper(state), shutdown_s=prepare_s + 10.0),
+            ChildSpec(id="setup", factory=lambda: ClusterSetup(state)),
+            ChildSpec(id="watcher", factory=lambda: Watcher(state)),
         ),
     )

@@ -215,7 +215,6 @@ async def test_child_actor_failures_never_stop_the_sentinel(tmp_path):
 
     assert all(spec.exceeded == "pause" for _, spec in walk(tree) if isinstance(spec, SupervisorSpec))
     assert tree.children[0].id == "server"  # stops last
-    assert tree.children[-1].id == "stopper"
 
 
 async def test_node_outside_the_cluster_is_rejected():

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from fogactors.core import ActorExited
 from fogactors.roles.sentinel.state import (
     ClusterSettled,
     SetupDone,
@@ -90,3 +91,13 @@ async def test_broker_is_drained_even_if_its_status_is_unknown(tmp_path):
             here.sentinel.unsettle("no answer")
         steps = [(each.step, each.outcome) for each in here.recorder.of(ShutdownStep)]
         assert ("drain", "done") in steps
+
+
+async def test_setup_and_watcher_stop_before_node_is_drained(tmp_path):
+    async with stage(tmp_path, A) as here:
+        here.says(A, A, A)
+        async with running(here) as recorder:
+            await recorder.wait_for(SetupDone, count=2)
+        events = here.recorder.of(ShutdownStep | ActorExited)
+        first_step = next(at for at, each in enumerate(events) if isinstance(each, ShutdownStep))
+        assert {"setup", "watcher"} <= {each.path.rpartition("/")[2] for each in events[:first_step]}
