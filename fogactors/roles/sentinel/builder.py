@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final, Literal
 
@@ -160,7 +160,7 @@ class ClusterBuilder(SentinelActor):
                 self._peers_asked_at = float("-inf")
                 return 0.0
             case plan.Wait(reason, on):
-                return self._wait(reason, on)
+                return await self._wait(reason, on)
             case plan.Block(reason):
                 state.unsettle(reason)
                 state.has_started = state.has_started or self._own_status is not None
@@ -176,17 +176,27 @@ class ClusterBuilder(SentinelActor):
         booting = [node for node, how in (await probe_peers(missing, state.config.epmd_port)).items() if how == "up"]
         if not booting:
             return state.config.watch_interval_s
+        return await self._wait_for_boot(booting, state.config.watch_interval_s, state.timings.cluster_poll_s)
+
+    async def _wait_for_boot(self, nodes: Sequence[str], timeout_s: float, poll_s: float) -> float:
+        """Wait until any of the nodes opens its AMQP port. Return the number of seconds until the next poll.
+
+        Checking a port is much cheaper than polling, which would slow down the boot. If a port is not known to be
+        closed, return immediately so that polling continues at intervals of at least `poll_s`.
+        """
+        state = self._state
 
         async def all_refuse_clients() -> bool:
-            return all([await state.refuses_clients(node) for node in booting])
+            return all([await state.refuses_clients(node) for node in nodes])
 
         async def any_has_booted() -> None:
-            while await all_refuse_clients():  # noqa: ASYNC110 - a remote port can only be polled
+            # A node that is waiting for its lost peers never boots, so also watch for an operator's recovery request.
+            while await all_refuse_clients() and not state.data.marked("recover"):  # noqa: ASYNC110 - needs polling
                 await anyio.sleep(POLL_S)
 
-        if not await all_refuse_clients():
-            return self._poll_interval(state.timings.cluster_poll_s)
-        await self._sleep(state.config.watch_interval_s, any_has_booted)
+        if state.data.marked("recover") or not await all_refuse_clients():
+            return self._poll_interval(poll_s)
+        await self._sleep(timeout_s, any_has_booted)
         return 0.0
 
     def _poll_interval(self, rest_s: float) -> float:
@@ -435,7 +445,7 @@ class ClusterBuilder(SentinelActor):
         self._disagreements = 0
         return True
 
-    def _wait(self, reason: str, on: plan.On) -> float:
+    async def _wait(self, reason: str, on: plan.On) -> float:
         """Return the number of seconds to sleep before the next poll.
 
         Raises `NotFormed` with `reason` if the node has been waiting for too long.
@@ -447,8 +457,9 @@ class ClusterBuilder(SentinelActor):
             if not known:
                 state.notify_changed()
             return state.timings.peer_poll_s
-        if state.server.running:
-            return self._poll_interval(BOOT_POLL_S)  # `_own` enforces the boot timeout.
+        if state.server.running:  # `_own` enforces the boot timeout.
+            timeout_s = max(min(state.timings.slow_boot_s, state.config.boot_timeout_s), BOOT_POLL_S)
+            return await self._wait_for_boot([state.node], timeout_s, BOOT_POLL_S)
         state.unsettle(reason)
         now = time.monotonic()
         if self._waiting[0] != on:

@@ -12,6 +12,7 @@ import pytest
 from fogactors.roles.sentinel import builder
 from fogactors.roles.sentinel.state import (
     ClusterChanged,
+    ClusterPlanned,
     ClusterSettled,
     SentinelState,
     SetupDone,
@@ -201,6 +202,21 @@ async def test_node_settles_even_if_broker_url_has_wrong_port(tmp_path, amqp_por
         here.sentinel.broker_addresses = (amqp_port.getsockname(),)
         here.says(A, A, A)
         async with running(here) as recorder:
+            await recorder.wait_for(ClusterSettled)
+
+
+async def test_slowly_booting_node_is_queried_only_once_per_interval(tmp_path, amqp_port):
+    async with stage(tmp_path, A, timings=Timings(slow_boot_s=200.0)) as here:
+        here.sentinel.broker_addresses = (amqp_port.getsockname(),)
+        async with running(here) as recorder:  # The status call fails, because `says` has not been called.
+            await recorder.wait_for(ClusterPlanned, action="Wait")
+            here.sentinel.server.started_at -= 200.0
+            here.sentinel.request_poll()
+            await eventually(lambda: status_calls(here) > 0, "the node is queried")
+            await wait_for_port_checks(here)
+            assert status_calls(here) == 1
+            here.says(A, A, A)
+            amqp_port.listen()
             await recorder.wait_for(ClusterSettled)
 
 
