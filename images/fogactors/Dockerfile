@@ -12,6 +12,8 @@ RUN set -eu \
  && mkdir -p /srv/fogactors \
  && install -d -o 10001 -g 10001 -m 0700 /data
 
+COPY fogactors/is-live /usr/local/bin/
+
 ENV PATH=/opt/fogactors/bin:${PATH} \
     PYTHONUNBUFFERED=1 \
     PYTHONDONTWRITEBYTECODE=1 \
@@ -32,6 +34,7 @@ LABEL org.opencontainers.image.title="fogactors" \
 WORKDIR /srv/fogactors
 USER 10001:10001
 STOPSIGNAL SIGTERM
-HEALTHCHECK --interval=5s --timeout=5s --start-period=30s --retries=6 CMD ["fogactors", "probe", "livez"]
+HEALTHCHECK --interval=5s --timeout=5s --start-period=30s --retries=6 \
+    CMD is-live 2>/dev/null || fogactors probe livez
 ENTRYPOINT ["fogactors"]
 CMD ["--help"]

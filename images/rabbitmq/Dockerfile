@@ -22,6 +22,7 @@ RUN set -eu; \
 
 COPY rabbitmq/enabled_plugins rabbitmq/rabbitmq.conf rabbitmq/advanced.config /etc/rabbitmq/
 COPY rabbitmq/listeners.conf /etc/rabbitmq/conf.d/
+COPY fogactors/is-live /usr/local/bin/
 
 ENV PATH=/opt/fogactors/bin:${PATH} \
     # The sentinel saves the Erlang cookie here, and rabbitmqctl also finds it here when run from a container shell.
@@ -58,6 +59,7 @@ USER rabbitmq
 STOPSIGNAL SIGTERM
 # Check the sentinel, which starts before RabbitMQ. Swarm publishes DNS names only for healthy tasks, and the nodes need
 # those names to form a cluster.
-HEALTHCHECK --interval=5s --timeout=5s --start-period=30s --retries=6 CMD ["fogactors", "probe", "livez"]
+HEALTHCHECK --interval=5s --timeout=5s --start-period=30s --retries=6 \
+    CMD is-live 2>/dev/null || fogactors probe livez
 ENTRYPOINT ["fogactors"]
 CMD ["run", "node-sentinel"]
