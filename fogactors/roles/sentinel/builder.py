@@ -458,7 +458,8 @@ class ClusterBuilder(SentinelActor):
                 state.notify_changed()
             return state.timings.peer_poll_s
         if state.server.running:  # `_own` enforces the boot timeout.
-            timeout_s = max(min(state.timings.slow_boot_s, state.config.boot_timeout_s), BOOT_POLL_S)
+            left_s = state.server.started_at + state.config.boot_timeout_s - time.monotonic()
+            timeout_s = max(min(state.timings.slow_boot_s, left_s), BOOT_POLL_S)
             return await self._wait_for_boot([state.node], timeout_s, BOOT_POLL_S)
         state.unsettle(reason)
         now = time.monotonic()
