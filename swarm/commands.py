@@ -225,7 +225,7 @@ def deploy(
     file: StackFile = STACK,
     certs: Certs = CERTS,
     stack: StackName = "fog",
-    wait: Wait = 300.0,
+    wait: Wait = 600.0,
     doctor: Annotated[bool, typer.Option("--doctor/--no-doctor", help="Check the nodes first.")] = True,
     json: Json = False,
 ) -> None:
@@ -396,7 +396,7 @@ def logs(
 @swarm.command()
 def down(
     stack: StackName = "fog",
-    wait: Annotated[float, typer.Option("--wait", metavar="SECONDS", min=1, help="Timeout for the removal.")] = 330.0,
+    wait: Annotated[float, typer.Option("--wait", metavar="SECONDS", min=1, help="Timeout for the removal.")] = 630.0,
     json: Json = False,
 ) -> None:
     """Stop the stack and remove its services and network.

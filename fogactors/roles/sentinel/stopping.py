@@ -86,10 +86,12 @@ class Stopper(SentinelActor):
         """
         state, wait_s = self._state, self._state.config.stop_wait_s
         previous: str | None = None
-        replied_at = anyio.current_time()
-        deadline, latest = replied_at + wait_s, replied_at + state.config.total_stop_wait_s
+        started_at = replied_at = anyio.current_time()
+        deadline, latest = started_at + wait_s, started_at + state.config.total_stop_wait_s
         outage_s = min(state.timings.stop_lease_wait_s, wait_s / 2)  # Leave half of the time for the quorum check.
-        while anyio.current_time() < deadline:
+        # The holder may use all of its timeout for the quorum check, and then still needs time to drain and stop.
+        finish_s = STOP_DRAIN_S + state.config.stop_timeout_s
+        while anyio.current_time() < min(deadline + finish_s, latest):
             try:
                 holder = await self._request_stop_lease()
             except (StoreError, TimeoutError) as error:
@@ -102,7 +104,8 @@ class Stopper(SentinelActor):
                 if state.stop_lease is not None:
                     return "done", deadline
             await anyio.sleep(POLL_S)
-        return f"timed out after {wait_s:g} s while {previous} held the lease; stopping anyway", deadline
+        waited_s = anyio.current_time() - started_at
+        return f"timed out after {waited_s:.0f} s while {previous} held the lease; stopping anyway", deadline
 
     async def _request_stop_lease(self) -> str | None:
         """Try once to acquire the stop lease. Return its holder, or `None` if the lease has just been released."""

@@ -29,7 +29,7 @@ async def test_shutdown_waits_for_stop_lease_then_drains_and_stops_server(tmp_pa
             await recorder.wait_for(SetupDone, count=2)
         turns = [(each.step, each.outcome) for each in here.recorder.of(ShutdownStep)]
         assert turns == [
-            ("acquire stop lease", Mentions(2, B)),
+            ("acquire stop lease", Mentions("timed out", B)),
             ("check quorum", Mentions("time")),
             ("drain", "done"),
             ("stop server", "done"),

@@ -74,11 +74,11 @@ async def stop_all(restart_s: float) -> tuple[list[str], float]:
 
 
 def test_last_node_keeps_waiting_while_others_restart_slowly():
-    outcomes, _ = run_virtual(stop_all, 0.8 * WAIT_S)
+    outcomes, _ = run_virtual(stop_all, 0.95 * WAIT_S)
     assert outcomes == ["done"] * 3
 
 
-def test_nodes_share_one_timeout_if_none_restarts():
+def test_all_nodes_stop_within_grace_period_if_none_restarts():
     outcomes, duration_s = run_virtual(stop_all, float("inf"))
     assert outcomes.count("done") == 1
-    assert duration_s < WAIT_S + 3 * DRAIN_S
+    assert duration_s < ClusterConfig().stop_budget_s
