@@ -1,7 +1,7 @@
 """A client for RabbitMQ's HTTP management API.
 
-This is the only module that uses HTTP to reach the broker. It sets policies and compares the actual topology with the
-expected one, neither of which is possible over AMQP.
+This is the only module that uses HTTP to reach the broker. It sets policies, compares the actual topology with the
+expected one, and reads the cluster's state. None of this is possible over AMQP.
 """
 
 from __future__ import annotations
@@ -12,10 +12,11 @@ from collections.abc import AsyncGenerator, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any, Final
-from urllib.parse import parse_qsl, quote, unquote, urlsplit
+from urllib.parse import parse_qsl, quote, unquote, urlencode, urlsplit
 
 import httpx2
 
+from fogactors.bus.hosts import parse_hosts
 from fogactors.errors import AccessRefused, BusUnavailable, ConfigError
 from fogactors.wire.definitions import policies, policy_definition, policy_name
 from fogactors.wire.topology import Policy, Queue, Topology
@@ -94,6 +95,10 @@ class Management:
     async def nodes(self) -> list[dict[str, Any]]:
         """Return the cluster's nodes, including those that are down. The user must have the `monitoring` tag."""
         return await self._call("GET", "/api/nodes", needs="the monitoring tag")
+
+    async def global_parameters(self) -> list[dict[str, Any]]:
+        """Return the name and value of each global parameter. The user must have the `policymaker` tag."""
+        return await self._call("GET", "/api/global-parameters", needs="the policymaker tag")
 
     async def permissions(self) -> list[dict[str, Any]]:
         """Return each user's permissions in the virtual host. The caller must have the `administrator` tag.
@@ -187,6 +192,16 @@ class Management:
         if response.status_code >= 500:
             raise BusUnavailable(f"{where} returned HTTP {response.status_code} for {method} {path}: {text}")
         return response.json() if response.content else None
+
+
+def default_urls(broker_url: str) -> dict[str, str]:
+    """Return the management API URL for each host in an AMQP URL, with the same credentials and the default port."""
+    broker = parse_hosts(broker_url)
+    scheme, port = ("https", 15671) if broker.scheme == "amqps" else ("http", 15672)
+    login = f"{quote(broker.user, safe='')}:{quote(broker.password, safe='')}"
+    query = f"?{urlencode(broker.options)}" if broker.options else ""
+    addresses = {host: f"[{host}]" if ":" in host else host for host, _ in broker.hosts}
+    return {host: f"{scheme}://{login}@{address}:{port}{query}" for host, address in addresses.items()}
 
 
 def _parsed(url: str) -> tuple[str, str, str]:

@@ -87,7 +87,7 @@ async def _read_view(settings: Settings, config: ClusterConfig, data: DataDir, a
         members = (await ctl.status()).members
     except CtlFailed:  # The broker may not respond if the cluster has lost quorum.
         members = frozenset[str]()
-    peers = await inspect_peers(ctl, config.peers, config.epmd_port)
+    peers = await inspect_peers(ctl.status, config.peers, config.epmd_port)
     try:
         async with connect(settings, "recover") as clients:
             store = await clients.open_store()

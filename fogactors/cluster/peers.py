@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import re
 import socket
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Final
 
 import anyio
 import anyio.to_thread
 
-from fogactors.cluster.ctl import Ctl, CtlFailed
+from fogactors.cluster.ctl import CtlFailed, Status
 from fogactors.cluster.plan import Peer, Reachability
 
 _NAMES_REQ: Final = b"\x00\x01n"
@@ -19,7 +19,9 @@ _NAMES_REQ: Final = b"\x00\x01n"
 _NAME: Final = re.compile(r"^name (\S+) at port \d+$", re.MULTILINE)
 
 
-async def inspect_peers(ctl: Ctl, nodes: Iterable[str], port: int) -> tuple[Peer, ...]:
+async def inspect_peers(
+    status_of: Callable[[str], Awaitable[Status]], nodes: Iterable[str], port: int
+) -> tuple[Peer, ...]:
     """Return each peer's reachability and cluster status. Nodes with a running Erlang VM are queried sequentially."""
     peers: list[Peer] = []
     for node, how in (await probe_peers(nodes, port)).items():
@@ -27,7 +29,7 @@ async def inspect_peers(ctl: Ctl, nodes: Iterable[str], port: int) -> tuple[Peer
             peers.append(Peer(name=node, reachability=how))
             continue
         try:
-            status = await ctl.status(node)
+            status = await status_of(node)
         except CtlFailed as error:
             # A broker that is still booting or replies too slowly cannot be relied on, so it counts as down.
             peers.append(Peer(name=node, reachability="refused" if error.kind == "refused" else "down"))

@@ -9,13 +9,12 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Final
-from urllib.parse import quote, urlencode
 
 import anyio
 
 from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.bus.hosts import parse_hosts
-from fogactors.bus.management import Difference, Management
+from fogactors.bus.management import Difference, Management, default_urls
 from fogactors.config.settings import Settings
 from fogactors.config.topology import topology_of
 from fogactors.errors import BusUnavailable, ConfigError
@@ -46,12 +45,7 @@ def management_urls(settings: Settings) -> list[str]:
             "the store URL is an AMQP URL, so the broker is assumed to be `fogactors up`, which creates its own "
             "topology at startup; if the broker is RabbitMQ, also specify a Redis URL, e.g. with FOGACTORS_STORE__URL"
         )
-    broker = parse_hosts(settings.bus.url)
-    scheme, port = ("https", 15671) if broker.scheme == "amqps" else ("http", 15672)
-    login = f"{quote(broker.user, safe='')}:{quote(broker.password, safe='')}"
-    query = f"?{urlencode(broker.options)}" if broker.options else ""
-    addresses = [f"[{host}]" if ":" in host else host for host, _ in broker.hosts]
-    return [f"{scheme}://{login}@{address}:{port}{query}" for address in addresses]
+    return list(default_urls(settings.bus.url).values())
 
 
 @asynccontextmanager

@@ -48,7 +48,7 @@ class RoleContext:
         process: The process name used in heartbeats. It distinguishes processes that run on the same node.
         instance: The ID that distinguishes workers with the same node and process name.
         cluster: The configuration of `node-sentinel`.
-        broker_addresses: The hosts and ports in the broker URL.
+        broker_url: The broker's AMQP URL, or an empty string if the broker is embedded.
         definitions: Returns the RabbitMQ definitions to import. Its argument specifies whether to include queues.
     """
 
@@ -79,7 +79,7 @@ class RoleContext:
     process: str = "heartbeat"
     instance: str = ""
     cluster: ClusterConfig = field(default_factory=ClusterConfig)
-    broker_addresses: tuple[tuple[str, int], ...] = ()
+    broker_url: str = field(default="", repr=False)
     definitions: Callable[[bool], Mapping[str, Any]] | None = None
 
     async def on_drain(self, _: ControlActor, __: Control) -> None:

@@ -9,7 +9,6 @@ from typing import Any, Final
 
 import anyio
 
-from fogactors.bus.hosts import parse_hosts
 from fogactors.config.check import overlong
 from fogactors.config.cluster import broker_definitions
 from fogactors.config.container import capacity_of
@@ -249,7 +248,7 @@ def role_context(
         health=health or Health(dead_s=settings.heartbeat.loop_dead_s),
         request_stop=request_stop,
         cluster=settings.cluster,
-        broker_addresses=() if settings.bus.is_embedded else parse_hosts(settings.bus.url).hosts,
+        broker_url="" if settings.bus.is_embedded else settings.bus.url,
         definitions=lambda queues: broker_definitions(settings, queues=queues),
     )
 

@@ -196,6 +196,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         write=(CLUSTER, METRICS, REPLIES),
         read=(CONTROL,),
         control=True,
+        broker_tags=("monitoring", "policymaker"),  # These tags allow reading the nodes and the global parameters.
         redis=(
             *_HEARTBEATS,
             _SCRIPTS,

@@ -5,6 +5,7 @@ The tests in this module share the cluster, so each test must leave it healthy.
 
 from __future__ import annotations
 
+import os
 import random
 from collections.abc import Iterator
 from contextlib import suppress
@@ -14,12 +15,15 @@ import anyio
 import pytest
 
 from fogactors.bus import Bus, Delivery, Message
+from fogactors.cluster.config import ClusterConfig, host_of
+from fogactors.cluster.ctl import Ctl, CtlFailed
+from fogactors.cluster.queries import NodeQueries
 from fogactors.errors import BusError
 from fogactors.messages import NodeMetrics
 from fogactors.ops.probe import ask
 from fogactors.wire.codec import decode
 from fogactors.wire.topology import TASKS
-from tests.integration.broker_node import Node
+from tests.integration.broker_node import PASSWORD, Node
 from tests.integration.brokers import Brokers
 from tests.integration.page import free_port
 from tests.support.errors import Mentions
@@ -59,6 +63,32 @@ async def test_three_blank_nodes_form_one_cluster(brokers):
     assert {each["state"] for each in flags if each["stability"] == "stable"} == {"enabled"}
     async with brokers.store() as store:
         assert all([await store.holder(f"rabbitmq:node:{name}:heartbeat") for name in names])
+
+
+async def test_sentinel_user_gets_same_results_from_api_as_from_rabbitmqctl(brokers):
+    node = brokers.nodes[0]
+    url = f"http://sentinel:{PASSWORD}@{node.place.address}:{node.port + 1}"
+    without_tools = Ctl(node.name, ("false",), os.environ)
+    api = NodeQueries(ClusterConfig(nodes=(node.name,)), without_tools, {host_of(node.name): url})
+
+    async def agrees() -> bool:
+        with suppress(CtlFailed):  # A request can time out on a busy machine.
+            status, parameters = await api.status(node.name), await api.parameters(node.name)
+            key = f"fog.incarnation.{node.name}"
+            return status == expected and parameters[key] == expected_parameters[key]
+        return False
+
+    await node.ctl.run("rabbitmqctl", "set_vm_memory_high_watermark", "0")
+    try:
+        await eventually(lambda: _has_alarm(node), "the alarm")
+        expected, expected_parameters = await node.ctl.status(), await node.ctl.parameters(node.name)
+        await eventually(agrees, "the same results from the API")
+    finally:
+        await node.ctl.run("rabbitmqctl", "set_vm_memory_high_watermark", "absolute", "1GiB")
+
+
+async def _has_alarm(node: Node) -> bool:
+    return bool((await node.ctl.status()).alarms)
 
 
 @pytest.mark.slow

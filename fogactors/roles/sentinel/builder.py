@@ -265,7 +265,7 @@ class ClusterBuilder(SentinelActor):
             return "starting", None, False
         asked_at = time.monotonic()
         try:
-            own = await state.ctl.status()
+            own = await state.queries.status(state.node)
         except CtlFailed as error:
             self._silent = self._silent + 1 if error.kind == "timeout" else 0
             if state.settled and self._silent and (self._silent < MAX_UNRESPONSIVE or await state.ctl.is_responsive()):
@@ -312,7 +312,9 @@ class ClusterBuilder(SentinelActor):
         if is_complete or ((boots or starts) and not self._state.data.marked("recover")):
             self._peers = ()  # In this state, the next action does not depend on the peers.
         elif fresh or time.monotonic() - self._peers_asked_at >= timings.peer_poll_s or not self._is_poll_expensive():
-            self._peers = await inspect_peers(self._state.ctl, config.peers, config.epmd_port)
+            # Before an irreversible action, use the command-line tools, which also verify the Erlang cookie.
+            status_of = self._state.ctl.status if fresh else self._state.queries.status
+            self._peers = await inspect_peers(status_of, config.peers, config.epmd_port)
             self._peers_asked_at = time.monotonic()
         return self._peers
 
@@ -434,7 +436,7 @@ class ClusterBuilder(SentinelActor):
         peer = min(own.running - {state.node}, default=None)
         if peer is not None:
             try:
-                theirs = await state.ctl.status(peer)
+                theirs = await state.queries.status(peer)
             except CtlFailed:
                 theirs = None  # The peer has just stopped, and the local node will detect that shortly.
             if theirs is None or state.node not in theirs.running or theirs.members != own.members:

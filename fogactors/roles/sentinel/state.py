@@ -19,6 +19,7 @@ from fogactors.cluster.ctl import Ctl, Status
 from fogactors.cluster.data import DataDir
 from fogactors.cluster.peers import is_port_closed
 from fogactors.cluster.plan import majority
+from fogactors.cluster.queries import NodeQueries
 from fogactors.cluster.server import ServerProcess
 from fogactors.core import Actor, StopRequested
 from fogactors.messages import ClusterChange, ClusterCondition
@@ -141,6 +142,7 @@ class SentinelState:
     config: ClusterConfig
     timings: Timings
     ctl: Ctl
+    queries: NodeQueries
     server: ServerProcess
     data: DataDir
     store: Store

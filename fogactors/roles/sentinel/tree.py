@@ -13,9 +13,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from fogactors.bus.hosts import parse_hosts
+from fogactors.bus.management import default_urls
 from fogactors.cluster.config import STOP_DRAIN_S
 from fogactors.cluster.ctl import Ctl
 from fogactors.cluster.data import DataDir
+from fogactors.cluster.queries import NodeQueries
 from fogactors.cluster.server import ServerProcess, environment
 from fogactors.core import ChildSpec, StartChild, Stop, SupervisorSpec
 from fogactors.errors import ConfigError, SpecError
@@ -56,15 +59,17 @@ def state_of(context: RoleContext, inherited: Mapping[str, str] = os.environ) ->
     config, definitions = context.cluster, context.definitions
     if config.node not in config.nodes or definitions is None:
         raise ConfigError(f"[cluster] nodes must include this node ({config.node}) to run node-sentinel")
-    environ = environment(config, inherited)
+    environ, url = environment(config, inherited), context.broker_url
+    ctl = Ctl(config.node, config.command, environ, context.timings)
     return SentinelState(
         config=config,
-        ctl=Ctl(config.node, config.command, environ, context.timings),
+        ctl=ctl,
+        queries=NodeQueries(config, ctl, default_urls(url) if url else {}),
         server=ServerProcess(config, environ),
         data=DataDir(Path(config.data_dir), config.node),
         store=context.store,
         definitions=definitions,
-        broker_addresses=context.broker_addresses,
+        broker_addresses=parse_hosts(url).hosts if url else (),
         now=context.now,
         timings=context.timings,
     )

@@ -254,10 +254,10 @@ async def test_poll_requested_during_a_poll_is_not_lost(tmp_path):
             await recorder.wait_for(ClusterSettled)
             before, status = status_calls(here), here.sentinel.ctl.status
 
-            async def status_with_request():
+            async def status_with_request(node):
                 here.sentinel.ctl.status = status
                 here.sentinel.request_poll()
-                return await status()
+                return await status(node)
 
             here.sentinel.ctl.status = status_with_request
             here.sentinel.request_poll()

@@ -1,0 +1,86 @@
+"""Node queries use the management API if possible, and the command-line tools otherwise."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import anyio
+import pytest
+from anyio.abc import SocketAttribute, SocketStream
+
+from fogactors.cluster import queries
+from fogactors.cluster.config import ClusterConfig
+from fogactors.cluster.ctl import Status
+from fogactors.cluster.queries import NodeQueries
+from tests.cluster.test_ctl import ctl
+
+pytestmark = pytest.mark.asyncio
+
+A, B, C = "rabbit@a", "rabbit@b", "rabbit@c"
+NODES = [
+    {"name": A, "running": True, "mem_alarm": False, "disk_free_alarm": True, "partitions": [C]},
+    {"name": B, "running": True, "mem_alarm": True, "disk_free_alarm": False, "partitions": []},
+    {"name": C, "running": False, "mem_alarm": True},
+]
+FROM_TOOL = Status(members=frozenset({"tool"}), running=frozenset())
+
+
+@asynccontextmanager
+async def queries_with_api(
+    folder: Path, code: int, body: str | None, nodes: tuple[str, ...] = (A, B, C)
+) -> AsyncIterator[NodeQueries]:
+    """Serve one fixed response as the API of host `a`. If `body` is `None`, the server never responds."""
+
+    async def respond(stream: SocketStream) -> None:
+        async with stream:
+            if body is None:
+                await anyio.sleep_forever()
+            await stream.receive()
+            await stream.send(f"HTTP/1.0 {code} -\r\n\r\n{body}".encode())
+
+    tool = ctl(folder, """echo '{"disk_nodes": ["tool"], "running_nodes": []}'""")
+    async with await anyio.create_tcp_listener(local_host="127.0.0.1") as listener, anyio.create_task_group() as group:
+        group.start_soon(listener.serve, respond)
+        url = f"http://127.0.0.1:{listener.extra(SocketAttribute.local_port)}"
+        yield NodeQueries(ClusterConfig(nodes=nodes), tool, {"a": url})
+        group.cancel_scope.cancel()
+
+
+async def test_status_includes_alarms_and_partitions_of_running_nodes(tmp_path, monkeypatch):
+    monkeypatch.setattr(queries, "API_TIMEOUT_S", 60.0)
+    async with queries_with_api(tmp_path, 200, json.dumps(NODES)) as nodes:
+        status = await nodes.status(A)
+    assert status == Status(
+        members=frozenset({A, B, C}),
+        running=frozenset({A, B}),
+        partitions={A: (C,)},
+        alarms=frozenset({(A, "disk"), (B, "memory")}),
+    )
+
+
+@pytest.mark.parametrize(
+    ("code", "body"),
+    [
+        pytest.param(401, "{}", id="login rejected"),
+        pytest.param(500, "", id="server error"),
+        pytest.param(200, "<html>", id="not JSON"),
+        pytest.param(200, None, id="no response"),
+        pytest.param(200, json.dumps([{"name": A, "running": True}]), id="no statistics"),
+        pytest.param(200, json.dumps([{"name": A, "running": False, "mem_alarm": False}]), id="still booting"),
+    ],
+)
+async def test_status_falls_back_to_command_line_tool(tmp_path, monkeypatch, code, body):
+    if body is None:
+        monkeypatch.setattr(queries, "API_TIMEOUT_S", 0.05)
+    async with queries_with_api(tmp_path, code, body) as nodes:
+        status = await nodes.status(A)
+    assert status == FROM_TOOL
+
+
+async def test_api_is_not_used_for_nodes_that_share_a_host(tmp_path):
+    async with queries_with_api(tmp_path, 200, json.dumps(NODES), nodes=(A, "other@a")) as nodes:
+        status = await nodes.status(A)
+    assert status == FROM_TOOL
