@@ -115,7 +115,8 @@ class Timings:
     slow_boot_s: float = 30.0
     """Time after which a node's boot is considered slow, in seconds.
 
-    After this time, and then at this interval, the peers are queried to check that the node is still a member.
+    After this time, the node's peers are queried to check that the node is still a cluster member. The check is then
+    repeated at this interval.
     """
     quorum_retry_s: float = 10.0
     """Delay before retrying a failed quorum check.

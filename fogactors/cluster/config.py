@@ -64,7 +64,7 @@ class ClusterConfig:
 
     @property
     def total_stop_wait_s(self) -> float:
-        """The maximum wait before a node is drained. Each node that stops, including this one, adds `stop_wait_s`."""
+        """The maximum time that a node waits before it is drained: `stop_wait_s` times the number of nodes."""
         return max(len(self.nodes), 1) * self.stop_wait_s
 
     @property

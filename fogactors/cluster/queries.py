@@ -1,4 +1,4 @@
-"""Query broker nodes through their management API, and fall back to the command-line tools.
+"""Query broker nodes through their management API, falling back to the command-line tools.
 
 An HTTP request takes milliseconds, whereas a command uses more than a second of CPU time. On a busy machine, polling
 with commands would delay the recovery of a failed broker. The commands remain necessary, because the API is unavailable
@@ -28,7 +28,7 @@ class NodeQueries:
 
     Args:
         config: The cluster's settings.
-        ctl: The command-line tools, which are used whenever the API fails.
+        ctl: The command-line tools, which are used whenever an API request fails.
         urls: The management API URL of each host. Nodes that share a host are always queried with `ctl`.
     """
 

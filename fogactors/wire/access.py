@@ -196,7 +196,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         write=(CLUSTER, METRICS, REPLIES),
         read=(CONTROL,),
         control=True,
-        broker_tags=("monitoring", "policymaker"),  # These tags allow reading the nodes and the global parameters.
+        broker_tags=("monitoring", "policymaker"),  # These tags grant access to node status and global parameters.
         redis=(
             *_HEARTBEATS,
             _SCRIPTS,

@@ -32,7 +32,7 @@ FROM_TOOL = Status(members=frozenset({"tool"}), running=frozenset())
 async def queries_with_api(
     folder: Path, code: int, body: str | None, nodes: tuple[str, ...] = (A, B, C)
 ) -> AsyncIterator[NodeQueries]:
-    """Serve one fixed response as the API of host `a`. If `body` is `None`, the server never responds."""
+    """Simulate the management API of host `a` with a fixed response. If `body` is `None`, the API never responds."""
 
     async def respond(stream: SocketStream) -> None:
         async with stream:

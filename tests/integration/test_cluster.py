@@ -65,7 +65,7 @@ async def test_three_blank_nodes_form_one_cluster(brokers):
         assert all([await store.holder(f"rabbitmq:node:{name}:heartbeat") for name in names])
 
 
-async def test_sentinel_user_gets_same_results_from_api_as_from_rabbitmqctl(brokers):
+async def test_api_results_match_rabbitmqctl_for_sentinel_user(brokers):
     node = brokers.nodes[0]
     url = f"http://sentinel:{PASSWORD}@{node.place.address}:{node.port + 1}"
     without_tools = Ctl(node.name, ("false",), os.environ)

@@ -181,8 +181,8 @@ class ClusterBuilder(SentinelActor):
     async def _wait_for_boot(self, nodes: Sequence[str], timeout_s: float, poll_s: float) -> float:
         """Wait until any of the nodes opens its AMQP port. Return the number of seconds until the next poll.
 
-        Checking a port is much cheaper than polling, which would slow down the boot. If a port is not known to be
-        closed, return immediately so that polling continues at intervals of at least `poll_s`.
+        Checking a port is much cheaper than polling the cluster, which would slow down the boot. Unless all of the
+        ports are known to be closed, return immediately so that polling continues at intervals of at least `poll_s`.
         """
         state = self._state
 
@@ -190,7 +190,7 @@ class ClusterBuilder(SentinelActor):
             return all([await state.refuses_clients(node) for node in nodes])
 
         async def any_has_booted() -> None:
-            # A node that is waiting for its lost peers never boots, so also watch for an operator's recovery request.
+            # A node that is waiting for lost peers never finishes booting, so also check for a recovery request.
             while await all_refuse_clients() and not state.data.marked("recover"):  # noqa: ASYNC110 - needs polling
                 await anyio.sleep(POLL_S)
 

@@ -89,7 +89,7 @@ class Stopper(SentinelActor):
         started_at = replied_at = anyio.current_time()
         deadline, latest = started_at + wait_s, started_at + state.config.total_stop_wait_s
         outage_s = min(state.timings.stop_lease_wait_s, wait_s / 2)  # Leave half of the time for the quorum check.
-        # The holder may use all of its timeout for the quorum check, and then still needs time to drain and stop.
+        # The holder may spend its entire timeout on the quorum check and still need time to drain and stop.
         finish_s = STOP_DRAIN_S + state.config.stop_timeout_s
         while anyio.current_time() < min(deadline + finish_s, latest):
             try:

@@ -78,7 +78,7 @@ def state_of(context: RoleContext, inherited: Mapping[str, str] = os.environ) ->
 def tree(context: RoleContext, state: SentinelState | None = None) -> SupervisorSpec:
     """Return the sentinel's supervision tree.
 
-    Children stop in reverse order. `ClusterSetup` and `Watcher` stop before `Stopper` prepares the shutdown, so that
+    Children stop in reverse order. `ClusterSetup` and `Watcher` stop before `Stopper` prepares for shutdown, so that
     they do not run commands on a node that is being drained. `ServerKeeper` stops last.
     """
     state = state or state_of(context)

@@ -1,4 +1,4 @@
-"""Nodes that are told to stop at the same time take turns. These tests run in virtual time."""
+"""Nodes that shut down at the same time take turns. These tests run in virtual time."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ DRAIN_S = 20.0
 
 @dataclass
 class Cluster:
-    """A replacement for `Ctl`, in which the quorum check passes once every stopped node has restarted."""
+    """A fake `Ctl` whose quorum check passes once every stopped node has restarted."""
 
     restart_s: float
     healthy_at: float = 0.0
@@ -43,7 +43,7 @@ class Cluster:
 
 
 async def stop_all(restart_s: float) -> tuple[list[str], float]:
-    """Stop all nodes at once. Return the outcomes of their quorum checks, and the total duration in seconds."""
+    """Stop all nodes at once. Return the outcomes of their quorum checks and the total duration in seconds."""
     store, cluster, outcomes = local_store(Keyspace()), Cluster(restart_s), list[str]()
 
     async def stop(node: str) -> None:
