@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass, field
 from typing import Final
-from urllib.parse import parse_qsl, quote, unquote
+from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 from fogactors.errors import ConfigError
 from fogactors.wire.url import with_quoted_login
@@ -77,3 +77,13 @@ def parse_hosts(url: str) -> Hosts:
             raise ConfigError("the broker URL has an invalid host or port; use the form amqp://user:password@host:port")
         found.append((host, int(port) if port else _PORTS[scheme]))
     return Hosts(scheme, unquote(user), unquote(password), tuple(found), unquote(path) or "/", options)
+
+
+def default_management_urls(broker_url: str) -> dict[str, str]:
+    """Return the management API URL for each host in an AMQP URL, with the same credentials and the default port."""
+    broker = parse_hosts(broker_url)
+    scheme, port = ("https", 15671) if broker.scheme == "amqps" else ("http", 15672)
+    login = f"{quote(broker.user, safe='')}:{quote(broker.password, safe='')}"
+    query = f"?{urlencode(broker.options)}" if broker.options else ""
+    addresses = {host: f"[{host}]" if ":" in host else host for host, _ in broker.hosts}
+    return {host: f"{scheme}://{login}@{address}:{port}{query}" for host, address in addresses.items()}

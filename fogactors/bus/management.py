@@ -12,11 +12,10 @@ from collections.abc import AsyncGenerator, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any, Final
-from urllib.parse import parse_qsl, quote, unquote, urlencode, urlsplit
+from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
 import httpx2
 
-from fogactors.bus.hosts import parse_hosts
 from fogactors.errors import AccessRefused, BusUnavailable, ConfigError
 from fogactors.wire.definitions import policies, policy_definition, policy_name
 from fogactors.wire.topology import Policy, Queue, Topology
@@ -194,16 +193,6 @@ class Management:
         return response.json() if response.content else None
 
 
-def default_urls(broker_url: str) -> dict[str, str]:
-    """Return the management API URL for each host in an AMQP URL, with the same credentials and the default port."""
-    broker = parse_hosts(broker_url)
-    scheme, port = ("https", 15671) if broker.scheme == "amqps" else ("http", 15672)
-    login = f"{quote(broker.user, safe='')}:{quote(broker.password, safe='')}"
-    query = f"?{urlencode(broker.options)}" if broker.options else ""
-    addresses = {host: f"[{host}]" if ":" in host else host for host, _ in broker.hosts}
-    return {host: f"{scheme}://{login}@{address}:{port}{query}" for host, address in addresses.items()}
-
-
 def _parsed(url: str) -> tuple[str, str, str]:
     """Return the base URL, user and password of a management URL."""
     try:
@@ -221,7 +210,9 @@ def _tls_verify(url: str) -> ssl.SSLContext | bool:
     """Return the `verify` argument for httpx2. Raises `ConfigError` if a TLS file cannot be loaded."""
     parts = urlsplit(url)
     options = dict(parse_qsl(parts.query))
-    if parts.scheme != "https" or not options:
+    if parts.scheme != "https":
+        return ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # Avoid loading the system's certificates, which is slow.
+    if not options:
         return True
     try:
         context = ssl.create_default_context(cafile=options.get("cafile"))

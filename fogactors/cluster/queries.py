@@ -10,17 +10,40 @@ from __future__ import annotations
 import json
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import anyio
+import msgspec
 
-from fogactors.bus.management import Management
 from fogactors.cluster.config import ClusterConfig, host_of
 from fogactors.cluster.ctl import Ctl, Status
 from fogactors.errors import FogError
 
+if TYPE_CHECKING:
+    from fogactors.bus.management import Management
+
+T = TypeVar("T")
+
 API_TIMEOUT_S: Final = 5.0
-_ALARMS: Final = {"mem_alarm": "memory", "disk_free_alarm": "disk"}
+
+
+class _Node(msgspec.Struct):
+    """A node as listed by the API. The optional fields are absent until the node has reported its statistics."""
+
+    name: str
+    running: bool
+    mem_alarm: bool | None = None
+    disk_free_alarm: bool | None = None
+    partitions: tuple[str, ...] = ()
+
+    @property
+    def alarms(self) -> list[str]:
+        return [name for name, is_on in (("memory", self.mem_alarm), ("disk", self.disk_free_alarm)) if is_on]
+
+
+class _Parameter(msgspec.Struct):
+    name: str
+    value: Any
 
 
 class NodeQueries:
@@ -39,31 +62,33 @@ class NodeQueries:
 
     async def status(self, node: str) -> Status:
         """Return the cluster status as reported by `node`. Alarms may be a few seconds old. Raises `CtlFailed`."""
-        rows = await self._request(node, Management.nodes) or []
-        running = [row for row in rows if row["running"]]
-        # A node that has only just booted has no statistics yet, so its alarms are unknown.
-        if not any(row["name"] == node and "mem_alarm" in row for row in running):
+        members = await self._request(node, lambda api: api.nodes(), _Node)
+        running = {each.name: each for each in members if each.running}
+        # If the broker collects no statistics, the API does not report alarms.
+        if node not in running or all(each.mem_alarm is None for each in running.values()):
             return await self._ctl.status(node)
         return Status(
-            members=frozenset(row["name"] for row in rows),
-            running=frozenset(row["name"] for row in running),
-            partitions={row["name"]: tuple(row["partitions"]) for row in running if row.get("partitions")},
-            alarms=frozenset((row["name"], kind) for row in running for key, kind in _ALARMS.items() if row.get(key)),
+            members=frozenset(each.name for each in members),
+            running=frozenset(running),
+            partitions={name: each.partitions for name, each in running.items() if each.partitions},
+            alarms=frozenset((name, resource) for name, each in running.items() for resource in each.alarms),
         )
 
-    async def parameters(self, node: str) -> dict[str, str]:
-        """Query `node` for the cluster's global parameters, and return their JSON values. Raises `CtlFailed`."""
-        rows = await self._request(node, Management.global_parameters)
-        if rows is None:
-            return await self._ctl.parameters(node)
-        return {row["name"]: json.dumps(row["value"]) for row in rows}
+    async def parameter(self, node: str, name: str) -> str:
+        """Query `node` for a global parameter. Return its JSON value, or "" if it is not set. Raises `CtlFailed`."""
+        for each in await self._request(node, lambda api: api.global_parameters(), _Parameter):
+            if each.name == name:
+                return json.dumps(each.value)
+        # Confirm that the parameter is missing, because an unrelated broker may be listening on the API's port.
+        return (await self._ctl.parameters(node)).get(name, "")
 
-    async def _request(
-        self, node: str, request: Callable[[Management], Awaitable[list[dict[str, Any]]]]
-    ) -> list[dict[str, Any]] | None:
-        """Send a request to a node's management API. Return `None` if the request fails."""
-        if (url := self._urls.get(host_of(node))) is not None:
-            with suppress(FogError, ValueError), anyio.move_on_after(API_TIMEOUT_S):  # The body may not be JSON.
-                async with Management.open(url) as api:
-                    return await request(api)
-        return None
+    async def _request(self, node: str, request: Callable[[Management], Awaitable[Any]], row: type[T]) -> list[T]:
+        """Request a list from a node's management API. Return an empty list if the request fails."""
+        if (url := self._urls.get(host_of(node))) is None:
+            return []
+        from fogactors.bus.management import Management  # Only this role needs the HTTP library.
+
+        with suppress(FogError, ValueError, msgspec.ValidationError), anyio.move_on_after(API_TIMEOUT_S):
+            async with Management.open(url) as api:
+                return [msgspec.convert(each, row) for each in msgspec.convert(await request(api), list[Any])]
+        return []

@@ -13,8 +13,8 @@ from typing import Final
 import anyio
 
 from fogactors.bus.embedded.registry import embedded_broker
-from fogactors.bus.hosts import parse_hosts
-from fogactors.bus.management import Difference, Management, default_urls
+from fogactors.bus.hosts import default_management_urls, parse_hosts
+from fogactors.bus.management import Difference, Management
 from fogactors.config.settings import Settings
 from fogactors.config.topology import topology_of
 from fogactors.errors import BusUnavailable, ConfigError
@@ -45,7 +45,7 @@ def management_urls(settings: Settings) -> list[str]:
             "the store URL is an AMQP URL, so the broker is assumed to be `fogactors up`, which creates its own "
             "topology at startup; if the broker is RabbitMQ, also specify a Redis URL, e.g. with FOGACTORS_STORE__URL"
         )
-    return list(default_urls(settings.bus.url).values())
+    return list(default_management_urls(settings.bus.url).values())
 
 
 @asynccontextmanager

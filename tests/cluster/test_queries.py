@@ -25,6 +25,10 @@ NODES = [
     {"name": B, "running": True, "mem_alarm": True, "disk_free_alarm": False, "partitions": []},
     {"name": C, "running": False, "mem_alarm": True},
 ]
+TOOL = """case "$*" in
+*cluster_status*) echo '{"disk_nodes": ["tool"], "running_nodes": []}' ;;
+*list_global_parameters*) echo '[{"name": "number", "value": "7"}]' ;;
+esac"""
 FROM_TOOL = Status(members=frozenset({"tool"}), running=frozenset())
 
 
@@ -41,7 +45,7 @@ async def queries_with_api(
             await stream.receive()
             await stream.send(f"HTTP/1.0 {code} -\r\n\r\n{body}".encode())
 
-    tool = ctl(folder, """echo '{"disk_nodes": ["tool"], "running_nodes": []}'""")
+    tool = ctl(folder, TOOL)
     async with await anyio.create_tcp_listener(local_host="127.0.0.1") as listener, anyio.create_task_group() as group:
         group.start_soon(listener.serve, respond)
         url = f"http://127.0.0.1:{listener.extra(SocketAttribute.local_port)}"
@@ -67,6 +71,7 @@ async def test_status_includes_alarms_and_partitions_of_running_nodes(tmp_path, 
         pytest.param(401, "{}", id="login rejected"),
         pytest.param(500, "", id="server error"),
         pytest.param(200, "<html>", id="not JSON"),
+        pytest.param(200, '{"ok": true}', id="another service"),
         pytest.param(200, None, id="no response"),
         pytest.param(200, json.dumps([{"name": A, "running": True}]), id="no statistics"),
         pytest.param(200, json.dumps([{"name": A, "running": False, "mem_alarm": False}]), id="still booting"),
@@ -84,3 +89,9 @@ async def test_api_is_not_used_for_nodes_that_share_a_host(tmp_path):
     async with queries_with_api(tmp_path, 200, json.dumps(NODES), nodes=(A, "other@a")) as nodes:
         status = await nodes.status(A)
     assert status == FROM_TOOL
+
+
+async def test_parameter_missing_from_api_is_confirmed_with_tool(tmp_path):
+    async with queries_with_api(tmp_path, 200, '[{"name": "other", "value": 1}]') as nodes:
+        value = await nodes.parameter(A, "number")
+    assert value == "7"

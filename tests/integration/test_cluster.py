@@ -73,15 +73,14 @@ async def test_api_results_match_rabbitmqctl_for_sentinel_user(brokers):
 
     async def agrees() -> bool:
         with suppress(CtlFailed):  # A request can time out on a busy machine.
-            status, parameters = await api.status(node.name), await api.parameters(node.name)
             key = f"fog.incarnation.{node.name}"
-            return status == expected and parameters[key] == expected_parameters[key]
+            return await api.status(node.name) == status and await api.parameter(node.name, key) == parameters[key]
         return False
 
     await node.ctl.run("rabbitmqctl", "set_vm_memory_high_watermark", "0")
     try:
         await eventually(lambda: _has_alarm(node), "the alarm")
-        expected, expected_parameters = await node.ctl.status(), await node.ctl.parameters(node.name)
+        status, parameters = await node.ctl.status(), await node.ctl.parameters(node.name)
         await eventually(agrees, "the same results from the API")
     finally:
         await node.ctl.run("rabbitmqctl", "set_vm_memory_high_watermark", "absolute", "1GiB")

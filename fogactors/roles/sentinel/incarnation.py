@@ -61,7 +61,7 @@ class Incarnations:
         reached = await probe_peers(peers, port)
         for peer in (name for name, how in reached.items() if how == "up"):
             with suppress(CtlFailed):  # The peer may still be booting.
-                number = (await self._state.queries.parameters(peer)).get(self._parameter, "")
+                number = await self._state.queries.parameter(peer, self._parameter)
                 in_cluster = int(number) if number.isdecimal() else 0
                 break
         with (

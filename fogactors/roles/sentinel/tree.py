@@ -13,8 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from fogactors.bus.hosts import parse_hosts
-from fogactors.bus.management import default_urls
+from fogactors.bus.hosts import default_management_urls, parse_hosts
 from fogactors.cluster.config import STOP_DRAIN_S
 from fogactors.cluster.ctl import Ctl
 from fogactors.cluster.data import DataDir
@@ -64,7 +63,7 @@ def state_of(context: RoleContext, inherited: Mapping[str, str] = os.environ) ->
     return SentinelState(
         config=config,
         ctl=ctl,
-        queries=NodeQueries(config, ctl, default_urls(url) if url else {}),
+        queries=NodeQueries(config, ctl, default_management_urls(url) if url else {}),
         server=ServerProcess(config, environ),
         data=DataDir(Path(config.data_dir), config.node),
         store=context.store,

@@ -19,7 +19,6 @@ from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.testing import EventRecorder, run_virtual
 from fogactors.timings import DEFAULT_TIMINGS
 
-
 NODES = ("rabbit@a", "rabbit@b", "rabbit@c")
 WAIT_S = ClusterConfig().stop_wait_s
 DRAIN_S = 20.0
