@@ -52,7 +52,7 @@ _PLACEHOLDER: Final = re.compile(
     r"|^(pass(word|wd|wort)?|passw0rd|secret|guest|admin|root|user|test|todo|default|redis|rabbitmq|fogactors)\d*$",
     re.IGNORECASE,
 )
-"""Matches example values and common passwords. Each pattern is long or anchored, so random passwords do not match."""
+"""Matches example values and common passwords."""
 _BITS: Final = 192
 
 
@@ -160,7 +160,15 @@ def warnings(values: Mapping[str, str]) -> list[str]:
 
 def generated(names: Iterable[str]) -> dict[str, str]:
     """Return a new password for each name. Each has 192 random bits and never needs quoting."""
-    return {name: secrets.token_urlsafe(_BITS // 8) for name in names}
+    return {name: _password() for name in names}
+
+
+def _password() -> str:
+    while True:
+        password = secrets.token_urlsafe(_BITS // 8)
+        # About one random password in a million contains a word such as "your-", which `check_passwords` rejects.
+        if not _PLACEHOLDER.search(password):
+            return password
 
 
 def add_values(path: Path, values: Mapping[str, str]) -> Path | None:

@@ -25,7 +25,7 @@ def client(tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def fog(client, tmp_path, monkeypatch, capsys):
+def fog(client, tmp_path, monkeypatch, capsys, request):
     """Provide a function that runs a command in a temporary directory: `code, out, err = fog("label")`."""
     folder = tmp_path / "here"
     folder.mkdir()
@@ -39,6 +39,7 @@ def fog(client, tmp_path, monkeypatch, capsys):
             with pytest.raises(SystemExit) as left:
                 cli.main(swarm)
         captured = capsys.readouterr()
+        request.node.add_report_section("call", f"stderr of {words[0]}", captured.err)  # Shown if the test fails.
         return int(left.value.code or 0), captured.out, captured.err
 
     return run

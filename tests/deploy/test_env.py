@@ -108,6 +108,12 @@ def test_generated_values_are_strong_and_unique():
     values_of(made, {})
 
 
+def test_generated_password_never_resembles_placeholder(monkeypatch):
+    drawn = iter(["kX9w2yOuR-0123456789", "kX9w2-0123456789"])
+    monkeypatch.setattr("secrets.token_urlsafe", lambda _: next(drawn))
+    assert generated(["REDIS_PASS"]) == {"REDIS_PASS": "kX9w2-0123456789"}
+
+
 def test_short_password_triggers_warning():
     assert warnings({"REDIS_PASS": "kX9-w2"}) == [Mentions("REDIS_PASS", 12, "make secrets ARGS='--renew REDIS_PASS'")]
 
