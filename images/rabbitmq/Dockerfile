@@ -38,8 +38,9 @@ ENV PATH=/opt/fogactors/bin:${PATH} \
     RABBITMQ_ADVANCED_CONFIG_FILE=/etc/rabbitmq/advanced.config \
     RABBITMQ_ENABLED_PLUGINS_FILE=/etc/rabbitmq/enabled_plugins \
     RABBITMQ_LOGS=- \
-    # Disable busy waiting in the Erlang schedulers, which wastes CPU time on a small machine.
-    RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS="+sbwt none +sbwtdcpu none +sbwtdio none" \
+    # +sbwt disables busy waiting in the Erlang schedulers, which wastes CPU time on a small machine. +zhft limits how
+    # long the VM flushes its sockets on exit, in milliseconds. Otherwise, an unreachable peer blocks the shutdown.
+    RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS="+sbwt none +sbwtdcpu none +sbwtdio none +zhft 2000" \
     # The sentinel runs the command-line tools often, and a single scheduler reduces their startup cost by a fifth.
     RABBITMQ_CTL_ERL_ARGS="+S 1:1 +sbwt none +sbwtdcpu none +sbwtdio none" \
     FOGACTORS_CLUSTER__DATA_DIR=/var/lib/rabbitmq/mnesia \

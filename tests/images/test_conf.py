@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+import signal
+import socket
 
 import pytest
 import redis
@@ -11,7 +13,17 @@ import redis.asyncio
 from tests.images.conf import IMAGES, PLACE, rabbitmq_conf, redis_conf, redis_manner
 from tests.images.servers import running
 from tests.services import RabbitMQ, RedisServer
+from tests.services.processes import ProcessId, wait_gone
 from tests.versions import EACH_VERSION
+
+
+class WithImageFlags(RabbitMQ):
+    """A server that uses the same Erlang flags as the image."""
+
+    def environment(self) -> dict[str, str]:
+        name, variables = "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", super().environment()
+        [flags] = re.findall(rf'{name}="(.*)"', (IMAGES / "rabbitmq/Dockerfile").read_text())
+        return variables | {name: f"{variables[name]} {flags}"}
 
 
 async def fill(client) -> None:
@@ -56,6 +68,22 @@ async def test_rabbitmq_accepts_and_applies_configuration(version):
         "{poll_interval,1000}",
     ):
         assert term in in_force, term
+
+
+@pytest.mark.services
+@pytest.mark.asyncio
+@pytest.mark.parametrize("version", EACH_VERSION)
+@pytest.mark.system
+async def test_rabbitmq_exits_even_if_peer_stops_reading(version):
+    """A connection to another node has no send timeout, so its unsent data can delay the exit for minutes."""
+    with socket.create_server(("127.0.0.1", 0)) as peer:
+        connect = f"{{ok, Socket}} = gen_tcp:connect({{127,0,0,1}}, {peer.getsockname()[1]}, [])"
+        async with running(WithImageFlags(version)) as server:
+            # Send more data than the kernel can buffer.
+            await server.ctl("eval", f"{connect}, gen_tcp:send(Socket, binary:copy(<<0>>, 50000000)).")
+            process = ProcessId.of(server.pid)
+            process.signal(signal.SIGTERM)
+            assert await wait_gone(process, timeout=60)
 
 
 @pytest.mark.services
