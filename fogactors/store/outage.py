@@ -78,19 +78,24 @@ class OutageMonitor:
         return time.monotonic() - OutageMonitor._failed_at < EXPLAINS_S
 
     @contextmanager
-    def watch(self, operation: str) -> Generator[None]:
-        """Record the outcome of the request that is made in this context."""
+    def watch(self, operation: str, *, can_end: bool = True) -> Generator[None]:
+        """Record the outcome of the request that is made in this context.
+
+        If `can_end` is false, a reply to the request does not end an outage.
+        """
         started = time.monotonic()
         try:
             yield
         except StoreError as error:
-            self._record(started, error)
+            if can_end or isinstance(error, StoreUnreachable):
+                self._record(started, error)
             raise
         except asyncio.CancelledError:
             if (waited_s := time.monotonic() - started) >= SILENCE_S:
                 self._record(started, StoreUnreachable(f"{operation}: the store did not reply within {waited_s:.1f} s"))
             raise
-        self._record(started, None)
+        if can_end:
+            self._record(started, None)
 
     def _record(self, started: float, error: StoreError | None) -> None:
         if (report := OutageMonitor.report) is None:

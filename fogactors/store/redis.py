@@ -55,6 +55,9 @@ Redis handles one request at a time, so additional requests would only queue on 
 error that redis-py raises when its pool reaches 100 connections.
 """
 
+SERVED_WHILE_LOADING: Final = frozenset(("CONFIG", "INFO", "PUBLISH", "SUBSCRIBE", "TIME"))
+"""The commands that a restarted Redis accepts before it has loaded its data. A reply to one does not end an outage."""
+
 POLL_S: Final = 1.0
 """How often an idle subscriber checks whether its subscription has been closed, in seconds."""
 SILENCE_S: Final = 3.0
@@ -84,13 +87,13 @@ class RedisTransport(Transport):
         self._subscriptions: set[_Notifications] = set()
 
     async def command(self, operation: str, *command: Argument, durable: bool = True) -> Any:
-        async with self._request(operation):
+        async with self._request(operation, command[0]):
             return await self._client.execute_command(*command)
 
     async def run(
         self, operation: str, script: LuaScript, keys: Sequence[str], args: Sequence[Argument], *, durable: bool = True
     ) -> Any:
-        async with self._request(operation):
+        async with self._request(operation, "EVALSHA"):
             return await self._script(script.source)(keys=keys, args=args)
 
     @asynccontextmanager
@@ -99,7 +102,7 @@ class RedisTransport(Transport):
         notifications = _Notifications(pubsub)
         self._subscriptions.add(notifications)
         try:
-            async with self._request("listen"):
+            async with self._request("listen", "SUBSCRIBE"):
                 await pubsub.subscribe(channel)
                 await _wait_subscribed(pubsub)
             yield notifications
@@ -114,7 +117,7 @@ class RedisTransport(Transport):
 
         def transact(operation: str, commands: Sequence[Sequence[Argument]]) -> list[Any]:
             with (
-                self._monitor.watch(operation),
+                self._monitor.watch(operation, can_end=any(each[0] not in SERVED_WHILE_LOADING for each in commands)),
                 _translated(operation),
                 client.pipeline(transaction=len(commands) > 1) as pipeline,
             ):
@@ -133,19 +136,19 @@ class RedisTransport(Transport):
     async def describe(self) -> dict[str, Any]:
         found: dict[str, Any] = {}
         with suppress(StoreRejected):
-            async with self._request("describe Redis"):
+            async with self._request("describe Redis", "INFO"):
                 found |= await self._client.info()
         with suppress(StoreRejected):
-            async with self._request("read the Redis settings"):
+            async with self._request("read the Redis settings", "CONFIG"):
                 found |= await self._client.config_get("appendfsync")
         return found
 
     @asynccontextmanager
-    async def _request(self, operation: str) -> AsyncGenerator[None]:
+    async def _request(self, operation: str, command: Argument) -> AsyncGenerator[None]:
         """Wait for a free connection, apply the request timeout and translate errors."""
         self.check_open(operation)
-        queued_at = anyio.current_time()
-        with self._monitor.watch(operation), _request_timeout(operation), _translated(operation):
+        queued_at, can_end = anyio.current_time(), command not in SERVED_WHILE_LOADING
+        with self._monitor.watch(operation, can_end=can_end), _request_timeout(operation), _translated(operation):
             async with self._slots:
                 if anyio.current_time() - queued_at > QUEUE_TIMEOUT_S:
                     text = f"Redis did not reply to earlier requests within {QUEUE_TIMEOUT_S:g} s"

@@ -10,7 +10,7 @@ import os
 import re
 import signal
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -37,9 +37,9 @@ OUTAGE_EVENT = re.compile("Store|Heartbeat|Unavailable|Recovered")
 
 
 @asynccontextmanager
-async def own_redis(fog: Fog) -> AsyncIterator[RedisServer]:
+async def own_redis(fog: Fog, config: Mapping[str, str] | None = None) -> AsyncIterator[RedisServer]:
     """Provide a Redis server that the test may stop, and make the commands of `fog` use it."""
-    server = RedisServer()
+    server = RedisServer(config=config)
     try:
         await server.start()
     except ServiceUnavailable as error:
@@ -63,6 +63,23 @@ async def test_startup_succeeds_while_redis_is_down(fog):
         done = await submit.wait()
         assert (done.code, done.out) == (0, "42\n")
         assert [(await each.stop()).code for each in (reaper, executor)] == [0, 0]
+
+
+async def test_outage_lasts_until_redis_has_loaded_its_data(fog):
+    # Redis takes five seconds to load 1,000 keys, and accepts some commands meanwhile.
+    config = {"appendonly": "no", "key-load-delay": "5000", "loading-process-events-interval-bytes": "1024"}
+    async with own_redis(fog, config) as server:
+        async with redis.asyncio.from_url(server.url) as client:
+            await client.mset({f"key-{n}": os.urandom(100) for n in range(1000)})
+            await client.save()
+        executor = await fog.executor()
+        await server.kill9()
+        await executor.line("StoreOutageStarted")
+        await server.restart()
+        await executor.line("StoreOutageEnded")
+        assert (await executor.stop()).code == 0
+        events = [each["event"] for each in executor.log if each["event"].startswith("StoreOutage")]
+        assert events == ["StoreOutageStarted", "StoreOutageEnded"]
 
 
 @pytest.mark.parametrize("how", ["killed", "frozen"])
