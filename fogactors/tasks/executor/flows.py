@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -15,6 +16,7 @@ from fogactors.calls import BAD_VALUE, error_info, from_json, to_json
 from fogactors.errors import StoreError, StoreUnavailable, TaskResultError, WireError
 from fogactors.messages import TaskMessage
 from fogactors.store.flows import ResultPage, node_of
+from fogactors.tasks import slot
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.jobs import Jobs
 from fogactors.tasks.executor.outcomes import Cancelled, FailedPermanently, NotRun
@@ -99,14 +101,22 @@ class FlowSteps:
         return reply.result()
 
     async def _read_with_retry(self, flow_id: str, gather: int, item: Any) -> AsyncIterator[Any]:
-        """Yield a gather's results to a running task. Reads are retried until the task reaches its time limit."""
+        """Yield a gather's results to a running task.
+
+        If the store is unavailable or slow, the task releases its slot and retries until it reaches its time limit.
+        """
+        timings = self._advancer.timings
 
         async def read(node: int, start: int) -> ResultPage | None:
+            with anyio.move_on_after(timings.store_timeout_s), suppress(StoreUnavailable):
+                return await self._flows.results(flow_id, node, start)
+            return await slot.waiting(partial(retry, node, start))
+
+        async def retry(node: int, start: int) -> ResultPage | None:
             while True:
-                try:
+                with suppress(StoreUnavailable):
                     return await self._flows.results(flow_id, node, start)
-                except StoreUnavailable:
-                    await anyio.sleep(self._advancer.timings.retry_s)
+                await anyio.sleep(timings.retry_s)
 
         async for each in read_items(read, gather):
             yield from_json(each, item)

@@ -2,6 +2,7 @@
 
 import itertools
 import threading
+from dataclasses import replace
 from datetime import timedelta
 
 import anyio
@@ -18,6 +19,7 @@ from fogactors.tasks.deadletter import replay_of
 from fogactors.tasks.events import FlowDelayed, TaskFinished, TaskRequeued
 from fogactors.tasks.flows import advance
 from fogactors.tasks.requests import Refresh
+from fogactors.tasks.tiers import DEFAULT_TIERS
 from fogactors.tasks.tracing import correlated
 from fogactors.testing import eventually
 from fogactors.timings import Timings
@@ -309,12 +311,15 @@ async def test_step_with_unreadable_input_is_requeued():
         assert await handle.result(30) == 4
 
 
-async def test_reading_paged_results_waits_for_store_to_recover():
-    async with shop.testing() as fog:
+async def test_reading_paged_results_waits_for_store_without_holding_slot():
+    one_slot = (replace(DEFAULT_TIERS[0], slots=1), *DEFAULT_TIERS[1:])
+    async with shop.testing(tiers=one_slot, serve=("light",)) as fog:
         handle = await gather([times.call(1)], into=paged_total.partial(gate="a")).submit()
         await reach("a")
         fog.store.unavailable = True
         seen.append("open a")
+        await note.submit("other task")
+        await eventually(lambda: "other task" in seen, "the other task", timeout=30)
         with pytest.raises(ResultTimeout):
             await handle.result(0.2)
         fog.store.unavailable = False
