@@ -17,6 +17,7 @@ from fogactors.errors import ConfigError, StartFailed, StoppedAtBoot
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
     from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, Iterator, Mapping, Sequence
+    from contextlib import AbstractContextManager
 
     import anyio
     from anyio.abc import TaskStatus
@@ -175,22 +176,32 @@ class ProcessResources:
 
     def __init__(self, stack: ExitStack) -> None:
         self._stack = stack
-        self._values: dict[Resource[Any], Any] = {}
+        self._getters: dict[Resource[Any], Callable[[], Any]] = {}
 
     def get(self, resource: Resource[T]) -> T:
-        """Return a resource's value, opening it if necessary. Exceptions from the generator propagate."""
-        if resource not in self._values:
-            function = resource._function  # pyright: ignore[reportPrivateUsage]
-            if inspect.isasyncgenfunction(function):
-                from anyio.from_thread import start_blocking_portal
+        """Return a resource's value, opening it if necessary. Exceptions from the generator propagate.
 
-                portal = self._stack.enter_context(start_blocking_portal())
-                held = portal.wrap_async_context_manager(asynccontextmanager(function)())
-            else:
-                held = contextmanager(function)()
-            self._values[resource] = held.__enter__()
-            self._stack.callback(held.__exit__, None, None, None)
-        return self._values[resource]
+        Raises `StartFailed` if the resource has failed and is not open again yet.
+        """
+        if resource not in self._getters:
+            self._getters[resource] = self._open(resource)
+        return self._getters[resource]()
+
+    def _open(self, resource: Resource[T]) -> Callable[[], T]:
+        function = resource._function  # pyright: ignore[reportPrivateUsage]
+        if not inspect.isasyncgenfunction(function):
+            value = self._enter(contextmanager(function)())
+            return lambda: value
+        from anyio.from_thread import start_blocking_portal
+
+        portal = self._stack.enter_context(start_blocking_portal())
+        self._enter(portal.wrap_async_context_manager(resource.kept_open(retry_open=False)))
+        return lambda: portal.call(lambda: resource.value)
+
+    def _enter(self, held: AbstractContextManager[T]) -> T:
+        value = held.__enter__()
+        self._stack.callback(held.__exit__, None, None, None)  # Never throw this process's errors into the generator.
+        return value
 
 
 class Use:

@@ -33,11 +33,15 @@ def record(text: str) -> None:
         print(text, file=log)
 
 
+def fail_once_if_broken(name: str) -> None:
+    if (broken := Path(os.environ["LAB_FOLDER"], f"broken {name}")).exists():
+        broken.unlink()
+        raise OSError("no such file")
+
+
 @lab.resource
 def model() -> Iterator[int]:
-    if (broken := Path(os.environ["LAB_FOLDER"], "broken")).exists():
-        broken.unlink()
-        raise OSError("no weights")
+    fail_once_if_broken("model")
     record("open model")
     yield os.getpid()
     record("close model")
@@ -45,10 +49,34 @@ def model() -> Iterator[int]:
 
 @lab.resource
 async def labels() -> AsyncIterator[int]:
+    fail_once_if_broken("labels")
     async with anyio.create_task_group():
         record("open labels")
         yield os.getpid()
         record("close labels")
+
+
+@lab.resource
+async def camera() -> AsyncIterator[list[str]]:
+    """Provide a list, and fail once a task appends `unplugged` to it."""
+    state = ["working"]
+
+    async def watch() -> None:
+        await eventually(lambda: "unplugged" in state, "the request to fail", timeout=60)
+        raise OSError("the camera was unplugged")
+
+    async with anyio.create_task_group() as group:
+        group.start_soon(watch)
+        yield state
+        record("close camera")
+        group.cancel_scope.cancel()
+
+
+@lab.task(process=True)
+def photograph(unplug: bool, state: list[str] = use(camera)) -> str:
+    if unplug:
+        state.append("unplugged")
+    return state[-1]
 
 
 @lab.task(process=True)
@@ -120,13 +148,23 @@ async def test_resources_are_opened_once_and_only_in_worker_process(folder: Path
     assert (folder / "log").read_text().splitlines() == ["open model", "open labels", "close labels", "close model"]
 
 
-async def test_resource_that_fails_to_open_uses_no_attempt(folder: Path):
-    (folder / "broken").touch()
+@pytest.mark.parametrize("name", ["model", "labels"])
+async def test_resource_that_fails_to_open_uses_no_attempt(folder: Path, name: str):
+    (folder / f"broken {name}").touch()
     async with lab.testing() as fog:
         outcome = await (await detect.submit()).outcome(timeout=30)
         (requeued,) = fog.recorder.of(TaskRequeued)
     assert (outcome.state, outcome.attempts) == ("succeeded", 1)
-    assert requeued.reason == Mentions("model", "no weights")
+    assert requeued.reason == Mentions(name, "no such file")
+
+
+async def test_failed_resource_is_reopened_without_using_an_attempt(folder: Path):
+    async with lab.testing():
+        assert await (await photograph.submit(unplug=True)).result(timeout=30) == "unplugged"
+        await eventually((folder / "log").exists, "the resource's failure", timeout=30)
+        handle = await photograph.submit(unplug=False)
+        assert await handle.result(timeout=30) == "working"
+        assert (await handle.outcome(timeout=30)).attempts == 1
 
 
 async def test_status_shows_latest_progress_of_worker_process(folder: Path):

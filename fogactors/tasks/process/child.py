@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, cast
 
 from fogactors.calls import error_info, release_locals
-from fogactors.errors import TaskArgumentError, TaskResultError, UnknownTask
+from fogactors.errors import StartFailed, TaskArgumentError, TaskResultError, UnknownTask
 from fogactors.tasks.context import Context
 from fogactors.tasks.logs import configure_logging
 from fogactors.tasks.process.channel import channel
@@ -32,6 +32,7 @@ from fogactors.tasks.process.frames import (
     OpenResource,
     Outcome,
     Reply,
+    ResourceFailed,
     Response,
     RunTask,
     encode,
@@ -188,7 +189,7 @@ def _open(command: OpenResource, resources: ProcessResources) -> ChildReady | Fa
     return ChildReady()
 
 
-def _run(job: RunTask, resources: ProcessResources) -> Outcome:
+def _run(job: RunTask, resources: ProcessResources) -> Outcome | ResourceFailed:
     policy = RetryPolicy()
     try:
         definition = _find(job.module, job.name)
@@ -199,7 +200,10 @@ def _run(job: RunTask, resources: ProcessResources) -> Outcome:
             if (reason := definition.mismatch(job.args)) is None:
                 raise
             return Mismatched(reason)
-        kwargs.update({name: resources.get(each) for name, each in definition.resources.items()})
+        try:
+            kwargs.update({name: resources.get(each) for name, each in definition.resources.items()})
+        except StartFailed as error:
+            return ResourceFailed(str(error))
         with correlated(job.about.correlation_id, job.about.id), traced(job.traceparent):
             returned = definition.fn(*args, **kwargs)
             if inspect.iscoroutine(returned):  # A synchronous decorator can wrap an async function.

@@ -87,6 +87,12 @@ class Done(Struct, frozen=True, array_like=True, tag="done"):
     note: str | None = None
 
 
+class ResourceFailed(Struct, frozen=True, array_like=True, tag="resource_failed"):
+    """The reply when a task cannot start, because one of its resources failed after it was opened."""
+
+    reason: str
+
+
 class Mismatched(Struct, frozen=True, array_like=True, tag="mismatched"):
     """The reply when the arguments do not match the task's signature.
 
@@ -214,7 +220,7 @@ class Response(Struct, frozen=True, array_like=True, tag="response"):
 
 Command = Initialize | ImportModule | OpenResource | RunTask
 Outcome = Done | Mismatched | Failed
-Reply = ChildReady | Outcome
+Reply = ChildReady | ResourceFailed | Outcome
 
 _encoder: Final = msgspec.msgpack.Encoder()
 decode_command: Final = msgspec.msgpack.Decoder(Command | Response).decode

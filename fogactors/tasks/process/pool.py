@@ -37,6 +37,7 @@ from fogactors.tasks.process.frames import (
     Progress,
     Reply,
     Request,
+    ResourceFailed,
     RunTask,
     decode_reply,
     encode,
@@ -428,10 +429,12 @@ class ProcessPool:
         has_large_cache = not is_first and child.lacks_memory(memory_mb, child.resource_mb, ())
         try:
             with anyio.move_on_after(inf if timeout is None else timeout):
-                outcome = cast("Outcome", await child.ask(job, _watch(child, job, memory_mb), relay))
+                reply = await child.ask(job, _watch(child, job, memory_mb), relay)
+                if isinstance(reply, ResourceFailed):
+                    raise StartFailed(reply.reason)
                 if is_first:
                     child.cache_mb[job.name] = max(0.0, child.measure() - before_mb)
-                return outcome
+                return cast("Outcome", reply)
         except MemoryLimitExceeded as error:
             if not has_large_cache:
                 raise
