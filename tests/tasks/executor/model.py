@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 from msgspec import Raw
@@ -25,17 +25,25 @@ SLOT = Amount(1, 1024)
 SUCCESS = Succeeded(Raw(b"null"))
 TICK_S = 0.001
 """The resolution of timers."""
+AT_ONCE = 2
+"""The number of permits that all limited tasks share."""
 
 
 @dataclass(frozen=True)
 class Message:
-    """A task. `verdict` is the result of its first preparation, or `None` if it needs no preparation."""
+    """A task. `verdict` is the result of its first preparation, or `None` if it needs no preparation.
+
+    A task whose verdict is "await permit" starts only with a permit. `flow` identifies a flow step's chain, and
+    `remaining` is the number of steps that follow it.
+    """
 
     id: int
     queue: str
     amount: Amount
     run_s: float
     verdict: str | None
+    flow: int | None = None
+    remaining: int = 0
 
 
 @dataclass(eq=False)
@@ -80,6 +88,7 @@ class Cluster:
         self.started = []
         self.results = set()
         self.prepared = set()
+        self.cancelled_flows = set()
         self.subscribes = 0
 
     def add_worker(self, budget=None, lookahead=None):
@@ -92,6 +101,32 @@ class Cluster:
         self.messages += new
         self.queues[queue] += new
         return new
+
+    def publish_step(self, step, **changes):
+        """Publish a flow step that resembles `step`."""
+        self.messages.append(message := replace(step, id=len(self.messages), **changes))
+        self.queues[message.queue].append(message)
+
+    def record(self, message):
+        """Record an outcome. The first outcome of a flow step releases the next step."""
+        if message not in self.results and message.remaining and message.flow not in self.cancelled_flows:
+            self.publish_step(message, remaining=message.remaining - 1)
+        self.results.add(message)
+
+    def verdict(self, message):
+        """Return the result of preparing a task."""
+        is_first = message not in self.prepared
+        self.prepared.add(message)
+        if message.flow in self.cancelled_flows:
+            return Cancelled()
+        if message.verdict == "await permit":
+            return "start" if self.permits_in_use < AT_ONCE else "await permit"
+        return message.verdict if is_first else "start"
+
+    @property
+    def permits_in_use(self):
+        started = (task for worker in self.workers for task in worker.state.tasks if task.stage in STARTED)
+        return sum(task.delivery.message.verdict == "await permit" for task in started)
 
     def close(self, channel):
         """Close a channel and requeue its unsettled messages."""
@@ -213,9 +248,7 @@ class Worker:
                 assert not any(each.has_arrived for each in channel.unacked), "this would count as a crash"
                 self.cluster.close(channel)
             case ("prepare", task):
-                message, prepared = task.delivery.message, self.cluster.prepared
-                verdict = "start" if message in prepared else message.verdict
-                prepared.add(message)
+                verdict = self.cluster.verdict(task.delivery.message)
                 self.state.prepared(task, Postponed(1.0) if fails else verdict, self.cluster.now)
             case ("interrupt", task):
                 if task in self.running:
@@ -272,7 +305,7 @@ class Worker:
         if isinstance(outcome, Recorded):
             assert message in cluster.results, "an outcome that was never saved counts as recorded"
         elif isinstance(outcome, Succeeded | Cancelled) and not fails:
-            cluster.results.add(message)
+            cluster.record(message)
         if channel.is_open:
             assert not delivery.is_settled, "a delivery was settled twice"
             delivery.is_settled = True

@@ -13,7 +13,7 @@ from fogactors.tasks.executor.outcomes import Cancelled, Crashed, NotRun
 from fogactors.tasks.executor.sources import MAX_RETRY_S
 from fogactors.tasks.executor.state import MAX_HOLD_S, ORPHAN_S, STARTED, TRANSITIONS
 from fogactors.tasks.tiers import Amount
-from tests.tasks.executor.model import SIZE, SLOT, SUCCESS, Cluster
+from tests.tasks.executor.model import AT_ONCE, SIZE, SLOT, SUCCESS, Cluster, Message
 
 AMOUNTS = (SLOT, Amount(0.3, 100), Amount(3, 512), Amount(0.1, 3000), SIZE)
 BLOCKS = ("paused", "draining")
@@ -80,7 +80,7 @@ class Workers(RuleBasedStateMachine):
         queue=PRIORITIES,
         amount=AMOUNTS,
         run_s=[0.002, 0.3, 2.0],
-        # A flow step or a redelivery is prepared and then starts. A limited task waits, and a suspect runs alone.
+        # A redelivery is prepared and then starts. A limited task needs a permit, and a suspect runs alone.
         verdict=[None, None, None, "start", "await permit", "isolate"],
         count=[1, 2, 6],
         deliver=BOOL,
@@ -89,6 +89,12 @@ class Workers(RuleBasedStateMachine):
         self.cluster.publish(queue, amount, run_s, verdict, count)
         if deliver:
             self.cluster.run(0)
+
+    @event(queue=PRIORITIES, amount=AMOUNTS, run_s=[0.002, 0.3], verdict=["start", "await permit"], remaining=[1, 3])
+    def start_flow(self, queue, amount, run_s, verdict, remaining):
+        flow = len(self.cluster.messages)
+        self.cluster.publish_step(Message(0, queue, amount, run_s, verdict, flow, remaining))
+        self.cluster.run(0)
 
     @event(at=INDEX)
     def publish_duplicate(self, at):
@@ -145,6 +151,15 @@ class Workers(RuleBasedStateMachine):
             worker.state.stop(task, outcome, self.cluster.now)
             worker.wake()
 
+    @event(at=INDEX)
+    def cancel_flow(self, at):
+        for flow in pick((each.flow for each in self.cluster.messages if each.flow is not None), at):
+            self.cluster.cancelled_flows.add(flow)
+            for worker, task in self.tasks(*TRANSITIONS):
+                if task.delivery.message.flow == flow:
+                    worker.state.stop(task, Cancelled(), self.cluster.now)
+                    worker.wake()
+
     # -- operators
 
     @event(at=INDEX, reason=BLOCKS, is_blocked=[False, False, True])
@@ -199,6 +214,7 @@ class Workers(RuleBasedStateMachine):
     @invariant()
     def check(self):
         self.capacity_is_never_exceeded()
+        assert self.cluster.permits_in_use <= AT_ONCE
         self.running_suspect_is_alone()
         self.no_attempt_runs_twice_in_one_worker()
         self.no_task_is_lost()
@@ -291,14 +307,19 @@ class Workers(RuleBasedStateMachine):
                 any(cluster.queues.values()) or cluster.delayed or any(each.unacked for each in cluster.channels)
             )
 
-        deadline = cluster.now + 30 + 3 * sum(each.run_s + 1 for each in cluster.messages)
+        def can_grant_permit():
+            return self.tasks("limited") and cluster.permits_in_use < AT_ONCE
+
+        deadline = cluster.now + 30 + 3 * sum((each.run_s + 1) * (each.remaining + 1) for each in cluster.messages)
         while not is_finished() or self.running():
             assert cluster.now < deadline, "a task is stuck"
-            cluster.run(deadline - cluster.now, lambda: self.tasks("limited") or (is_finished() and not self.running()))
-            while self.tasks("limited"):
+            cluster.run(deadline - cluster.now, lambda: can_grant_permit() or (is_finished() and not self.running()))
+            while can_grant_permit():
                 self.free_permit(0)
             self.capacity_is_never_exceeded()
         assert cluster.results == set(cluster.messages)
+        finished = {each.flow for each in cluster.results if not each.remaining}
+        assert {each.flow for each in cluster.messages} <= finished | cluster.cancelled_flows
 
     def drain(self):
         for worker in self.workers:
