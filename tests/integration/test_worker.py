@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -41,6 +42,14 @@ async def test_task_runs_once_even_if_connection_losses_exceed_delivery_limit(fo
     assert [path.name for path in tmp_path.glob("run *")] == ["run 1"]
     async with connected(fog.services) as bus:
         assert (await bus.inspect(DLQ)).ready == 0
+
+
+async def test_worker_survives_task_that_terminates_multiprocessing_children(fog):
+    async with submitting(fog.services) as submitter:
+        worker = await fog.executor()
+        assert await (await submitter.submit(tasks.terminate_children)).result(DEADLINE_S) == -signal.SIGTERM
+        assert await (await submitter.submit(tasks.square, 3)).result(DEADLINE_S) == 9
+        assert (await worker.stop()).code == 0
 
 
 async def test_task_returned_by_a_full_worker_starts_on_an_idle_worker(fog, tmp_path):

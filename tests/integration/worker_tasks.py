@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import multiprocessing
 import time
 from pathlib import Path
 
@@ -37,6 +38,19 @@ async def block_loop(seconds: float) -> float:
     """Block the event loop, which a handler must never do."""
     time.sleep(seconds)  # noqa: ASYNC251
     return seconds
+
+
+@task
+def terminate_children() -> int | None:
+    """Terminate a forked pool and a forked process, and return the exit code of the process."""
+    context = multiprocessing.get_context("fork")
+    with context.Pool(2) as pool:
+        pool.map(abs, range(4))
+    child = context.Process(target=time.sleep, args=(60,))
+    child.start()
+    child.terminate()
+    child.join(20)
+    return child.exitcode
 
 
 @task
