@@ -16,7 +16,7 @@ MAX_SLOTS: Final = 10_000
 """The maximum value of a tier's `slots` and of a worker's concurrency."""
 
 
-class Amount(Struct, frozen=True):
+class Amount(Struct, frozen=True, gc=False):
     """An amount of CPU, in cores, and memory, in MiB."""
 
     cpu: float

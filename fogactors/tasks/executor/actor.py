@@ -503,7 +503,7 @@ class TierExecutor(Actor[Any]):
         """Record successful results in batches. Results that arrive during one request form the next batch."""
         state, is_busy = self._state, self._state.rate > BUSY_PER_S
         while self._succeeded:
-            if is_busy:
+            if is_busy and len(self._succeeded) < RESULT_BATCH:
                 await asyncio.sleep(COLLECT_S)
             batch, self._succeeded = self._succeeded[:RESULT_BATCH], self._succeeded[RESULT_BATCH:]
             settled: set[HeldTask] = set()

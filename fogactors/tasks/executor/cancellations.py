@@ -81,7 +81,7 @@ class Cancellations(Loader):
 
     def should_stop(self, task: TaskMessage) -> bool:
         """Return whether a task or its flow has been cancelled."""
-        return task in self or self.has_flow_of(task)
+        return bool(self._recorded or self._notified) and (task in self or self.has_flow_of(task))
 
     def has_flow_of(self, task: TaskMessage) -> bool:
         """Return whether a task is a step of a cancelled flow. Replayed steps do not count as part of their flow."""

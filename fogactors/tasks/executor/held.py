@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
-from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Self
 
@@ -21,8 +20,7 @@ if TYPE_CHECKING:
     from fogactors.tasks.task import TaskDef
 
 
-@dataclass(slots=True, eq=False, kw_only=True)
-class HeldTask(Entry):
+class HeldTask(Entry, kw_only=True):
     """A task that has been delivered to an executor. The state machine owns the inherited fields.
 
     Attributes:

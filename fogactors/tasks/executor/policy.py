@@ -28,7 +28,7 @@ PASSES: Final = 10
 
 ROUND_TRIP_S: Final = 0.05
 """The time allowed for recording a result, acknowledging the task and receiving the next one, in seconds."""
-MAX_LOOKAHEAD: Final = 300
+MAX_LOOKAHEAD: Final = 600
 """The maximum number of tasks to prefetch from a queue in addition to those that can run."""
 STARVED_UTILIZATION: Final = 0.35
 """The utilization below which a queue that runs out of credit is assumed to be limited by its prefetch."""
@@ -92,11 +92,13 @@ class Policy:
 
     def record_start(self, started: Source[T], sources: Sequence[Source[T]], free: Amount) -> None:
         """Update the counters when a task starts. `sources` and `free` describe the state just before the start."""
+        started.skipped = started.passed = 0
+        if len(sources) == 1 and not any(self._skipped):  # This is the common case, in which no counter changes.
+            return
         skipped = [0] * len(PRIORITIES)
         # Other tasks start while an overdue task is being fetched. Count those starts toward its priority's next
         # turn, or that priority would get less than its guaranteed share.
         skipped[started.level] = max(0, self._skipped[started.level] - (GUARANTEE_EVERY - 1))
-        started.skipped = started.passed = 0
         for source in sources:
             if source.level != started.level:
                 skipped[source.level] = self._skipped[source.level] + 1

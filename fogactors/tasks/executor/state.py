@@ -12,8 +12,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
-from dataclasses import dataclass
 from typing import Any, Final, Generic, Literal, Self, TypeVar
+
+from msgspec import Struct
 
 from fogactors.tasks.capacity import Budget
 from fogactors.tasks.executor.outcomes import (
@@ -118,8 +119,7 @@ ISOLATING: Final = "another task must run alone"
 _NOTHING: Final = Amount(-1.0, -1.0)
 
 
-@dataclass(slots=True, eq=False)
-class Entry:
+class Entry(Struct, eq=False):
     """The state machine's record of a task. The executor's `HeldTask` adds the message and the definition.
 
     Attributes:

@@ -66,8 +66,7 @@ class Delivery:
     is_settled: bool = False
 
 
-@dataclass(eq=False, kw_only=True)
-class Task(Entry):
+class Task(Entry, kw_only=True):
     delivery: Delivery
     ends_at: float = math.inf
 
