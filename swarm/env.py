@@ -166,7 +166,7 @@ def generated(names: Iterable[str]) -> dict[str, str]:
 def _password() -> str:
     while True:
         password = secrets.token_urlsafe(_BITS // 8)
-        # About one random password in a million contains a word such as "your-", which `check_passwords` rejects.
+        # About one random password in a million contains text such as "your-", so `check_passwords` would reject it.
         if not _PLACEHOLDER.search(password):
             return password
 

@@ -86,7 +86,7 @@ class NodeQueries:
         """Request a list from a node's management API. Return an empty list if the request fails."""
         if (url := self._urls.get(host_of(node))) is None:
             return []
-        from fogactors.bus.management import Management  # Only this role needs the HTTP library.
+        from fogactors.bus.management import Management  # Only the sentinel role needs the HTTP library.
 
         with suppress(FogError, ValueError, msgspec.ValidationError), anyio.move_on_after(API_TIMEOUT_S):
             async with Management.open(url) as api:

@@ -56,7 +56,7 @@ error that redis-py raises when its pool reaches 100 connections.
 """
 
 SERVED_WHILE_LOADING: Final = frozenset(("CONFIG", "INFO", "PUBLISH", "SUBSCRIBE", "TIME"))
-"""The commands that a restarted Redis accepts before it has loaded its data. A reply to one does not end an outage."""
+"""The commands that Redis accepts while it loads its data after a restart. Their replies do not end an outage."""
 
 POLL_S: Final = 1.0
 """How often an idle subscriber checks whether its subscription has been closed, in seconds."""

@@ -39,7 +39,7 @@ ENV PATH=/opt/fogactors/bin:${PATH} \
     RABBITMQ_ENABLED_PLUGINS_FILE=/etc/rabbitmq/enabled_plugins \
     RABBITMQ_LOGS=- \
     # +sbwt disables busy waiting in the Erlang schedulers, which wastes CPU time on a small machine. +zhft limits how
-    # long the VM flushes its sockets on exit, in milliseconds. Otherwise, an unreachable peer blocks the shutdown.
+    # many milliseconds the VM spends flushing its sockets on exit, so that an unreachable peer cannot block shutdown.
     RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS="+sbwt none +sbwtdcpu none +sbwtdio none +zhft 2000" \
     # The sentinel runs the command-line tools often, and a single scheduler reduces their startup cost by a fifth.
     RABBITMQ_CTL_ERL_ARGS="+S 1:1 +sbwt none +sbwtdcpu none +sbwtdio none" \

@@ -66,7 +66,7 @@ async def test_startup_succeeds_while_redis_is_down(fog):
 
 
 async def test_outage_lasts_until_redis_has_loaded_its_data(fog):
-    # Redis takes five seconds to load 1,000 keys, and accepts some commands meanwhile.
+    # With these settings, Redis takes five seconds to load 1,000 keys. It accepts some commands during that time.
     config = {"appendonly": "no", "key-load-delay": "5000", "loading-process-events-interval-bytes": "1024"}
     async with own_redis(fog, config) as server:
         async with redis.asyncio.from_url(server.url) as client:

@@ -42,7 +42,7 @@ async def block_loop(seconds: float) -> float:
 
 @task
 def terminate_children() -> int | None:
-    """Terminate a forked pool and a forked process, and return the exit code of the process."""
+    """Terminate a forked pool and a forked process, and return that process's exit code."""
     context = multiprocessing.get_context("fork")
     with context.Pool(2) as pool:
         pool.map(abs, range(4))

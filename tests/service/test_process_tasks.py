@@ -58,7 +58,7 @@ async def labels() -> AsyncIterator[int]:
 
 @lab.resource
 async def camera() -> AsyncIterator[list[str]]:
-    """Provide a list, and fail once a task appends `unplugged` to it."""
+    """Provide a list, and fail when a task appends `unplugged` to it."""
     state = ["working"]
 
     async def watch() -> None:

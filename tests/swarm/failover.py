@@ -21,22 +21,28 @@ once the broker has accepted it. **No confirmed task was lost in any run.**
 
 ## Summary
 
+The following figures were measured at a load of 100 tasks per second.
+
 | Event | Pause in task processing | Effect on publishing |
 |---|---|---|
-| One broker fails | Up to 3 s | Delayed by up to 5 s; a few publishes may raise `BusUnavailable` |
-| All brokers fail at once | 17 to 25 s | Raises `BusUnavailable` during the outage |
-| Two of three brokers fail for a minute | Until about 20 s after one of them restarts | Raises `BusUnavailable` during the outage |
-| A broker loses its volume | About 2 s | Delayed; a few publishes may raise `BusUnavailable` |
-| The host that runs a broker and Redis fails | About 4 s | Delayed |
-| Redis fails | About 1 s | Continues |
-| `make update` performs a rolling update | About 1 s | Continues |
-| `make up` changes all services at once | About 30 s | Raises `BusUnavailable` during the outage |
+| One broker fails | Up to about 3 s | Delayed by up to 4 s; a few publishes may raise `BusUnavailable` |
+| All brokers fail at once | 19 to 23 s | Raises `BusUnavailable` during the outage |
+| Two of three brokers fail for a minute | Until about 25 s after one of them restarts | Raises `BusUnavailable` during the outage |
+| A broker loses its volume | Up to 3 s | Delayed; a few publishes may raise `BusUnavailable` |
+| The host that runs a broker and Redis fails | Less than 1 s | Delayed by up to 3 s |
+| Redis fails | Less than 1 s | Continues |
+| `make update` performs a rolling update | About 1 s | Delayed; a few publishes may need a retry |
+| `make up` changes all services at once | About 17 s | Continues on existing connections; new connections may fail |
 
 ## Method
 
 The tests deploy `swarm/stack.yml` on five Docker hosts that share one two-core machine, and continuously submit tasks
-for every tier and priority. The machine can run about 200 tasks per second. At higher loads, the excess tasks are
-queued, which explains the long wait times at 500 tasks per second.
+for every tier and priority.
+
+A load of 500 tasks per second saturates the machine, so tasks accumulate in the queues and wait much longer. A broker
+that restarts must then compete with the other four hosts for CPU time. The broker gets about a quarter of a core, and
+**several runs at this load miss their recovery targets**. Recovery times at this load also vary widely with the speed
+of the machine.
 
 Run `make failover` to repeat the tests and regenerate this page. [failover.json](failover.json) contains the raw data.
 

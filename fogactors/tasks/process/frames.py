@@ -88,7 +88,7 @@ class Done(Struct, frozen=True, array_like=True, tag="done"):
 
 
 class ResourceFailed(Struct, frozen=True, array_like=True, tag="resource_failed"):
-    """The reply when a task cannot start, because one of its resources failed after it was opened."""
+    """The reply when a task cannot start because one of its resources failed after being opened."""
 
     reason: str
 

@@ -33,8 +33,8 @@ AT_ONCE = 2
 class Message:
     """A task. `verdict` is the result of its first preparation, or `None` if it needs no preparation.
 
-    A task whose verdict is "await permit" starts only with a permit. `flow` identifies a flow step's chain, and
-    `remaining` is the number of steps that follow it.
+    A task whose verdict is "await permit" starts only with a permit. For a flow step, `flow` identifies its chain, and
+    `remaining` is the number of steps that follow this one.
     """
 
     id: int
@@ -102,12 +102,12 @@ class Cluster:
         return new
 
     def publish_step(self, step, **changes):
-        """Publish a flow step that resembles `step`."""
+        """Publish a copy of the flow step `step`, with a new ID and the given changes."""
         self.messages.append(message := replace(step, id=len(self.messages), **changes))
         self.queues[message.queue].append(message)
 
     def record(self, message):
-        """Record an outcome. The first outcome of a flow step releases the next step."""
+        """Record an outcome. The first time that a flow step's outcome is recorded, publish the next step."""
         if message not in self.results and message.remaining and message.flow not in self.cancelled_flows:
             self.publish_step(message, remaining=message.remaining - 1)
         self.results.add(message)
