@@ -78,13 +78,15 @@ class Resource(Generic[T]):
         """
         import asyncio
 
-        loop = asyncio.get_running_loop()
-        if loop in self._reopened:
+        return self._value_in(asyncio.get_running_loop())
+
+    def _value_in(self, loop: AbstractEventLoop) -> T:
+        if loop not in self._reopened:
+            with suppress(KeyError):
+                return self._values[loop]
+        if loop in self._reopened:  # Check again, because the loop may run in another thread.
             raise StartFailed(f"resource {self.name} has failed and is being reopened; see the worker's log")
-        try:
-            return self._values[loop]
-        except KeyError:
-            raise ConfigError(f"resource {self.name} is not open; it is only available in a worker") from None
+        raise ConfigError(f"resource {self.name} is not open; it is only available in a worker")
 
     async def open(self, stack: AsyncExitStack) -> None:
         """Open the resource and register its cleanup on `stack`. Exceptions from the generator propagate."""
@@ -192,11 +194,15 @@ class ProcessResources:
         if not inspect.isasyncgenfunction(function):
             value = self._enter(contextmanager(function)())
             return lambda: value
+        import asyncio
+
         from anyio.from_thread import start_blocking_portal
 
         portal = self._stack.enter_context(start_blocking_portal())
         self._enter(portal.wrap_async_context_manager(resource.kept_open(retry_open=False)))
-        return lambda: portal.call(lambda: resource.value)
+        # Read the value without the portal, which would await an awaitable value and block during a slow reopen.
+        loop = portal.call(asyncio.get_running_loop)
+        return lambda: resource._value_in(loop)  # pyright: ignore[reportPrivateUsage]
 
     def _enter(self, held: AbstractContextManager[T]) -> T:
         value = held.__enter__()

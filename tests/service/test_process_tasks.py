@@ -73,10 +73,20 @@ async def camera() -> AsyncIterator[list[str]]:
 
 
 @lab.task(process=True)
-def photograph(unplug: bool, state: list[str] = use(camera)) -> str:
+def photograph(unplug: bool, state: list[str] = use(camera)) -> tuple[str, int]:
     if unplug:
         state.append("unplugged")
-    return state[-1]
+    return state[-1], os.getpid()
+
+
+@lab.resource
+async def download() -> AsyncIterator[asyncio.Future[None]]:
+    yield asyncio.get_running_loop().create_future()
+
+
+@lab.task(process=True)
+def is_downloading(future: asyncio.Future[None] = use(download)) -> bool:
+    return not future.done()
 
 
 @lab.task(process=True)
@@ -159,12 +169,17 @@ async def test_resource_that_fails_to_open_uses_no_attempt(folder: Path, name: s
 
 
 async def test_failed_resource_is_reopened_without_using_an_attempt(folder: Path):
-    async with lab.testing():
-        assert await (await photograph.submit(unplug=True)).result(timeout=30) == "unplugged"
+    async with lab.testing(serve=("light",), skip_delays=False):
+        _, pid = await (await photograph.submit(unplug=True)).result(timeout=30)
         await eventually((folder / "log").exists, "the resource's failure", timeout=30)
         handle = await photograph.submit(unplug=False)
-        assert await handle.result(timeout=30) == "working"
+        assert await handle.result(timeout=30) == ("working", pid)
         assert (await handle.outcome(timeout=30)).attempts == 1
+
+
+async def test_awaitable_resource_is_not_awaited():
+    async with lab.testing():
+        assert await (await is_downloading.submit()).result(timeout=30)
 
 
 async def test_status_shows_latest_progress_of_worker_process(folder: Path):

@@ -298,6 +298,8 @@ class ProcessPool:
                 await self._retire(child)
             else:
                 await self._keep(child)
+            if isinstance(outcome, ResourceFailed):  # The process is still usable, and reopens the resource itself.
+                raise StartFailed(outcome.reason)
             return outcome
 
     async def close(self) -> None:
@@ -423,18 +425,16 @@ class ProcessPool:
 
     async def _job(
         self, child: _Child, job: RunTask, relay: Relay, timeout: float | None, memory_mb: float | None
-    ) -> Outcome:
+    ) -> Outcome | ResourceFailed:
         is_first = job.name not in child.cache_mb
         before_mb = child.measure() if is_first else 0.0
         has_large_cache = not is_first and child.lacks_memory(memory_mb, child.resource_mb, ())
         try:
             with anyio.move_on_after(inf if timeout is None else timeout):
-                reply = await child.ask(job, _watch(child, job, memory_mb), relay)
-                if isinstance(reply, ResourceFailed):
-                    raise StartFailed(reply.reason)
-                if is_first:
+                outcome = cast("Outcome | ResourceFailed", await child.ask(job, _watch(child, job, memory_mb), relay))
+                if is_first and not isinstance(outcome, ResourceFailed):
                     child.cache_mb[job.name] = max(0.0, child.measure() - before_mb)
-                return cast("Outcome", reply)
+                return outcome
         except MemoryLimitExceeded as error:
             if not has_large_cache:
                 raise
