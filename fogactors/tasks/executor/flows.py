@@ -103,12 +103,11 @@ class FlowSteps:
     async def _read_with_retry(self, flow_id: str, gather: int, item: Any) -> AsyncIterator[Any]:
         """Yield a gather's results to a running task.
 
-        If the store is unavailable or slow, the task releases its slot and retries until it reaches its time limit.
+        If the store is unavailable, the task releases its slot and retries until it reaches its time limit.
         """
-        timings = self._advancer.timings
 
         async def read(node: int, start: int) -> ResultPage | None:
-            with anyio.move_on_after(timings.store_timeout_s), suppress(StoreUnavailable):
+            with suppress(StoreUnavailable):
                 return await self._flows.results(flow_id, node, start)
             return await slot.waiting(partial(retry, node, start))
 
@@ -116,7 +115,7 @@ class FlowSteps:
             while True:
                 with suppress(StoreUnavailable):
                     return await self._flows.results(flow_id, node, start)
-                await anyio.sleep(timings.retry_s)
+                await anyio.sleep(self._advancer.timings.retry_s)
 
         async for each in read_items(read, gather):
             yield from_json(each, item)
