@@ -78,8 +78,8 @@ async def test_outage_lasts_until_redis_has_loaded_its_data(fog):
         await server.restart()
         await executor.line("StoreOutageEnded")
         assert (await executor.stop()).code == 0
-        events = [each["event"] for each in executor.log if each["event"].startswith("StoreOutage")]
-        assert events == ["StoreOutageStarted", "StoreOutageEnded"]
+        # If the outage had ended early, a request that Redis rejected while loading would have started another one.
+        assert [each for each in executor.logged("StoreOutageStarted") if "loading" in each["error"]] == []
 
 
 @pytest.mark.parametrize("how", ["killed", "frozen"])

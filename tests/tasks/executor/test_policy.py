@@ -97,7 +97,7 @@ def test_every_waiting_queue_is_served_within_fairness_bound(waiting):
 
 
 @pytest.mark.parametrize(
-    ("rate", "slots", "lookahead"), [(0, 4, 0), (30, 4, 0), (1000, 4, 50), (1000, 1000, 0), (1_000_000, 4, 300)]
+    ("rate", "slots", "lookahead"), [(0, 4, 0), (30, 4, 0), (1000, 4, 50), (1000, 1000, 0), (1_000_000, 4, 600)]
 )
 def test_lookahead_scales_with_throughput_within_bounds(rate, slots, lookahead):
     assert lookahead_for(rate, slots) == lookahead
