@@ -17,7 +17,7 @@ import msgspec
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from fogactors.bus.base import Message
+from fogactors.bus.base import Bus, Message
 from fogactors.bus.embedded import MemoryBroker, QueueDepth
 from fogactors.bus.management import Management
 from fogactors.calls import BAD_VALUE
@@ -196,6 +196,20 @@ def with_full_workers(queues: Sequence[QueueState], fleet: Fleet) -> tuple[Queue
         else queue
         for queue in queues
     )
+
+
+async def with_current_reaper(found: Queues, bus: Bus) -> Queues:
+    """Ask the broker directly if the dead letter queue appears to have no consumer. Raises `BusError`.
+
+    The management API's statistics are several seconds old, so they omit a reaper that has just started.
+    """
+    queues = [
+        replace(queue, consumers=(await bus.inspect(DLQ)).consumers)
+        if queue.name == DLQ and not queue.consumers
+        else queue
+        for queue in found.queues
+    ]
+    return replace(found, queues=tuple(queues))
 
 
 def unfolded(queues: Sequence[QueueState]) -> list[QueueState]:

@@ -17,10 +17,10 @@ from msgspec import Struct, field
 
 from fogactors.bus import Bus
 from fogactors.config.settings import Settings
-from fogactors.errors import AccessRefused, BusUnavailable, ConfigError, StoreUnavailable
+from fogactors.errors import AccessRefused, BusError, BusUnavailable, ConfigError, StoreUnavailable
 from fogactors.messages import Heartbeat
 from fogactors.ops.dlq import Selection, find
-from fogactors.ops.queues import Queues, read_queues
+from fogactors.ops.queues import Queues, read_queues, with_current_reaper
 from fogactors.ops.topology import open_management
 from fogactors.runtime.connect import Clients, connect
 from fogactors.store import Store
@@ -173,6 +173,8 @@ async def _read_broker(clients: Clients, status: SystemStatus) -> None:
     if clients.settings.uses_up:
         status.broker.kind = UP
         return
+    with suppress(BusError):
+        status.queues = await with_current_reaper(status.queues, bus)
     with suppress(BusUnavailable, AccessRefused):  # Ignore the error here, because `Queues.note` already reports it.
         async with open_management(clients.settings) as management:
             rows = await management.nodes()

@@ -64,7 +64,7 @@ async def test_status_is_healthy_once_reaper_runs(alone):
     await alone.role("dlq-reaper")
     await see(alone.services, "no_reaper", ends=True)
     well = await alone.run("status")
-    assert (well.code, well.err) == (0, "")
+    assert (well.code, well.err) == (0, ""), well.out
     assert "RabbitMQ 4." in well.out
     assert "dlq-reaper" in well.out
 
