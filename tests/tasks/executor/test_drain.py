@@ -1,6 +1,7 @@
 """A draining executor accepts no new tasks, requeues waiting tasks, and finishes or cancels running tasks."""
 
 import anyio
+import anyio.to_thread
 import psutil
 import pytest
 
@@ -13,7 +14,8 @@ from fogactors.testing.kit import eventually
 from fogactors.wire import decode
 from tests.support.errors import Mentions
 from tests.tasks import fog_tasks as tasks
-from tests.tasks.harness import Hanging, fog, nothing_in_hand, publish
+from tests.tasks.crash_points import run_virtual
+from tests.tasks.harness import Hanging, fog, message, nothing_in_hand, publish
 
 pytestmark = pytest.mark.asyncio
 
@@ -96,13 +98,19 @@ async def test_failure_caused_by_drain_does_not_count_as_attempt():
 
 
 async def test_drain_requeues_task_whose_result_lookup_hangs():
-    async with fog(wrap_store=lambda store: Hanging(store, "result"), roles=("tier-executor",)) as system:
-        system.broker.faults.redeliver("tasks.normal")
-        await system.submit(tasks.note, "a")
-        await system.recorder.wait_for(TaskFinished)
-        await eventually(lambda: system.broker.depths()["tasks.normal"].unsettled == 1, "the second delivery")
-        await system.stop()
-        assert len(await back_in_its_queue(system)) == 1
+    """Use virtual time, because the task would start if the lookup timed out before the drain."""
+
+    async def scenario():
+        async with fog(wrap_store=lambda store: Hanging(store, "result"), roles=("tier-executor",)) as system:
+            # A republished task may already have a result, so the executor looks for one.
+            await publish(system, message(tasks.note, b'{"name": "a"}', hops=1))
+            await eventually(lambda: system.broker.depths()["tasks.normal"].unsettled == 1, "the delivery")
+            await anyio.sleep(0.05)
+            await system.stop()
+            assert not system.recorder.of(TaskStarted)
+            assert len(await back_in_its_queue(system)) == 1
+
+    await anyio.to_thread.run_sync(run_virtual, scenario())
 
 
 async def test_drain_waits_for_tasks_that_are_being_finalized():
