@@ -101,11 +101,16 @@ async def test_drain_requeues_task_whose_result_lookup_hangs():
     """Use virtual time, because the task would start if the lookup timed out before the drain."""
 
     async def scenario():
-        async with fog(wrap_store=lambda store: Hanging(store, "result"), roles=("tier-executor",)) as system:
+        stores = []
+
+        def hanging(store):
+            stores.append(Hanging(store, "result"))
+            return stores[-1]
+
+        async with fog(wrap_store=hanging, roles=("tier-executor",)) as system:
             # A republished task may already have a result, so the executor looks for one.
             await publish(system, message(tasks.note, b'{"name": "a"}', hops=1))
-            await eventually(lambda: system.broker.depths()["tasks.normal"].unsettled == 1, "the delivery")
-            await anyio.sleep(0.05)
+            await eventually(lambda: any(each.asked for each in stores), "the lookup")
             await system.stop()
             assert not system.recorder.of(TaskStarted)
             assert len(await back_in_its_queue(system)) == 1
