@@ -199,7 +199,7 @@ def with_full_workers(queues: Sequence[QueueState], fleet: Fleet) -> tuple[Queue
 
 
 async def with_current_reaper(found: Queues, bus: Bus) -> Queues:
-    """Ask the broker directly if the dead letter queue appears to have no consumer. Raises `BusError`.
+    """Query the broker directly when the dead letter queue appears to have no consumer. Raises `BusError`.
 
     The management API's statistics are several seconds old, so they omit a reaper that has just started.
     """

@@ -298,7 +298,7 @@ class ProcessPool:
                 await self._retire(child)
             else:
                 await self._keep(child)
-            if isinstance(outcome, ResourceFailed):  # The process is still usable, and reopens the resource itself.
+            if isinstance(outcome, ResourceFailed):  # The process is still usable and reopens the resource itself.
                 raise StartFailed(outcome.reason)
             return outcome
 
