@@ -23,7 +23,7 @@ from fogactors.ops.migrate import MIGRATION, MigrationProgress, MigrationStep, r
 from fogactors.runtime.connect import embedded_servers
 from fogactors.runtime.discovery import data_directory, find_for_command, use
 from fogactors.runtime.instance import running_instance
-from fogactors.wire.url import MEMORY
+from fogactors.wire.url import MEMORY, is_redis_url
 
 STEP_TIMEOUT_S: Final = 3600.0
 """The timeout for each migration step. It must be long enough to copy the whole store."""
@@ -51,7 +51,7 @@ async def migrate(
     to = with_tls(to, settings.tls)
     if store is not None:
         store = with_tls(store, settings.tls)
-        if not store.startswith(("redis://", "rediss://")):
+        if not is_redis_url(store):
             raise ConfigError("--store must be a Redis URL, such as redis://user:password@host/0")
     counts, last = Counter[str](), MigrationProgress(counts={})
     async with _source(settings, to, data) as run:

@@ -388,7 +388,7 @@ def _hint(name: str, here: Iterable[str], elsewhere: Iterable[str] = ()) -> str:
 
 # Match up to the last @, because the password itself may contain an @. It is safer to hide too much than too little.
 _PASSWORD = re.compile(r"((?:://|^)[^:@/\s]*:(?!//)).*(@)", re.DOTALL)
-_PARAMETER = re.compile(r"([?&](?:password|passwd|secret|token)=)[^&#\s]*", re.IGNORECASE)
+_PARAMETER = re.compile(r"([?&]\w*(?:password|passwd|secret|token)=)[^&#\s]*", re.IGNORECASE)
 
 
 def masked(value: object) -> str:

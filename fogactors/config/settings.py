@@ -20,7 +20,7 @@ from fogactors.config.tables import ExchangeSettings, QueueSettings, Tables, Tls
 from fogactors.config.topology import Conflict, task_queues, topology_conflicts
 from fogactors.errors import ConfigError
 from fogactors.wire.access import ACCESS_ROLES, AccessRole, User
-from fogactors.wire.url import MEMORY, with_quoted_login
+from fogactors.wire.url import MEMORY, REDIS_SCHEMES, is_redis_url, parse_redis_url, with_quoted_login
 
 DEFAULT_FILE: Final = "actors.toml"
 URL_VARIABLE: Final = "FOGACTORS_URL"
@@ -144,7 +144,15 @@ def _with_complete_urls(settings: Settings) -> Settings:
     )
 
 
-_SECURE: Final = {"amqp": "amqps", "http": "https", "redis": "rediss"}
+_SECURE: Final = {
+    "amqp": "amqps",
+    "http": "https",
+    "redis": "rediss",
+    "valkey": "valkeys",
+    "redis+sentinel": "rediss+sentinel",
+    "valkey+sentinel": "valkeys+sentinel",
+    "sentinel": "rediss+sentinel",
+}
 _PORTS: Final = {"amqp": (5672, 5671), "http": (15672, 15671)}
 """The standard non-TLS and TLS ports for each URL scheme. Redis is omitted, because it uses the same port for both."""
 _TLS_OPTIONS: Final = {
@@ -161,7 +169,8 @@ def with_tls(url: str, tls: TlsSettings) -> str:
     """
     scheme, separator, rest = url.partition("://")
     secure = _SECURE.get(scheme, scheme)
-    if not tls.enabled or not separator or secure not in _TLS_OPTIONS:
+    names = _TLS_OPTIONS.get(REDIS_SCHEMES.get(secure, secure))
+    if not tls.enabled or not separator or names is None:
         return url
     location, _, query = rest.partition("?")
     netloc, slash, path = location.partition("/")
@@ -169,7 +178,7 @@ def with_tls(url: str, tls: TlsSettings) -> str:
     if scheme in _PORTS:
         plain, port = _PORTS[scheme]
         hosts = re.sub(rf":{plain}(?=,|$)", f":{port}", hosts)
-    files = zip(_TLS_OPTIONS[secure], (tls.ca_file, tls.cert_file, tls.key_file), strict=True)
+    files = zip(names, (tls.ca_file, tls.cert_file, tls.key_file), strict=True)
     missing = {key: value for key, value in files if value and f"{key}=" not in query}
     options = urlencode(missing, safe="/", quote_via=quote)
     query = "&".join(part for part in (query, options) if part)
@@ -251,7 +260,7 @@ def conflicts(settings: Settings) -> Iterator[Conflict]:
 
 
 def _url_conflicts(settings: Settings) -> Iterator[Conflict]:
-    for table, schemes in (("bus", ("memory", "amqp", "amqps")), ("store", ("memory", "redis", "rediss", "amqp"))):
+    for table, schemes in (("bus", ("memory", "amqp", "amqps")), ("store", ("memory", *REDIS_SCHEMES, "amqp"))):
         url: str = getattr(settings, table).url
         scheme, separator, _ = url.partition("://")
         if not separator:
@@ -277,6 +286,8 @@ def _url_problem(url: str) -> str | None:
     try:
         if url.startswith("amqp"):
             parse_hosts(url)
+        elif is_redis_url(url):
+            parse_redis_url(url)
         else:
             _ = urlsplit(with_quoted_login(url)).port
     except ConfigError as error:

@@ -15,7 +15,6 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from itertools import count
 from typing import Final
-from urllib.parse import urlsplit
 
 import anyio
 
@@ -42,6 +41,7 @@ from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.tiers import Tiers
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.topology import WORK_MAX_LENGTH, WORK_MAX_ON_DISK, Topology
+from fogactors.wire.url import is_redis_url, parse_redis_url
 
 _BOOT_BACKOFF: Final = Backoff(first_s=0.2, max_s=2.0, jitter=0.2)
 
@@ -120,14 +120,15 @@ class Clients:
         try:
             await self.store.open()
         except StoreUnavailable as error:
-            if not self.settings.store.url.startswith("redis"):
+            if not is_redis_url(self.settings.store.url):
                 raise
+            text, url = str(error), parse_redis_url(self.settings.store.url)
+            if url.primary_name:  # The message already names the server that failed.
+                raise StoreUnavailable(f"{text} ([store] url)") from error
             # redis-py reports the cause only in its message, along with class names and an errno.
-            text, url = str(error), urlsplit(self.settings.store.url)
             rejected = "refused" in text or "Connect call failed" in text
             cause = "refused the connection" if rejected else f"cannot be reached: {text.rpartition('Error: ')[2]}"
-            address = f"{url.hostname or 'localhost'}:{url.port or 6379}"
-            raise StoreUnavailable(f"Redis at {address} {cause} ([store] url)") from error
+            raise StoreUnavailable(f"Redis at {url} {cause} ([store] url)") from error
         return self.store
 
 

@@ -19,7 +19,7 @@ from fogactors.store.embedded.local import LocalTransport
 from fogactors.store.idempotency import Claim
 from fogactors.store.results import CANCEL_KEEP_S, RESULT_TTL_S, Recorded
 from fogactors.store.statuses import StatusStore, StatusUpdate
-from fogactors.wire.url import MEMORY, with_quoted_login
+from fogactors.wire.url import MEMORY, is_redis_url, with_quoted_login
 
 CLOSE_S: Final = 3.0
 NO_STORE: Final = "the task queue has no store; pass store='redis://...' or the URL of `fogactors up`"
@@ -56,12 +56,15 @@ def create_store(url: str | None, name: str) -> Store | None:
         from fogactors.store.embedded.remote import RemoteTransport
 
         return Store(RemoteTransport(url))
-    if not url.startswith(("redis://", "rediss://")):
-        raise ConfigError(f"{name}: the store URL must start with redis://, rediss://, amqp:// or memory://")
+    if not is_redis_url(url):
+        schemes = "redis://, rediss://, redis+sentinel://, valkey://, unix://, amqp:// or memory://"
+        raise ConfigError(f"{name}: the store URL must start with {schemes}")
     from fogactors.store.redis import RedisTransport  # Imported late because redis-py is slow to import.
 
     try:
         return Store(RedisTransport(with_quoted_login(url), name))
+    except ConfigError as error:
+        raise ConfigError(f"{name}: invalid store URL: {error}") from None
     except ValueError:  # The original message could contain the password.
         raise ConfigError(f"{name}: invalid store URL; expected redis://user:password@host:port/0") from None
 

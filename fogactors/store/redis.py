@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Generator, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
-from functools import cache
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
+from functools import cache, partial
 from typing import Any, Final, cast
 
 import anyio
@@ -18,15 +18,19 @@ from redis.exceptions import (
     ConnectionError,  # noqa: A004
     MasterDownError,
     NoPermissionError,
+    NoScriptError,
     ReadOnlyError,
     RedisError,
+    ResponseError,
 )
 from redis.retry import Retry
 
 from fogactors.errors import StoreRejected, StoreUnavailable, StoreUnreachable
 from fogactors.store.clock import clock_of
 from fogactors.store.outage import monitor_of
+from fogactors.store.sentinel import Discovery
 from fogactors.store.transport import Argument, BlockingTransport, LuaScript, Notifications, Transport
+from fogactors.wire.url import parse_redis_url
 
 CONNECT_TIMEOUT_S: Final = 1.0
 REPLY_TIMEOUT_S: Final = 2.0
@@ -55,6 +59,10 @@ Redis handles one request at a time, so additional requests would only queue on 
 error that redis-py raises when its pool reaches 100 connections.
 """
 
+REPLICA_TIMEOUT_S: Final = 0.8
+"""How long a durable request waits for a replica, in seconds. This is less than `Timings.store_timeout_s`."""
+REPLICATION_CHANNEL: Final = "fog:replication"
+
 SERVED_WHILE_LOADING: Final = frozenset(("CONFIG", "INFO", "PUBLISH", "SUBSCRIBE", "TIME"))
 """The commands that Redis accepts while it loads its data after a restart. Their replies do not end an outage."""
 
@@ -71,35 +79,53 @@ class RedisTransport(Transport):
     """A pool of Redis connections, which are opened on demand.
 
     Args:
-        url: A URL such as `redis://user:password@host:6379/0`.
+        url: A URL such as `redis://user:password@host:6379/0`. With a Redis Sentinel URL, the pool follows the primary.
         name: The name shown by `CLIENT LIST`.
     """
 
     def __init__(self, url: str, name: str) -> None:
         super().__init__(clock_of(url))
-        self._url = url
+        self._url = parse_redis_url(url)
         self._monitor = monitor_of(url)
         self._name = name
-        # The redis-py type hints do not distinguish between synchronous and asynchronous replies.
-        self._client: Any = redis.asyncio.Redis.from_url(url, **_options(name, AsyncRetry))  # pyright: ignore[reportUnknownMemberType]
+        self._discovery = Discovery(self._url) if self._url.primary_name else None
+        self._clients: dict[str, Any] = {}
+        # With Redis Sentinel, the first request replaces this client before it has connected.
+        self._client = self._client_at(self._url.addresses[0])
         self._script: Callable[[str], Any] = cache(self._client.register_script)
         self._slots = anyio.Semaphore(CONNECTIONS)
         self._subscriptions: set[_Notifications] = set()
 
+    @property
+    def min_replicas(self) -> int:
+        if self._url.min_replicas is not None:
+            return self._url.min_replicas
+        return 1 if self._discovery and self._discovery.may_fail_over else 0
+
     async def command(self, operation: str, *command: Argument, durable: bool = True) -> Any:
         async with self._request(operation, command[0]):
+            if durable and self.min_replicas:
+                return await self._replicated(operation, command)
             return await self._client.execute_command(*command)
 
     async def run(
         self, operation: str, script: LuaScript, keys: Sequence[str], args: Sequence[Argument], *, durable: bool = True
     ) -> Any:
         async with self._request(operation, "EVALSHA"):
-            return await self._script(script.source)(keys=keys, args=args)
+            if not (durable and self.min_replicas):
+                return await self._script(script.source)(keys=keys, args=args, client=self._client)
+            command = ("EVALSHA", script.sha, len(keys), *keys, *args)
+            try:
+                return await self._replicated(operation, command)
+            except NoScriptError:
+                await self._client.script_load(script.source)
+                return await self._replicated(operation, command)
 
     @asynccontextmanager
     async def listen(self, channel: str) -> AsyncGenerator[Notifications]:
-        pubsub = self._client.pubsub()
-        notifications = _Notifications(pubsub)
+        async with self._request("listen", "SUBSCRIBE") if self._discovery else nullcontext():
+            pubsub = self._client.pubsub()
+        notifications = _Notifications(pubsub, partial(self._check_primary, self._client))
         self._subscriptions.add(notifications)
         try:
             async with self._request("listen", "SUBSCRIBE"):
@@ -113,25 +139,43 @@ class RedisTransport(Transport):
                 await pubsub.aclose()
 
     def blocking(self) -> BlockingTransport:
-        client: Any = redis.Redis.from_url(self._url, **_options(f"{self._name}-beat", Retry))  # pyright: ignore[reportUnknownMemberType]
+        discovery = Discovery(self._url) if self._discovery else None
+        clients: dict[str, Any] = {}
+
+        def client() -> Any:
+            address = discovery.primary_blocking(CALL_TIMEOUT_S) if discovery else self._url.addresses[0]
+            if address not in clients:
+                options = _options(f"{self._name}-beat", Retry)
+                clients[address] = redis.Redis.from_url(self._url.of_server(address), **options)  # pyright: ignore[reportUnknownMemberType]
+            return clients[address]
+
+        def close() -> None:
+            for each in list(clients.values()):
+                each.close()
+            if discovery:
+                discovery.close()
 
         def transact(operation: str, commands: Sequence[Sequence[Argument]]) -> list[Any]:
             with (
                 self._monitor.watch(operation, can_end=any(each[0] not in SERVED_WHILE_LOADING for each in commands)),
                 _translated(operation),
-                client.pipeline(transaction=len(commands) > 1) as pipeline,
+                discovery.watch() if discovery else nullcontext(),
+                client().pipeline(transaction=len(commands) > 1) as pipeline,
             ):
                 for command in commands:
                     pipeline.execute_command(*command)
                 return pipeline.execute()
 
-        return BlockingTransport(transact, client.close)
+        return BlockingTransport(transact, close)
 
     async def disconnect(self) -> None:
         for notifications in self._subscriptions:
             notifications.closed = True
+        if self._discovery:
+            self._discovery.close()
         with anyio.move_on_after(REPLY_TIMEOUT_S), _translated("disconnect from Redis"):
-            await self._client.aclose()
+            for client in list(self._clients.values()):
+                await client.aclose()
 
     async def describe(self) -> dict[str, Any]:
         found: dict[str, Any] = {}
@@ -153,7 +197,55 @@ class RedisTransport(Transport):
                 if anyio.current_time() - queued_at > QUEUE_TIMEOUT_S:
                     text = f"Redis did not reply to earlier requests within {QUEUE_TIMEOUT_S:g} s"
                     raise StoreUnreachable(f"{operation}: {text}")
-                yield
+                if self._discovery is None:
+                    yield
+                else:
+                    await self._follow_primary(self._discovery)
+                    with self._discovery.watch():
+                        yield
+
+    def _client_at(self, address: str) -> Any:
+        """Return the client for a server, as `Any` because redis-py's type hints mix synchronous and async replies."""
+        if address not in self._clients:
+            url, options = self._url.of_server(address), _options(self._name, AsyncRetry)
+            self._clients[address] = redis.asyncio.Redis.from_url(url, **options)  # pyright: ignore[reportUnknownMemberType]
+        return self._clients[address]
+
+    async def _follow_primary(self, discovery: Discovery) -> None:
+        """Send further requests to the current primary."""
+        self._client = self._client_at(await discovery.primary())
+
+    async def _check_primary(self, client: Any) -> None:
+        """Raise `StoreUnavailable` if `client` is connected to a former primary, which may still reply to pings."""
+        if self._discovery:
+            await self._follow_primary(self._discovery)
+            if client is not self._client:
+                raise StoreUnavailable("listen: Redis Sentinel has promoted another primary")
+
+    async def _replicated(self, operation: str, command: Sequence[Argument]) -> Any:
+        """Run a command, and return its reply once the replicas have everything that the command wrote or read.
+
+        `WAIT` covers only the writes of its own connection. That is not enough for a command that finds an unreplicated
+        write and therefore changes nothing, such as a retry or a duplicate. Publishing a message moves the connection
+        to the end of the replication stream. Unlike a write, it needs no disk access and works on a full store.
+        """
+        client, required = self._client, self.min_replicas
+        pipeline = client.pipeline(transaction=False)
+        pipeline.execute_command(*command).publish(REPLICATION_CHANNEL, "")
+        pipeline.wait(required, round(REPLICA_TIMEOUT_S * 1000))
+        # If redis-py raised the error, it would add the command's arguments to the message.
+        reply, published, confirmed = await pipeline.execute(raise_on_error=False)
+        if "WAIT cannot be used with replica" in str(confirmed):  # See `RETRY_AFTER`, which pipelines do not apply.
+            await client.connection_pool.disconnect(inuse_connections=False)
+        for each in (reply, published, confirmed):
+            if isinstance(each, ResponseError):
+                raise each
+        if confirmed < required:
+            raise StoreUnavailable(
+                f"{operation}: {confirmed} of {required} required replicas confirmed the request within "
+                f"{REPLICA_TIMEOUT_S:g} s; it is safe to retry, and `fogactors status` shows the replicas"
+            )
+        return reply
 
 
 class _Notifications:
@@ -163,8 +255,9 @@ class _Notifications:
     sends pings to detect that case.
     """
 
-    def __init__(self, pubsub: PubSub) -> None:
+    def __init__(self, pubsub: PubSub, check_primary: Callable[[], Awaitable[None]]) -> None:
         self.closed = False
+        self._check_primary = check_primary
         self._pubsub = pubsub
         self._received_at = anyio.current_time()
 
@@ -175,6 +268,7 @@ class _Notifications:
         self._received_at = anyio.current_time()  # Only time spent waiting here counts toward the timeout.
         while not self.closed:
             with _request_timeout("listen"), _translated("listen"):
+                await self._check_primary()
                 message = await _next(self._pubsub)
                 if message is None:
                     await self._ping()

@@ -87,6 +87,11 @@ class Transport(ABC):
         self.clock = clock
         self.is_closed = False
 
+    @property
+    def min_replicas(self) -> int:
+        """The number of replicas that must confirm a durable request."""
+        return 0
+
     @abstractmethod
     async def command(self, operation: str, *command: Argument, durable: bool = True) -> Any:
         """Run a Redis command and return its reply.
@@ -97,7 +102,9 @@ class Transport(ABC):
         Args:
             operation: A description to use in error messages, such as `read a result`.
             command: The command name and arguments.
-            durable: Whether the embedded store waits for its journal before it replies.
+            durable: Whether to reply only once everything that the command wrote or read would survive a crash or a
+                failover. The embedded store waits for its journal, and a replicated store waits for a replica. Pass
+                `False` for data that can be reconstructed, and for reads unless the caller acts on them irreversibly.
         """
 
     async def run(

@@ -111,6 +111,7 @@ _ALL: Final = ".*"
 # The Redis selectors list individual commands rather than categories. `@write` includes commands that return data, such
 # as XCLAIM, and categories grow with each release. Redis also checks each command that a script calls.
 _CONNECT: Final = "+ping +select +time +client|setname"
+_REPLICATE: Final = "&fog:replication +publish +wait"  # Durable requests use these commands to wait for a replica.
 _SCRIPTS: Final = "~fog:* ~rabbitmq:* +evalsha +script|load"
 _HEARTBEATS: Final = ("~fog:beat:* +get +mget +set +del", "~fog:beats +smembers +sadd +srem", "+multi +exec")
 _RECORD: Final = (
@@ -456,7 +457,8 @@ def _broker_hash(user: User) -> str:
 
 def redis_rules(user: User) -> str:
     """Return a user's Redis ACL rules, without the user name."""
-    selectors = dict.fromkeys(f"({selector})" for grant in user.grants for selector in grant.redis)
+    granted = (selector for grant in user.grants for selector in grant.redis)
+    selectors = dict.fromkeys(f"({selector})" for selector in (_REPLICATE, *granted))
     return " ".join((f"on #{user.sha256} clearselectors resetkeys resetchannels nocommands", _CONNECT, *selectors))
 
 

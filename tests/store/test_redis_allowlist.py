@@ -57,12 +57,13 @@ ALLOWED = {
     "rabbitmq:cluster:master": {"node-sentinel": "del get pexpire set", "operator": "get"},
     "rabbitmq:cluster:members": {"node-sentinel": "sadd smembers srem"},
     "rabbitmq:node:a:heartbeat": {"node-sentinel": "exists set"},
+    "fog:replication": {" ".join(ACCESS_ROLES): "publish"},
     "fog:other": {},
     "__keyspace@0__:fog:beats": {},
     "other": {},
 }
 ALLOWED_EVERYWHERE = {
-    " ".join(ACCESS_ROLES): "client|setname ping select time",
+    " ".join(ACCESS_ROLES): "client|setname ping select time wait",
     PROCESSES: "exec multi",
     f"{RECORDERS} node-sentinel event-subscriber": "evalsha script|load",
     "admin redis-admin": " ".join(commands for rules in ALLOWED.values() for commands in rules.values())

@@ -1,0 +1,250 @@
+"""Find the primary of a replicated store through Redis Sentinel.
+
+redis-py has its own `Sentinel` client, but it asks one Sentinel after another whenever it opens a connection, and
+accepts the first reply. An unreachable Sentinel can therefore use up every request's timeout, a partitioned Sentinel
+can name a former primary, and open connections never move. This module instead asks all Sentinels concurrently, outside
+of any request, and uses the reply with the highest configuration epoch, as the Sentinels themselves do.
+
+The queries run in threads for two reasons. The heartbeat thread has no event loop. Also, a DNS lookup cannot be
+cancelled, so lookups of a failed host would fill the event loop's few resolver threads and delay all other connections.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import Any, Final
+
+import anyio
+import redis
+from redis.backoff import NoBackoff
+from redis.exceptions import AuthenticationError, ResponseError
+from redis.retry import Retry
+
+from fogactors.errors import StoreError, StoreRejected, StoreUnreachable
+from fogactors.wire.url import RedisUrl, join_address
+
+TIMEOUT_S: Final = 1.0
+"""The timeout for connecting to a Sentinel and for each of its replies, in seconds."""
+REFRESH_S: Final = 2.0
+"""The interval between queries while the store is in use, in seconds. An idle client sends no queries."""
+RETRY_S: Final = 0.25
+"""The interval between queries while requests to the primary fail, in seconds."""
+MAJORITY_WAIT_S: Final = 0.25
+"""How long a request waits for a majority of the Sentinels if the known primary may be out of date, in seconds."""
+_POLL_S: Final = 0.005
+
+
+@dataclass(frozen=True, slots=True)
+class Report:
+    """One Sentinel's view of the primary.
+
+    Attributes:
+        primary: The primary's `host:port`.
+        epoch: The version of this configuration. Each failover increases it.
+        is_down: Whether the primary has stopped replying to this Sentinel.
+        replicas: The number of known replicas, including those that are down.
+    """
+
+    primary: str
+    epoch: int
+    is_down: bool
+    replicas: int
+
+
+class Discovery:
+    """The address of the current primary, which is refreshed in the background while it is in use.
+
+    Use each instance from one thread only.
+    """
+
+    def __init__(self, url: RedisUrl) -> None:
+        self._name = url.primary_name
+        self._sentinels = [_Sentinel(url, address) for address in url.addresses]
+        self._majority = len(self._sentinels) // 2 + 1
+        self._primary = ""
+        self._has_seen_replica = False
+        self._is_in_doubt = False
+        self._asked_at = self._wait_until = -math.inf
+
+    @property
+    def may_fail_over(self) -> bool:
+        """Whether a replica could replace the primary.
+
+        This is false only if a majority of the Sentinels have replied and none has ever reported a replica. A Sentinel
+        that has just restarted may not know the replicas yet.
+        """
+        reports = self._reports()
+        return self._has_seen_replica or len(reports) < self._majority or any(report.replicas for report in reports)
+
+    async def primary(self) -> str:
+        """Return the primary's `host:port`. The caller must apply a timeout.
+
+        Raises:
+            StoreUnreachable: No Sentinel has ever replied, or most of them report that the primary is down.
+            StoreRejected: Most Sentinels rejected the login, or do not monitor a primary with this name.
+        """
+        while not (primary := self._poll()):  # noqa: ASYNC110 (the replies arrive in other threads)
+            await anyio.sleep(_POLL_S)
+        return primary
+
+    def primary_blocking(self, timeout_s: float) -> str:
+        """Return the primary's `host:port` like `primary`, in a thread without an event loop."""
+        deadline = time.monotonic() + timeout_s
+        while not (primary := self._poll()):
+            if time.monotonic() > deadline:
+                raise StoreUnreachable(f"no Redis Sentinel replied within {timeout_s:g} s")
+            time.sleep(_POLL_S)
+        return primary
+
+    @contextmanager
+    def watch(self) -> Generator[None]:
+        """Watch a request. If it fails or its caller stops waiting, the next request asks the Sentinels first."""
+        try:
+            yield
+        except BaseException:
+            self._is_in_doubt = True
+            raise
+
+    def close(self) -> None:
+        """Close the connections. They are reopened on demand."""
+        for sentinel in self._sentinels:
+            sentinel.close()
+
+    def _poll(self) -> str:
+        """Start the queries that are due. Return the primary, or an empty string if the caller should wait."""
+        now = time.monotonic()
+        age_s = now - self._asked_at
+        if age_s >= (RETRY_S if self._is_in_doubt else REFRESH_S):
+            if self._is_in_doubt or age_s >= 2 * REFRESH_S:
+                self._wait_until = now + MAJORITY_WAIT_S
+            self._asked_at, self._is_in_doubt = now, False
+            for sentinel in self._sentinels:
+                sentinel.refresh()
+        if now < self._wait_until and self._awaits_majority():
+            return ""
+
+        if reports := self._reports():
+            self._primary = max(reports, key=lambda report: (report.epoch, not report.is_down)).primary
+            self._has_seen_replica |= any(report.replicas for report in reports)
+        if sum(report.is_down and report.primary == self._primary for report in reports) >= self._majority:
+            self._is_in_doubt = True
+            raise StoreUnreachable(f"the primary at {self._primary} is down, and Redis Sentinel has not replaced it")
+        if not self._primary:  # A known primary remains usable even if every Sentinel is unreachable.
+            self._raise_if_failed()
+        return self._primary
+
+    def _reports(self) -> list[Report]:
+        return [reply for sentinel in self._sentinels if isinstance(reply := sentinel.reply, Report)]
+
+    def _awaits_majority(self) -> bool:
+        finished = [sentinel.reply for sentinel in self._sentinels if not sentinel.is_busy]
+        replied = sum(isinstance(reply, Report) for reply in finished)
+        return replied < self._majority and len(finished) < len(self._sentinels)
+
+    def _raise_if_failed(self) -> None:
+        errors = [reply for sentinel in self._sentinels if isinstance(reply := sentinel.reply, StoreError)]
+        is_rejected = sum(isinstance(error, StoreRejected) for error in errors) >= self._majority
+        if is_rejected or len(errors) == len(self._sentinels):
+            self._is_in_doubt = True
+            kind = StoreRejected if is_rejected else StoreUnreachable
+            raise kind(f"cannot find the primary {self._name!r}: {'; '.join(map(str, errors))}")
+
+
+class _Sentinel:
+    """The connection to one Sentinel.
+
+    Attributes:
+        reply: The outcome of the last query, or `None` until the first query finishes.
+        is_busy: Whether a query is running.
+    """
+
+    def __init__(self, url: RedisUrl, address: str) -> None:
+        self.address = address
+        self.reply: Report | StoreError | None = None
+        self.is_busy = False
+        self._name = url.primary_name
+        # A Sentinel that has no password rejects every login, so the second client does not log in.
+        logins = dict.fromkeys((url.sentinel_login, ""))
+        self._clients = [_client(url.of_sentinel(address, login)) for login in logins]
+
+    def refresh(self) -> None:
+        """Start a query that updates `reply`, unless one is already running."""
+        if not self.is_busy:
+            self.is_busy = True
+            threading.Thread(target=self._refresh, name="fogactors-redis-sentinel", daemon=True).start()
+
+    def close(self) -> None:
+        for client in self._clients:
+            client.connection_pool.disconnect(inuse_connections=False)
+
+    def _refresh(self) -> None:
+        try:
+            # During a failover, `MASTER` can show the new epoch with the old address. The second command cannot.
+            fields, (host, port) = self._ask("MASTER", "GET-MASTER-ADDR-BY-NAME")
+            state, primary = _mapping(fields), join_address(host, port)
+            is_down = _is_down(state) and _address(state) == primary
+            self.reply = Report(primary, int(state["config-epoch"]), is_down, int(state["num-slaves"]))
+        except Exception as error:  # Any error must reach the requests that are waiting for this thread.
+            self.reply = self._translate(error)
+        finally:
+            self.is_busy = False
+
+    def _ask(self, *subcommands: str) -> list[Any]:
+        """Send `SENTINEL` subcommands about the primary, and return their replies."""
+        clients = self._clients
+        try:
+            return self._send(clients[0], subcommands)
+        except AuthenticationError:
+            with suppress(AuthenticationError):
+                replies = self._send(clients[-1], subcommands)
+                self._clients = clients[::-1]
+                return replies
+            raise
+
+    def _send(self, client: Any, subcommands: tuple[str, ...]) -> list[Any]:
+        with client.pipeline(transaction=False) as pipeline:
+            for subcommand in subcommands:
+                pipeline.execute_command("SENTINEL", subcommand, self._name)
+            replies = pipeline.execute(raise_on_error=False)
+        for reply in replies:
+            if isinstance(reply, ResponseError):
+                raise reply
+        return replies
+
+    def _translate(self, error: Exception) -> StoreError:
+        sentinel = f"Redis Sentinel at {self.address}"
+        if isinstance(error, AuthenticationError):
+            fix = "if it has its own login, add sentinel_username and sentinel_password to the URL"
+            return StoreRejected(f"{sentinel} rejected the login ({fix})")
+        if isinstance(error, ResponseError) or "CERTIFICATE_VERIFY_FAILED" in str(error):
+            return StoreRejected(f"{sentinel}: {error}")
+        return StoreUnreachable(f"{sentinel}: {error}")
+
+
+def _client(url: str) -> Any:
+    return redis.Redis.from_url(  # pyright: ignore[reportUnknownMemberType]
+        url,
+        protocol=2,
+        driver_info=None,
+        decode_responses=True,
+        socket_connect_timeout=TIMEOUT_S,
+        socket_timeout=TIMEOUT_S,
+        retry=Retry(NoBackoff(), 1, supported_errors=(redis.ConnectionError,)),
+    )
+
+
+def _mapping(fields: list[str]) -> dict[str, str]:
+    return dict(zip(fields[::2], fields[1::2], strict=True))
+
+
+def _address(state: dict[str, str]) -> str:
+    return join_address(state["ip"], state["port"])
+
+
+def _is_down(state: dict[str, str]) -> bool:
+    return "s_down" in state["flags"].split(",")
