@@ -11,7 +11,7 @@ from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 from redis.exceptions import RedisError
 
-from tests.services.releases import REDIS
+from tests.services.releases import Release, store_release
 from tests.services.routes import HOME
 from tests.services.server import Server
 
@@ -21,7 +21,7 @@ _REPAIR = Path(__file__).parents[2] / "images/redis/repair"
 
 
 class RedisServer(Server):
-    """A password-protected Redis 8 server.
+    """A password-protected Redis or Valkey server. `release` defaults to the one that `FOGACTORS_TEST_STORE` selects.
 
     `config` overrides the default redis.conf directives, for example ``{"maxmemory": "8mb"}``. `users` maps ACL
     usernames to their rules, for example ``{"fog": "on >secret ~fog:* &fog:* +@all"}``.
@@ -32,9 +32,10 @@ class RedisServer(Server):
         *,
         config: Mapping[str, str] | None = None,
         users: Mapping[str, str] | None = None,
+        release: Release | None = None,
         kept: bool = False,
     ) -> None:
-        super().__init__(REDIS, kept=kept)
+        super().__init__(release or store_release(), kept=kept)
         self.password = secrets.token_urlsafe(16)
         self._config = dict(config or {})
         self._users = dict(users or {})
@@ -86,7 +87,7 @@ class RedisServer(Server):
             return None
         finally:
             await client.aclose()
-        return info["redis_version"]
+        return info.get("valkey_version") or info["redis_version"]
 
     def variables(self) -> dict[str, str]:
         return {"FOGACTORS_TEST_REDIS_URL": self.url}

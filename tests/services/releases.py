@@ -21,13 +21,16 @@ class Suite:
 
 @dataclass(frozen=True)
 class Release:
-    """A server release. `version` is the required version prefix, and `user` is its account in the Debian root."""
+    """A server release. `version` is the required version prefix, and `user` is its account in the Debian root.
+
+    If Docker cannot provide `image`, the server comes from `suite`, or from conda-forge if there is no suite.
+    """
 
     product: str
     version: str
     image: str
-    suite: Suite
-    user: str
+    suite: Suite | None = None
+    user: str = "root"
 
     @property
     def name(self) -> str:
@@ -47,7 +50,33 @@ RABBITMQ = {
     "4.3": Release("RabbitMQ", "4.3", "rabbitmq:4.3-management", FORKY, "rabbitmq"),
     "4.0": Release("RabbitMQ", "4.0", "rabbitmq:4.0-management", TRIXIE, "rabbitmq"),
 }
+OLD_RABBITMQ = Release("RabbitMQ", "3.13", "rabbitmq:3.13-management")
+"""The newest release that fogactors rejects."""
+
 REDIS = Release("Redis", "8", "redis:8", FORKY, "redis")
+STORES = {
+    release.name: release
+    for release in (
+        *(Release("Redis", version, f"redis:{version}") for version in ("7.0", "7.2", "7.4")),
+        REDIS,
+        Release("Redis", "8.8", "redis:8.8"),
+        *(Release("Valkey", version, f"valkey/valkey:{version}") for version in ("9.0", "9.1")),
+    )
+}
+"""The stores in docs/compatibility.md."""
+OLD_REDIS = Release("Redis", "6.2", "redis:6.2")
+"""The newest release that fogactors rejects."""
+
+# Read this at import time, because some tests remove the FOGACTORS_ variables.
+_STORE = os.environ.get("FOGACTORS_TEST_STORE") or REDIS.name
+
+
+def store_release() -> Release:
+    """Return the store that `FOGACTORS_TEST_STORE` selects. The default is Redis 8."""
+    try:
+        return STORES[_STORE]
+    except KeyError:
+        raise ServiceUnavailable(f"unknown store {_STORE!r}; choose one of: {', '.join(STORES)}") from None
 
 
 def version_here() -> str:
@@ -57,7 +86,7 @@ def version_here() -> str:
 
 def rabbitmq_release(version: str) -> Release:
     try:
-        return RABBITMQ[version]
+        return OLD_RABBITMQ if version == OLD_RABBITMQ.version else RABBITMQ[version]
     except KeyError:
         known = ", ".join(RABBITMQ)
         raise ServiceUnavailable(f"RabbitMQ {version!r} is not one of those we test on: {known}") from None

@@ -70,6 +70,26 @@ async def ensure_root(suite: Suite) -> Path:
         raise ServiceUnavailable(f"no Debian {suite.name} root within {_BUILD_S} s; the log is beside it") from None
 
 
+async def ensure_conda(package: str, version: str) -> Path:
+    """Return the program directory of a conda-forge package, installing it if necessary.
+
+    Raise `ServiceUnavailable` if that fails.
+    """
+    target = _cache() / "conda" / f"{package}-{version}"
+    async with file_lock(target.with_name(f"{target.name}.lock"), _BUILD_S):
+        if not (target / ".whole").exists():
+            if not shutil.which("micromamba"):
+                raise ServiceUnavailable(f"{package} {version} requires micromamba, or Docker with registry access")
+            await anyio.to_thread.run_sync(_remove, target)
+            create = ("micromamba", "create", "-qy", "--override-channels", "-c", "conda-forge", "-p", str(target))
+            with anyio.fail_after(_BUILD_S):
+                done = await anyio.run_process((*create, f"{package}={version}"), check=False)
+            if done.returncode != 0:
+                raise ServiceUnavailable(f"cannot install {package} {version}: {done.stderr.decode().strip()}")
+            (target / ".whole").touch()
+    return target / "bin"
+
+
 def require_privilege() -> None:
     if os.geteuid() != 0:
         raise ServiceUnavailable("running RabbitMQ and Redis needs root (for chroot) or Docker with registry access")
@@ -78,8 +98,11 @@ def require_privilege() -> None:
 def _location(suite: Suite) -> Path:
     recipe = "\n".join((_RECIPE, suite.name, *suite.packages, os.uname().machine, _INSTALL))
     digest = hashlib.sha256(recipe.encode()).hexdigest()[:10]
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-    return cache / "fogactors" / "roots" / f"{suite.name}-{digest}"
+    return _cache() / "roots" / f"{suite.name}-{digest}"
+
+
+def _cache() -> Path:
+    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "fogactors"
 
 
 async def _make(suite: Suite, target: Path, lock: int) -> Path:

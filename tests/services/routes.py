@@ -21,7 +21,7 @@ import anyio
 from tests.services.errors import ServiceFailed, ServiceUnavailable
 from tests.services.processes import ProcessId, wait_gone
 from tests.services.releases import Release
-from tests.services.roots import cached_root, ensure_root, require_privilege
+from tests.services.roots import cached_root, ensure_conda, ensure_root, require_privilege
 
 HOME = "/srv"
 _DOCKER_ANSWERS_S = 3
@@ -107,8 +107,11 @@ class Route(Protocol):
 
 @dataclass(frozen=True)
 class Chroot:
+    """A route that uses a root filesystem. A conda-forge package uses the host's root, with its programs on `path`."""
+
     root: Path
     user: str
+    path: str = _PATH
 
     def prepare(self, folder: Path) -> None:
         uid, gid = self._account()
@@ -118,7 +121,7 @@ class Chroot:
     def command(self, folder: Path, environment: Mapping[str, str], program: Sequence[str]) -> list[str]:
         namespaces = ["unshare", "--mount", "--pid", "--fork", "--kill-child=SIGKILL", "--"]
         enter = ["sh", "-c", _ENTER, "enter", str(self.root), str(folder), self.user]
-        return [*namespaces, *enter, *_assignments(environment), *program]
+        return [*namespaces, *enter, *_assignments({"PATH": self.path, **environment}), *program]
 
     def identify(self, folder: Path, spawned: int) -> Running | None:
         children = Path(f"/proc/{spawned}/task/{spawned}/children").read_text(encoding="ascii").split()
@@ -129,7 +132,7 @@ class Chroot:
     def inside(self, running: Running, environment: Mapping[str, str], program: Sequence[str]) -> list[str]:
         user = ["setpriv", "--reuid", self.user, "--regid", self.user, "--init-groups"]
         enter = ["nsenter", "--target", str(running.pid), "--mount", "--pid", "--root", "--wd", "--"]
-        return [*enter, *user, "env", "-i", *_assignments(environment), *program]
+        return [*enter, *user, "env", "-i", *_assignments({"PATH": self.path, **environment}), *program]
 
     def _account(self) -> tuple[int, int]:
         for line in (self.root / "etc/passwd").read_text(encoding="utf-8").splitlines():
@@ -181,10 +184,14 @@ async def choose_route(release: Release) -> Route:
         engine = await _docker_engine()
         if engine and await _docker("image", "inspect", release.image, timeout=_DOCKER_ANSWERS_S):
             return Docker(release.image)
-        chroot_ready = os.geteuid() == 0 and cached_root(release.suite) is not None
+        source = cached_root(release.suite) if release.suite else shutil.which("micromamba")
+        chroot_ready = os.geteuid() == 0 and source is not None
         if not chroot_ready and engine and await _docker("pull", release.image, timeout=_DOCKER_PULL_S):
             return Docker(release.image)
         require_privilege()
+        if release.suite is None:
+            programs = await ensure_conda(f"{release.product.lower()}-server", release.version)
+            return Chroot(Path("/"), release.user, f"{programs}:{_PATH}")
         return Chroot(await ensure_root(release.suite), release.user)
 
 

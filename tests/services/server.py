@@ -188,9 +188,8 @@ class Server(ABC):
             raise ServiceFailed(f"{self.release.name} was not ready in {_BOOT_S} s{self._log_tail()}") from None
         if not self.release.accepts(self.version):
             raise ServiceFailed(
-                f"{self.release.product} {self.release.version} is needed, but its source (Debian "
-                f"{self.release.suite.name} or {self.release.image}) has moved on to {self.version}: name another one "
-                "in tests/services/releases.py"
+                f"{self.release.product} {self.release.version} is needed, but its source has moved on to "
+                f"{self.version}: name another one in tests/services/releases.py"
             )
         return Boot(opened - began, time.monotonic() - began, opened)
 

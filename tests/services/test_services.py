@@ -112,8 +112,7 @@ async def test_redis_keeps_data_users_and_limits_after_kill9() -> None:
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("redis_here")
 async def test_unexpected_server_version_is_rejected() -> None:
-    server = RedisServer()
-    server.release = replace(REDIS, version="7")
+    server = RedisServer(release=replace(REDIS, version="7"))
     with pytest.raises(ServiceFailed, match=r"Redis 7 is needed, .* moved on to 8\."):
         await server.start()
     assert not is_open(server.port)
