@@ -18,12 +18,14 @@ ErrorCode = Literal[
     "deadlock",  # The call would block the event loop or handler that it is waiting for.
     "dropped",  # A message was accepted, but was later discarded because the mailbox was full.
     "duplicate",  # The object is already registered, open or running.
+    "eviction",  # The store is configured to evict keys.
     "expired",  # The dead letter is older than the stream's retention period.
     "in_use",  # The data directory is in use by another process.
     "invalid_name",  # The name, type or pattern is malformed.
     "no_consumer",  # The service has a queue, but no server is running.
     "no_queue",  # The service has no queue.
     "replaced",  # The dead-letter stream was deleted and recreated.
+    "replica",  # The store is a read-only replica.
 ]
 
 
@@ -191,6 +193,10 @@ class AccessRefused(BusError):
     """The broker rejected the credentials or denied access to the virtual host or operation."""
 
 
+class BrokerUnsupported(AccessRefused):
+    """The broker's version is not supported."""
+
+
 # -- the store
 
 
@@ -212,6 +218,10 @@ class StepStoreUnavailable(StoreUnavailable):
 
 class StoreRejected(StoreError, ConfigError):
     """The store rejected the credentials or denied the operation."""
+
+
+class StoreUnsupported(StoreRejected):
+    """The store's version, mode or configuration is not supported."""
 
 
 class LeaseLost(StoreError):

@@ -37,7 +37,7 @@ from fogactors.config.load import masked
 from fogactors.config.settings import Settings
 from fogactors.core import Events
 from fogactors.core.scopes import background
-from fogactors.errors import ConfigError, StoppedAtBoot
+from fogactors.errors import ConfigError, StoppedAtBoot, StoreError, StoreRejected, exit_code
 from fogactors.journal import NAME as JOURNAL_FILE
 from fogactors.journal import Journal, copy
 from fogactors.messaging.session import Session
@@ -45,9 +45,10 @@ from fogactors.observe.log import Log, log_to_stderr
 from fogactors.observe.probe import probing
 from fogactors.roles import CONSOLE, ROLES, UP, Health, tier_executor
 from fogactors.runtime.boot import Stopping, notify_ready, retry_start
+from fogactors.runtime.connect import wait_for_store
 from fogactors.runtime.discovery import data_directory, memory_directory, with_instance
 from fogactors.runtime.instance import INSTANCE_FILE, running_instance
-from fogactors.runtime.program import Program
+from fogactors.runtime.program import Program, runs_scripts
 from fogactors.runtime.workers import stop_with
 from fogactors.service.connection import hosting
 from fogactors.service.loading import find_service
@@ -390,6 +391,7 @@ async def _serve(
                 opened(service.resources, retry_open=True, stop=stopping.event) if service else nullcontext(),
                 retry_start(partial(start, health), settings.bus.boot_wait_s) as program,
                 _share_servers(program, at, others) if at else nullcontext(settings) as client_settings,
+                background(partial(_check_store, program, roles, stopping)),
                 _console(program, client_settings, name) if name in ("up", CONSOLE) else nullcontext(),
                 anyio.create_task_group() as workers,
             ):
@@ -398,6 +400,22 @@ async def _serve(
                 _announce(settings, name)
                 await stopping.event.wait()
     return stopping.finish()
+
+
+async def _check_store(program: Program, roles: tuple[str, ...], stopping: Stopping) -> None:
+    """Check the store as soon as it is reachable, and shut down gracefully if it cannot be used."""
+    store = program.clients.store
+    try:
+        await wait_for_store(program.settings, store, runs_scripts=runs_scripts(roles))
+    except StoreRejected as error:
+        print_stderr(str(error))
+        # Only an operator should stop a broker, and the console is needed to diagnose the problem.
+        if CONSOLE not in roles and not any(ROLES[role].runs_broker for role in roles):
+            stopping.request(exit_code(error))
+        return
+    with suppress(StoreError):
+        if runs_scripts(roles) and (await store.transport.describe()).get("aof_enabled") == 0:
+            print_stderr("Redis has appendonly no, so a restart loses results, flows and schedules; set appendonly yes")
 
 
 def _explain_stuck_threads(event: object) -> None:

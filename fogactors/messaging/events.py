@@ -30,7 +30,7 @@ from fogactors.bus.base import CONNECT_TIMEOUT_S, MAX_BODY, PUBLISH_TIMEOUT_S, M
 from fogactors.calls import BAD_VALUE, reason, to_json
 from fogactors.core import Events
 from fogactors.core.signals import stop_signal
-from fogactors.errors import ActorError, ConfigError, NoSuchChild, SpecError, WireError
+from fogactors.errors import ActorError, ConfigError, NoSuchChild, SpecError, StoreError, StoreUnsupported, WireError
 from fogactors.messages import EventMessage
 from fogactors.messaging.event import Event, check_event_type, check_group, check_pattern, group_queue
 from fogactors.messaging.session import Connected, Session
@@ -46,6 +46,8 @@ from fogactors.wire.url import MEMORY
 
 T = TypeVar("T")
 
+STORE_CHECK_S: Final = 1.0
+"""The timeout in seconds for checking the store when the event bus is opened."""
 EVENT_RETRY: Final = RetryPolicy(attempts=4, first_s=1.0, factor=4.0, max_s=65_536.0, jitter=False)
 """The default retry policy: retry after 1, 4 and 16 seconds, then dead-letter the event."""
 HANDLER_S: Final = 60.0
@@ -146,6 +148,11 @@ class EventBus(Connected, EventBusOptions):
         self._store = create_store(self.store, f"{self.source}-events")
         if self._store is not None:
             stack.push_async_callback(close_store, self._store)
+            try:
+                await self._store.check(STORE_CHECK_S)
+            except StoreError as error:
+                if isinstance(error, StoreUnsupported):  # Other errors must not prevent publishing.
+                    raise
         opened = Session.open(
             self.broker, self.source, timeout=self.connect_timeout_s, max_body=self.max_body, events=self.events
         )

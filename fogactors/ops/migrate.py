@@ -253,7 +253,7 @@ def _message(delivery: Delivery) -> Message:
 async def _copy_store(source: Keyspace, url: str) -> dict[str, int]:
     target = create_store(url, "migrate")
     try:
-        await target.open()
+        await target.check(runs_scripts=True)
         plan = copy_plan(source, target)
         for copy, items in plan.values():
             for start in range(0, len(items), BATCH_SIZE):

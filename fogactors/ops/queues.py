@@ -153,7 +153,7 @@ async def read_queues(clients: Clients, names: Sequence[str] = ()) -> Queues:
         found = replace(await _by_declares(clients, names), note=f"the other columns are unknown: {error}")
     system = {queue.name for queue in fog_topology(tiers).queues}
     with anyio.move_on_after(STORE_S), suppress(StoreError):
-        store = await clients.open_store()
+        store = await clients.open_store(allow_unsafe=True)
         paused = await store.members(PAUSED_QUEUES)
         beats = await store.heartbeats(prune=False)
     queues, delayed = merged((replace(queue, is_paused=queue.name in paused) for queue in found.queues), system)
@@ -316,7 +316,7 @@ async def _by_declares(clients: Clients, names: Sequence[str]) -> Queues:
     """
     known = [queue.name for queue in topology_of(clients.settings).queues if queue.type == "quorum"]
     with suppress(StoreError):
-        store = await clients.open_store()
+        store = await clients.open_store(allow_unsafe=True)
         beats = await store.heartbeats()
         services = [beat.role.removeprefix(WORKER) for beat in beats if beat.role.startswith(WORKER)]
         known += [work_queue(service, priority) for service in services for priority in PRIORITIES]

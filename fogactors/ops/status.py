@@ -197,7 +197,7 @@ def node_of_row(row: Mapping[str, Any]) -> BrokerNode:
 async def _read_store(clients: Clients, status: SystemStatus, known: DeadLetterSummary | None) -> None:
     """Query the store, and set the `at`, `store`, `processes` and `letters` fields of `status`."""
     try:
-        store = await clients.open_store()
+        store = await clients.open_store(allow_unsafe=True)
         status.at = store.clock.now()
         if clients.settings.uses_up:
             status.store.kind = UP
@@ -217,9 +217,10 @@ async def _read_store(clients: Clients, status: SystemStatus, known: DeadLetterS
 
 
 def _redis_status(address: str, info: Mapping[str, Any]) -> StoreStatus:
+    valkey = info.get("valkey_version")
     return StoreStatus(
         address=address,
-        kind=f"Redis {info.get('redis_version', '')}".strip(),
+        kind=f"Valkey {valkey}" if valkey else f"Redis {info.get('redis_version', '')}".strip(),
         role=info.get("role"),
         used_mb=_mb(info.get("used_memory")),
         max_mb=_mb(info.get("maxmemory")),

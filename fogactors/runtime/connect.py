@@ -8,6 +8,7 @@ The same code works with RabbitMQ and Redis, `fogactors up`, and the servers tha
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -27,10 +28,12 @@ from fogactors.core import Backoff
 from fogactors.core.scopes import move_on_when
 from fogactors.errors import (
     AccessRefused,
+    BrokerUnsupported,
     BusUnavailable,
     StoppedAtBoot,
     StoreRejected,
     StoreUnavailable,
+    StoreUnsupported,
     TopologyMismatch,
 )
 from fogactors.journal import Journal
@@ -106,19 +109,28 @@ class Clients:
         try:
             await self.bus.open(timeout=max(1.0, self.settings.bus.boot_wait_s if timeout is None else timeout))
         except (BusUnavailable, AccessRefused) as error:
+            if isinstance(error, BrokerUnsupported):
+                raise
             verb = "refused access" if isinstance(error, AccessRefused) else "cannot be reached"
             raise type(error)(f"the broker ([bus] url) {verb}: {error}") from error
         return self.bus
 
-    async def open_store(self) -> Store:
-        """Return the store client, after checking that the store is reachable.
+    async def open_store(self, *, allow_unsafe: bool = False) -> Store:
+        """Return the store client, after checking that the store is reachable and supported.
+
+        Args:
+            allow_unsafe: Whether to accept a replica or a server that evicts keys, in order to inspect it.
 
         Raises:
             StoreUnavailable: The store is unreachable.
-            StoreRejected: The store rejected the login.
+            StoreRejected: The store rejected the login, or is not supported.
         """
         try:
-            await self.store.open()
+            await self.store.check()
+        except StoreUnsupported as error:
+            if not (allow_unsafe and error.code in ("replica", "eviction")):
+                raise
+            await self.store.read_clock()
         except StoreUnavailable as error:
             if not is_redis_url(self.settings.store.url):
                 raise
@@ -189,25 +201,28 @@ async def embedded_servers(
         yield broker, keyspace
 
 
-async def wait_for_servers(settings: Settings, required: Topology, stop: anyio.Event | None = None) -> None:
+async def wait_for_servers(
+    settings: Settings, required: Topology, stop: anyio.Event | None = None, *, runs_scripts: bool = False
+) -> None:
     """Wait until the required topology exists and neither the broker nor the store rejects the credentials.
 
-    An unavailable store does not delay startup, because results are kept on the broker until it recovers.
+    An unavailable store does not delay startup, because results are kept on the broker until it recovers. See
+    `Store.check` for `runs_scripts`.
 
     Raises:
         BusUnavailable: The broker is unreachable after `[bus] boot_wait_s`.
-        AccessRefused, StoreRejected: The login is still rejected after `[bus] setup_wait_s`.
+        AccessRefused, StoreRejected: A server still rejects the login, or is unsupported, after `[bus] setup_wait_s`.
         TopologyMismatch: A queue or exchange has the wrong type, or is still missing after `[bus] setup_wait_s`.
         StoppedAtBoot: `stop` was set.
     """
     stop = stop or anyio.Event()
     async with move_on_when(stop.wait):
-        await _poll_servers(settings, required)
+        await _poll_servers(settings, required, runs_scripts)
     if stop.is_set():
         raise StoppedAtBoot
 
 
-async def _poll_servers(settings: Settings, required: Topology) -> None:
+async def _poll_servers(settings: Settings, required: Topology, runs_scripts: bool) -> None:
     started, boot_wait_s = anyio.current_time(), settings.bus.boot_wait_s
     for attempt in count():
         try:
@@ -215,13 +230,33 @@ async def _poll_servers(settings: Settings, required: Topology) -> None:
                 bus = await clients.open_bus(min(5.0, started + boot_wait_s - anyio.current_time()))
                 await _check_topology(bus, required)
                 with suppress(StoreUnavailable):
-                    await clients.store.open(timeout=2.0)
+                    await clients.store.check(2.0, runs_scripts=runs_scripts)
                 return
         except BusUnavailable as error:
             if anyio.current_time() >= started + boot_wait_s:
                 raise BusUnavailable(f"{error} (waited {boot_wait_s:g} s; see [bus] boot_wait_s)") from error
         except (AccessRefused, StoreRejected, _TopologyIncomplete):  # Users and queues may not exist yet.
             if anyio.current_time() >= started + settings.bus.setup_wait_s:
+                raise
+        await anyio.sleep(_BOOT_BACKOFF.delay(attempt, random.Random()))  # noqa: S311 - jitter
+
+
+async def wait_for_store(settings: Settings, store: Store, *, runs_scripts: bool) -> None:
+    """Wait until the store is reachable, and check it. This completes the check that `wait_for_servers` may skip.
+
+    Raises:
+        StoreRejected: The store has rejected the login, or has been unsupported, for `[bus] setup_wait_s`.
+    """
+    deadline = math.inf
+    for attempt in count():
+        try:
+            await store.check(runs_scripts=runs_scripts)
+            return
+        except StoreUnavailable:
+            deadline = math.inf
+        except StoreRejected:
+            deadline = min(deadline, anyio.current_time() + settings.bus.setup_wait_s)
+            if anyio.current_time() >= deadline:
                 raise
         await anyio.sleep(_BOOT_BACKOFF.delay(attempt, random.Random()))  # noqa: S311 - jitter
 

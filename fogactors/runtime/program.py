@@ -119,7 +119,8 @@ class Program:
             if settings.bus.is_embedded:
                 await stack.enter_async_context(embedded_servers(settings, journal))
             elif needs_broker:
-                await wait_for_servers(settings, _required_topology(settings, needs or roles, tier), stop)
+                required = _required_topology(settings, needs or roles, tier)
+                await wait_for_servers(settings, required, stop, runs_scripts=runs_scripts(roles))
             clients = await stack.enter_async_context(connect(settings, "roles"))
             context = role_context(clients, registry, request_stop, health, service, tier, is_alone=is_alone)
             system = await stack.enter_async_context(ActorSystem(events=events))
@@ -195,6 +196,11 @@ class Program:
         finally:
             with anyio.CancelScope(shield=True):  # This wait is bounded by the broker link's shutdown timeout.
                 await self.system.stop(link)
+
+
+def runs_scripts(roles: tuple[str, ...]) -> bool:
+    """Return whether any of these roles records results, and therefore cannot work without store scripts."""
+    return "tier-executor" in roles or "dlq-reaper" in roles
 
 
 def _required_topology(settings: Settings, roles: tuple[str, ...], tier: str) -> Topology:

@@ -8,6 +8,7 @@ import anyio
 
 from fogactors.errors import StoreUnavailable
 from fogactors.store.attempts import AttemptOperations
+from fogactors.store.breaker import within
 from fogactors.store.clock import Clock
 from fogactors.store.dlq import DeadLetterIndex
 from fogactors.store.flows import FlowStore
@@ -57,6 +58,22 @@ class Store(
                 await self._read_clock("connect to the store")
         except TimeoutError:
             raise StoreUnavailable(f"the store did not reply within {timeout:g} s") from None
+
+    async def check(self, timeout: float = 10.0, *, runs_scripts: bool = False) -> None:
+        """Check that the server is supported and read its clock, in one round trip.
+
+        Once a server has passed, later calls in this process only read the clock.
+
+        Args:
+            timeout: The timeout in seconds.
+            runs_scripts: Whether the user must have permission to run scripts.
+
+        Raises:
+            StoreUnsupported: The server's version, mode or configuration is not supported.
+        """
+        asked = Clock.steady()
+        time = await within(timeout, self.transport.check("connect to the store", runs_scripts=runs_scripts))
+        self.transport.adjust_clock(time, asked)
 
     async def close(self) -> None:
         """Disconnect and stop all subscriptions. Further operations raise `StoreUnavailable`."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
-from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from functools import cache, partial
 from typing import Any, Final, cast
 
@@ -25,8 +25,10 @@ from redis.exceptions import (
 )
 from redis.retry import Retry
 
-from fogactors.errors import StoreRejected, StoreUnavailable, StoreUnreachable
+from fogactors.errors import StoreRejected, StoreUnavailable, StoreUnreachable, StoreUnsupported
+from fogactors.store.capabilities import DESCRIBE, PROBES, check_replies, fields_of, passed_checks, unsupported_reason
 from fogactors.store.clock import clock_of
+from fogactors.store.login import async_login, blocking_login
 from fogactors.store.outage import monitor_of
 from fogactors.store.sentinel import Discovery
 from fogactors.store.transport import Argument, BlockingTransport, LuaScript, Notifications, Transport
@@ -87,6 +89,7 @@ class RedisTransport(Transport):
         super().__init__(clock_of(url))
         self._url = parse_redis_url(url)
         self._monitor = monitor_of(url)
+        self._passed = passed_checks(url)
         self._name = name
         self._discovery = Discovery(self._url) if self._url.primary_name else None
         self._clients: dict[str, Any] = {}
@@ -177,15 +180,25 @@ class RedisTransport(Transport):
             for client in list(self._clients.values()):
                 await client.aclose()
 
+    async def check(self, operation: str, *, runs_scripts: bool) -> Any:
+        if runs_scripts in self._passed:
+            return await self.command(operation, "TIME", durable=False)
+        async with self._request(operation, "TIME"):
+            replies = await self._probe(PROBES)
+            check_replies(replies, runs_scripts=runs_scripts, is_discovered=self._discovery is not None)
+        self._passed.update({runs_scripts, False})
+        return replies[0]
+
     async def describe(self) -> dict[str, Any]:
-        found: dict[str, Any] = {}
-        with suppress(StoreRejected):
-            async with self._request("describe Redis", "INFO"):
-                found |= await self._client.info()
-        with suppress(StoreRejected):
-            async with self._request("read the Redis settings", "CONFIG"):
-                found |= await self._client.config_get("appendfsync")
-        return found
+        async with self._request("describe Redis", "INFO"):
+            return fields_of(*await self._probe(DESCRIBE))
+
+    async def _probe(self, commands: Sequence[Sequence[Argument]]) -> list[Any]:
+        """Send commands in one round trip. The reply to a failed command is its exception."""
+        async with self._client.pipeline(transaction=False) as pipeline:
+            for command in commands:
+                pipeline.execute_command(*command)
+            return await pipeline.execute(raise_on_error=False)
 
     @asynccontextmanager
     async def _request(self, operation: str, command: Argument) -> AsyncGenerator[None]:
@@ -299,7 +312,8 @@ async def _wait_subscribed(pubsub: PubSub) -> None:
 
 def _options(name: str, retry: type[AsyncRetry | Retry]) -> dict[str, Any]:
     return {
-        "client_name": name,
+        "protocol": 2,  # RESP3 requires HELLO, which some servers and proxies lack.
+        "redis_connect_func": async_login(name) if retry is AsyncRetry else blocking_login(name),
         "driver_info": None,  # Skip CLIENT SETINFO. Redis 7.0 lacks this command and rejects an ACL that lists it.
         "socket_connect_timeout": CONNECT_TIMEOUT_S,
         "socket_timeout": REPLY_TIMEOUT_S,
@@ -315,6 +329,8 @@ def _translated(operation: str) -> Generator[None]:
     except (AuthenticationError, NoPermissionError) as error:
         raise StoreRejected(f"{operation}: Redis refused access: {error}") from error
     except (RedisError, OSError) as error:
+        if reason := unsupported_reason(error):
+            raise StoreUnsupported(reason) from None
         if "CERTIFICATE_VERIFY_FAILED" in str(error):
             raise StoreRejected(f"{operation}: the Redis server's certificate is not trusted: {error}") from error
         if "NOPERM" in str(error) or "ACL failure" in str(error):  # In scripts, ACL errors are a plain ResponseError.

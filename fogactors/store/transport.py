@@ -125,6 +125,10 @@ class Transport(ABC):
     async def disconnect(self) -> None:
         """Close the connections and stop the subscriptions."""
 
+    async def check(self, operation: str, *, runs_scripts: bool) -> Any:
+        """Check that the server is supported, and return its reply to `TIME`. See `Store.check`."""
+        return await self.command(operation, "TIME", durable=False)
+
     async def describe(self) -> dict[str, Any]:
         """Return the fields of the Redis `INFO` command and the `appendfsync` setting, where available."""
         return {}

@@ -14,7 +14,7 @@ from pamqp.common import FieldTable
 from fogactors.bus.amqp.connection import AmqpConnection, describe, start_timeout
 from fogactors.bus.amqp.frames import PROTOCOL_HEADER, FrameError
 from fogactors.bus.hosts import Hosts
-from fogactors.errors import AccessRefused, BusError, BusUnavailable
+from fogactors.errors import AccessRefused, BrokerUnsupported, BusError, BusUnavailable
 
 CLIENT: Final[FieldTable] = {"product": "fogactors", "up_protocol": 2}
 """The client properties sent at login. `fogactors up` rejects clients with a different `up_protocol`."""
@@ -28,6 +28,8 @@ CAPABILITIES: Final[FieldTable] = {
 """The RabbitMQ protocol extensions that this client supports. The broker enables only those that a client lists."""
 HOST_TIMEOUT_S: Final = 2.0
 """The per-host connection timeout in seconds. This limit does not apply to the last host that is tried."""
+OLDEST: Final = (4, 0)
+"""The oldest supported RabbitMQ version. Earlier versions reject `delivery-limit: -1`, which the policies use."""
 
 T = TypeVar("T")
 
@@ -52,6 +54,8 @@ async def connect_any(
     if len(failures) == 1:
         raise failures[0]
     text = f"cannot connect to any broker in {hosts}: {'; '.join(map(str, failures))}"
+    if all(isinstance(error, BrokerUnsupported) for error in failures):
+        raise BrokerUnsupported(text)
     raise AccessRefused(text) if all(isinstance(error, AccessRefused) for error in failures) else BusUnavailable(text)
 
 
@@ -132,6 +136,10 @@ async def _handshake(connection: AmqpConnection, hosts: Hosts, name: str, heartb
     control = connection.control
     connection.write(PROTOCOL_HEADER)
     start = await control.wait_reply()
+    version = str(start.server_properties.get("version"))
+    connection.version = parse_version(version)
+    if start.server_properties.get("product") == "RabbitMQ":
+        require_supported(control.purpose, version)
     mechanism = login_mechanism(hosts)
     if mechanism not in start.mechanisms.split():
         raise AccessRefused(f"{control.purpose} does not support {mechanism} login; it supports {start.mechanisms}")
@@ -141,8 +149,21 @@ async def _handshake(connection: AmqpConnection, hosts: Hosts, name: str, heartb
     control.send(commands.Connection.TuneOk(tune.channel_max, tune.frame_max, heartbeat_s))
     connection.tune(tune.frame_max, tune.channel_max, heartbeat_s)
     await control.call(commands.Connection.Open(hosts.vhost))
-    found = re.match(r"(\d+)\.(\d+)", str(start.server_properties.get("version")))
-    connection.version = (int(found[1]), int(found[2])) if found else (0, 0)
+
+
+def parse_version(text: str) -> tuple[int, int]:
+    """Return the major and minor version, or `(0, 0)` if the text is not a version."""
+    found = re.match(r"(\d+)\.(\d+)", text)
+    return (int(found[1]), int(found[2])) if found else (0, 0)
+
+
+def require_supported(address: str, version: str) -> None:
+    """Raise `BrokerUnsupported` if this RabbitMQ version is known to be too old."""
+    if (0, 0) < parse_version(version) < OLDEST:
+        raise BrokerUnsupported(
+            f"the broker at {address} runs RabbitMQ {version}, which is too old; "
+            f"upgrade to RabbitMQ {OLDEST[0]}.{OLDEST[1]} or later"
+        )
 
 
 def login_error(address: str, hosts: Hosts, text: str, code: int) -> BusError:

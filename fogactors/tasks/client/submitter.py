@@ -6,7 +6,6 @@ import asyncio
 import itertools
 import secrets
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import lru_cache, partial
 from types import TracebackType
@@ -25,6 +24,7 @@ from fogactors.errors import (
     ResultTimeout,
     StoreError,
     StoreUnavailable,
+    StoreUnsupported,
     SubmitterClosed,
     TaskDefinitionError,
     WireError,
@@ -131,17 +131,20 @@ class Submitter:
         """The callers that are waiting for results, keyed by task ID. Each has a wakeup event and a cancel scope."""
         self._store_error = ""
         """The store error from the most recent result lookup, or an empty string if the store replied."""
+        self._unsupported: StoreUnsupported | None = None
         self._is_closed = False
 
     async def __aenter__(self) -> Submitter:
         self._is_closed = False
-        with anyio.move_on_after(CLOCK_WAIT_S), suppress(StoreError):  # `_read_clock` retries if this fails.
-            await self._store.read_clock()
+        is_checked = False
+        with anyio.move_on_after(CLOCK_WAIT_S):  # `_read_clock` retries if the store is unavailable.
+            is_checked = await self._check_store()
+        self._require_supported()
         self._group = OwnedTaskGroup("submitter")
         tasks = await self._group.__aenter__()
         tasks.start_soon(self._listen, name=f"results of {self.id}")
         tasks.start_soon(self._poll, name=f"result poll of {self.id}")
-        tasks.start_soon(self._read_clock, name=f"clock of {self.id}")
+        tasks.start_soon(self._read_clock, is_checked, name=f"clock of {self.id}")
         tasks.start_soon(self._keys.retry_confirms, name=f"idempotency keys of {self.id}")
         if self._history is not None:
             tasks.start_soon(self._history.run, name=f"history of {self.id}")
@@ -189,6 +192,7 @@ class Submitter:
             NoTierFits: The task's tier is too small, or the task exceeds all tiers and does not belong to a service.
             TaskDefinitionError: The task's time limit or delay is too long.
             StoreUnavailable: The task has an idempotency key and the store is unavailable. Nothing was published.
+            StoreUnsupported: The store's version, mode or configuration is not supported. Nothing was published.
             BusError: The publish failed. Pass the error's `unsent` message to `resubmit` to retry with the same ID.
         """
         if not isinstance(task, TaskDef):  # pyright: ignore[reportUnnecessaryIsInstance]
@@ -296,6 +300,7 @@ class Submitter:
 
     def _prepare(self, task: TaskMessage) -> TaskMessage:
         """Check that a task can run, and fill in its tier and queue."""
+        self._require_supported()
         if (problem := time_limit_error(task.time_limit, self._max_time_limit_s)) is not None:
             raise TaskDefinitionError(f"task {task.name}: {problem}")
         task.tier = self._select_tier(task.tier, task.cpu, task.memory_mb)
@@ -429,6 +434,7 @@ class Submitter:
         Raises:
             ResultTimeout: No result was available within the timeout.
             SubmitterClosed: The submitter was closed.
+            StoreUnsupported: The store's version, mode or configuration is not supported.
             TaskError: The caller is a worker process, which cannot wait for tasks.
         """
         return await waiting(lambda: self._wait(task_id, timeout))
@@ -440,12 +446,13 @@ class Submitter:
         try:
             with scope:
                 while True:
+                    self._require_supported()
                     try:
                         if (result := await self._store.result(task_id)) is not None:
                             return result
                         self._store_error = unreadable = ""
                     except StoreError as error:
-                        self._store_error = str(error)
+                        self._store_error = _explain(error)
                     except WireError as error:
                         unreadable = f"; its record cannot be read: {error}"
                     await event.wait()
@@ -453,7 +460,7 @@ class Submitter:
             if self._is_closed:
                 text = "the task is unaffected and can be looked up by ID from another client"
                 raise SubmitterClosed(f"no result for {task_id}: the client was closed; {text}")
-            why = f"; the store is unavailable: {self._store_error}" if self._store_error else unreadable
+            why = f"; {self._store_error}" if self._store_error else unreadable
             raise ResultTimeout(f"no result for {task_id} within {timeout:g} s; it may still run{why}")
         finally:
             del waits[event]
@@ -507,19 +514,31 @@ class Submitter:
         if self._history is not None:
             self._history.add(task, queue, "queued", task.created)
 
-    async def _read_clock(self) -> None:
+    async def _read_clock(self, is_checked: bool) -> None:
         """Read the store's clock periodically.
 
         Workers and other server roles read the clock on each heartbeat, but clients do not send heartbeats.
         """
-        wait_s = CLOCK_S if self._store.clock.is_shared else self._timings.retry_s
         while True:
-            await anyio.sleep(wait_s)
-            try:
-                await self._store.read_clock()
-                wait_s = CLOCK_S
-            except StoreError:
-                wait_s = self._timings.retry_s
+            await anyio.sleep(CLOCK_S if is_checked else self._timings.retry_s)
+            is_checked = await self._check_store()
+
+    async def _check_store(self) -> bool:
+        """Check the store and read its clock. Return whether that succeeded."""
+        try:
+            await self._store.check()
+        except StoreUnsupported as error:
+            self._unsupported = error
+            self._wake(self._waiting)
+            return False
+        except StoreError:
+            return False
+        self._unsupported = None
+        return True
+
+    def _require_supported(self) -> None:
+        if (error := self._unsupported) is not None:
+            raise StoreUnsupported(str(error), code=error.code)
 
     async def _listen(self) -> None:
         while True:
@@ -540,7 +559,7 @@ class Submitter:
                 self._wake(await self._store.finished(task_ids))
                 self._store_error = ""
             except StoreUnavailable as error:
-                self._store_error = str(error)
+                self._store_error = _explain(error)
             except StoreError:  # The Redis ACL of an earlier version only allows reading one result at a time.
                 self._wake(task_ids)
 
@@ -548,6 +567,10 @@ class Submitter:
         for task_id in task_ids:
             for event in self._waiting.get(task_id, ()):
                 event.set()
+
+
+def _explain(error: StoreError) -> str:
+    return f"the store {'is unavailable' if isinstance(error, StoreUnavailable) else 'rejected the lookup'}: {error}"
 
 
 def _correlate(task: TaskMessage) -> TaskMessage:

@@ -1,0 +1,147 @@
+"""The requirements that a Redis or Valkey server must meet. See docs/compatibility.md.
+
+Managed servers rename or deny administrative commands, so no single command is a reliable source. The check sends all
+of `PROBES` in one round trip and uses whichever replies it gets. A property that no reply reveals is assumed to be
+correct.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping, Sequence
+from functools import cache
+from typing import Any, Final, cast
+
+from redis.exceptions import ClusterCrossSlotError, ClusterDownError, MovedError, NoPermissionError, ResponseError
+
+from fogactors.errors import StoreUnavailable, StoreUnsupported
+
+OLDEST: Final = 7
+"""The oldest supported major version. Scripts use `PEXPIRE ... NX` and other options that Redis 7.0 added."""
+
+_SCRIPT: Final = "return redis.REDIS_VERSION"  # This field is nil before Redis 7.0.
+_SHA: Final = hashlib.sha1(_SCRIPT.encode(), usedforsecurity=False).hexdigest()
+
+DESCRIBE: Final = (("HELLO",), ("INFO",), ("CONFIG GET", "appendfsync"))
+"""The commands whose replies `fields_of` accepts. An ACL cannot deny `HELLO`."""
+PROBES: Final = (
+    ("TIME",),
+    ("SCRIPT LOAD", _SCRIPT),
+    # The keys belong to different hash slots, so a cluster rejects the call even if a proxy hides the cluster mode.
+    ("EVALSHA", _SHA, 2, "fog:probe:a", "fog:probe:b"),
+    *DESCRIBE[:2],
+)
+"""The commands whose replies `check_replies` accepts. None of them writes."""
+
+_NO_CLUSTER: Final = (
+    "runs in cluster mode, which is not supported because scripts use keys in several hash slots; "
+    "use a server with cluster-enabled no"
+)
+
+
+@cache
+def passed_checks(url: str) -> set[bool]:
+    """Return the `runs_scripts` values with which a server has passed. All clients in this process share this set."""
+    return set()
+
+
+def fields_of(hello: Any, *others: Any) -> dict[str, Any]:
+    """Merge the replies to `DESCRIBE`, ignoring errors. Fields have the names that Redis uses in `INFO`."""
+    fields: dict[str, Any] = {}
+    if isinstance(hello, list | dict):
+        words = cast("list[Any]", hello)
+        pairs = cast("dict[Any, Any]", hello).items() if isinstance(hello, dict) else zip(words[::2], words[1::2])  # noqa: B905
+        found = {key.decode(): value.decode() for key, value in pairs if isinstance(value, bytes)}
+        fields = {
+            f"{found.get('server')}_version": found.get("version"),
+            "redis_mode": found.get("mode"),
+            "role": "slave" if found.get("role") == "replica" else found.get("role"),
+        }
+    for reply in others:
+        if isinstance(reply, dict):
+            fields |= cast("dict[str, Any]", reply)
+    return fields
+
+
+def check_replies(replies: Sequence[Any], *, runs_scripts: bool, is_discovered: bool) -> None:
+    """Check the replies to `PROBES`. The reply to a failed command is its exception.
+
+    Args:
+        runs_scripts: Whether the user needs permission to run scripts. Some roles, such as `heartbeat`, do not.
+        is_discovered: Whether Redis Sentinel chose the server, in which case a replica only indicates a failover.
+
+    Raises:
+        StoreUnsupported: The server does not meet a requirement.
+        StoreUnavailable: A failover is in progress.
+        ResponseError: A probe failed for another reason, such as a busy server.
+    """
+    time, load, call, *described = replies
+    fields = fields_of(*described)
+    version = str(fields.get("valkey_version") or fields.get("redis_version") or "")
+    server = f"{'Valkey' if 'valkey_version' in fields else 'Redis'} {version}".strip() + " at [store] url"
+    mode = fields.get("server_mode") or fields.get("redis_mode")
+    major = version.partition(".")[0]
+
+    if mode == "sentinel":
+        raise StoreUnsupported(
+            "[store] url points to a Redis Sentinel, which stores no data; "
+            "use a redis+sentinel:// URL, or the address of the primary"
+        )
+    if mode == "cluster" or _is_cluster_error(call):
+        raise StoreUnsupported(f"{server} {_NO_CLUSTER}")
+    if int(major) < OLDEST if major.isdecimal() else call is None:
+        raise StoreUnsupported(f"{server} is too old; upgrade to Redis {OLDEST}.0 or later, or to Valkey")
+    required = {"TIME": time, "SCRIPT|LOAD": load, "EVALSHA": call}
+    for command, reply in required.items():
+        if isinstance(reply, NoPermissionError):
+            if command != "TIME" and not runs_scripts:
+                break
+            raise StoreUnsupported(
+                f"{server} denies the required command {command} ({reply}); add +{command.lower()} to the user's ACL"
+            )
+        if _is_unknown_command(reply):
+            raise StoreUnsupported(
+                f"{server} lacks the required command {command.partition('|')[0]}; do not rename or disable it"
+            )
+        if isinstance(reply, ResponseError):
+            raise reply
+    if is_discovered and fields.get("role") == "slave":
+        raise StoreUnavailable("the primary that Redis Sentinel reports is a replica; a failover may be in progress")
+    _check_safety(server, fields)
+
+
+def _check_safety(server: str, fields: Mapping[str, Any]) -> None:
+    """Reject a server that can be inspected, but that would not keep new data."""
+    if fields.get("role") == "slave":
+        raise StoreUnsupported(f"{server} is a replica; use the address of the primary", code="replica")
+    # Without a memory limit, the policy has no effect. `volatile-*` is unsafe too, because most keys have a TTL.
+    if fields.get("maxmemory") and (policy := fields.get("maxmemory_policy", "noeviction")) != "noeviction":
+        raise StoreUnsupported(
+            f"{server} has maxmemory-policy {policy}, so it would silently delete flows, permits and idempotency keys "
+            "when it is full; set maxmemory-policy to noeviction",
+            code="eviction",
+        )
+
+
+def unsupported_reason(error: Exception) -> str:
+    """Explain an error reply that shows an unmet requirement. Return an empty string for any other error."""
+    text = str(error)
+    if _is_cluster_error(error) or "not allowed in cluster mode" in text:
+        return f"the server at [store] url {_NO_CLUSTER}"
+    if "DB index is out of range" in text:
+        return "the database number in [store] url is out of range; use /0, or increase the server's databases setting"
+    if _is_unknown_command(error):
+        # Omit the arguments that the server quotes, because they can contain a password or a result.
+        text = text.partition(", with args")[0]
+        return f"the server at [store] url lacks a required command ({text}); check that it is not a Sentinel"
+    return ""
+
+
+def _is_cluster_error(reply: object) -> bool:
+    return isinstance(reply, ClusterCrossSlotError | ClusterDownError | MovedError)
+
+
+def _is_unknown_command(reply: object) -> bool:
+    """Return whether a command, or a command in a script, has been renamed or disabled."""
+    text = str(reply).lower() if isinstance(reply, ResponseError) else ""
+    return any(words in text for words in ("unknown command", "unknown redis command", "unknown subcommand"))

@@ -1,0 +1,70 @@
+"""Redis servers with the restrictions of managed offerings, and with unsupported configurations."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import TypeVar
+
+import redis.asyncio
+from redis.exceptions import RedisError, ResponseError
+
+from tests.services import RedisServer, ServiceUnavailable, skip_or_fail
+from tests.services.routes import HOME
+from tests.services.server import Server
+
+S = TypeVar("S", bound=Server)
+
+CLUSTER = {"cluster-enabled": "yes"}
+REPLICA = {"replicaof": "127.0.0.1 1"}
+EVICTING = {"maxmemory": "64mb", "maxmemory-policy": "allkeys-lru"}
+
+
+@asynccontextmanager
+async def started(server: S) -> AsyncIterator[S]:
+    """Run a server, or skip the test if this machine cannot."""
+    async with AsyncExitStack() as stack:
+        try:
+            await stack.enter_async_context(server)
+        except ServiceUnavailable as error:
+            skip_or_fail(error)
+        yield server
+
+
+class RestrictedRedis(RedisServer):
+    """A Redis that lacks the `renamed` commands, and denies the `denied` commands to the user in `user_url`."""
+
+    def __init__(self, *, renamed: tuple[str, ...] = (), denied: tuple[str, ...] = (), **options) -> None:
+        rules = " ".join(("on >secret ~* &* +@all", *(f"-{command}" for command in denied)))
+        super().__init__(users={"app": rules}, **options)
+        self._renamed = renamed
+
+    @property
+    def user_url(self) -> str:
+        return self.url_for("app", "secret")
+
+    def write_configuration(self) -> None:
+        if self._config.get("cluster-enabled"):
+            self._config["cluster-port"] = str(self.port + 1)  # The default is outside the reserved range.
+        super().write_configuration()
+        with (self.home / "redis.conf").open("a") as file:
+            file.writelines(f'rename-command {command} ""\n' for command in self._renamed)
+
+    async def probe(self) -> str | None:
+        if not self._renamed:
+            return await super().probe()
+        async with redis.asyncio.from_url(self.url, protocol=2, driver_info=None) as client:
+            try:
+                await client.ping()
+            except ResponseError:
+                pass  # AUTH has been renamed.
+            except (RedisError, OSError):
+                return None
+        return f"{self.release.version}.unknown"
+
+
+class SentinelPort(RedisServer):
+    """A Sentinel that monitors nothing."""
+
+    def program(self) -> list[str]:
+        return ["redis-server", f"{HOME}/redis.conf", "--sentinel"]

@@ -1,0 +1,149 @@
+"""Check real servers that are restricted, misconfigured or too old."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from datetime import UTC, datetime
+from uuid import uuid4
+
+import anyio
+import pytest
+import redis.asyncio
+
+from fogactors.errors import StoreUnavailable, StoreUnsupported
+from fogactors.messages import Heartbeat, TaskResult
+from fogactors.store import Store, done_channel
+from tests.services.releases import OLD_REDIS
+from tests.store.far import client
+from tests.store.heartbeats import write_beat
+from tests.store.restricted import CLUSTER, EVICTING, REPLICA, RestrictedRedis, SentinelPort, started
+from tests.support.errors import raises
+
+pytestmark = [pytest.mark.services, pytest.mark.asyncio]
+
+AT = datetime(2026, 1, 1, tzinfo=UTC)
+ADMINISTRATIVE = ("CONFIG", "INFO", "CLIENT", "HELLO")
+
+
+@asynccontextmanager
+async def store_with(**options) -> AsyncIterator[Store]:
+    async with started(RestrictedRedis(**options)) as server, client(server.user_url) as store:
+        yield store
+
+
+async def use(store: Store) -> None:
+    """Run a script, a subscription and a blocking request."""
+    result = TaskResult(task_id=f"me{uuid4().hex[:6]}-1", name="t", state="succeeded", finished=AT)
+    async with store.listen(done_channel(result.task_id)) as notifications:
+        assert await store.record(result) == "recorded"
+        with anyio.fail_after(10):
+            assert await anext(notifications) == result.task_id
+    await anyio.to_thread.run_sync(write_beat, store, Heartbeat(node="n1", role="heartbeat", at=AT), 60)
+    assert len(await store.heartbeats()) == 1
+
+
+@pytest.mark.parametrize("how", ["renamed", "denied"])
+async def test_store_works_without_administrative_commands(how):
+    async with store_with(**{how: ADMINISTRATIVE}) as store:
+        await store.check(runs_scripts=True)
+        assert store.clock.is_shared
+        await use(store)
+        assert "used_memory" not in await store.transport.describe()
+
+
+async def test_version_and_role_are_described_without_info():
+    async with started(RestrictedRedis(denied=("INFO",))) as server, client(server.user_url) as store:
+        fields = await store.transport.describe()
+    assert (fields[f"{server.release.product.lower()}_version"], fields["role"]) == (server.version, "master")
+
+
+@pytest.mark.parametrize("how", ["renamed", "denied"])
+@pytest.mark.parametrize("command", ["TIME", "SCRIPT", "EVALSHA"])
+async def test_missing_required_command_is_named(how, command):
+    async with store_with(**{how: (command,)}) as store:
+        with raises(StoreUnsupported, command):
+            await store.check(runs_scripts=True)
+
+
+async def test_role_without_scripts_needs_no_script_permission():
+    async with store_with(denied=("@scripting",)) as store:
+        await store.check()
+        with pytest.raises(StoreUnsupported):
+            await store.check(runs_scripts=True)
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("renamed", [(), ADMINISTRATIVE])
+async def test_redis_6_is_rejected(renamed):
+    async with store_with(release=OLD_REDIS, renamed=renamed) as store:
+        with raises(StoreUnsupported, "too old", "7.0"):
+            await store.check()
+
+
+@pytest.mark.parametrize("renamed", [(), ADMINISTRATIVE])
+async def test_cluster_mode_is_rejected(renamed):
+    async with store_with(config=CLUSTER, renamed=renamed) as store:
+        for call in (store.check, lambda: use(store)):
+            with raises(StoreUnsupported, "cluster mode"):
+                await call()
+
+
+@pytest.mark.parametrize("renamed", [("INFO",), ("HELLO",)])
+async def test_replica_is_rejected(renamed):
+    async with store_with(config=REPLICA, renamed=renamed) as store:
+        with raises(StoreUnsupported, "replica", code="replica"):
+            await store.check()
+
+
+async def test_sentinel_port_is_rejected():
+    async with started(SentinelPort()) as server, client(server.url) as store:
+        with raises(StoreUnsupported, "points to a Redis Sentinel"):
+            await store.check()
+
+
+@pytest.mark.parametrize("policy", ["allkeys-lru", "volatile-lru"])
+async def test_eviction_is_rejected_until_the_policy_is_fixed(policy):
+    async with (
+        started(RestrictedRedis(config={**EVICTING, "maxmemory-policy": policy})) as server,
+        client(server.url) as store,
+        redis.asyncio.from_url(server.url) as admin,
+    ):
+        with raises(StoreUnsupported, policy, "noeviction"):
+            await store.check()
+        await admin.config_set("maxmemory-policy", "noeviction")
+        await store.check()
+
+
+async def test_eviction_policy_without_a_memory_limit_is_accepted():
+    async with store_with(config={"maxmemory-policy": "allkeys-lru"}) as store:
+        await store.check()
+
+
+async def test_database_out_of_range_is_rejected(server):
+    async with client(server.url.removesuffix("/0") + "/16") as store:
+        with raises(StoreUnsupported, "database number"):
+            await store.check()
+
+
+async def test_password_is_accepted_by_a_server_without_one():
+    async with started(RestrictedRedis(config={"requirepass": '""'})) as server, client(server.url) as store:
+        await store.check()
+
+
+async def test_error_for_renamed_auth_omits_the_password():
+    async with started(RestrictedRedis(renamed=("AUTH",))) as server, client(server.url) as store:
+        with raises(StoreUnsupported, "AUTH") as caught:
+            await store.check()
+    assert server.password not in str(caught.value)
+
+
+async def test_failover_after_the_check_is_an_outage():
+    async with started(RestrictedRedis()) as server, redis.asyncio.from_url(server.url) as admin:
+        async with client(server.url) as store:
+            await store.check()
+        await admin.replicaof("127.0.0.1", "1")
+        async with client(server.url) as store:
+            await store.check()
+            with pytest.raises(StoreUnavailable):
+                await store.check_writable()
