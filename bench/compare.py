@@ -135,7 +135,7 @@ def environment() -> dict[str, str]:
         "BENCH_AMQP": amqp_url,
         "BENCH_REDIS": redis_url,
         "FOGACTORS_BUS__URL": amqp_url,
-        "FOGACTORS_STORE__URL": redis_url,
+        "FOGACTORS_STORE__URL": os.environ.get("FOGACTORS_TEST_SENTINEL_URL", redis_url),
         "PYTHONPATH": os.pathsep.join((str(ROOT), str(HERE / "rivals"))),
     }
 

@@ -5,7 +5,8 @@ The benchmark takes less than a minute:
     .venv/bin/python -m tests.services run -- .venv/bin/python bench/taskqueue.py [--json] [--rounds 5] [--tasks 2000]
 
 To use existing servers, set `FOGACTORS_TEST_AMQP_URL` and run the script directly. The `with store` row also needs
-`FOGACTORS_TEST_REDIS_URL`; it shows the cost of recording each result in Redis.
+`FOGACTORS_TEST_REDIS_URL`; it shows the cost of recording each result in Redis. To include the cost of replication, use
+`tests.services run --replicated`.
 
 All implementations send persistent, mandatory, confirmed tasks through a direct exchange to a quorum queue. They use
 JSON and a prefetch of 100, and acknowledge each task after a no-op handler returns. The submitter and the worker run in
@@ -221,7 +222,7 @@ def main() -> int:
     rows = anyio.run(
         bench,
         url,
-        os.environ.get("FOGACTORS_TEST_REDIS_URL"),
+        os.environ.get("FOGACTORS_TEST_SENTINEL_URL") or os.environ.get("FOGACTORS_TEST_REDIS_URL"),
         options.rounds,
         options.tasks,
         backend_options={"use_uvloop": True},

@@ -21,6 +21,7 @@ from fogactors.observe.terminal import create_console
 from fogactors.ops.problems import Problem, count_of, problems_of
 from fogactors.ops.queues import unfolded
 from fogactors.ops.status import BrokerStatus, StoreStatus, SystemStatus, read_status
+from fogactors.store.replication import Member
 from fogactors.text import printable
 
 EXIT_PROBLEM: Final = 1
@@ -88,6 +89,10 @@ def _figures(snapshot: SystemStatus) -> Iterator[tuple[str, str]]:
     if len(snapshot.broker.nodes) > 1:
         yield "cluster", _list(f"{node.name} {'up' if node.running else 'DOWN'}" for node in snapshot.broker.nodes)
     yield "store", _store(snapshot.store)
+    if replication := snapshot.replication:
+        yield "primary", _members([replication.primary]) if replication.primary else "unknown"
+        yield "replicas", _members(replication.replicas) or ("none" if replication.primary else "unknown")
+        yield "failover", f"Redis Sentinel at {_members(replication.sentinels)}"
     if snapshot.letters:
         last, count = snapshot.letters.last, count_of(snapshot.letters.count, "dead letter")
         yield "dlq", f"{count}, most recent {age(last.last, snapshot.at)} ago" if last else "no dead letters"
@@ -112,6 +117,10 @@ def _store(store: StoreStatus) -> str:
     memory += f" of {store.max_mb:g}" if store.max_mb else ""
     writes = "NOT writable" if store.write_error else "writable"
     return _list((f"{store.kind} at {store.address}", store.role or "", memory, writes))
+
+
+def _members(members: Iterable[Member]) -> str:
+    return _list(f"{member.address} {'up' if member.is_up else 'DOWN'}" for member in members)
 
 
 def _list(parts: Iterable[str]) -> str:

@@ -101,6 +101,14 @@ def _check_redis(setup: Installation) -> Iterator[Problem]:
             "redis-cli CONFIG SET appendfsync always    (and in redis.conf)",
         )
 
+    if store.replicas and not setup.snapshot.replication and "min_replicas=" not in setup.settings.store.url:
+        yield Problem(
+            "store_replicas_unused",
+            "Redis has replicas, but writes are confirmed without waiting for them",
+            "A failover can lose the most recent results, flows, schedules and cancellations.",
+            "add ?min_replicas=1 to [store] url, or ?min_replicas=0 to accept the risk",
+        )
+
     if history.retention_s and store.max_mb and history.max_mb > store.max_mb / 2 >= 1:
         yield Problem(
             "history_too_large",

@@ -49,6 +49,7 @@ def problems_of(snapshot: SystemStatus) -> list[Problem]:
     checks = (
         _check_broker,
         _check_store,
+        _check_replication,
         _check_workers,
         _check_placements,
         _check_threads,
@@ -113,15 +114,52 @@ def _check_store(snapshot: SystemStatus) -> Iterator[Problem]:
     elif "OOM" in store.write_error or "maxmemory" in store.write_error:
         yield Problem("store_full", f"the store at {store.address} is full", impact, grow)
     elif store.write_error:
-        yield Problem(
-            "store_unwritable", f"the store rejects writes: {store.write_error}", impact, "redis-cli INFO persistence"
-        )
+        fix = f"redis-cli INFO {'replication' if 'replicas' in store.write_error else 'persistence'}"
+        yield Problem("store_unwritable", f"the store rejects writes: {store.write_error}", impact, fix)
     elif store.used_mb and store.max_mb and store.used_mb >= NEAR * store.max_mb:
         yield Problem(
             "store_nearly_full",
             f"the store is using {store.used_mb:g} of {store.max_mb:g} MiB",
             "When the store is full, it cannot accept results.",
             grow,
+        )
+
+
+def _check_replication(snapshot: SystemStatus) -> Iterator[Problem]:
+    if (replication := snapshot.replication) is None:
+        return
+    down = [replica.address for replica in replication.replicas if not replica.is_up]
+    left = len(replication.replicas) - len(down)
+    if down:
+        yield Problem(
+            "store_replica_down",
+            f"the store's replica at {' and '.join(down)} is down or not synchronized; {left} remaining",
+            "The store works, but with less redundancy." if left else "The store cannot confirm writes.",
+            "redis-cli INFO replication    (on its machine; is the machine up?)",
+        )
+    elif replication.primary and not left:
+        yield Problem(
+            "store_no_replica",
+            f"Redis Sentinel knows no replica of the primary at {replication.primary.address}",
+            "The store cannot fail over, and its data exists on only one machine.",
+            "redis-cli REPLICAOF HOST PORT    (on another Redis server, and in its redis.conf)",
+        )
+
+    silent = [sentinel.address for sentinel in replication.sentinels if not sentinel.is_up]
+    voters, quorum = replication.voters, replication.quorum
+    if silent:
+        yield Problem(
+            "store_sentinel_down",
+            f"Redis Sentinel at {' and '.join(silent)} is unavailable",
+            "The store has less redundancy." if 0 < quorum <= voters else "The store may be unable to fail over.",
+            "redis-cli -p 26379 ping    (on its machine; is the machine up?)",
+        )
+    elif voters <= quorum:
+        yield Problem(
+            "store_sentinel_quorum",
+            f"Redis Sentinel has {count_of(voters, 'voting instance')}, and a failover requires {quorum}",
+            "If a machine fails, the store may be unable to fail over.",
+            "run Redis Sentinel on three machines that can reach each other",
         )
 
 

@@ -25,6 +25,7 @@ from fogactors.ops.topology import open_management
 from fogactors.runtime.connect import Clients, connect
 from fogactors.store import Store
 from fogactors.store.dlq import DeadLetterEntry
+from fogactors.store.replication import Replication
 
 CONNECT_S: Final = 3.0
 """The broker connection timeout in seconds.
@@ -70,6 +71,7 @@ class StoreStatus(Struct, kw_only=True):
         error: The reason why the store is unreachable, or an empty string.
         write_error: The reason why the store rejects writes, or an empty string.
         role: The replication role that Redis reports: `master` or `slave`.
+        replicas: The number of replicas that are connected to Redis.
         used_mb: The memory in use, in MiB.
         max_mb: The memory limit in MiB, or 0 for no limit.
         eviction: The Redis `maxmemory-policy` setting.
@@ -82,6 +84,7 @@ class StoreStatus(Struct, kw_only=True):
     error: str = ""
     write_error: str = field(default="", name="refusal")
     role: str | None = None
+    replicas: int | None = None
     used_mb: float | None = None
     max_mb: float | None = None
     eviction: str | None = None
@@ -109,13 +112,14 @@ class SystemStatus(Struct, kw_only=True):
     """A snapshot of an installation.
 
     `at` is the snapshot time according to the store's clock. A field is `None` if the server that provides its data is
-    unavailable.
+    unavailable. `replication` is `None` unless the store uses Redis Sentinel.
     """
 
     at: datetime
     tiers: tuple[str, ...]
     broker: BrokerStatus
     store: StoreStatus
+    replication: Replication | None = None
     queues: Queues | None = None
     processes: tuple[Heartbeat, ...] | None = None
     letters: DeadLetterSummary | None = None
@@ -150,6 +154,7 @@ async def read_status(
     async with connect(settings, "status", bus, store) as clients, anyio.create_task_group() as readers:
         readers.start_soon(_read_broker, clients, status)
         readers.start_soon(_read_store, clients, status, before and before.letters)
+        status.replication = await clients.store.transport.replication()
     return status
 
 
@@ -222,6 +227,7 @@ def _redis_status(address: str, info: Mapping[str, Any]) -> StoreStatus:
         address=address,
         kind=f"Valkey {valkey}" if valkey else f"Redis {info.get('redis_version', '')}".strip(),
         role=info.get("role"),
+        replicas=info.get("connected_slaves"),
         used_mb=_mb(info.get("used_memory")),
         max_mb=_mb(info.get("maxmemory")),
         eviction=info.get("maxmemory_policy"),

@@ -112,7 +112,7 @@ class AttemptOperations(Operations):
         """Look up the earlier starts of a task, without recording a new one."""
         keys = [attempt_key(start.generation, start.task_id), _starts_key(start)]
         copy = f"{start.attempt} {start.hops} {start.mark}"
-        count = int(await self.transport.run("count the starts of an attempt", _COUNT, keys, [copy]))
+        count = int(await self.transport.run("count the starts of an attempt", _COUNT, keys, [copy], durable=False))
         return Starts(count >= 0, max(count, 0))
 
     async def release_start(self, start: AttemptStart) -> None:

@@ -90,7 +90,7 @@ class Store(
 
     async def notify(self, channel: str, payload: str) -> None:
         """Publish a notification. Notifications can be lost, so subscribers must also poll."""
-        await self.transport.command("notify", "PUBLISH", channel, payload)
+        await self.transport.command("notify", "PUBLISH", channel, payload, durable=False)
 
     def listen(self, channel: str) -> AbstractAsyncContextManager[Notifications]:
         """Subscribe to a channel. The subscription is active once the context is entered."""

@@ -213,7 +213,7 @@ class DeadLetterIndex(Operations):
     """The store operations for the dead-letter index."""
 
     async def _run(self, operation: str, script: LuaScript, *args: Any) -> Any:
-        return await self.transport.run(operation, script, KEYS, args)
+        return await self.transport.run(operation, script, KEYS, args, durable=False)
 
     async def position(self) -> int | None:
         """Return the stream offset up to which all records have been applied, or `None` if the index is empty."""

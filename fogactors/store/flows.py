@@ -361,8 +361,8 @@ _NO_TASK: Final = FlowNode(number=0).task
 class FlowStore(Operations):
     """The store operations for flows, shared by all services."""
 
-    async def _run(self, operation: str, script: LuaScript, flow_id: str, *args: Any) -> Any:
-        return await self.transport.run(operation, script, [f"fog:flow:{flow_id}"], [flow_id, *args])
+    async def _run(self, operation: str, script: LuaScript, flow_id: str, *args: Any, durable: bool = True) -> Any:
+        return await self.transport.run(operation, script, [f"fog:flow:{flow_id}"], [flow_id, *args], durable=durable)
 
     async def add(self, head: FlowHead, nodes: Sequence[FlowNode], lease_s: float) -> bool:
         """Add the next batch of nodes to a flow. If the flow has already finished, add nothing and return `False`.
@@ -400,7 +400,8 @@ class FlowStore(Operations):
 
     async def due(self, limit: int) -> list[str]:
         """Return the IDs of up to `limit` flows that may have pending work for `take`, most overdue first."""
-        return [each.decode(errors="replace") for each in await self._run("find due flows", _DUE, "due", limit)]
+        found = await self._run("find due flows", _DUE, "due", limit, durable=False)
+        return [each.decode(errors="replace") for each in found]
 
     async def state(self, flow_id: str) -> FlowState | None:
         """Return the progress of a flow, or `None` if the flow does not exist."""
@@ -422,7 +423,7 @@ class FlowStore(Operations):
 
     async def steps(self, flow_id: str, start: int) -> list[StepStatus]:
         """Return one page of step statuses, starting at step number `start`."""
-        found = await self._run("read the steps of a flow", _STEPS, flow_id, start)
+        found = await self._run("read the steps of a flow", _STEPS, flow_id, start, durable=False)
         return [
             StepStatus(f"{flow_id}.{number}", name.decode(), state.decode())
             for number, (name, state) in enumerate(found, start)

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from fogactors.errors import StoreUnavailable, WireError
@@ -35,7 +36,7 @@ class HeartbeatOperations(Operations):
 
         With `prune`, expired heartbeats are removed from the index, which requires permission to write.
         """
-        command, operation = self.transport.command, "read the heartbeats"
+        command, operation = partial(self.transport.command, durable=False), "read the heartbeats"
         keys: list[bytes] = sorted(await command(operation, "SMEMBERS", _INDEX))
         bodies: list[bytes | None] = await command(operation, "MGET", *keys) if keys else []
         if prune and (expired := [key for key, body in zip(keys, bodies, strict=True) if body is None]):
@@ -57,7 +58,8 @@ class HeartbeatOperations(Operations):
             prefix: A key prefix that the store user has permission to write to. Defaults to the heartbeat prefix.
 
         Raises:
-            StoreUnavailable: The store is unreachable, full or a replica, or Redis cannot write to its disk.
+            StoreUnavailable: The store is unreachable, full or a replica, or it cannot write to its disk or reach
+                its own replicas.
         """
         # The key never exists, so this command changes nothing. Redis still rejects the command whenever it would
         # reject a real write.

@@ -100,13 +100,13 @@ class HistoryStore(Operations):
 
     async def append(self, chunk: bytes) -> None:
         """Append a chunk and trim the log to its limits. If the reply is lost, the chunk may be stored twice."""
-        await self.transport.run("write the history", _APPEND, [], [chunk])
+        await self.transport.run("write the history", _APPEND, [], [chunk], durable=False)
 
     async def limit(self, keep_s: float, max_bytes: int) -> None:
         """Set the history's age and size limits, and delete the chunks that exceed them."""
-        await self.transport.run("limit the history", _LIMIT, [], [keep_s, max_bytes])
+        await self.transport.run("limit the history", _LIMIT, [], [keep_s, max_bytes], durable=False)
 
     async def read(self, after: int) -> Page:
         """Return the page of chunks that follows a position. Pass 0 to read from the start of the log."""
-        first, found = await self.transport.run("read the history", _READ, [], [after])
+        first, found = await self.transport.run("read the history", _READ, [], [after], durable=False)
         return Page(int(first) if first else None, [(int(position), chunk) for position, chunk in found])

@@ -83,7 +83,7 @@ class LeaseOperations(Operations):
 
     async def holder(self, name: str) -> str | None:
         """Return the owner of a lease, or `None` if it is free."""
-        owner = await self.transport.command("read a lease", "GET", name)
+        owner = await self.transport.command("read a lease", "GET", name, durable=False)
         return None if owner is None else owner.decode()
 
 

@@ -30,6 +30,7 @@ from fogactors.store.capabilities import DESCRIBE, PROBES, check_replies, fields
 from fogactors.store.clock import clock_of
 from fogactors.store.login import async_login, blocking_login
 from fogactors.store.outage import monitor_of
+from fogactors.store.replication import Replication
 from fogactors.store.sentinel import Discovery
 from fogactors.store.transport import Argument, BlockingTransport, LuaScript, Notifications, Transport
 from fogactors.wire.url import parse_redis_url
@@ -101,6 +102,7 @@ class RedisTransport(Transport):
 
     @property
     def min_replicas(self) -> int:
+        """The number of replicas that must confirm a durable request."""
         if self._url.min_replicas is not None:
             return self._url.min_replicas
         return 1 if self._discovery and self._discovery.may_fail_over else 0
@@ -126,7 +128,7 @@ class RedisTransport(Transport):
 
     @asynccontextmanager
     async def listen(self, channel: str) -> AsyncGenerator[Notifications]:
-        async with self._request("listen", "SUBSCRIBE") if self._discovery else nullcontext():
+        async with self._request("listen", "SUBSCRIBE"):  # This selects the client for the current primary.
             pubsub = self._client.pubsub()
         notifications = _Notifications(pubsub, partial(self._check_primary, self._client))
         self._subscriptions.add(notifications)
@@ -199,6 +201,9 @@ class RedisTransport(Transport):
             for command in commands:
                 pipeline.execute_command(*command)
             return await pipeline.execute(raise_on_error=False)
+
+    async def replication(self) -> Replication | None:
+        return await self._discovery.survey() if self._discovery else None
 
     @asynccontextmanager
     async def _request(self, operation: str, command: Argument) -> AsyncGenerator[None]:

@@ -177,12 +177,15 @@ class ScheduleStore(Operations):
 
     async def upcoming(self, service: str, until: float, limit: int) -> list[tuple[float, str]]:
         """Return `(wake, id)` for each schedule in a service that is due by the Unix time `until`, earliest first."""
-        found = await self.transport.run("read the due schedules", _UPCOMING, [_WAKE + service], [until, limit])
+        found = await self.transport.run(
+            "read the due schedules", _UPCOMING, [_WAKE + service], [until, limit], durable=False
+        )
         return [(float(wake), each.decode()) for each, wake in zip(found[::2], found[1::2], strict=True)]
 
     async def ids(self, after: str, limit: int) -> list[str]:
         """Return up to `limit` schedule IDs that follow `after`, in alphabetical order."""
-        return [each.decode() for each in await self.transport.run("list the schedules", _PAGE, [_IDS], [after, limit])]
+        found = await self.transport.run("list the schedules", _PAGE, [_IDS], [after, limit], durable=False)
+        return [each.decode() for each in found]
 
     async def keep_thread(self, task_id: str, thread: str, ttl_s: float) -> None:
         """Record that a run has a stuck thread. The record expires `ttl_s` seconds after the last call for that run."""
@@ -194,4 +197,4 @@ class ScheduleStore(Operations):
 
     async def has_thread(self, task_id: str) -> bool:
         """Return whether a run has a stuck thread."""
-        return bool(await self.transport.command("count stuck threads", "SCARD", _THREADS + task_id))
+        return bool(await self.transport.command("count stuck threads", "SCARD", _THREADS + task_id, durable=False))

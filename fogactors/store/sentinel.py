@@ -20,12 +20,15 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 import anyio
+import anyio.to_thread
 import redis
+from msgspec.structs import replace
 from redis.backoff import NoBackoff
-from redis.exceptions import AuthenticationError, ResponseError
+from redis.exceptions import AuthenticationError, RedisError, ResponseError
 from redis.retry import Retry
 
 from fogactors.errors import StoreError, StoreRejected, StoreUnreachable
+from fogactors.store.replication import Member, Replication
 from fogactors.wire.url import RedisUrl, join_address
 
 TIMEOUT_S: Final = 1.0
@@ -100,6 +103,22 @@ class Discovery:
                 raise StoreUnreachable(f"no Redis Sentinel replied within {timeout_s:g} s")
             time.sleep(_POLL_S)
         return primary
+
+    async def survey(self) -> Replication:
+        """Ask every Sentinel for the members of the store, and return the view with the highest epoch."""
+        views: dict[str, tuple[int, Replication]] = {}
+
+        async def ask(sentinel: _Sentinel) -> None:
+            with suppress(RedisError, OSError):
+                views[sentinel.address] = await anyio.to_thread.run_sync(sentinel.survey, abandon_on_cancel=True)
+
+        with anyio.move_on_after(2 * TIMEOUT_S):
+            async with anyio.create_task_group() as queries:
+                for sentinel in self._sentinels:
+                    queries.start_soon(ask, sentinel)
+        members = tuple(Member(sentinel.address, sentinel.address in views) for sentinel in self._sentinels)
+        _, newest = max(views.values(), key=lambda view: (view[0], view[1].voters), default=(0, Replication()))
+        return replace(newest, sentinels=members)
 
     @contextmanager
     def watch(self) -> Generator[None]:
@@ -177,6 +196,20 @@ class _Sentinel:
         if not self.is_busy:
             self.is_busy = True
             threading.Thread(target=self._refresh, name="fogactors-redis-sentinel", daemon=True).start()
+
+    def survey(self) -> tuple[int, Replication]:
+        """Return this Sentinel's epoch and its view of the other members. This method blocks."""
+        fields, replicas, peers = self._ask("MASTER", "REPLICAS", "SENTINELS")
+        primary = _mapping(fields)
+        return int(primary["config-epoch"]), Replication(
+            primary=Member(_address(primary), not _is_down(primary)),
+            replicas=tuple(
+                Member(_address(state), not _is_down(state) and state["master-link-status"] == "ok")
+                for state in sorted(map(_mapping, replicas), key=_address)
+            ),
+            voters=1 + sum(not _is_down(_mapping(peer)) for peer in peers),
+            quorum=max(int(primary["quorum"]), (len(peers) + 1) // 2 + 1),
+        )
 
     def close(self) -> None:
         for client in self._clients:

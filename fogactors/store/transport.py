@@ -11,6 +11,7 @@ from typing import Any, ClassVar, Final
 
 from fogactors.errors import StoreUnavailable
 from fogactors.store.clock import Clock
+from fogactors.store.replication import Replication
 
 Argument = bytes | str | int | float
 
@@ -87,11 +88,6 @@ class Transport(ABC):
         self.clock = clock
         self.is_closed = False
 
-    @property
-    def min_replicas(self) -> int:
-        """The number of replicas that must confirm a durable request."""
-        return 0
-
     @abstractmethod
     async def command(self, operation: str, *command: Argument, durable: bool = True) -> Any:
         """Run a Redis command and return its reply.
@@ -104,7 +100,8 @@ class Transport(ABC):
             command: The command name and arguments.
             durable: Whether to reply only once everything that the command wrote or read would survive a crash or a
                 failover. The embedded store waits for its journal, and a replicated store waits for a replica. Pass
-                `False` for data that can be reconstructed, and for reads unless the caller acts on them irreversibly.
+                `False` for data that can be reconstructed, and for reads, unless the caller reports the reply as an
+                outcome or skips a write because of it.
         """
 
     async def run(
@@ -132,6 +129,10 @@ class Transport(ABC):
     async def describe(self) -> dict[str, Any]:
         """Return the fields of the Redis `INFO` command and the `appendfsync` setting, where available."""
         return {}
+
+    async def replication(self) -> Replication | None:
+        """Return the store's members, or `None` if it does not use Redis Sentinel. This works during an outage."""
+        return None
 
     def check_open(self, operation: str) -> None:
         """Raise `StoreUnavailable` if the client is closed, so that a late request does not reconnect it."""

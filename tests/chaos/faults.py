@@ -191,7 +191,8 @@ class Cluster:
             stack.callback(proxies.cancel_scope.cancel)
             for node in NODES:
                 for target, url in (("broker", services.amqp_url), ("store", services.redis_url)):
-                    cluster.links[node, target] = await proxies.start(Link.serve, url)
+                    if "+sentinel:" not in url:  # A proxy could not follow the primary.
+                        cluster.links[node, target] = await proxies.start(Link.serve, url)
             async with anyio.create_task_group() as starting:
                 for node in COMMANDS:
                     process = cluster.processes[node] = Process(node, cluster.route(node, services), folder / node)
@@ -201,7 +202,9 @@ class Cluster:
 
     def route(self, node: str, services: Services) -> Services:
         """Return the addresses at which a node reaches the services."""
-        return replace(services, amqp_url=self.links[node, "broker"].url, redis_url=self.links[node, "store"].url)
+        store = self.links.get((node, "store"))
+        redis_url = store.url if store else services.redis_url
+        return replace(services, amqp_url=self.links[node, "broker"].url, redis_url=redis_url)
 
     async def inject(self, plan: Iterator[PlannedFault]) -> None:
         """Inject the faults, and return when the last one is over."""

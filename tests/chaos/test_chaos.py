@@ -13,7 +13,7 @@ import redis
 import redis.asyncio
 
 from tests.chaos import app, checks, ledger
-from tests.chaos.faults import SETTINGS, Cluster, plan_faults
+from tests.chaos.faults import SETTINGS, Cluster, PlannedFault, plan_faults
 from tests.chaos.ledger import Fault, Finished, Healed, Ledger, Snapshot, Submitted, Unexpected, record
 from tests.chaos.workload import read_result, submit_workload
 from tests.integration.conftest import VARIABLES
@@ -69,7 +69,7 @@ class Experiment:
                 async with app.service, anyio.create_task_group() as operations:
                     await app.service.schedules.add("added_tick", app.added_tick.call(), seconds=3, overlap="queue")
                     async with anyio.create_task_group() as chaos:
-                        chaos.start_soon(cluster.inject, plan_faults(seed, seconds, fault_durations_s))
+                        chaos.start_soon(self._inject, cluster, plan_faults(seed, seconds, fault_durations_s))
                         await submit_workload(seed, seconds, operations.start_soon)
                     record(Healed())
                     await self._recover()
@@ -81,6 +81,12 @@ class Experiment:
         if found := checks.violations(entries, checks.ALL):
             pytest.fail("\n".join([f"Seed {seed} has {len(found)} violations:", *found[:MAX_REPORTED]]), pytrace=False)
         assert len(entries[Submitted]) > seconds, "too few operations were confirmed to check anything"
+
+    async def _inject(self, cluster: Cluster, plan: Iterator[PlannedFault]) -> None:
+        await cluster.inject(plan)
+
+    async def _server_url(self) -> str:
+        return self._services.redis_url
 
     async def _recover(self) -> None:
         """Wait for all work to finish, and then read every result a second time."""
@@ -105,7 +111,7 @@ class Experiment:
     async def _snapshot(self) -> Snapshot:
         services = self._services
         queues = await anyio.to_thread.run_sync(services.api, "GET", f"/queues/{quote(services.vhost, safe='')}")
-        async with open_store(services) as store, redis.asyncio.from_url(services.redis_url) as client:
+        async with open_store(services) as store, redis.asyncio.from_url(await self._server_url()) as client:
             return Snapshot(
                 dead_letters=[entry.task_id async for batch in store.dlq.scan() for entry in batch if entry.task_id],
                 queues={queue["name"]: queue.get("messages", 0) for queue in queues},

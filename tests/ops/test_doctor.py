@@ -29,6 +29,13 @@ def test_valid_settings_produce_no_findings():
     assert told() == []
 
 
+def test_replicas_that_writes_do_not_wait_for_are_reported():
+    snapshot = replace(GOOD, store=replace(GOOD.store, replicas=1))
+    assert told(snapshot=snapshot) == [Mentions("store_replicas_unused", "min_replicas=1")]
+    urls = {"FOGACTORS_BUS__URL": "amqp://a/%2Ffog", "FOGACTORS_STORE__URL": "redis://r?min_replicas=1"}
+    assert told(snapshot=snapshot, settings=load(None, urls, default_ok=True)) == []
+
+
 def test_history_size_limit_that_could_fill_redis_is_reported():
     [line] = with_store(max_mb=100.0)
     assert line == Mentions("history_too_large", "[history] max_mb = 50")

@@ -14,6 +14,7 @@ from fogactors.ops.problems import problems_of
 from fogactors.ops.queues import Queues, QueueState
 from fogactors.ops.status import BrokerNode, BrokerStatus, DeadLetterSummary, StoreStatus, SystemStatus, node_of_row
 from fogactors.store.dlq import DeadLetterEntry
+from fogactors.store.replication import Member, Replication
 from tests.support.errors import Mentions
 
 NOW = datetime(2030, 1, 2, 3, 4, 5, tzinfo=UTC)
@@ -51,6 +52,40 @@ def test_only_outages_are_reported_when_broker_and_store_are_unavailable():
     broker, store = BrokerStatus(address="a", error="no broker"), StoreStatus(address="b", error="no store")
     found = told(broker=broker, store=store, queues=None, processes=None, letters=None)
     assert [line.partition(" >")[0] for line in found] == ["broker_unavailable no broker", "store_unavailable no store"]
+
+
+def members(*names: str) -> tuple[Member, ...]:
+    """Return members that are up, unless their names start with a minus sign."""
+    return tuple(Member(name.lstrip("-"), not name.startswith("-")) for name in names)
+
+
+REPLICATED = Replication(
+    primary=Member("r1", is_up=True),
+    replicas=members("r2", "r3"),
+    sentinels=members("s1", "s2", "s3"),
+    voters=3,
+    quorum=2,
+)
+
+
+@pytest.mark.parametrize(
+    ("changed", "expected"),
+    [
+        ({}, []),
+        ({"replicas": members("r2", "-r3")}, [Mentions("store_replica_down", "r3")]),
+        ({"replicas": ()}, [Mentions("store_no_replica", "r1")]),
+        ({"sentinels": members("s1", "-s2", "s3"), "voters": 2}, [Mentions("store_sentinel_down", "s2")]),
+        ({"sentinels": members("s1", "s2"), "voters": 2}, [Mentions("store_sentinel_quorum", 2)]),
+    ],
+)
+def test_reduced_store_redundancy_is_reported(changed, expected):
+    assert told(replication=replace(REPLICATED, **changed)) == expected
+
+
+def test_status_shows_the_members_of_a_replicated_store(capsys):
+    create_console().print(view(replace(WELL, replication=replace(REPLICATED, replicas=members("r2", "-r3")))))
+    shown = capsys.readouterr().out
+    assert [text for text in ("r1 up", "r2 up", "r3 DOWN", "s3 up") if text not in shown] == []
 
 
 def test_alarm_report_includes_node_and_troubleshooting_hint():

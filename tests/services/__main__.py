@@ -23,6 +23,7 @@ from tests.services.errors import UNAVAILABLE, ServiceFailed, ServiceUnavailable
 from tests.services.processes import file_lock
 from tests.services.rabbitmq import RabbitMQ
 from tests.services.redis_server import RedisServer
+from tests.services.replicated import replicated_redis
 from tests.services.routes import choose_route
 from tests.services.server import Server
 from tests.services.state import base_folder, records, sweep
@@ -64,6 +65,7 @@ def _parser() -> argparse.ArgumentParser:
         )
         command.add_argument("--redis", action="store_true")
         if name == "run":
+            command.add_argument("--replicated", action="store_true", help="run Redis with replicas and Redis Sentinel")
             command.add_argument("program", nargs="+", metavar="COMMAND", help="after --")
     commands.add_parser("stop", help="stop what `start` left running, and what a killed program left behind")
     commands.add_parser("status", help="print the URLs of what runs")
@@ -112,8 +114,10 @@ async def _fetch(options: argparse.Namespace) -> int:
 
 async def _run(options: argparse.Namespace) -> int:
     async with _cancelled_by_signals() as received, AsyncExitStack() as stack:
-        servers = _wanted(options, os.environ, kept=False)
         environment = dict(os.environ)
+        if options.replicated:
+            environment.update((await stack.enter_async_context(replicated_redis())).variables())
+        servers = _wanted(options, environment, kept=False)
         try:
             await _start_all(servers, stack)
         except* ServiceUnavailable as failures:

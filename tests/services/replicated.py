@@ -25,13 +25,13 @@ class SentinelServer(RedisServer):
     def __init__(self, directives: Sequence[str], password: str) -> None:
         super().__init__()
         self.password = password
-        self._directives = directives
+        self.directives = directives
 
     def program(self) -> list[str]:
         return ["redis-server", f"{HOME}/sentinel.conf", "--sentinel"]
 
     def write_configuration(self) -> None:
-        lines = ["bind 127.0.0.1", f"port {self.port}", f"dir {HOME}", f"logfile {HOME}/redis.log", *self._directives]
+        lines = ["bind 127.0.0.1", f"port {self.port}", f"dir {HOME}", f"logfile {HOME}/redis.log", *self.directives]
         if self.password:
             lines.append(f"requirepass {self.password}")
         (self.home / "sentinel.conf").write_text("\n".join(lines) + "\n", encoding="utf-8")
@@ -53,6 +53,10 @@ class ReplicatedRedis:
         hosts = ",".join(f"127.0.0.1:{sentinel.port}" for sentinel in self.sentinels)
         return f"redis+sentinel://{user}:{password}@{hosts}/{NAME}/0"
 
+    def variables(self) -> dict[str, str]:
+        """Return the environment variables that specify the initial primary and the Sentinels."""
+        return self.servers[0].variables() | {"FOGACTORS_TEST_SENTINEL_URL": self.url}
+
     async def primary(self) -> RedisServer:
         """Return the server that the last Sentinel considers the primary."""
         _, port = await send(self.sentinels[-1], "SENTINEL", "GET-MASTER-ADDR-BY-NAME", NAME)
@@ -69,6 +73,8 @@ class ReplicatedRedis:
         for sentinel in self.sentinels:
             state = await send(sentinel, "SENTINEL MASTER", NAME)
             if (state["num-slaves"], state["num-other-sentinels"]) != (replicas, len(self.sentinels) - 1):
+                return False
+            if any(each["master-link-status"] != "ok" for each in await send(sentinel, "SENTINEL SLAVES", NAME)):
                 return False
         return await _online_replicas(await self.primary()) == replicas
 
