@@ -100,7 +100,8 @@ class HistoryStore(Operations):
 
     async def append(self, chunk: bytes) -> None:
         """Append a chunk and trim the log to its limits. If the reply is lost, the chunk may be stored twice."""
-        await self.transport.run("write the history", _APPEND, [], [chunk], durable=False)
+        # The history does not need a replica, but waiting for the journal limits the number of unsaved chunks.
+        await self.transport.run("write the history", _APPEND, [], [chunk], durable=not self.transport.min_replicas)
 
     async def limit(self, keep_s: float, max_bytes: int) -> None:
         """Set the history's age and size limits, and delete the chunks that exceed them."""

@@ -31,7 +31,7 @@ from fogactors.store.clock import clock_of
 from fogactors.store.login import async_login, blocking_login
 from fogactors.store.outage import monitor_of
 from fogactors.store.replication import Replication
-from fogactors.store.sentinel import Discovery
+from fogactors.store.sentinel import Discovery, isolate_lookups
 from fogactors.store.transport import Argument, BlockingTransport, LuaScript, Notifications, Transport
 from fogactors.wire.url import parse_redis_url
 
@@ -102,7 +102,6 @@ class RedisTransport(Transport):
 
     @property
     def min_replicas(self) -> int:
-        """The number of replicas that must confirm a durable request."""
         if self._url.min_replicas is not None:
             return self._url.min_replicas
         return 1 if self._discovery and self._discovery.may_fail_over else 0
@@ -227,6 +226,8 @@ class RedisTransport(Transport):
         if address not in self._clients:
             url, options = self._url.of_server(address), _options(self._name, AsyncRetry)
             self._clients[address] = redis.asyncio.Redis.from_url(url, **options)  # pyright: ignore[reportUnknownMemberType]
+            if self._discovery:
+                isolate_lookups(self._clients[address].connection_pool)
         return self._clients[address]
 
     async def _follow_primary(self, discovery: Discovery) -> None:

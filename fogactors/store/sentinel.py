@@ -5,24 +5,27 @@ accepts the first reply. An unreachable Sentinel can therefore use up every requ
 can name a former primary, and open connections never move. This module instead asks all Sentinels concurrently, outside
 of any request, and uses the reply with the highest configuration epoch, as the Sentinels themselves do.
 
-The queries run in threads for two reasons. The heartbeat thread has no event loop. Also, a DNS lookup cannot be
-cancelled, so lookups of a failed host would fill the event loop's few resolver threads and delay all other connections.
+The queries run in threads, because the heartbeat thread has no event loop, and because the lookup of a failed host's
+name can hang (see `isolate_lookups`).
 """
 
 from __future__ import annotations
 
 import math
+import socket
 import threading
 import time
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 import anyio
 import anyio.to_thread
 import redis
 from msgspec.structs import replace
+from redis.asyncio import Connection, ConnectionPool, SSLConnection
 from redis.backoff import NoBackoff
 from redis.exceptions import AuthenticationError, RedisError, ResponseError
 from redis.retry import Retry
@@ -193,9 +196,13 @@ class _Sentinel:
 
     def refresh(self) -> None:
         """Start a query that updates `reply`, unless one is already running."""
-        if not self.is_busy:
-            self.is_busy = True
+        if self.is_busy:
+            return
+        self.is_busy = True
+        try:
             threading.Thread(target=self._refresh, name="fogactors-redis-sentinel", daemon=True).start()
+        except RuntimeError as error:  # The interpreter is exiting, or the process has reached its thread limit.
+            self.reply, self.is_busy = self._translate(error), False
 
     def survey(self) -> tuple[int, Replication]:
         """Return this Sentinel's epoch and its view of the other members. This method blocks."""
@@ -257,6 +264,32 @@ class _Sentinel:
         if isinstance(error, ResponseError) or "CERTIFICATE_VERIFY_FAILED" in str(error):
             return StoreRejected(f"{sentinel}: {error}")
         return StoreUnreachable(f"{sentinel}: {error}")
+
+
+def isolate_lookups(pool: ConnectionPool) -> None:
+    """Prevent a pool's DNS lookups from blocking the event loop's resolver.
+
+    The name of a failed host may no longer resolve, and each lookup can then take ten seconds. uvloop runs only two
+    lookups at a time and cannot cancel them, so the lookup of the new primary would wait for minutes behind those of
+    the old one. The pool's connections therefore pass a name to the event loop only after a thread has resolved it.
+    """
+    pool.connection_class = _TlsConnection if issubclass(pool.connection_class, SSLConnection) else _Connection
+
+
+class _Connection(Connection):
+    async def connect_check_health(self, check_health: bool = True, retry_socket_connect: bool = True) -> None:
+        if not self.is_connected:
+            lookup = partial(socket.getaddrinfo, self.host, self.port, type=socket.SOCK_STREAM)
+            try:
+                # Without a separate limiter, the lookup could wait for the application's threads.
+                await anyio.to_thread.run_sync(lookup, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(1))
+            except OSError as error:
+                raise redis.ConnectionError(f"cannot resolve {self.host}: {error}") from error
+        await super().connect_check_health(check_health, retry_socket_connect)
+
+
+class _TlsConnection(_Connection, SSLConnection):
+    pass
 
 
 def _client(url: str) -> Any:

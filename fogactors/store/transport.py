@@ -88,6 +88,11 @@ class Transport(ABC):
         self.clock = clock
         self.is_closed = False
 
+    @property
+    def min_replicas(self) -> int:
+        """The number of replicas that must confirm a durable request."""
+        return 0
+
     @abstractmethod
     async def command(self, operation: str, *command: Argument, durable: bool = True) -> Any:
         """Run a Redis command and return its reply.

@@ -1,6 +1,10 @@
 """Discovery through Redis Sentinel and waiting for replicas, with real servers."""
 
+import asyncio
+import socket
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from typing import TypeVar
 from uuid import uuid4
@@ -187,6 +191,33 @@ async def test_unreachable_sentinels_are_named_in_the_error():
     async with client("redis+sentinel://127.0.0.1:1,127.0.0.1:2/fog") as store:
         with raises(StoreUnreachable, "127.0.0.1:1", "127.0.0.1:2"):
             await store.open()
+
+
+async def test_hanging_lookups_do_not_block_the_event_loops_resolver(server, monkeypatch):
+    resolve, started, released = socket.getaddrinfo, [], threading.Event()
+
+    def hang_on_localhost(host, *args, **kwargs):
+        if host == "localhost":
+            started.append(host)
+            released.wait(DEADLINE_S)
+        return resolve(host, *args, **kwargs)
+
+    loop = asyncio.get_running_loop()
+    loop.set_default_executor(ThreadPoolExecutor(1))
+    names = ["sentinel resolve-hostnames yes", "sentinel announce-hostnames yes"]
+    async with (
+        SentinelServer([*names, f"sentinel monitor {NAME} localhost {server.port} 2"], "") as sentinel,
+        client(f"redis+sentinel://{address(sentinel)}/{NAME}") as store,
+    ):
+        monkeypatch.setattr(socket, "getaddrinfo", hang_on_localhost)
+        try:
+            with pytest.raises(StoreUnavailable):
+                await within(2, store.read_clock())
+            assert started
+            with anyio.fail_after(DEADLINE_S / 2):
+                await loop.getaddrinfo("127.0.0.1", server.port)
+        finally:
+            released.set()
 
 
 async def test_wrong_sentinel_login_is_permanent(shared):
