@@ -212,6 +212,10 @@ class StoreUnreachable(StoreUnavailable):
     """The store cannot be reached or did not reply in time."""
 
 
+class StoreFull(StoreUnavailable):
+    """The store has no memory left for this kind of data. The request had no effect, and can be retried later."""
+
+
 class StepStoreUnavailable(StoreUnavailable):
     """A step timed out waiting for the store. If this is not caught, the task is requeued and no attempt is counted."""
 

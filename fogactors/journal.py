@@ -135,10 +135,14 @@ class Journal:
         last_id: The highest message ID.
         entries: The key-value entries found at startup, keyed by kind and key. Each one is a pair containing the
             expiration time as a Unix timestamp and the value.
+        large_strings: The expiration time and the size of each `string` entry that has at least `LARGE_BYTES` bytes.
+            These are left out of `entries`, and must be read with `read_string`.
         set_aside: The new path of a corrupt database that was renamed at startup, if any.
         last_error: The error message from the last transaction, or an empty string if it succeeded. A failed
             transaction is retried until it succeeds.
     """
+
+    LARGE_BYTES: Final = 1024
 
     def __init__(self, connection: sqlite3.Connection, path: Path) -> None:
         self._connection = connection
@@ -154,6 +158,7 @@ class Journal:
         self.returned: list[SavedMessage] = []
         self.last_id = 0
         self.entries: dict[str, dict[str, tuple[float | None, bytes]]] = {}
+        self.large_strings: dict[str, tuple[float | None, int]] = {}
         self.set_aside: Path | None = None
         self.last_error = ""
 
@@ -201,7 +206,10 @@ class Journal:
             ids.append(id_)
         self.last_id = self._connection.execute("SELECT coalesce(max(id), 0) FROM messages").fetchone()[0]
         for kind, key, expires, value in self._connection.execute("SELECT kind, key, expires, value FROM entries"):
-            self.entries.setdefault(kind, {})[key] = (expires, value)
+            if kind == "string" and len(value) >= self.LARGE_BYTES:
+                self.large_strings[key] = (expires, len(value))
+            else:
+                self.entries.setdefault(kind, {})[key] = (expires, value)
 
     # -- changes
 
@@ -282,7 +290,12 @@ class Journal:
         rows = (self._connection.execute(f"{_MESSAGE} WHERE id = ?", (id_,)).fetchone() for id_ in ids)
         return [SavedMessage(*row) for row in rows]
 
-    # -- task history, which is not kept in memory
+    # -- large strings and the task history, which are not kept in memory
+
+    def read_string(self, key: str) -> bytes:
+        """Return a saved `string` entry. Like `read_chunk`, this method blocks for a single indexed lookup."""
+        query = "SELECT value FROM entries WHERE kind = 'string' AND key = ?"
+        return self._reader.execute(query, (key,)).fetchall()[0][0]
 
     def put_chunk(self, position: int, chunk: bytes | None) -> None:
         """Save a chunk of the task history, or delete it if `chunk` is `None`."""

@@ -15,7 +15,7 @@ The golden tests enforce these rules:
 from __future__ import annotations
 
 from datetime import datetime
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, get_args
 
 import msgspec
 from msgspec import Meta, Raw, Struct, field
@@ -116,6 +116,7 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
         due: The due time, if a schedule submitted the task.
         time_limit: The time limit for one attempt, in seconds.
         unique_s: How long the task's idempotency key stays reserved, in seconds. Defaults to the submitter's setting.
+        result_ttl: How long the task's result is kept, in seconds. Defaults to the worker's setting.
         after: The preceding node, if the task is a step in a flow.
         parameter: The parameter that receives the preceding node's result.
     """
@@ -150,6 +151,7 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
     reply_to: Text | None = None
     after: Annotated[int, Meta(ge=-(2**31), le=2**31)] | None = None
     parameter: Text | None = None
+    result_ttl: Seconds | None = None
 
 
 class TaskResult(Struct, kw_only=True, omit_defaults=True):
@@ -160,6 +162,7 @@ class TaskResult(Struct, kw_only=True, omit_defaults=True):
         note: An explanation of why a successful task has no stored return value, or of why a task was cancelled.
         error: The error, if the task did not succeed.
         attempts: The number of times the task ran.
+        result_ttl: How long the result is kept, in seconds, if the task specified it.
     """
 
     schema: str = _schema("result/1")
@@ -177,6 +180,7 @@ class TaskResult(Struct, kw_only=True, omit_defaults=True):
     finished: UTC
     correlation_id: Text | None = None
     traceparent: Text | None = None
+    result_ttl: Seconds | None = None  # This field must be last, because `store.holds` reads it from the end.
 
 
 class EventMessage(Struct, kw_only=True, omit_defaults=True):
@@ -352,6 +356,34 @@ class QueueTotals(Struct, kw_only=True, omit_defaults=True):
     run: Histogram
 
 
+LiveKind = Literal["flows", "idempotency_keys", "steps", "held_results", "schedules", "cancellations", "dead_letters"]
+LIVE_KINDS: Final[tuple[LiveKind, ...]] = get_args(LiveKind)
+"""The kinds of data that the store never evicts."""
+MemoryKind = Literal["history", "results", LiveKind]
+
+
+class StoreMemory(Struct, kw_only=True, frozen=True):
+    """The memory usage of the store. Sizes are in bytes, and the sizes by kind are estimates.
+
+    Attributes:
+        used: The memory in use.
+        limit: The memory limit.
+        pressure: The share of the memory available to fogactors that is in use. Results are evicted above 0.75.
+        kinds: The size of each kind of data.
+        limits: The size at which new data of each kind is rejected, if the other kinds keep their current sizes.
+        retention_s: The age at which results were evicted in the last minute, or `None` if none were evicted.
+        has_backpressure: Whether an executor had to wait to record a result in the last minute.
+    """
+
+    used: Count
+    limit: Count
+    pressure: Number
+    kinds: dict[MemoryKind, Count]
+    limits: dict[LiveKind, Count]
+    retention_s: Seconds | None = None
+    has_backpressure: bool = False
+
+
 class ProcessTotals(Struct, kw_only=True, omit_defaults=True):
     """A process's metric counters. They are cumulative since startup, so no data is lost if a report is dropped.
 
@@ -367,6 +399,7 @@ class ProcessTotals(Struct, kw_only=True, omit_defaults=True):
         cluster: The number of active cluster conditions of each kind, as seen by a sentinel.
         broker_exits: The number of times the broker managed by this sentinel exited unexpectedly.
         queues: The number of ready messages in selected queues.
+        store_memory: The memory usage of the store, as seen by a reaper.
         bounds_s: The bucket bounds of all histograms, in seconds.
     """
 
@@ -385,6 +418,7 @@ class ProcessTotals(Struct, kw_only=True, omit_defaults=True):
     cluster: dict[ClusterCondition, Count] = {}
     broker_exits: Count = 0
     queues: dict[Text, Count] = {}
+    store_memory: StoreMemory | None = None
     bounds_s: list[Number] = []
     queue_totals: list[QueueTotals] = field(default=[], name="lanes")
 

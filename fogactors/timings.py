@@ -83,6 +83,8 @@ class Timings:
     """
     index_sweep_s: float = 60.0
     """Interval between purges of expired dead letters."""
+    budget_s: float = 10.0
+    """Interval at which the reaper frees memory in the store and reads its usage."""
 
     supervisor_timeout_s: float = 30.0
     """Timeout for a request to a session's supervisor, which may be busy reconnecting."""

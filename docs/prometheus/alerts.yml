@@ -94,6 +94,35 @@ groups:
             Tasks are still running, but their results are accumulating in the results.pending queue. Run
             `fogactors nodes` on this machine to see the error, then start Redis or fix the network.
 
+      - alert: FogactorsStoreMemoryLow
+        expr: max(fogactors_store_pressure) > 0.6
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The store is using {{ $value | humanizePercentage }} of its available memory.'
+          description: >-
+            Above 75%, results are evicted before they expire. `fogactors status` shows the usage by kind and the
+            effective retention. Give the store more memory, or set a shorter `result_ttl` on frequent tasks.
+
+      - alert: FogactorsStoreBackpressure
+        expr: max(fogactors_store_backpressure) > 0
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: Workers are slowing down because the store is short of memory.
+          description: >-
+            The results of the last 30 seconds fill the store. Give the store more memory, or return smaller values.
+
+      - alert: FogactorsStoreShareLow
+        expr: max by (kind) (fogactors_store_data_bytes > 0.8 * fogactors_store_data_limit_bytes) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: 'The store has little memory left for {{ $labels.kind }}.'
+          description: >-
+            This data is never evicted, so the store will reject new data of this kind. `fogactors status` shows how to
+            reduce it.
+
       - alert: FogactorsLoopBlocked
         expr: sum by (node, role) (increase(fogactors_loop_blocks_total[15m])) > 0
         labels: {severity: warning}

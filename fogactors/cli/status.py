@@ -18,7 +18,7 @@ from fogactors.cli.dlq_output import age
 from fogactors.cli.nodes import heartbeat_table
 from fogactors.cli.queues import consumer_lines, queue_table
 from fogactors.observe.terminal import create_console
-from fogactors.ops.problems import Problem, count_of, problems_of
+from fogactors.ops.problems import Problem, count_of, memory_text, problems_of
 from fogactors.ops.queues import unfolded
 from fogactors.ops.status import BrokerStatus, StoreStatus, SystemStatus, read_status
 from fogactors.store.replication import Member
@@ -93,6 +93,8 @@ def _figures(snapshot: SystemStatus) -> Iterator[tuple[str, str]]:
         yield "primary", _members([replication.primary]) if replication.primary else "unknown"
         yield "replicas", _members(replication.replicas) or ("none" if replication.primary else "unknown")
         yield "failover", f"Redis Sentinel at {_members(replication.sentinels)}"
+    if snapshot.store.memory:
+        yield "memory", memory_text(snapshot.store.memory)
     if snapshot.letters:
         last, count = snapshot.letters.last, count_of(snapshot.letters.count, "dead letter")
         yield "dlq", f"{count}, most recent {age(last.last, snapshot.at)} ago" if last else "no dead letters"
@@ -113,10 +115,8 @@ def _broker(broker: BrokerStatus) -> str:
 def _store(store: StoreStatus) -> str:
     if store.error:
         return f"{store.address}: unavailable"
-    memory = "" if store.used_mb is None else f"{store.used_mb:g} MiB"
-    memory += f" of {store.max_mb:g}" if store.max_mb else ""
     writes = "NOT writable" if store.write_error else "writable"
-    return _list((f"{store.kind} at {store.address}", store.role or "", memory, writes))
+    return _list((f"{store.kind} at {store.address}", store.role or "", writes))
 
 
 def _members(members: Iterable[Member]) -> str:

@@ -16,6 +16,7 @@ from fogactors.cluster.config import ClusterConfig, host_name
 from fogactors.errors import ConfigError
 from fogactors.ranges import YEAR_S, Count, Delay, Port, Seconds
 from fogactors.role_config import HeartbeatConfig, MetricsConfig
+from fogactors.store.embedded.keyspace import MEMORY_MB
 from fogactors.store.schedules import Missed, Overlap, Timing
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S
 from fogactors.tasks.deadletter import DlqConfig
@@ -103,6 +104,7 @@ class StoreSettings:
     result_inline_bytes: Count = _EXECUTOR.result_inline_bytes
     idempotency_ttl_s: Seconds = IDEMPOTENCY_TTL_S
     step_ttl_s: Seconds = _EXECUTOR.step_ttl_s
+    memory_mb: Annotated[int, Meta(ge=4, le=1 << 20)] = MEMORY_MB
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

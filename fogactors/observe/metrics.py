@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from typing import Final, get_args
 
@@ -18,6 +19,7 @@ from fogactors.messages import (
     Histogram,
     NodeMetrics,
     Reason,
+    StoreMemory,
     TaskState,
     TierLoad,
 )
@@ -86,6 +88,28 @@ def _nodes(alive: list[ReceivedReport]) -> Iterator[Metric]:
     for queue, ready in sorted(queues.items()):
         depth.add_metric((queue,), ready)
     yield depth
+    if measured := [seen.process.store_memory for seen in in_time if seen.process.store_memory is not None]:
+        yield from _store_memory(measured[-1])
+
+
+def _store_memory(memory: StoreMemory) -> Iterator[Metric]:
+    gauges = (
+        ("used_bytes", "Memory that the store uses", memory.used),
+        ("limit_bytes", "Memory limit of the store", memory.limit),
+        ("pressure", "Share of the available store memory that is in use", memory.pressure),
+        ("backpressure", "1 if results had to wait for memory in the last minute", memory.has_backpressure),
+        ("retention_seconds", "Age at which results are evicted, or +Inf", memory.retention_s or math.inf),
+    )
+    for name, description, value in gauges:
+        yield GaugeMetricFamily(f"fogactors_store_{name}", description, value)
+    for name, description, sizes in (
+        ("data_bytes", "Estimated size of each kind of data", memory.kinds),
+        ("data_limit_bytes", "Size at which new data of each kind is rejected", memory.limits),
+    ):
+        family = GaugeMetricFamily(f"fogactors_store_{name}", description, labels=("kind",))
+        for kind, size in sorted(sizes.items()):
+            family.add_metric((kind,), size)
+        yield family
 
 
 def _processes(alive: list[ReceivedReport]) -> Iterator[Metric]:

@@ -76,7 +76,7 @@ def findings_of(setup: Installation) -> list[Problem]:
 
 
 def _check_redis(setup: Installation) -> Iterator[Problem]:
-    store, history = setup.snapshot.store, setup.settings.history
+    store = setup.snapshot.store
     if store.eviction not in (None, "noeviction"):
         yield Problem(
             "store_eviction",
@@ -107,14 +107,6 @@ def _check_redis(setup: Installation) -> Iterator[Problem]:
             "Redis has replicas, but writes are confirmed without waiting for them",
             "A failover can lose the most recent results, flows, schedules and cancellations.",
             "add ?min_replicas=1 to [store] url, or ?min_replicas=0 to accept the risk",
-        )
-
-    if history.retention_s and store.max_mb and history.max_mb > store.max_mb / 2 >= 1:
-        yield Problem(
-            "history_too_large",
-            f"the history may use {history.max_mb} MiB, more than half of the Redis limit of {store.max_mb:g} MiB",
-            "When Redis is full, it cannot store results.",
-            f"set [history] max_mb = {int(store.max_mb / 2)}, and restart dlq-reaper",
         )
 
 

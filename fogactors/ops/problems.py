@@ -13,10 +13,11 @@ from typing import Final
 
 from msgspec import Struct, field
 
-from fogactors.messages import Heartbeat
+from fogactors.messages import Heartbeat, LiveKind, StoreMemory
 from fogactors.ops.fleet import Fleet, service_and_tier, size_of
 from fogactors.ops.queues import QueueState, with_full_workers
-from fogactors.ops.status import SystemStatus
+from fogactors.ops.status import UP, StoreStatus, SystemStatus
+from fogactors.store.budget import HEADROOM, MIN_RETENTION_S
 from fogactors.store.clock import SKEW_WARNING_S
 from fogactors.tasks.placement import Placement
 from fogactors.tasks.routes import placement_of
@@ -26,6 +27,26 @@ from fogactors.wire.topology import DLQ, RESULTS_PENDING
 
 NEAR: Final = 0.8
 """The usage threshold, as a fraction of the limit, at which a queue or the store is considered nearly full."""
+
+_LIVE_DATA: Final[dict[LiveKind, tuple[str, str]]] = {
+    "flows": ("new flows are rejected, and growing flows fail", "add workers, cancel flows that are no longer needed"),
+    "idempotency_keys": (
+        "submissions with a new key are rejected, and events are deduplicated only within each process",
+        "lower unique_s or [store] idempotency_ttl_s",
+    ),
+    "steps": ("tasks wait before their first step", "replay the failed tasks, lower [store] step_ttl_s"),
+    "held_results": (
+        "the results that tasks are waiting to read get their normal retention",
+        "read results sooner, use a flow to collect many results",
+    ),
+    "schedules": ("new schedules are rejected", "remove unused schedules"),
+    "cancellations": ("cancelling a task fails", "wait for old cancellations to expire after a week"),
+    "dead_letters": (
+        "new dead letters are kept on the broker, but are not listed",
+        "run `fogactors dlq purge`, lower [dlq] retention_s",
+    ),
+}
+"""What happens when each kind of live data reaches its share of the store's memory, and how to reduce it."""
 
 
 class Problem(Struct, frozen=True):
@@ -50,6 +71,7 @@ def problems_of(snapshot: SystemStatus) -> list[Problem]:
         _check_broker,
         _check_store,
         _check_replication,
+        _check_store_memory,
         _check_workers,
         _check_placements,
         _check_threads,
@@ -101,7 +123,6 @@ def _check_broker(snapshot: SystemStatus) -> Iterator[Problem]:
 def _check_store(snapshot: SystemStatus) -> Iterator[Problem]:
     store = snapshot.store
     impact = f"Tasks still run, but their results are held in {RESULTS_PENDING} until the store recovers."
-    grow = "redis-cli CONFIG SET maxmemory SIZE"
     if store.error:
         yield Problem("store_unavailable", store.error, impact, "redis-cli ping    (on its machine)")
     elif "READONLY" in store.write_error or (store.write_error and store.role == "slave"):
@@ -111,18 +132,55 @@ def _check_store(snapshot: SystemStatus) -> Iterator[Problem]:
             impact,
             "point [store] url at the master",
         )
-    elif "OOM" in store.write_error or "maxmemory" in store.write_error:
-        yield Problem("store_full", f"the store at {store.address} is full", impact, grow)
+    elif any(word in store.write_error for word in ("OOM", "maxmemory", "store is full")):
+        yield Problem("store_full", f"the store at {store.address} is full", impact, _more_memory(store))
     elif store.write_error:
         fix = f"redis-cli INFO {'replication' if 'replicas' in store.write_error else 'persistence'}"
         yield Problem("store_unwritable", f"the store rejects writes: {store.write_error}", impact, fix)
-    elif store.used_mb and store.max_mb and store.used_mb >= NEAR * store.max_mb:
+
+
+def _check_store_memory(snapshot: SystemStatus) -> Iterator[Problem]:
+    store, memory = snapshot.store, snapshot.store.memory
+    if memory is None or store.write_error:
+        return
+    usage = f"{size_text(memory.used)} of {size_text(memory.limit)} used"
+    fix = f"set a shorter result_ttl on frequent tasks, return smaller values, or {_more_memory(store)}"
+    if memory.has_backpressure:
+        yield Problem(
+            "store_backpressure",
+            f"workers are waiting for memory in the store ({usage})",
+            f"Results are kept for at least {MIN_RETENTION_S:g} s, which limits the rate at which tasks can finish.",
+            fix,
+        )
+    elif memory.retention_s is not None:
+        yield Problem(
+            "store_evicting",
+            f"the store is evicting results after {memory.retention_s:.0f} s ({usage})",
+            "Older results cannot be read, and a duplicate delivery of an older task runs again.",
+            fix,
+        )
+    elif memory.pressure >= NEAR * (1 - HEADROOM):
         yield Problem(
             "store_nearly_full",
-            f"the store is using {store.used_mb:g} of {store.max_mb:g} MiB",
-            "When the store is full, it cannot accept results.",
-            grow,
+            f"the store is running low on memory ({usage})",
+            "If its usage keeps growing, results will be evicted before they expire.",
+            fix,
         )
+    for kind, limit in memory.limits.items():
+        if (size := memory.kinds[kind]) and size >= NEAR * limit:
+            consequence, advice = _LIVE_DATA[kind]
+            yield Problem(
+                "store_share_full" if size >= limit else "store_share_nearly_full",
+                f"{kind.replace('_', ' ')} use {size_text(size)} of their {size_text(limit)} share of the store",
+                f"This data is never evicted. At the limit, {consequence}.",
+                f"{advice}, or {_more_memory(store)}",
+            )
+
+
+def _more_memory(store: StoreStatus) -> str:
+    if store.kind == UP:
+        return "raise [store] memory_mb and restart `fogactors up`"
+    return "raise maxmemory in the Redis configuration (on Swarm, set REDIS_MEMORY_MB in .env and run `make update`)"
 
 
 def _check_replication(snapshot: SystemStatus) -> Iterator[Problem]:
@@ -401,7 +459,20 @@ def _worker_command(queue: QueueState, tiers: tuple[str, ...]) -> str:
     return shlex.join(["fogactors", "worker", f"MODULE:{service}", *option])  # Queue names are untrusted.
 
 
-# -- Pluralization
+# -- Formatting
+
+
+def size_text(size: int) -> str:
+    """Format a number of bytes in MiB."""
+    return f"{size / (1 << 20):,.1f} MiB"
+
+
+def memory_text(memory: StoreMemory) -> str:
+    """List the kinds of data in the store, largest first."""
+    kinds = sorted(((size, kind) for kind, size in memory.kinds.items() if size >= 1 << 16), reverse=True)
+    parts = [f"{kind.replace('_', ' ')} {size_text(size)}" for size, kind in kinds]
+    retention = "" if memory.retention_s is None else f"; results are kept for {memory.retention_s:.0f} s"
+    return f"{size_text(memory.used)} of {size_text(memory.limit)}{': ' if parts else ''}{', '.join(parts)}{retention}"
 
 
 def count_of(number: int, what: str) -> str:

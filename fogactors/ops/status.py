@@ -17,8 +17,8 @@ from msgspec import Struct, field
 
 from fogactors.bus import Bus
 from fogactors.config.settings import Settings
-from fogactors.errors import AccessRefused, BusError, BusUnavailable, ConfigError, StoreUnavailable
-from fogactors.messages import Heartbeat
+from fogactors.errors import AccessRefused, BusError, BusUnavailable, ConfigError, StoreError, StoreUnavailable
+from fogactors.messages import Heartbeat, StoreMemory
 from fogactors.ops.dlq import Selection, find
 from fogactors.ops.queues import Queues, read_queues, with_current_reaper
 from fogactors.ops.topology import open_management
@@ -74,6 +74,7 @@ class StoreStatus(Struct, kw_only=True):
         replicas: The number of replicas that are connected to Redis.
         used_mb: The memory in use, in MiB.
         max_mb: The memory limit in MiB, or 0 for no limit.
+        memory: The usage of the memory budget.
         eviction: The Redis `maxmemory-policy` setting.
         append_only: The Redis `appendonly` setting, which determines whether data is written to disk.
         sync: The Redis `appendfsync` setting.
@@ -87,6 +88,7 @@ class StoreStatus(Struct, kw_only=True):
     replicas: int | None = None
     used_mb: float | None = None
     max_mb: float | None = None
+    memory: StoreMemory | None = None
     eviction: str | None = None
     append_only: bool | None = field(default=None, name="keeps")
     sync: str | None = None
@@ -215,6 +217,8 @@ async def _read_store(clients: Clients, status: SystemStatus, known: DeadLetterS
         await store.check_writable()
     except StoreUnavailable as error:
         status.store.write_error = str(error)
+    with suppress(StoreError):  # Redis may still have the ACL of an earlier version.
+        status.store.memory = await store.budget.usage()
     # Reading the heartbeats also removes old ones, and a replica may reject that write.
     with suppress(StoreUnavailable):
         status.processes = tuple(await store.heartbeats())

@@ -190,6 +190,7 @@ async def embedded_servers(
     broker, keyspace = embedded_broker(settings.bus.url, topology), embedded_store(settings.store.url)
     # Declare the topology explicitly, because the broker may have been created earlier without it.
     broker.declare(topology)
+    keyspace.max_memory = settings.store.memory_mb << 20
     if journal is not None:
         keyspace.keep(journal)
         if journal.needs_upgrade:

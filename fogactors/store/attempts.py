@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from fogactors.store.results import attempt_key, result_key
+from fogactors.store.results import attempt_key, result_key, starts_key
 from fogactors.store.transport import LuaScript, Operations, ttl_ms
 
 UNCOUNTED: Final = -1
@@ -121,4 +121,4 @@ class AttemptOperations(Operations):
 
 
 def _starts_key(start: AttemptStart) -> str:
-    return f"fog:attempt:starts:{start.generation}:{start.task_id}"
+    return starts_key(start.generation, start.task_id)

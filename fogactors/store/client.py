@@ -9,12 +9,14 @@ import anyio
 from fogactors.errors import StoreUnavailable
 from fogactors.store.attempts import AttemptOperations
 from fogactors.store.breaker import within
+from fogactors.store.budget import BudgetStore
 from fogactors.store.clock import Clock
 from fogactors.store.dlq import DeadLetterIndex
 from fogactors.store.flows import FlowStore
 from fogactors.store.groups import GroupOperations
 from fogactors.store.heartbeats import HeartbeatOperations
 from fogactors.store.history import HistoryStore
+from fogactors.store.holds import HoldStore
 from fogactors.store.idempotency import IdempotencyOperations
 from fogactors.store.leases import LeaseOperations
 from fogactors.store.limits import LimitStore
@@ -41,6 +43,8 @@ class Store(
     def __init__(self, transport: Transport) -> None:
         super().__init__(transport)
         self.clock = transport.clock
+        self.budget = BudgetStore(transport)
+        self.holds = HoldStore(transport)
         self.flows = FlowStore(transport)
         self.quarantine = QuarantineStore(transport)
         self.history = HistoryStore(transport)

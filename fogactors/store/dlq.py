@@ -27,6 +27,7 @@ from msgspec.structs import replace
 
 from fogactors.errors import WireError
 from fogactors.messages import UTC, DeadLetterState, DeadLetterUpdate, Reason
+from fogactors.store.budget import BUDGET, COUNT_DEAD_LETTERS
 from fogactors.store.transport import LuaScript, Operations, transient
 from fogactors.wire.codec import decode, encode
 
@@ -135,7 +136,7 @@ def _script(body: str) -> LuaScript:
 
 _POSITION: Final = _script("return position()")
 
-_APPLY: Final = _script("""
+_APPLY: Final = _script(f"""{BUDGET}{COUNT_DEAD_LETTERS}
 -- ARGV: after ('' for none), upto, then six per record: id, generation, revision ('' for an update), offset or the
 -- update's state, body, age. Returns the position.
 local function add(id, generation, revision, offset, body, age)
@@ -154,6 +155,14 @@ local function add(id, generation, revision, offset, body, age)
 end
 local at = position()
 if at ~= tonumber(ARGV[1]) then return at end
+measure()
+local bytes = count_dead_letters()
+budget.spare, budget.dead_letters = budget.spare + budget.dead_letters - bytes, bytes
+redis.call('HSET', USAGE, 'dead_letters', bytes)
+for i = 5, #ARGV, 6 do
+  local rejected = ARGV[i] ~= '' and rejection('dead_letters')
+  if rejected then return rejected end
+end
 for i = 3, #ARGV, 6 do
   local id, generation, revision, where, body, age = unpack(ARGV, i, i + 5)
   if revision == '' then
@@ -237,6 +246,9 @@ class DeadLetterIndex(Operations):
         Returns:
             The position of the index. Any value other than `upto` means that the index was not at `after` and nothing
             was applied. In that case, read the stream again from the returned position.
+
+        Raises:
+            StoreFull: The index has reached its share of the memory. New dead letters wait in the stream.
         """
         args = [arg for record in records for arg in _script_args(record)]
         return await self._run("index dead letters", _APPLY, "" if after is None else after, upto, *args)

@@ -21,10 +21,11 @@ and advance the flow in the same atomic operation that stores the result, regard
 
 Ready steps form a transactional outbox: a client calls `take`, publishes the steps, and calls `confirm`. The flow keeps
 a copy of each result, and its keys do not expire until `close` is called, so a flow can outlive the result TTL.
+A flow fails if it grows beyond the memory that the budget has left for live data.
 
 | Key | Type | Content |
 |---|---|---|
-| `fog:flow:<id>` | hash | `head`, `steps`, `ended`, `lease`; `node:<n>`, `task:<n>`, `result:<n>`, `ok:<n>`; slots |
+| `fog:flow:<id>` | hash | `head`, `steps`, `ended`, `lease`, `bytes`, slots; `<node/task/result/ok>:<n>` |
 | `fog:flow:<id>:open` | sorted set | Open slots, scored by gather |
 | `fog:flow:<id>:pending` | sorted set | Pending steps, scored by the node that they are waiting for |
 | `fog:flow:<id>:ready` | sorted set | Ready steps, scored by step number |
@@ -44,6 +45,8 @@ import msgspec
 from msgspec import Raw, Struct
 
 from fogactors.messages import UTC, TaskResult, TaskState
+from fogactors.store.budget import BUDGET
+from fogactors.store.holds import RETAIN
 from fogactors.store.transport import LuaScript, Operations
 from fogactors.wire.codec import decode, encode
 
@@ -58,6 +61,9 @@ FLOW_CANCELLED: Final = "its flow was cancelled"
 PAGE: Final = 500
 PAGE_BYTES: Final = 256 * 1024
 """The maximum page size in bytes. A page is full when it reaches this size or contains `PAGE` entries."""
+
+STEP_BYTES: Final = 300
+"""The approximate memory that Redis needs for a step, in addition to the step's JSON."""
 
 StepState = TaskState | Literal["pending", "submitted"]
 
@@ -175,11 +181,6 @@ class StepStatus(Struct, frozen=True):
 _RULES: Final = f"""
 local DUE, END, PAGE, PAGE_BYTES = 'fog:flow:due', '{END}', {PAGE}, {PAGE_BYTES}
 
-local function now_ms()
-  local time = redis.call('TIME')
-  return time[1] * 1000 + math.floor(time[2] / 1000)
-end
-
 local function node_of(flow, number)
   local node = redis.call('HGET', flow, 'node:' .. number)
   return node and cjson.decode(node)
@@ -212,9 +213,28 @@ function succeed(flow, node)
   end
   redis.call('ZREMRANGEBYSCORE', flow .. ':pending', node.number, node.number)
 end
+
+local function grow(flow, bytes)
+  redis.call('HINCRBY', flow, 'bytes', bytes)
+  charge('flows', bytes)
+  if budget then budget.spare = budget.spare - bytes end
+end
+
+-- Returns the reason why a flow cannot grow by this many bytes, if any.
+local function size_error(flow, bytes)
+  local size = (tonumber(redis.call('HGET', flow, 'bytes')) or 0) + bytes
+  if size <= measure().spare - bytes then return end
+  return string.format("the flow needs %s, more than its share of the store's %s", mib(size), mib(budget.limit))
+end
 """
 
+_STUB: Final = '{"schema":"result/1","task_id":"","name":"","state":"%s","error":%s,"finished":"1970-01-01T00:00:00Z"}'
+"""The template of a `TaskResult` that the store writes itself, with only a state and an error."""
+_TOO_LARGE: Final = '{"type":"StoreFull","message":"%s; return references to large values, or split the flow"}'
+
 ON_RECORDED: Final = f"""
+local function is_open_flow(id) return string.find(id, '%.flow$') and redis.call('ZSCORE', 'fog:flow:due', id) end
+
 -- Finishes the step or the flow whose result was just stored under this key, if it is one.
 local function flow_on_recorded(key, result)
   if not string.find(key, '.flow', 1, true) then return end
@@ -224,7 +244,23 @@ local function flow_on_recorded(key, result)
   if not id then return end
   local flow = 'fog:flow:' .. id
   if tonumber(number) > tonumber(redis.call('HGET', flow, 'steps') or -1) then return end
-  if redis.call('HSETNX', flow, 'result:' .. number, result) == 0 then return end
+  if redis.call('HEXISTS', flow, 'result:' .. number) == 1 then return end
+  -- A step's result replaces its message. A slightly larger result fits in the allowance for the step.
+  local growth = number == 0 and 0 or #result - #(redis.call('HGET', flow, 'task:' .. number) or '')
+  if growth > {STEP_BYTES // 2} then
+    local is_running = redis.call('HEXISTS', flow, END) == 0
+    local reason = is_running and size_error(flow, growth)
+    if reason then
+      redis.call('HSET', flow, 'result:0', string.format('{_STUB}', 'failed', string.format('{_TOO_LARGE}', reason)))
+      fill(flow, END, 0)
+    end
+    if is_running and not reason then
+      grow(flow, growth)
+    else -- A finished flow only needs the state.
+      result = string.format('{_STUB}', state_of(result) or '', 'null')
+    end
+  end
+  redis.call('HSET', flow, 'result:' .. number, result)
   redis.call('ZADD', DUE, 'XX', 'LT', now_ms(), id)
   if number == 0 then return fill(flow, END, 0) end
   redis.call('HINCRBY', flow, 'ended', 1)
@@ -237,9 +273,9 @@ local function flow_on_recorded(key, result)
   fill(flow, with_flow and END or node.error_slot or END, number)
 end
 """
-"""Lua code that is prepended to every script that stores results."""
+"""Lua code that is prepended to every script that stores results. It requires `BUDGET`."""
 
-_PRELUDE: Final = f"""{_RULES}
+_PRELUDE: Final = f"""{BUDGET}{RETAIN}{_RULES}
 -- KEYS: the flow's hash. ARGV: its id, and then the script's own.
 local flow, id = KEYS[1], ARGV[1]
 local ready, taken = flow .. ':ready', flow .. ':taken'
@@ -250,11 +286,20 @@ def _script(body: str) -> LuaScript:
     return LuaScript(_PRELUDE + body)
 
 
-_ADD: Final = _script("""
+_ADD: Final = _script(f"""
 -- ARGV: head, lease, and a JSON array of the nodes, each as two strings: the node without its task, and the task.
 local nodes, now = cjson.decode(ARGV[4]), now_ms()
 if redis.call('HEXISTS', flow, END) == 1 then return 0 end
-if redis.call('EXISTS', flow) == 0 and cjson.decode(nodes[1][1]).number ~= 1 then return 0 end
+local is_new, first = redis.call('EXISTS', flow) == 0, cjson.decode(nodes[1][1]).number
+if is_new and first ~= 1 then return 0 end
+local rejected = is_new and rejection('flows') or measure().is_full and out_of_memory()
+if rejected then return rejected end
+if redis.call('HEXISTS', flow, 'node:' .. first) == 0 then
+  local bytes = #ARGV[2] + #ARGV[4] + {STEP_BYTES} * #nodes
+  local reason = size_error(flow, bytes)
+  if reason then return out_of_memory(reason) end
+  grow(flow, bytes)
+end
 redis.call('HSET', flow, 'head', ARGV[2], 'lease', now + ARGV[3])
 redis.call('ZADD', DUE, 'LT', now, id)
 for _, each in ipairs(nodes) do
@@ -282,6 +327,7 @@ return 1
 _TAKE: Final = _script("""
 -- ARGV: window, lease. Returns the fields of `FlowWork`. The steps of a lost reply are taken again after their lease.
 if not redis.call('ZSCORE', DUE, id) then return {{}, 0, 0, 0} end
+ignore_memory_limit()
 local now, lease = now_ms(), tonumber(redis.call('HGET', flow, 'lease')) or math.huge
 if lease <= now then fill(flow, END, 0) end
 if redis.call('HEXISTS', flow, END) == 1 then
@@ -312,6 +358,7 @@ return {steps, 0, 0, redis.call('ZCARD', taken)}
 
 _CONFIRM: Final = _script("""
 -- ARGV: the steps.
+ignore_memory_limit()
 for i = 2, #ARGV do redis.call('ZADD', taken, 'XX', 'inf', ARGV[i]) end
 """)
 
@@ -320,8 +367,10 @@ _CLOSE: Final = _script("""
 if redis.call('ZREM', DUE, id) == 0 then return end
 redis.call('UNLINK', flow .. ':open', flow .. ':pending', ready)
 redis.call('ZREMRANGEBYSCORE', taken, '-inf', '(inf')
-redis.call('PEXPIRE', taken, ARGV[2])
-redis.call('PEXPIRE', flow, ARGV[2])
+local bytes = tonumber(redis.pcall('HGET', flow, 'bytes')) or 0
+-- Resetting the total corrects it for flows that an older version has closed.
+if redis.call('EXISTS', DUE) == 0 then redis.call('HDEL', USAGE, 'flows') else charge('flows', 0 - bytes) end
+retain(id, {flow, redis.call('EXISTS', taken) == 1 and taken or nil}, bytes, ARGV[2])
 """)
 
 _DUE: Final = _script("return redis.call('ZRANGE', DUE, '-inf', now_ms(), 'BYSCORE', 'LIMIT', 0, ARGV[2])")
@@ -370,6 +419,9 @@ class FlowStore(Operations):
         Adding step 1 creates the flow. A gather must be added after its members, and the node with the slot `END` must
         be added last. Until that node is added, each call must follow the previous call within `lease_s` seconds. If a
         call is late, the `START` node finishes the flow without a result.
+
+        Raises:
+            StoreFull: Flows have reached their share of the memory, or this flow has.
         """
         pairs = [
             (encode(msgspec.structs.replace(node, task=_NO_TASK)).decode(), bytes(node.task).decode()) for node in nodes

@@ -17,11 +17,14 @@ from typing import Final
 
 from msgspec import Struct
 
+from fogactors.store.budget import HEADROOM, MEMORY
 from fogactors.store.transport import LuaScript, Operations
 
 KEEP_S: Final = 7 * 24 * 3600.0
 MAX_MB: Final = 64
 """The default size limit for the history, in MiB. `KEEP_S` is the default age limit."""
+MIN_SHARE: Final = 0.05
+"""The share of the store's memory limit that the history keeps when memory is short."""
 CHUNK_BYTES: Final = 256 * 1024
 """The maximum size of a chunk in bytes. The same limit applies to pages, so that each page fits in one message."""
 OVERHEAD_BYTES: Final = 200
@@ -41,7 +44,7 @@ class Page(Struct, frozen=True):
 
 
 # The keys are not passed in KEYS, because Redis would then require both read and write permission for each of them.
-_COMMON: Final = """
+_COMMON: Final = f"""{MEMORY}
 local log, limits = 'fog:history:log', 'fog:history:limits'
 local sizes, state = 'fog:history:index:sizes', 'fog:history:index:state'
 local time = redis.call('TIME')
@@ -50,9 +53,14 @@ local now = time[1] * 1000000 + time[2]
 -- Deletes at most 10,000 chunks, so that other clients do not wait. The next call continues.
 local function trim(keep_s, max_bytes)
   local bytes = tonumber(redis.call('HGET', state, 'bytes')) or 0
+  local used, limit = server_memory()
+  if used and is_attainable(limit) then
+    local excess = used - (1 - {HEADROOM}) * limit
+    max_bytes = math.min(max_bytes, math.max({MIN_SHARE} * limit, bytes - excess))
+  end
   for _ = 1, 10000 do
     local position, size = string.match(redis.call('LINDEX', sizes, 0) or '', '^(%d+) (%d+)$')
-    if not position then return redis.call('HDEL', state, 'bytes') end
+    if not position then return bytes ~= 0 and redis.call('HDEL', state, 'bytes') end
     if bytes <= tonumber(max_bytes) and tonumber(position) > now - keep_s * 1000000 then return end
     redis.call('LPOP', sizes)
     redis.call('XTRIM', log, 'MINID', position .. '-1')
@@ -63,14 +71,16 @@ end
 
 _APPEND: Final = LuaScript(
     f"""{_COMMON}
+local set = redis.call('HMGET', limits, 'keep_s', 'max_bytes')
+local keep_s, max_bytes = set[1] or {KEEP_S}, set[2] or {MAX_MB << 20}
+trim(keep_s, max_bytes) -- first, because a full Redis rejects a script that begins with a write that needs memory
 local position = string.format('%.0f', math.max(now, (redis.call('HGET', state, 'last') or 0) + 1))
 local size = #ARGV[1] + {OVERHEAD_BYTES}
 redis.call('XADD', log, position .. '-0', 'chunk', ARGV[1])
 redis.call('RPUSH', sizes, position .. ' ' .. size)
 redis.call('HSET', state, 'last', position)
 redis.call('HINCRBY', state, 'bytes', size)
-local set = redis.call('HMGET', limits, 'keep_s', 'max_bytes')
-trim(set[1] or {KEEP_S}, set[2] or {MAX_MB << 20})
+trim(keep_s, max_bytes)
 """,
     wall_clock=True,
 )

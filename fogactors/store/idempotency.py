@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from fogactors.store.budget import BUDGET, KEY_BYTES
 from fogactors.store.transport import LuaScript, Operations, ttl_ms
 
 
@@ -20,24 +21,35 @@ class Claim:
     confirmed: bool
 
 
-_HELD: Final = """
+_HELD: Final = f"""{BUDGET}
 -- A claim is `p:` (pending) or `c:` (confirmed) and the task id. Anything else was written by another program, and is
 -- replaced.
 local function held()
   if redis.call('TYPE', KEYS[1]).ok ~= 'string' then return nil end
   return string.match(redis.call('GET', KEYS[1]), '^[pc]:(.+)$')
 end
+
+local function count() charge('idempotency_keys', #KEYS[1] + #ARGV[1] + {KEY_BYTES}, ARGV[2]) end
 """
 
 _CLAIM: Final = LuaScript(f"""{_HELD}
 -- KEYS: claim. ARGV: task id, ttl in ms. Returns the stored claim.
-if not held() then redis.call('SET', KEYS[1], 'p:' .. ARGV[1], 'PX', ARGV[2]) end
+if not held() then
+  local rejected = rejection('idempotency_keys')
+  if rejected then return rejected end
+  redis.call('SET', KEYS[1], 'p:' .. ARGV[1], 'PX', ARGV[2])
+  count()
+end
 return redis.call('GET', KEYS[1])
 """)
 
 _CONFIRM: Final = LuaScript(f"""{_HELD}
 -- KEYS: claim. ARGV: task id, ttl in ms. An expired claim is stored again, because the task is in the broker.
-if (held() or ARGV[1]) == ARGV[1] then redis.call('SET', KEYS[1], 'c:' .. ARGV[1], 'PX', ARGV[2]) end
+local holder = held()
+if holder and holder ~= ARGV[1] then return end
+ignore_memory_limit()
+redis.call('SET', KEYS[1], 'c:' .. ARGV[1], 'PX', ARGV[2])
+if not holder then count() end
 """)
 
 
@@ -48,6 +60,9 @@ class IdempotencyOperations(Operations):
         """Claim a key for `ttl_s` seconds and return the claim.
 
         If another task already holds the key, return that task's claim instead.
+
+        Raises:
+            StoreFull: The key is new, and idempotency keys have reached their share of the memory.
         """
         held = await self.transport.run("claim an idempotency key", _CLAIM, [claim_key(key)], [task_id, ttl_ms(ttl_s)])
         state, _, holder = held.decode().partition(":")

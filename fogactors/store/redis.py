@@ -19,13 +19,14 @@ from redis.exceptions import (
     MasterDownError,
     NoPermissionError,
     NoScriptError,
+    OutOfMemoryError,
     ReadOnlyError,
     RedisError,
     ResponseError,
 )
 from redis.retry import Retry
 
-from fogactors.errors import StoreRejected, StoreUnavailable, StoreUnreachable, StoreUnsupported
+from fogactors.errors import StoreFull, StoreRejected, StoreUnavailable, StoreUnreachable, StoreUnsupported
 from fogactors.store.capabilities import DESCRIBE, PROBES, check_replies, fields_of, passed_checks, unsupported_reason
 from fogactors.store.clock import clock_of
 from fogactors.store.login import async_login, blocking_login
@@ -334,6 +335,8 @@ def _translated(operation: str) -> Generator[None]:
         yield
     except (AuthenticationError, NoPermissionError) as error:
         raise StoreRejected(f"{operation}: Redis refused access: {error}") from error
+    except OutOfMemoryError as error:
+        raise StoreFull(f"{operation}: {error}") from error
     except (RedisError, OSError) as error:
         if reason := unsupported_reason(error):
             raise StoreUnsupported(reason) from None

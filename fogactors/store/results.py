@@ -13,7 +13,9 @@ from typing import Final, Literal
 
 from fogactors.errors import MessageTooLarge
 from fogactors.messages import TaskResult
+from fogactors.store.budget import BUDGET, CANCELLATION_BYTES, CANCELLATION_SHARE, EVICTION, Backpressure
 from fogactors.store.flows import ON_RECORDED
+from fogactors.store.holds import RETAIN
 from fogactors.store.transport import LuaScript, Operations, ttl_ms
 from fogactors.wire.codec import decode, encode
 
@@ -33,10 +35,19 @@ FINISHED_BATCH: Final = 200
 
 Recorded = Literal["recorded", "duplicate"]
 
-_RECORD: Final = LuaScript(f"""{ON_RECORDED}
--- KEYS: result, attempt. ARGV: body, generation, ttl in ms, channel, id. Returns 1 (recorded) or 0 (there is another).
--- The attempt expires with the result. If it were kept for longer, the same task, submitted again, would look like a
--- second copy.
+_BACKPRESSURE: Final = -1
+_RECORDING: Final = f"""{BUDGET}{EVICTION}{RETAIN}{ON_RECORDED}
+-- Returns the reply with which to reject or defer new results, if any. Only a writer that can wait also evicts.
+local function refusal(can_wait)
+  if can_wait == '1' and needs_backpressure() then return {_BACKPRESSURE} end
+  if measure().is_full and budget.free <= 0 then return out_of_memory() end
+end
+"""
+
+_RECORD: Final = LuaScript(f"""{_RECORDING}
+-- KEYS: result, attempt, starts. ARGV: body, generation, ttl in ms, channel, id, whether the writer can wait.
+-- Returns 1 (recorded) or 0 (there is another). The attempt expires with the result. If it were kept for longer, the
+-- same task, submitted again, would look like a second copy.
 local known = redis.call('GET', KEYS[1])
 if known then
   local readable, old = pcall(cjson.decode, known)
@@ -46,32 +57,56 @@ if known then
     return known == ARGV[1] and 1 or 0
   end
 end
+if is_open_flow(ARGV[5]) then
+  ignore_memory_limit() -- Finishing a flow frees its memory.
+else
+  local refused = refusal(ARGV[6])
+  if refused then return refused end
+end
 redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[3])
+redis.call('UNLINK', KEYS[3])
+retain(ARGV[5], {{KEYS[1], redis.call('PTTL', KEYS[2]) > 0 and KEYS[2] or nil}}, #ARGV[1], ARGV[3])
 flow_on_recorded(KEYS[1], ARGV[1])
-redis.call('PEXPIRE', KEYS[2], ARGV[3])
 redis.call('PUBLISH', ARGV[4], ARGV[5])
 return 1
 """)
 
-# The `#!lua` line makes Redis reject the whole script when its memory is full. Without that line, the script's `pcall`
-# would hide the out-of-memory error.
-_RECORD_NEW: Final = LuaScript(f"""#!lua{ON_RECORDED}
--- KEYS: results, and then attempts, which expire with the results as in RECORD. ARGV: ttl in ms, the number of results,
--- a body for each result, and then pairs of a channel and the ids to publish there.
+_RECORD_NEW: Final = LuaScript(f"""{_RECORDING}
+-- KEYS: results, and then pairs of an attempt and its starts, as in RECORD. ARGV: ttl in ms, the number of results, a
+-- body for each result, and then pairs of a channel and the ids to publish there.
 -- Writes each result where there is none. Returns the positions of the others, which need RECORD.
-local count, others = tonumber(ARGV[2]), {{}}
+local refused = refusal('1')
+if refused then return refused end
+local ttl, count, others, holds, keys, bytes = ARGV[1], tonumber(ARGV[2]), {{}}, {{}}, {{}}, 0
+local function id_of(i) return string.sub(KEYS[i], {len(RESULT_PREFIX) + 1}) end
+for i = 1, count do holds[i] = hold_key(id_of(i)) end
+local has_holds = #holds > 0 and redis.call('EXISTS', unpack(holds)) > 0
 for i = 1, count do
-  local set = redis.pcall('SET', KEYS[i], ARGV[i + 2], 'NX', 'PX', ARGV[1])
-  if set and set.ok then flow_on_recorded(KEYS[i], ARGV[i + 2]) else others[#others + 1] = i end
+  local body = ARGV[i + 2]
+  local set = redis.pcall('SET', KEYS[i], body, 'NX', 'PX', ttl)
+  if set and set.ok then
+    if has_holds and redis.call('EXISTS', holds[i]) == 1 then
+      retain(id_of(i), {{KEYS[i]}}, #body, ttl)
+    else
+      keys[#keys + 1], bytes = KEYS[i], bytes + #body
+    end
+    flow_on_recorded(KEYS[i], body)
+  else
+    others[#others + 1] = i
+  end
 end
-for i = count + 1, #KEYS do redis.call('PEXPIRE', KEYS[i], ARGV[1]) end
+for i = count + 1, #KEYS, 2 do
+  if redis.call('PEXPIRE', KEYS[i], ttl) == 1 then keys[#keys + 1] = KEYS[i] end
+  redis.call('UNLINK', KEYS[i + 1])
+end
+if #keys > 0 then index_results(keys, bytes, ttl) end
 if #others < count then
   for i = count + 3, #ARGV, 2 do redis.call('PUBLISH', ARGV[i], ARGV[i + 1]) end
 end
 return others
 """)
 
-_CANCEL: Final = LuaScript(f"""{ON_RECORDED}
+_CANCEL: Final = LuaScript(f"""{BUDGET}{RETAIN}{ON_RECORDED}
 -- KEYS: result, cancelled, attempt. ARGV: body, generation, ttl in ms, channel, task id, how long to keep in ms.
 -- Returns the stored result; the attempt expires with it, as in RECORD. Expiry times of cancellations are by this
 -- server's clock: a client whose clock is wrong by days would delete those of the others.
@@ -88,20 +123,25 @@ if stored and not keep then
     end
   end
 end
+-- A full store accepts cancellations, so they have a fixed limit instead of a share of the spare memory.
+local most = math.max(2^20, {CANCELLATION_SHARE} * measure().limit)
 if not keep then
+  if budget.cancellations >= most and not is_open_flow(ARGV[5]) then
+    return out_of_memory('cancellations have reached their limit of ' .. mib(most))
+  end
   stored = ARGV[1]
   redis.call('SET', KEYS[1], stored, 'PX', ARGV[3])
+  retain(ARGV[5], {{KEYS[1], redis.call('PTTL', KEYS[3]) > 0 and KEYS[3] or nil}}, #stored, ARGV[3])
   flow_on_recorded(KEYS[1], stored)
-  redis.call('PEXPIRE', KEYS[3], ARGV[3])
   redis.call('PUBLISH', ARGV[4], ARGV[5])
 end
-local kind, time = redis.call('TYPE', KEYS[2]).ok, redis.call('TIME')
-local now = time[1] * 1000 + math.floor(time[2] / 1000)
+local kind, now = redis.call('TYPE', KEYS[2]).ok, now_ms()
 if kind ~= 'zset' and kind ~= 'none' then redis.call('DEL', KEYS[2]) end
 redis.call('ZADD', KEYS[2], now + ARGV[6], ARGV[2] .. ':' .. ARGV[5])
 -- Delete expired ones: more than are added, but never so many that other clients have to wait.
 local gone = redis.call('ZRANGE', KEYS[2], '-inf', now, 'BYSCORE', 'LIMIT', 0, 100)
 if #gone > 0 then redis.call('ZREM', KEYS[2], unpack(gone)) end
+redis.call('HSET', USAGE, 'cancellations', {CANCELLATION_BYTES} * redis.call('ZCARD', KEYS[2]))
 return stored
 """)
 
@@ -122,19 +162,31 @@ return {found[1], live}
 class ResultOperations(Operations):
     """The `Store` methods for results and cancellations. Recording the result of a flow step also advances its flow."""
 
-    async def record(self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S) -> Recorded:
+    async def record(self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S, can_wait: bool = False) -> Recorded:
         """Store a result and publish a notification on the task's `done_channel`.
 
         Nothing is stored if a result already exists for the same generation of the task or a newer one.
 
+        Args:
+            result: The result to store.
+            ttl_s: How long to keep the result, in seconds, unless it has a `result_ttl`.
+            can_wait: Whether the caller handles `Backpressure`. Such a caller also evicts older results.
+
         Returns:
             `duplicate` if a different result was kept, otherwise `recorded`. Storing an identical result also returns
             `recorded`, so that a client can retry after a lost reply.
+
+        Raises:
+            Backpressure: Memory is short, and `can_wait` is true. Nothing was stored.
         """
         task_id = result.task_id
-        keys = [result_key(task_id), attempt_key(result.generation, task_id)]
-        args = [encode(result), result.generation, ttl_ms(ttl_s), done_channel(task_id), task_id]
-        return "recorded" if await self.transport.run("record a result", _RECORD, keys, args) else "duplicate"
+        keys = [result_key(task_id), *_attempt_keys(result)]
+        ttl = ttl_ms(result.result_ttl or ttl_s)
+        args = [encode(result), result.generation, ttl, done_channel(task_id), task_id, int(can_wait)]
+        reply = await self.transport.run("record a result", _RECORD, keys, args)
+        if reply == _BACKPRESSURE:
+            raise Backpressure
+        return "recorded" if reply else "duplicate"
 
     async def record_new(
         self, results: Sequence[TaskResult], *, registered: Sequence[TaskResult] = (), ttl_s: float = RESULT_TTL_S
@@ -144,24 +196,31 @@ class ResultOperations(Operations):
         Each channel receives a single notification that lists the IDs of its finished tasks, separated by spaces.
 
         Args:
-            results: The results to store.
+            results: The results to store. They must all have the same `result_ttl`.
             registered: Those of the results whose attempts were registered with `start_attempt`.
-            ttl_s: How long to keep the results, in seconds.
+            ttl_s: How long to keep the results, in seconds, unless they have a `result_ttl`.
 
         Returns:
             The indexes of the results that were not stored. Pass each of those results to `record`.
+
+        Raises:
+            Backpressure: Memory is short. Nothing was stored.
         """
         finished: dict[str, list[str]] = {}
         for each in results:
             finished.setdefault(done_channel(each.task_id), []).append(each.task_id)
         notifications = [text for channel, ids in finished.items() for text in (channel, " ".join(ids))]
         keys = [result_key(each.task_id) for each in results]
-        keys += (attempt_key(each.generation, each.task_id) for each in registered)
-        args = [ttl_ms(ttl_s), len(results), *map(encode, results), *notifications]
+        keys += (key for each in registered for key in _attempt_keys(each))
+        ttl = ttl_ms((results[0].result_ttl if results else None) or ttl_s)
+        args = [ttl, len(results), *map(encode, results), *notifications]
         try:
-            return [at - 1 for at in await self.transport.run("record results", _RECORD_NEW, keys, args)]
+            reply = await self.transport.run("record results", _RECORD_NEW, keys, args)
         except MessageTooLarge:
             return list(range(len(results)))
+        if reply == _BACKPRESSURE:
+            raise Backpressure
+        return [at - 1 for at in reply]
 
     async def result(self, task_id: str) -> TaskResult | None:
         """Return a task's result, or `None` if there is none."""
@@ -221,3 +280,11 @@ def result_key(task_id: str) -> str:
 
 def attempt_key(generation: int, task_id: str) -> str:
     return f"fog:attempt:{generation}:{task_id}"
+
+
+def starts_key(generation: int, task_id: str) -> str:
+    return f"fog:attempt:starts:{generation}:{task_id}"
+
+
+def _attempt_keys(result: TaskResult) -> tuple[str, str]:
+    return attempt_key(result.generation, result.task_id), starts_key(result.generation, result.task_id)

@@ -5,7 +5,7 @@ schedule in the meantime (compare-and-swap). The scheduling rules are in `fogact
 
 | Key | Type | Content |
 |---|---|---|
-| `fog:schedule:state:<service>/<name>` | hash | `revision`, and the JSON of a `Schedule` in `body` |
+| `fog:schedule:state:<service>/<name>` | hash | `revision`, `bytes`, and the JSON of a `Schedule` in `body` |
 | `fog:schedule:wake:<service>` | sorted set | The IDs of the service's schedules, scored by `Schedule.wake` |
 | `fog:schedule:ids` | sorted set | All schedule IDs, in alphabetical order |
 | `fog:attempt:threads:<task id>` | set | The stuck threads of a run, which keep it unfinished even if it has a result |
@@ -18,6 +18,7 @@ from typing import Final, Literal
 from msgspec import Raw, Struct
 
 from fogactors.messages import UTC, Priority, TaskState
+from fogactors.store.budget import BUDGET, KEY_BYTES
 from fogactors.store.transport import LuaScript, Operations, ttl_ms
 from fogactors.wire.codec import decode, encode
 
@@ -51,6 +52,7 @@ class Template(Struct, frozen=True, kw_only=True, omit_defaults=True):
     memory_mb: int | None = None
     max_attempts: int = 1
     time_limit: float | None = None
+    result_ttl: float | None = None
     deadline_s: float | None = None
 
 
@@ -134,17 +136,23 @@ _UPCOMING: Final = LuaScript(
 
 _PAGE: Final = LuaScript("return redis.call('ZRANGE', KEYS[1], '(' .. ARGV[1], '+', 'BYLEX', 'LIMIT', 0, ARGV[2])")
 
-_SWAP: Final = LuaScript("""
+_SWAP: Final = LuaScript(f"""{BUDGET}
 -- KEYS: state, wake, ids. ARGV: id, old revision, new revision (empty: delete), body, wake. Returns 0 after another
 -- client's write. The new revision is accepted, too, because the script runs again when its reply was lost.
 local known = redis.call('HGET', KEYS[1], 'revision') or ''
 if known ~= ARGV[2] and known ~= ARGV[3] then return 0 end
+local old_size = tonumber(redis.call('HGET', KEYS[1], 'bytes')) or 0
+local size = ARGV[4] and #ARGV[4] + 4 * {KEY_BYTES} or 0
+local rejected = known == '' and size > 0 and rejection('schedules')
+if rejected then return rejected end
+ignore_memory_limit() -- Existing schedules keep running while the store is full.
+if size ~= old_size then charge('schedules', size - old_size) end
 if ARGV[3] == '' then
   redis.call('DEL', KEYS[1])
   redis.call('ZREM', KEYS[2], ARGV[1])
   redis.call('ZREM', KEYS[3], ARGV[1])
 else
-  redis.call('HSET', KEYS[1], 'revision', ARGV[3], 'body', ARGV[4])
+  redis.call('HSET', KEYS[1], 'revision', ARGV[3], 'body', ARGV[4], 'bytes', size)
   redis.call('ZADD', KEYS[2], ARGV[5], ARGV[1])
   redis.call('ZADD', KEYS[3], 0, ARGV[1])
 end
@@ -170,6 +178,9 @@ class ScheduleStore(Operations):
         """Replace a schedule if it still has the given revision, and return whether the store now holds `new`.
 
         Pass an empty `revision` to create the schedule, or `None` as `new` to delete it. This method is idempotent.
+
+        Raises:
+            StoreFull: The schedule is new, and schedules have reached their share of the memory.
         """
         keys = [_STATE + schedule_id, _WAKE + service_of(schedule_id), _IDS]
         content = [""] if new is None else [new.revision, encode(new), new.wake.timestamp()]

@@ -151,7 +151,7 @@ def from_delivery(delivery: Delivery, at: datetime, worker: str | None = None) -
     return dead_letter
 
 
-def result_of(dead_letter: DeadLetter) -> TaskResult | None:
+def result_of(dead_letter: DeadLetter, task: TaskMessage | None = None) -> TaskResult | None:
     """Return the task result that corresponds to a dead letter, or `None` if the message was not a task."""
     if dead_letter.task_id is None:
         return None
@@ -165,6 +165,7 @@ def result_of(dead_letter: DeadLetter) -> TaskResult | None:
         worker=dead_letter.worker,
         created=dead_letter.first,
         finished=dead_letter.last,
+        result_ttl=task and task.result_ttl,
         correlation_id=dead_letter.correlation_id,
         traceparent=dead_letter.traceparent,
     )

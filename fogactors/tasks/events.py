@@ -92,6 +92,15 @@ class ThreadAbandoned(TaskEvent, frozen=True, kw_only=True):
     level = "warning"
 
 
+class ResultsNotHeld(TaskEvent, frozen=True, kw_only=True):
+    """The store did not extend the retention of `count` results, which may expire before this task reads them."""
+
+    count: int
+    error: str
+
+    level = "warning"
+
+
 class WorkerStuck(WorkerEvent, frozen=True, kw_only=True):
     """More than half of the worker's capacity is held by threads that have far exceeded their time limits.
 

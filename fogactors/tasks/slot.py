@@ -7,9 +7,11 @@ never start, causing a deadlock. The slot is kept in a context variable, so thre
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+from weakref import ref
 
 import anyio
 
@@ -18,6 +20,7 @@ from fogactors.errors import TaskError
 from fogactors.tasks.process import is_worker_process
 
 if TYPE_CHECKING:
+    from fogactors.tasks.client.handle import Handle
     from fogactors.tasks.executor.held import HeldTask
 
 
@@ -86,6 +89,14 @@ class TaskSlot:
         if self.is_over or asyncio.get_running_loop() is not self._loop:
             return lambda: None
         return self._abandon(self._held, self)
+
+    def track(self, handle: Handle[Any]) -> None:
+        """Record that the task has created a handle, so that the executor keeps the handle's result available."""
+        if not self.is_over:
+            held = self._held
+            if held.handles is None:
+                held.handles = deque()
+            held.handles.append((self._loop.time(), ref(handle)))
 
     def _enter_wait(self) -> None:
         self._waits += 1

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import re
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -19,7 +20,14 @@ import anyio.to_thread
 
 from fogactors.bridge import LoopCall, in_event_loop
 from fogactors.calls import BAD_VALUE, Decoder, Function, from_json, reason, to_json
-from fogactors.errors import StepStoreUnavailable, StoreError, StoreUnavailable, TaskDefinitionError, TaskResultError
+from fogactors.errors import (
+    StepStoreUnavailable,
+    StoreError,
+    StoreFull,
+    StoreUnavailable,
+    TaskDefinitionError,
+    TaskResultError,
+)
 from fogactors.tasks import slot
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.process import is_worker_process
@@ -36,6 +44,9 @@ T = TypeVar("T")
 NAME_LIMIT: Final = 200
 """The maximum length of a step name, in characters."""
 RETRY_S: Final = 0.5
+
+_TASK_ID: Final = re.compile(r'"([0-9a-f]{16}-[0-9a-f]{1,16}(?:\.flow)?)"')
+"""The JSON of the ID that `Submitter` gives to a task or a flow."""
 
 current_store: Final[ContextVar[StepClient | None]] = ContextVar("fogactors steps", default=None)
 """The current executor's `StepClient`.
@@ -83,15 +94,19 @@ class StepClient:
 
     async def _put(self, task_id: str, name: str, value: str) -> str:
         try:
+            # A later attempt gets these IDs from the step, and may read their results.
+            with suppress(StoreFull):  # `fogactors status` reports this. The results keep their normal retention.
+                await self._store.holds.hold(task_id, _TASK_ID.findall(value), self._ttl_s)
             return await self._store.steps.put(task_id, name, value, self._ttl_s)
         except StoreUnavailable:
             self._is_writable = False
             raise
 
     async def expire(self, task_id: str, ttl_s: float) -> None:
-        """Make a successful task's stored step results expire in `ttl_s` seconds."""
+        """Make a finished task's steps, and the results that they refer to, expire in `ttl_s` seconds."""
         with suppress(StoreError):  # If this fails, the steps expire at their original time.
-            await self._store.steps.expire(task_id, ttl_s)
+            if await self._store.steps.expire(task_id, ttl_s):
+                await self._store.holds.release(task_id, ttl_s)
 
     def from_thread(self, method: Callable[..., Awaitable[T]], *args: str) -> T:
         """Run an async method of this client in the executor's event loop, and wait for its result."""

@@ -149,6 +149,7 @@ class _CommonOptions(TypedDict, total=False):
     deadline_s: float | None
     unique: Literal["args"] | None
     unique_s: float | None
+    result_ttl: float | None
 
 
 class DefinitionOptions(_CommonOptions, total=False):
@@ -192,6 +193,7 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
     idempotency_key: str | None = None
     unique: Literal["args"] | None = None
     unique_s: float | None = None
+    result_ttl: float | None = None
 
     def __post_init__(self) -> None:
         if self.priority not in PRIORITIES:
@@ -223,10 +225,12 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
             raise TaskDefinitionError("not_before and delay_s are mutually exclusive; specify only one of them")
         if self.unique not in (None, "args"):
             raise TaskDefinitionError(f"unique must be 'args' or None, not {self.unique!r}")
-        if self.unique_s is not None and not (type(self.unique_s) in (int, float) and 0 < self.unique_s <= MAX_DELAY_S):
-            raise TaskDefinitionError(
-                f"unique_s must be above 0 and at most {MAX_DELAY_S:.0f} seconds, not {self.unique_s!r}"
-            )
+        for field in ("unique_s", "result_ttl"):
+            seconds = getattr(self, field)
+            if seconds is not None and not (type(seconds) in (int, float) and 0 < seconds <= MAX_DELAY_S):
+                raise TaskDefinitionError(
+                    f"{field} must be above 0 and at most {MAX_DELAY_S:.0f} seconds, not {seconds!r}"
+                )
 
     @property
     def placement(self) -> str | None:
@@ -242,6 +246,7 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
             "memory_mb": self.memory_mb,
             "max_attempts": self.retry.attempts,
             "time_limit": self.time_limit,
+            "result_ttl": self.result_ttl,
         }
 
 
@@ -471,6 +476,8 @@ class TaskDef(Generic[P, R]):
             unique: Set to `"args"` to derive the idempotency key from the arguments. An explicit `idempotency_key`
                 takes precedence.
             unique_s: How long the idempotency key is remembered, in seconds. Defaults to `[store] idempotency_ttl_s`.
+            result_ttl: How long the result is kept after the task finishes, in seconds. Defaults to
+                `[store] result_ttl_s`. The result may be evicted earlier if the store is short of memory.
 
         Returns:
             A new task object with the same function and name.
@@ -766,6 +773,8 @@ class TaskDecorator:
                 handle of the first submission instead of creating a new task.
             unique_s: How long duplicates are prevented after the first submission, in seconds. Defaults to
                 `[store] idempotency_ttl_s`.
+            result_ttl: How long the result is kept after the task finishes, in seconds. Defaults to
+                `[store] result_ttl_s`. The result may be evicted earlier if the store is short of memory.
             registry: The registry to add the task to. Defaults to the decorator's registry.
 
         Returns:

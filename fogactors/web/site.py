@@ -32,7 +32,7 @@ from starlette.types import ASGIApp
 
 from fogactors.errors import BusUnavailable, DeadLetterMissing, FogError, StoreError
 from fogactors.ops import formats
-from fogactors.ops.problems import problems_of
+from fogactors.ops.problems import memory_text, problems_of
 from fogactors.text import printable
 from fogactors.web import actions, pages
 from fogactors.web.access import Access, relative_url
@@ -89,7 +89,7 @@ class ConsoleApp:
             undefined=jinja2.StrictUndefined,
             lstrip_blocks=True,
         )
-        filters: Any = (formats.clock, formats.indented, formats.number, formats.span, formats.unix)
+        filters: Any = (formats.clock, formats.indented, formats.number, formats.span, formats.unix, memory_text)
         shared: Any = {
             "url": self._url,
             "monitor": monitor,

@@ -114,12 +114,26 @@ _CONNECT: Final = "+ping +select +time +client|setname"
 _REPLICATE: Final = "&fog:replication +publish +wait"  # Durable requests use these commands to wait for a replica.
 _SCRIPTS: Final = "~fog:* ~rabbitmq:* +evalsha +script|load"
 _HEARTBEATS: Final = ("~fog:beat:* +get +mget +set +del", "~fog:beats +smembers +sadd +srem", "+multi +exec")
+_BUDGET: Final = (
+    "+info",
+    "~fog:budget:usage +hdel +hget +hincrby +hmget +hset",
+    "~fog:budget:buckets +zadd +zrange +zrem",
+    "~fog:budget:probe +set",
+)
+_EVICT: Final = (
+    "~fog:budget:recent +lindex +lpop",
+    "~fog:budget:evictable +zadd +zrange +zrem",
+    "~fog:result:* ~fog:attempt:* ~fog:steps:* ~fog:flow:* +pttl +unlink",
+)
 _RECORD: Final = (
     # Recording a result also advances its flow and appends to the history.
-    "~fog:result:* +get +pttl +set",
+    "~fog:result:* +get +pexpire +pttl +set",
+    *_BUDGET,
+    "%W~fog:budget:recent +rpush",
+    "~fog:hold:on:* +pttl +sadd",
     _SCRIPTS,
     "&fog:done:* +publish",
-    "~fog:attempt:* +pexpire",
+    "~fog:attempt:* +pexpire +pttl +unlink",
     "~fog:flow:* +exists +hexists +hget +hmget +zscore +hdel +hincrby +hset +hsetnx +pexpire +zadd +zrem",
     # This pattern excludes `fog:flow:due`, because that key would reveal the IDs of all flows.
     "~fog:flow:*:* +zcard +zcount +zrange +unlink +zpopmin +zremrangebyscore",
@@ -128,12 +142,14 @@ _RECORD: Final = (
     "~fog:history:limits +hmget",
 )
 _READ_CANCELLED: Final = "~fog:cancelled +type +zscan"
-_CANCEL: Final = "~fog:cancelled +type +zrange +del +zadd +zrem"
+_CANCEL: Final = "~fog:cancelled +type +zcard +zrange +del +zadd +zrem"
 _EXECUTE: Final = (
     *_RECORD,
+    *_EVICT,
     "~fog:result:* +type",
+    "~fog:hold:* +exists +smembers +lpop +pexpire +rpush +srem +unlink",
     "~fog:attempt:* +get +scard +sismember +type +del +sadd +set +srem",
-    "~fog:steps:* +hget +hsetnx +pexpire",
+    "~fog:steps:* +exists +hget +hdel +hset +hsetnx +pexpire",
     "~fog:limit:* +exists +hmget +zcard +zrange +zrank +zscore",
     "~fog:limit:* +hset +pexpire +zadd +zrem +zremrangebyrank +zremrangebyscore",
     "&fog:limit:* +publish +subscribe",
@@ -145,7 +161,7 @@ _EXECUTE: Final = (
 _AWAIT_RESULTS: Final = ("&fog:done:* +subscribe", "~fog:result:* +mget")
 _CLAIM: Final = "~fog:once:* +get +type +set"
 _GET_DEAD_LETTER: Final = "~fog:dlq:* +hget +type +zscore"
-_MANAGE_DEAD_LETTERS: Final = (_GET_DEAD_LETTER, "~fog:dlq:* +get +hmget +zrange +del +hdel +hset +zadd +zrem")
+_MANAGE_DEAD_LETTERS: Final = (_GET_DEAD_LETTER, "~fog:dlq:* +get +hlen +hmget +zrange +del +hdel +hset +zadd +zrem")
 _SCHEDULES: Final = "~fog:schedule:* +hget +zrange +del +hset +zadd +zrem"
 _PLACEMENTS: Final = "~fog:placements:* +smembers +sadd"
 _ADMINISTER: Final = (
@@ -182,6 +198,9 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
             *_RECORD,
             *_HEARTBEATS,
             *_MANAGE_DEAD_LETTERS,
+            *_EVICT,
+            "~fog:budget:* +pexpire +pttl",
+            "~fog:cancelled +zcard +zrange +zrem",
             "~fog:dlq:* +hexists +set",
             "~fog:flow:due +zrange",
             "~fog:history:limits +hset",
@@ -228,7 +247,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
     ),
     "event-publisher": Grant(write=(EVENTS,)),
     "event-subscriber": Grant(
-        write=(DLX, *_RETRY), read=(EVENTS,), declares=(EVENTS_PREFIX, LIVE_PREFIX), redis=(_SCRIPTS, _CLAIM)
+        write=(DLX, *_RETRY), read=(EVENTS,), declares=(EVENTS_PREFIX, LIVE_PREFIX), redis=(_SCRIPTS, _CLAIM, *_BUDGET)
     ),
     "rpc-caller": Grant(write=(RPC,), read=(REPLIES,), inspects=(RPC_PREFIX,), control=True),
     "rpc-server": Grant(write=(REPLIES,), read=(RPC,), declares=(RPC_PREFIX,)),

@@ -36,11 +36,6 @@ def test_replicas_that_writes_do_not_wait_for_are_reported():
     assert told(snapshot=snapshot, settings=load(None, urls, default_ok=True)) == []
 
 
-def test_history_size_limit_that_could_fill_redis_is_reported():
-    [line] = with_store(max_mb=100.0)
-    assert line == Mentions("history_too_large", "[history] max_mb = 50")
-
-
 def test_unavailable_redis_settings_produce_no_findings():
     assert with_store(eviction=None, append_only=None, sync=None) == []
 

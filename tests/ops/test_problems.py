@@ -8,9 +8,9 @@ import pytest
 from msgspec.structs import replace
 
 from fogactors.cli.status import view
-from fogactors.messages import Heartbeat
+from fogactors.messages import LIVE_KINDS, Heartbeat, StoreMemory
 from fogactors.observe.terminal import create_console
-from fogactors.ops.problems import problems_of
+from fogactors.ops.problems import memory_text, problems_of
 from fogactors.ops.queues import Queues, QueueState
 from fogactors.ops.status import BrokerNode, BrokerStatus, DeadLetterSummary, StoreStatus, SystemStatus, node_of_row
 from fogactors.store.dlq import DeadLetterEntry
@@ -113,9 +113,43 @@ def test_cluster_without_majority_is_reported_as_unavailable():
     assert problem.code == "quorum_lost"
 
 
-def test_low_store_memory_is_reported_before_it_runs_out():
-    [line] = told(store=replace(WELL.store, used_mb=500.0))
-    assert line == Mentions("store_nearly_full", 500, 512)
+MIB = 1 << 20
+MEMORY = StoreMemory(
+    used=100 * MIB,
+    limit=512 * MIB,
+    pressure=0.2,
+    kinds={"results": 60 * MIB, "flows": 30 * MIB},
+    limits={"flows": 200 * MIB},
+)
+
+
+def with_memory(**changed) -> list[str]:
+    return told(store=replace(WELL.store, memory=replace(MEMORY, **changed)))
+
+
+def test_low_store_memory_is_reported_before_results_are_evicted():
+    assert with_memory() == []
+    assert with_memory(used=330 * MIB, pressure=0.64) == [Mentions("store_nearly_full", "330.0", "512.0")]
+
+
+def test_eviction_is_reported_with_effective_retention():
+    assert with_memory(pressure=0.75, retention_s=52.0) == [Mentions("store_evicting", "52 s", "result_ttl")]
+
+
+def test_backpressure_is_reported():
+    assert with_memory(retention_s=31.0, has_backpressure=True) == [Mentions("store_backpressure")]
+
+
+@pytest.mark.parametrize("kind", LIVE_KINDS)
+@pytest.mark.parametrize(("size", "code"), [(85, "store_share_nearly_full"), (100, "store_share_full")])
+def test_kind_near_its_share_is_reported(kind, size, code):
+    [line] = with_memory(kinds={kind: size * MIB}, limits={kind: 100 * MIB})
+    assert line == Mentions(code, kind.replace("_", " "))
+    assert "CONFIG" not in line  # The ACL of the Swarm stack denies this command.
+
+
+def test_memory_usage_is_listed_by_kind():
+    assert memory_text(MEMORY) == "100.0 MiB of 512.0 MiB: results 60.0 MiB, flows 30.0 MiB"
 
 
 def test_broker_without_topology_is_reported():
@@ -245,7 +279,7 @@ def test_output_starts_with_overall_status(capsys):
         "no problems found",
         "",
         "broker   RabbitMQ 4.3.6 at rabbitmq1:5672/, no alarms",
-        "store    Redis 8.0.6 at redis:6379/0, master, 2 MiB of 512, writable",
+        "store    Redis 8.0.6 at redis:6379/0, master, writable",
         "dlq      no dead letters",
     ]
 

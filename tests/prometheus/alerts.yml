@@ -184,6 +184,30 @@ tests:
           - labels: 'ALERTS{alertname="FogactorsStoreUnavailable",alertstate="firing",severity="critical",node="edge-1"}'
             value: 1
 
+  - name: the store runs out of memory
+    interval: 1m
+    input_series:
+      - *reports
+      - *reaper
+      - {series: 'fogactors_store_pressure', values: '0.5x10 0.75x80'}
+      - {series: 'fogactors_store_backpressure', values: '0x30 1x60'}
+      - {series: 'fogactors_store_data_bytes{kind="flows"}', values: '70x30 90x60'}
+      - {series: 'fogactors_store_data_limit_bytes{kind="flows"}', values: '100x90'}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 9m, exp_samples: []}
+      - expr: ALERTS
+        eval_time: 20m
+        exp_samples:
+          - labels: 'ALERTS{alertname="FogactorsStoreMemoryLow",alertstate="firing",severity="warning"}'
+            value: 1
+      - expr: ALERTS{severity="critical"}
+        eval_time: 40m
+        exp_samples:
+          - labels: 'ALERTS{alertname="FogactorsStoreBackpressure",alertstate="firing",severity="critical"}'
+            value: 1
+          - labels: 'ALERTS{alertname="FogactorsStoreShareLow",alertstate="firing",severity="critical",kind="flows"}'
+            value: 1
+
   - name: a handler blocks the event loop; there is no report meanwhile
     interval: 1m
     input_series:

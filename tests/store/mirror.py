@@ -4,6 +4,8 @@ Both run on one virtual clock, so the comparison is exact and does not depend on
 preamble makes scripts read that clock and set absolute expiry times. Those are far in the future, so only `advance`
 expires keys.
 
+Both also report the same memory usage, which `set_memory` controls.
+
 One difference is intended: the embedded store deletes a stream that becomes empty. The preamble does the same.
 """
 
@@ -16,16 +18,17 @@ from typing import Any
 
 import redis
 
-from fogactors.errors import StoreRejected, StoreUnavailable
+from fogactors.errors import StoreFull, StoreRejected, StoreUnavailable
 from fogactors.store import Clock, Keyspace
 from fogactors.store.embedded.protocol import to_bytes
 from fogactors.store.transport import SCRIPTS, BlockingTransport, Transport
 
 PREAMBLE = """
-local function on_virtual_clock(call, now)
+local function on_virtual_clock(call, now, info)
   return function(name, ...)
     local args = {...}
     if name == 'TIME' then return {tostring(math.floor(now / 1000)), tostring(now % 1000 * 1000)} end
+    if name == 'INFO' then return info end
     if name == 'PEXPIRE' and tonumber(args[2]) > 0 then return call('PEXPIREAT', args[1], now + args[2]) end
     if name == 'PTTL' or name == 'TTL' then
       local at = call('PEXPIRETIME', args[1])
@@ -39,7 +42,10 @@ local function on_virtual_clock(call, now)
   end
 end
 local virtual_ms = tonumber(table.remove(ARGV))
-local redis = {call = on_virtual_clock(redis.call, virtual_ms), pcall = on_virtual_clock(redis.pcall, virtual_ms)}
+local info = table.remove(ARGV)
+local redis = {
+  call = on_virtual_clock(redis.call, virtual_ms, info), pcall = on_virtual_clock(redis.pcall, virtual_ms, info)
+}
 """
 EXPIRE = """
 for _, key in ipairs(redis.call('KEYS', '*')) do
@@ -47,6 +53,7 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
   if at > 0 and at <= tonumber(ARGV[1]) then redis.call('DEL', key) end
 end
 """
+LIMIT = 4 << 20
 READ = {
     b"string": ["GET"],
     b"hash": ["HGETALL"],
@@ -104,18 +111,28 @@ class Mirror(Transport):
         self._keyspace.full = full
         self._redis("CONFIG", "SET", "maxmemory", int(full))
 
+    def set_memory(self, free: int) -> None:
+        """Set how many bytes both stores report as free."""
+        self._free = free
+
+    def memory(self) -> tuple[int, int]:
+        return LIMIT - self._free, 1 if self._keyspace.full else LIMIT
+
     @contextmanager
     def comparing(self) -> Iterator[None]:
         """Start with empty stores. Afterward, compare their keys, values, expiry times and notifications."""
         notifications: list[list[bytes]] = []
 
         class RecordingKeyspace(Keyspace):
+            memory = self.memory
+
             def publish(self, channel: str, payload: str) -> None:
                 notifications.append([channel.encode(), payload.encode()])
 
         self._now = self.START_S
         self._keyspace = RecordingKeyspace(self.time)
         self.set_full(False)
+        self.set_memory(LIMIT // 2)
         self._redis("FLUSHALL")
         self._redis_notifications()
         yield
@@ -136,7 +153,7 @@ class Mirror(Transport):
         assert isinstance(embedded, Exception) == isinstance(expected, Exception), difference
         if isinstance(embedded, StoreUnavailable):
             # A script that always fails would otherwise count as equivalent.
-            assert self._keyspace.full or words[0] != b"EVALSHA", difference
+            assert isinstance(embedded, StoreFull) or words[0] != b"EVALSHA", difference
             raise embedded
         canonical = UNORDERED.get(words[0], lambda reply: reply)
         assert canonical(normalized(embedded[0])) == canonical(normalized(expected)), difference
@@ -144,11 +161,12 @@ class Mirror(Transport):
         return embedded[0]
 
     def _on_virtual_clock(self, name: bytes, *args: bytes) -> list[Any]:
+        context = self._keyspace.execute("INFO"), round(self._now * 1000)
         if name == b"EVALSHA":
             _, shebang, source = SCRIPTS[args[0].decode()].source.rpartition("#!lua")
-            return ["EVAL", shebang + PREAMBLE + source, *args[1:], round(self._now * 1000)]
+            return ["EVAL", shebang + PREAMBLE + source, *args[1:], *context]
         if name in (b"TIME", b"SET", b"PEXPIRE", b"PTTL", b"TTL", b"XTRIM"):
-            return ["EVAL", PREAMBLE + "return redis.call(unpack(ARGV))", 0, name, *args, round(self._now * 1000)]
+            return ["EVAL", PREAMBLE + "return redis.call(unpack(ARGV))", 0, name, *args, *context]
         if name == b"PUBLISH":  # The count must not include this object's subscription.
             return ["EVAL", "return redis.call('PUBLISH', unpack(ARGV)) - 1", 0, *args]
         return [name, *args]

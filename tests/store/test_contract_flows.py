@@ -163,4 +163,4 @@ async def test_journal_keeps_flow_until_it_expires(tmp_path):
     async with Journal.open(tmp_path) as journal:
         assert await restored(journal).flows.state(ID) is None
     async with Journal.open(tmp_path) as journal:
-        assert list(journal.entries) == ["string"]
+        assert [kind for kind in journal.entries if "fog:flow" in kind] == []

@@ -22,6 +22,7 @@ from msgspec import Raw
 from fogactors.errors import LeaseLost, StoreUnavailable
 from fogactors.messages import DeadLetterUpdate, Heartbeat, TaskResult
 from fogactors.store import CLUSTER_MEMBERS, AttemptStart, DeadLetterEntry, Lease, Store
+from fogactors.store.budget import Backpressure
 from fogactors.store.embedded import keyspace
 from fogactors.store.embedded.commands import COMMANDS
 from fogactors.store.flows import END, FlowHead, FlowNode
@@ -108,10 +109,18 @@ status = st.builds(StatusUpdate, task, one(9, 10, 2**52), one(b"", b"1", b"2"))
 schedule_id = one("s/a", "s/b", "t/a")
 head = one(FlowHead(id=FLOW, name="flow", created=AT, correlation_id="c"))
 
-FAULTS = [call("transport.advance", one(0.125, 1, 3, 200)), call("transport.set_full", one(False, False, False, True))]
+FAULTS = [
+    call("transport.advance", one(0.125, 1, 3, 35, 200)),
+    call("transport.set_full", one(False, False, False, True)),
+    call("transport.set_memory", one(2 << 20, 2 << 20, 5000, 100)),
+]
 FEATURES = [
     [
-        call("record", result, ttl_s=seconds),
+        call("record", result, ttl_s=seconds, can_wait=st.booleans()),
+        call("holds.hold", name, st.lists(task, max_size=2), seconds),
+        call("holds.release", name, seconds),
+        call("budget.usage"),
+        call("budget.trim"),
         call("record_new", st.lists(result, max_size=3), registered=st.lists(result, max_size=1), ttl_s=seconds),
         call("result", task),
         call("finished", st.lists(task, max_size=2)),
@@ -193,7 +202,7 @@ FEATURES = [
 async def perform(store: Store, calls) -> None:
     store.writer = store.heartbeat_writer()
     for method, args, kwargs in calls:
-        with suppress(LeaseLost, StoreUnavailable):
+        with suppress(Backpressure, LeaseLost, StoreUnavailable):
             returned = attrgetter(method)(store)(*args, **kwargs)
             if inspect.isasyncgen(returned):
                 _ = [each async for each in returned]

@@ -103,7 +103,8 @@ def operations(store: Store) -> dict[str, Callable[[], Awaitable[object]]]:
         await store.flows.add(flows.HEAD, flows.joined(), 60)
         while numbers := await flows.take(store):
             await store.flows.confirm(flows.ID, numbers)
-            await store.record_new([flows.result(number) for number in numbers])
+            for number in numbers:
+                await store.record(flows.result(number))
         assert await flows.states(store) == ["succeeded"] * 3
         assert await store.flows.state(flows.ID)
         await store.flows.close(flows.ID, 60)

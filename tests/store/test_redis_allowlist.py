@@ -17,20 +17,40 @@ pytestmark = pytest.mark.services
 EXECUTORS = "tier-executor task-worker"
 SUBMITTERS = "submitter task-submitter operator"
 RECORDERS = f"{EXECUTORS} {SUBMITTERS} dlq-reaper"
+EVICTORS = f"{EXECUTORS} dlq-reaper"
 PROCESSES = f"{EXECUTORS} dlq-reaper metrics-sink node-sentinel heartbeat operator"
 FLOW = "exists hdel hexists hget hincrby hmget hset hsetnx pexpire zadd zrem zscore"
 
 # A key or channel of each family, then roles and their commands.
 ALLOWED = {
-    "fog:result:a": {RECORDERS: "get pttl set", EXECUTORS: "type", f"{SUBMITTERS} task-worker": "mget"},
+    "fog:result:a": {
+        RECORDERS: "get pexpire pttl set",
+        EVICTORS: "unlink",
+        EXECUTORS: "type",
+        f"{SUBMITTERS} task-worker": "mget",
+    },
     "fog:status:a": {EXECUTORS: "del get set", SUBMITTERS: "get"},
-    "fog:attempt:0:a": {RECORDERS: "pexpire", EXECUTORS: "del get sadd scard set sismember srem type"},
-    "fog:cancelled": {f"{SUBMITTERS} task-worker": "del type zadd zrange zrem", f"{EXECUTORS} operator": "type zscan"},
+    "fog:attempt:0:a": {RECORDERS: "pexpire pttl unlink", EXECUTORS: "del get sadd scard set sismember srem type"},
+    "fog:cancelled": {
+        f"{SUBMITTERS} task-worker": "del type zadd zcard zrange zrem",
+        f"{EXECUTORS} operator": "type zscan",
+        "dlq-reaper": "zcard zrange zrem",
+    },
+    "fog:budget:usage": {f"{RECORDERS} event-subscriber": "hdel hget hincrby hmget hset", "dlq-reaper": "pexpire pttl"},
+    "fog:budget:buckets": {f"{RECORDERS} event-subscriber": "zadd zrange zrem", "dlq-reaper": "pexpire pttl"},
+    "fog:budget:probe": {f"{RECORDERS} event-subscriber": "set", "dlq-reaper": "pexpire pttl"},
+    "fog:budget:recent": {RECORDERS: "rpush", EVICTORS: "lindex lpop", "dlq-reaper": "pexpire pttl"},
+    "fog:budget:evictable": {EVICTORS: "zadd zrange zrem", "dlq-reaper": "pexpire pttl"},
+    "fog:hold:on:a": {RECORDERS: "pttl sadd", EXECUTORS: "exists lpop pexpire rpush smembers srem unlink"},
+    "fog:hold:by:a": {EXECUTORS: "exists lpop pexpire rpush smembers srem unlink"},
     "fog:once:a": {f"{SUBMITTERS} event-subscriber": "get set type"},
-    "fog:flow:a.flow": {RECORDERS: FLOW},
-    "fog:flow:a.flow:ready": {RECORDERS: f"{FLOW} unlink zcard zcount zpopmin zrange zremrangebyscore"},
-    "fog:flow:due": {RECORDERS: FLOW, "dlq-reaper": "zrange"},
-    "fog:steps:a": {EXECUTORS: "hget hsetnx pexpire"},
+    "fog:flow:a.flow": {RECORDERS: FLOW, EVICTORS: "pttl unlink"},
+    "fog:flow:a.flow:ready": {
+        RECORDERS: f"{FLOW} unlink zcard zcount zpopmin zrange zremrangebyscore",
+        EVICTORS: "pttl",
+    },
+    "fog:flow:due": {RECORDERS: FLOW, EVICTORS: "pttl unlink", "dlq-reaper": "zrange"},
+    "fog:steps:a": {EXECUTORS: "exists hdel hget hset hsetnx pexpire", EVICTORS: "pttl unlink"},
     "fog:healthy:a:b": {EXECUTORS: "del get set"},
     "fog:limit:state:a": {
         EXECUTORS: "exists hmget hset pexpire publish subscribe "
@@ -39,7 +59,7 @@ ALLOWED = {
     "fog:schedule:ids": {"task-submitter task-worker operator": "del hget hset zadd zrange zrem"},
     "fog:dlq:letters": {
         f"{SUBMITTERS} dlq-reaper": "hget type zscore",
-        "operator dlq-reaper": "del get hdel hmget hset zadd zrange zrem",
+        "operator dlq-reaper": "del get hdel hlen hmget hset zadd zrange zrem",
         "dlq-reaper": "hexists set",
     },
     "fog:history:log": {RECORDERS: "xadd xtrim", "operator": "xrange"},
@@ -65,6 +85,7 @@ ALLOWED = {
 ALLOWED_EVERYWHERE = {
     " ".join(ACCESS_ROLES): "client|setname ping select time wait",
     PROCESSES: "exec multi",
+    f"{RECORDERS} event-subscriber": "info",
     f"{RECORDERS} node-sentinel event-subscriber": "evalsha script|load",
     "admin redis-admin": " ".join(commands for rules in ALLOWED.values() for commands in rules.values())
     + " bgrewriteaof bgsave client|kill client|list dbsize evalsha exec hgetall hlen info keys lastsave latency|latest"

@@ -11,7 +11,7 @@ import pytest
 import redis.asyncio
 from msgspec import structs
 
-from fogactors.errors import StoreRejected, StoreUnavailable
+from fogactors.errors import StoreFull, StoreRejected, StoreUnavailable
 from fogactors.messages import DeadLetterUpdate, Heartbeat, TaskResult
 from fogactors.store import Store, done_channel
 from fogactors.store.dlq import DeadLetterEntry
@@ -299,9 +299,9 @@ async def test_full_store_rejects_writes_and_serves_reads(server: RedisServer):
         lease = await store.acquire(name, "n1", 60)
         await store.transport._client.config_set("maxmemory", "1kb")
         try:
-            writes = ("record", "cancel", "claim", "confirm", "mark", "acquire", "join", "beat", "broker_beat")
+            writes = ("record", "claim", "mark", "acquire", "join", "beat", "broker_beat")
             for write in ("check_writable", *writes):
-                with pytest.raises(StoreUnavailable, match="maxmemory"):
+                with pytest.raises(StoreFull):
                     await everything(store)[write]()
             assert await store.result(mine.task_id) == mine
             assert await store.record(mine) == "recorded"

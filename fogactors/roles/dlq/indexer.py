@@ -278,6 +278,7 @@ class DLQIndexer(Actor[Step]):
             ]
             for update in updates:
                 await publish_update(self._bus, update, timeout=self._publish_s)
+                await self._call_store(index.mark(update))  # The stream is not read while the index is full.
 
     # -- the store and events
 

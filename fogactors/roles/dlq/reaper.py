@@ -41,10 +41,12 @@ from fogactors.core import Actor, ChildSpec, Exit, SupervisorSpec
 from fogactors.errors import BusError, BusUnavailable, FogError, StoreError, StoreUnavailable, WireError
 from fogactors.messages import DeadLetter, DeadLetterUpdate, TaskResult
 from fogactors.roles.base import RoleContext, controlled
+from fogactors.roles.dlq.budget_keeper import BudgetKeeper
 from fogactors.roles.dlq.flow_repairer import FlowRepairer
 from fogactors.roles.dlq.indexer import DLQIndexer
 from fogactors.store import Recorded
 from fogactors.store.breaker import CircuitBreaker
+from fogactors.store.budget import Backpressure
 from fogactors.tasks.deadletter import (
     DEAD_LETTER_TYPE,
     Replay,
@@ -149,7 +151,8 @@ class DLQReaper(ConsumerActor):
         dead_letter = held.dead_letter = held.dead_letter or self._read(delivery)
         dead_lettered_by_broker = delivery.type != DEAD_LETTER_TYPE
         if dead_lettered_by_broker and not held.finished:
-            result, task = result_of(dead_letter), try_decode_task(delivery)
+            task = try_decode_task(delivery)
+            result = result_of(dead_letter, task)
             if result is not None and task is not None:
                 await self._finish(result, task.reply_to)
                 if self._history is not None:
@@ -327,7 +330,11 @@ class DLQReaper(ConsumerActor):
     # -- the store and the broker
 
     async def _record(self, result: TaskResult) -> Recorded | None:
-        return await self._breaker.try_call(lambda: self._store.record(result, ttl_s=self._result_ttl_s))
+        record = partial(self._store.record, result, ttl_s=self._result_ttl_s, can_wait=True)
+        try:
+            return await self._breaker.try_call(record)
+        except Backpressure:
+            return None
 
     async def _publish(self, exchange: str, dead_letter: DeadLetter) -> None:
         await publish_dead_letter(self._open_bus(), exchange, dead_letter, timeout=self._publish_s)
@@ -370,5 +377,6 @@ def tree(context: RoleContext) -> SupervisorSpec:
     keeper = (ChildSpec(id="history", factory=lambda: HistoryKeeper(context, config, writer)),) if config else ()
     reaper = ChildSpec(id="reaper", factory=lambda: DLQReaper(context, bus, config and writer))
     indexer = ChildSpec(id="indexer", factory=lambda: DLQIndexer(context, bus))
+    budget = ChildSpec(id="budget", factory=lambda: BudgetKeeper(context))
     flows = ChildSpec(id="flows", factory=lambda: FlowRepairer(context, bus, config and writer))
-    return controlled(context, "dlq-reaper", bus, *keeper, reaper, indexer, flows)
+    return controlled(context, "dlq-reaper", bus, *keeper, budget, reaper, indexer, flows)

@@ -14,7 +14,17 @@ from collections.abc import Iterable
 from typing import Final
 
 from fogactors.core import ActorExited, ActorStarted
-from fogactors.messages import PRIORITIES, ClusterCondition, Histogram, Priority, ProcessTotals, QueueTotals, Reason
+from fogactors.messages import (
+    PRIORITIES,
+    ClusterCondition,
+    Histogram,
+    Priority,
+    ProcessTotals,
+    QueueTotals,
+    Reason,
+    StoreMemory,
+)
+from fogactors.roles.dlq.budget_keeper import StoreMemoryMeasured
 from fogactors.roles.heartbeat import HeartbeatLost, HeartbeatRecovered, LoopBlocked
 from fogactors.roles.sentinel.state import BrokerExited, ClusterChanged
 from fogactors.tasks.events import (
@@ -68,6 +78,7 @@ class Totals:
         self._incarnation = secrets.token_hex(4)
         self._cluster: set[tuple[ClusterCondition, str, str]] = set()
         self._broker_exits = 0
+        self._store_memory: StoreMemory | None = None
         self._seq = 0
 
     def next(self) -> ProcessTotals:
@@ -89,6 +100,7 @@ class Totals:
             dead_letters=self.dead_letters,
             cluster=dict(Counter(what for what, _, _ in self._cluster)),
             broker_exits=self._broker_exits,
+            store_memory=self._store_memory,
             bounds_s=list(BOUNDS_S),
             queue_totals=list(self.queue_totals.values()),
         )
@@ -126,6 +138,8 @@ class Totals:
                 self.store_unavailable.add(_HEARTBEAT)
             case HeartbeatRecovered():
                 self.store_unavailable.discard(_HEARTBEAT)
+            case StoreMemoryMeasured():
+                self._store_memory = event.memory
             case LoopBlocked():
                 self.loop_blocks += 1
             case RunsMissed():

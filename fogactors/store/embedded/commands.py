@@ -86,7 +86,7 @@ def _ranks(collection: Collection, first: bytes, last: bytes) -> range:
 
 @_command("reads")
 def exists(db: Database, *names: bytes) -> int:
-    return sum(db.get(key) is not None for key in names)
+    return sum(map(db.exists, names))
 
 
 @_command("reads")
@@ -99,7 +99,7 @@ def type_(db: Database, key: bytes) -> str:
 
 @_command("reads")
 def keys(db: Database, pattern: bytes) -> list[bytes]:
-    return [key for key in list(db.values) if fnmatchcase(key, pattern) and exists(db, key)]
+    return [key for key in list(db.values) if fnmatchcase(key, pattern) and db.exists(key)]
 
 
 @_command("reads")
@@ -109,7 +109,7 @@ def scan(db: Database, _cursor: bytes, *words: bytes) -> list[Any]:
 
 @_command("writes")
 def del_(db: Database, *names: bytes) -> int:
-    found = {key for key in names if exists(db, key)}
+    found = {key for key in names if db.exists(key)}
     for key in found:
         db.delete(key)
     return len(found)
@@ -122,7 +122,7 @@ COMMANDS[b"UNLINK"] = COMMANDS[b"DEL"]
 def pexpire(db: Database, key: bytes, ms: bytes, *words: bytes) -> int:
     _options(words)
     at = db.now + _integer(ms) / 1000
-    if db.get(key) is None:
+    if not db.exists(key):
         return 0
     db.expire(key, at)
     return 1
@@ -130,7 +130,7 @@ def pexpire(db: Database, key: bytes, ms: bytes, *words: bytes) -> int:
 
 @_command("reads")
 def pttl(db: Database, key: bytes) -> int:
-    if db.get(key) is None:
+    if not db.exists(key):
         return -2
     return round((db.expiries[key] - db.now) * 1000) if key in db.expiries else -1
 
@@ -162,7 +162,7 @@ def set_(db: Database, key: bytes, value: bytes, *words: bytes) -> str | None:
         expires = db.now + _integer(duration[0]) / (1000 if "PX" in options else 1)
         if expires <= db.now:
             raise ReplyError("ERR invalid expire time in 'set' command")
-    if ("XX" if db.get(key) is None else "NX") in options:
+    if ("NX" if db.exists(key) else "XX") in options:
         return None
     db.set_string(key, value, db.expiries.get(key) if "KEEPTTL" in options else expires)
     return "OK"

@@ -10,6 +10,7 @@ so the cost of a write does not depend on the size of the collection. Journal ke
 | `expiry` | key | The expiry time of a collection |
 
 Streams can be large, so their entries are stored as journal chunks, and only the chunk numbers stay in memory.
+Large strings, such as results, are also dropped from memory once they are saved, and are read back on demand.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ import heapq
 import math
 import time
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, Final, Literal, get_args
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Literal, cast, get_args
 
 from msgspec import msgpack
 
@@ -31,6 +33,9 @@ Kind = Literal["hash", "set", "zset", "list", "stream"]
 
 SWEEP_BATCH: Final = 2000
 """The maximum number of expired keys that one request deletes."""
+KEY_BYTES: Final = 400
+FIELD_BYTES: Final[dict[Kind, int]] = {"hash": 130, "set": 100, "zset": 200, "list": 150, "stream": 150}
+"""The approximate memory that Python needs for a key and for a field, in addition to the name and the value."""
 _WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
 
 
@@ -79,14 +84,19 @@ class Database:
         now: The Unix time of the current request. It does not advance while a script runs.
         expiries: The Unix time at which each key expires.
         writes: The number of changes that were passed to the journal.
+        values: The value of each key. A string that is only on disk is represented by its length.
+        memory_bytes: The approximate memory that the keys use.
+        disk_bytes: The size of the strings that are only on disk.
     """
 
     def __init__(self) -> None:
         self.now = 0.0
-        self.values: dict[bytes, bytes | Collection] = {}
+        self.values: dict[bytes, bytes | int | Collection] = {}
         self.expiries: dict[bytes, float] = {}
         self.journal: Journal | None = None
         self.writes = 0
+        self.memory_bytes = 0
+        self.disk_bytes = 0
         self._expiry_heap: list[tuple[float, bytes]] = []
         self._unsaved_chunks: dict[int, bytes] = {}
         self._last_chunk = 0
@@ -95,21 +105,30 @@ class Database:
         """Load the saved keys, and write all further changes to the journal."""
         for key, (expires, value) in journal.entries.pop("string", {}).items():
             self.set_string(key.encode("latin-1"), value, expires)
+        for key, (expires, size) in journal.large_strings.items():
+            self._add(key.encode("latin-1"), size, expires)
+        journal.large_strings.clear()
         for kind in get_args(Kind):
             for name in [name for name in journal.entries if name.startswith(f"{kind}:")]:
-                collection = self.values[name.partition(":")[2].encode("latin-1")] = Collection(kind)
+                key = name.partition(":")[2].encode("latin-1")
                 for field, (_, value) in journal.entries.pop(name).items():
-                    collection.put(field.encode("latin-1"), msgpack.decode(value))
+                    self.put(kind, key, field.encode("latin-1"), msgpack.decode(value))
                 if kind == "stream":
-                    self._last_chunk = max(self._last_chunk, *collection.fields.values())
+                    self._last_chunk = max(self._last_chunk, *self.collection(kind, key).fields.values())
         for key, (_, value) in journal.entries.pop("expiry", {}).items():
             self._schedule(key.encode("latin-1"), float(value))
         self.journal = journal
 
-    def get(self, key: bytes) -> bytes | Collection | None:
+    def exists(self, key: bytes) -> bool:
         if self.expiries.get(key, math.inf) <= self.now:
             self.delete(key)
-        return self.values.get(key)
+        return key in self.values
+
+    def get(self, key: bytes) -> bytes | Collection | None:
+        value = self.values[key] if self.exists(key) else None
+        if isinstance(value, int):
+            return cast("Journal", self.journal).read_string(key.decode("latin-1"))
+        return value
 
     def string(self, key: bytes) -> bytes | None:
         value = self.get(key)
@@ -129,16 +148,37 @@ class Database:
     def set_string(self, key: bytes, value: bytes, expires: float | None) -> None:
         if key in self.values:
             self.delete(key)
-        self.values[key] = value
-        if expires is not None:
-            self._schedule(key, expires)
+        self._add(key, value, expires)
         if journal := self._journal_for(key):
             journal.put("string", key.decode("latin-1"), value, expires and self._system_time(expires))
+            if len(value) >= journal.LARGE_BYTES:
+                journal.on_saved(partial(self._unload, key, value))
+
+    def _unload(self, key: bytes, value: bytes, error: str) -> None:
+        if not error and self.values.get(key) is value:
+            self.values[key] = len(value)
+            self.memory_bytes -= len(value)
+            self.disk_bytes += len(value)
+
+    def _add(self, key: bytes, value: bytes | int | Collection, expires: float | None = None) -> None:
+        self.values[key] = value
+        self._count(key, value, 1)
+        if expires is not None:
+            self._schedule(key, expires)
+
+    def _count(self, key: bytes, value: bytes | int | Collection, sign: int) -> None:
+        self.memory_bytes += sign * (KEY_BYTES + len(key) + (len(value) if isinstance(value, bytes) else 0))
+        if isinstance(value, int):
+            self.disk_bytes += sign * value
 
     def put(self, kind: Kind, key: bytes, field: bytes, value: Any) -> int:
         """Set a field of a collection. Return 1 if the field is new, otherwise 0."""
-        collection = self.values[key] = self.collection(kind, key)
+        collection = self.collection(kind, key)
+        if not collection.fields:
+            self._add(key, collection)
         is_new = field not in collection.fields
+        old_size = 0 if is_new else _field_size(kind, field, collection.fields[field])
+        self.memory_bytes += _field_size(kind, field, value) - old_size
         collection.put(field, value)
         if journal := self._journal_for(key):
             journal.put(f"{kind}:{key.decode('latin-1')}", field.decode("latin-1"), msgpack.encode(value))
@@ -157,16 +197,18 @@ class Database:
     def delete(self, key: bytes) -> None:
         """Delete an existing key."""
         value = self.values.pop(key)
+        self._count(key, value, -1)
         self.expiries.pop(key, None)
         if isinstance(value, Collection):
             for field, content in value.fields.items():
                 self._drop_field(value.kind, key, field, content)
         if journal := self._journal_for(key):
-            journal.drop("string" if isinstance(value, bytes) else "expiry", key.decode("latin-1"))
+            journal.drop("expiry" if isinstance(value, Collection) else "string", key.decode("latin-1"))
 
-    def _drop_field(self, kind: str, key: bytes, field: bytes, value: Any) -> None:
+    def _drop_field(self, kind: Kind, key: bytes, field: bytes, value: Any) -> None:
+        self.memory_bytes -= _field_size(kind, field, value)
         if kind == "stream":
-            self._unsaved_chunks.pop(value, None)
+            self.memory_bytes -= len(self._unsaved_chunks.pop(value, b""))
         if journal := self._journal_for(key):
             journal.drop(f"{kind}:{key.decode('latin-1')}", field.decode("latin-1"))
             if kind == "stream":
@@ -183,7 +225,7 @@ class Database:
 
     def expire(self, key: bytes, at: float) -> None:
         """Set the expiry time of an existing key."""
-        value = self.values[key]
+        value = self.get(key)
         if isinstance(value, bytes):
             self.set_string(key, value, at)
             return
@@ -211,7 +253,7 @@ class Database:
         for _ in range(SWEEP_BATCH):
             if not self._expiry_heap or self._expiry_heap[0][0] > self.now:
                 return
-            self.get(heapq.heappop(self._expiry_heap)[1])
+            self.exists(heapq.heappop(self._expiry_heap)[1])
 
     # -- Stream entries
 
@@ -225,14 +267,19 @@ class Database:
 
             def evict(error: str) -> None:
                 if not error:
-                    self._unsaved_chunks.pop(number, None)
+                    self.memory_bytes -= len(self._unsaved_chunks.pop(number, b""))
 
             journal.put_chunk(number, chunk)
             journal.on_saved(evict)
         self._unsaved_chunks[number] = chunk
+        self.memory_bytes += len(chunk)
         return number
 
     def chunk(self, number: int) -> bytes:
         if self.journal is None or number in self._unsaved_chunks:
             return self._unsaved_chunks[number]
         return self.journal.read_chunk(number)
+
+
+def _field_size(kind: Kind, field: bytes, value: Any) -> int:
+    return FIELD_BYTES[kind] + len(field) + (len(value) if isinstance(value, bytes) else 0)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
-from fogactors.errors import StoreError, StoreRejected, StoreUnavailable
+from fogactors.errors import StoreError, StoreFull, StoreRejected, StoreUnavailable
 from fogactors.store.embedded.commands import COMMANDS
 from fogactors.store.embedded.data import Database, ReplyError
 from fogactors.store.embedded.lua import LuaSandbox
@@ -16,6 +16,11 @@ from fogactors.store.transport import SCRIPTS, Argument
 
 if TYPE_CHECKING:
     from fogactors.journal import Journal
+
+MEMORY_MB: Final = 160
+"""The default memory limit in MiB."""
+DISK_RATIO: Final = 10
+"""How many times the memory limit the values that are kept only on disk may use."""
 
 Subscriber = Callable[[str, str], None]
 """A callback that receives the channel and the payload of a notification."""
@@ -30,18 +35,20 @@ class Keyspace:
         clock: Returns monotonic seconds, so that setting the system clock does not expire keys or leases.
 
     Attributes:
+        max_memory: The memory limit in bytes, like the Redis `maxmemory` setting.
         unavailable: Makes every request raise `StoreUnavailable`. The data is kept.
-        full: Makes writes that need memory raise `StoreUnavailable`, as when Redis reaches `maxmemory`.
+        full: Makes writes that need memory raise `StoreFull`, as when Redis reaches `maxmemory`.
         drop_notifications: Silently discards notifications, as when a subscriber is reconnecting.
     """
 
     # With `__slots__`, assigning to a misspelled flag raises an error.
     __slots__ = (
         "__weakref__", "_clock", "_epoch", "_has_written", "_lock", "_lua", "_outbox", "_subscribers", "_unsaved",
-        "_wall_clock", "database", "drop_notifications", "full", "unavailable",
+        "_wall_clock", "database", "drop_notifications", "full", "max_memory", "unavailable",
     )  # fmt: skip
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self.max_memory = MEMORY_MB << 20
         self.unavailable = False
         self.full = False
         self.drop_notifications = False
@@ -127,7 +134,8 @@ class Keyspace:
                 name, *args = to_bytes(command)
                 reply = self._run_script(*args) if name == b"EVALSHA" else self._dispatch(name, args)
             except ReplyError as error:
-                raise StoreUnavailable(str(error)) from error
+                text = str(error).removeprefix("OOM ")
+                raise (StoreUnavailable if text == str(error) else StoreFull)(text) from error
             except NotImplementedError as error:
                 raise StoreRejected(str(error)) from error
             except (TypeError, ValueError, LookupError, OverflowError) as error:
@@ -163,12 +171,21 @@ class Keyspace:
         if name == b"TIME":
             now = time.time() if self._wall_clock else self.database.now
             return [b"%d" % part for part in divmod(round(now * 1e6), 1_000_000)]
+        if name == b"INFO":
+            return b"# Memory\r\nused_memory:%d\r\nmaxmemory:%d\r\n" % self.memory()
         if name == b"PING":
             return "PONG"
         raise NotImplementedError(f"the embedded store does not support the command {name.decode('latin-1')}")
 
+    def memory(self) -> tuple[int, int]:
+        """Return the used memory and the limit, in bytes. If the disk is nearer to its limit, report that instead."""
+        database = self.database
+        used = max(1, database.memory_bytes, database.disk_bytes // DISK_RATIO)
+        return used, 1 if self.full else self.max_memory
+
     def _check_memory(self) -> None:
-        if self.full:
+        used, limit = self.memory()
+        if used >= limit:
             raise ReplyError("OOM the store is full and rejects writes")
 
     # -- Notifications

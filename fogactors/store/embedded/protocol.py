@@ -34,12 +34,13 @@ class StoreRequest(Struct, array_like=True):
 
 
 class StoreReply(Struct, array_like=True, tag=0):
-    """The replies to a request's commands, or an error. `is_rejected` is true if the error is permanent."""
+    """The replies to a request's commands, or an error. The flags indicate `StoreRejected` and `StoreFull`."""
 
     id: int
     values: list[Any] = []
     error: str = ""
     is_rejected: bool = False
+    is_full: bool = False
 
 
 class StoreNotification(Struct, array_like=True, tag=1):

@@ -13,7 +13,7 @@ import anyio
 from msgspec import DecodeError
 
 from fogactors.bus.hosts import Hosts, parse_hosts
-from fogactors.errors import MessageTooLarge, StoreRejected, StoreUnavailable, StoreUnreachable
+from fogactors.errors import MessageTooLarge, StoreFull, StoreRejected, StoreUnavailable, StoreUnreachable
 from fogactors.store.clock import clock_of
 from fogactors.store.embedded.inbox import Inbox
 from fogactors.store.embedded.protocol import (
@@ -222,6 +222,8 @@ def _login(hosts: Hosts) -> bytes:
 
 
 def _values(operation: str, reply: StoreReply, *, is_lost: bool = False) -> list[Any]:
+    if reply.is_full:
+        raise StoreFull(f"{operation}: {reply.error}")
     if reply.error:
         kind = StoreRejected if reply.is_rejected else StoreUnreachable if is_lost else StoreUnavailable
         raise kind(f"{operation}: {reply.error}")

@@ -14,7 +14,7 @@ from msgspec import DecodeError, Struct
 
 from fogactors.bus.embedded import MemoryBroker
 from fogactors.bus.embedded.server import serve as serve_broker
-from fogactors.errors import StoreError, StoreRejected
+from fogactors.errors import StoreError, StoreFull, StoreRejected
 from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.store.embedded.protocol import (
     HEADER,
@@ -129,7 +129,8 @@ class _StoreServerProtocol(asyncio.Protocol):
 
     def _respond(self, request_id: int, response: list[Any] | StoreError) -> None:
         if isinstance(response, StoreError):
-            self._send(StoreReply(request_id, error=str(response), is_rejected=isinstance(response, StoreRejected)))
+            is_rejected, is_full = isinstance(response, StoreRejected), isinstance(response, StoreFull)
+            self._send(StoreReply(request_id, error=str(response), is_rejected=is_rejected, is_full=is_full))
         else:
             self._send(StoreReply(request_id, response))
 

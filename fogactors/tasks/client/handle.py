@@ -17,6 +17,7 @@ from fogactors.errors import (
     WireError,
     WorkerLost,
 )
+from fogactors.tasks import slot
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
@@ -50,7 +51,8 @@ class Handle(str, Generic[R]):
         cents = await handle.result(timeout=30)
 
     A handle is a `str` subclass whose value is the task ID, so you can store or send it like any other string. Any
-    process can recreate the handle with `service.handle(id)` and read the result until the result expires.
+    process can recreate the handle with `service.handle(id)` and read the result until the result expires. A result
+    is kept for as long as a running task has an unread handle for it, or an unfinished task's step contains its ID.
 
     Unless documented otherwise, the methods raise `StoreUnavailable` when the store is unreachable.
 
@@ -61,6 +63,8 @@ class Handle(str, Generic[R]):
     name: str
     _task: TaskDef[..., R] | None
     _submitter: TaskClient
+    _has_succeeded: bool = False
+    _is_read: bool = False
     _returns: Any = Any
     """The type of the result, used when `_task` is `None`."""
 
@@ -69,6 +73,8 @@ class Handle(str, Generic[R]):
         self.name = name
         self._task = task
         self._submitter = submitter
+        if (task_slot := slot.current.get()) is not None:
+            task_slot.track(self)
         return self
 
     def __repr__(self) -> str:
@@ -110,7 +116,9 @@ class Handle(str, Generic[R]):
             SubmitterClosed: The connection was closed during the wait.
             ConfigError: The task belongs to a task queue that has no store, and therefore keeps no results.
         """
-        return await self._submitter.wait(self.id, timeout)
+        result = await self._submitter.wait(self.id, timeout)
+        self._is_read, self._has_succeeded = True, result.state == "succeeded"
+        return result
 
     @overload
     async def result(self, timeout: float) -> R: ...
@@ -213,7 +221,17 @@ class Handle(str, Generic[R]):
             BusUnavailable: The cancellation is stored, but the workers could not be notified. Call `cancel` again.
             StoreUnavailable: The cancellation could not be stored. Call `cancel` again.
         """
+        if self._has_succeeded:  # The result may have expired, and the store would then accept the cancellation.
+            from fogactors.tasks.client.tracker import Cancellation
+
+            return Cancellation(task_id=self.id, state="succeeded", found="not held", note="it had already succeeded")
         return await self._submitter.cancel(self.id, name=self.name)
+
+
+def unread_ttl_s(handle: Handle[Any], default_s: float) -> float | None:
+    """Return the time to live of a handle's result in seconds, or `None` if the result has been read."""
+    task, is_read = handle._task, handle._is_read  # pyright: ignore[reportPrivateUsage]
+    return None if is_read else (task and task.settings.result_ttl) or default_s
 
 
 def _value(result: TaskResult) -> Raw:

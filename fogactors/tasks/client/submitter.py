@@ -461,7 +461,8 @@ class Submitter:
                 text = "the task is unaffected and can be looked up by ID from another client"
                 raise SubmitterClosed(f"no result for {task_id}: the client was closed; {text}")
             why = f"; {self._store_error}" if self._store_error else unreadable
-            raise ResultTimeout(f"no result for {task_id} within {timeout:g} s; it may still run{why}")
+            text = "it may still run, or its result may have expired"
+            raise ResultTimeout(f"no result for {task_id} within {timeout:g} s; {text}{why}")
         finally:
             del waits[event]
             if not waits:

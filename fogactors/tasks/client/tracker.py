@@ -159,7 +159,10 @@ class Tracker:
             note = "its running steps are cancelled, and the others will not run"
             return Cancellation(task_id=task_id, state="cancelled", found="not held", note=note)
         if held is None:
-            note = "no executor has it: it is queued or delayed and will not run, or there is no task with this ID"
+            note = (
+                "no executor has it: it is queued or delayed and will not run, "
+                "or it is unknown because it never existed or its result has expired"
+            )
             return Cancellation(task_id=task_id, state="cancelled", found="not held", note=note)
         note = THREAD if (held.state, held.mode) == ("running", "thread") else ""
         return Cancellation(task_id=task_id, state="cancelled", found=held.state, worker=held.worker, note=note)

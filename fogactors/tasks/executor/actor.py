@@ -32,6 +32,7 @@ from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.crashes import RECYCLE_AFTER, CrashCounter, possible_crashes
 from fogactors.tasks.executor.flows import FlowSteps, flow_of
 from fogactors.tasks.executor.held import HeldTask
+from fogactors.tasks.executor.holds import ResultHolds
 from fogactors.tasks.executor.inspection import Inspection, Load, Reporter
 from fogactors.tasks.executor.intake import Intake
 from fogactors.tasks.executor.jobs import Job, Jobs, TimeLimits
@@ -90,6 +91,8 @@ KILL_S = 3.0
 
 RESULT_BATCH: Final = 200
 """The maximum number of results per store request, so that no request blocks the store for long."""
+RESULT_BATCH_BYTES: Final = 256 * 1024
+"""The size of the return values at which a batch is full. A request counts toward the store's memory limit."""
 COLLECT_S: Final = 0.005
 BUSY_PER_S: Final = 2000
 """The throughput, in tasks per second, above which results are batched for `COLLECT_S` before they are stored.
@@ -195,6 +198,7 @@ class TierExecutor(Actor[Any]):
             limits=self._limits,
         )
         self._guarded = guarded = GuardedStore(self._store, config, emit)
+        self._holds = ResultHolds(self._store, config, emit)
         self._crashes = CrashCounter(guarded, config.worker)
         self._settler = Settler(self._bus, guarded, self._crashes, config, self._routes, emit, self._history)
         self._limiter = Limiter(self._store, config, emit=emit, wake=self._on_permit_free, stop=self._on_permit_lost)
@@ -309,6 +313,8 @@ class TierExecutor(Actor[Any]):
                 self._state.stop(held, Returned("it would exceed the broker's consumer timeout"), now)
             elif held.stage in STARTED and now - held.since >= self._config.timings.executor_tick_s:
                 self._register_started(held)
+            if held.handles and (task_ids := self._holds.due(held, now)):
+                self._jobs.start(self._holds.hold(held, task_ids))
         self._settler.record_running(self._state.tasks)
         self._stuck.check()
         self._quarantine.tick()
@@ -505,7 +511,8 @@ class TierExecutor(Actor[Any]):
         while self._succeeded:
             if is_busy and len(self._succeeded) < RESULT_BATCH:
                 await asyncio.sleep(COLLECT_S)
-            batch, self._succeeded = self._succeeded[:RESULT_BATCH], self._succeeded[RESULT_BATCH:]
+            batch, self._succeeded = _split_batch(self._succeeded)
+            is_cut = len(batch) < RESULT_BATCH and bool(self._succeeded)
             settled: set[HeldTask] = set()
             with suppress(Exception):  # One task caused this error, and it must not affect the others.
                 await self._settler.settle_successes(batch, settled.add)
@@ -516,7 +523,7 @@ class TierExecutor(Actor[Any]):
                 else:
                     self._jobs.start(self._settle(held))
             self._schedule_step()
-            is_busy = True
+            is_busy = not is_cut
         self._is_recording = False
 
     async def _settle(self, held: HeldTask) -> None:
@@ -539,8 +546,10 @@ class TierExecutor(Actor[Any]):
             self._limiter.forget(held)
         if held.task.id in self._steps.users:
             self._steps.users.remove(held.task.id)
-            if held.result is not None:
+            if held.result is not None or isinstance(held.outcome, Cancelled):
                 self._jobs.start(self._steps.expire(held.task.id, self._config.result_ttl_s))
+        if held.has_holds:
+            self._jobs.start(self._holds.release(held))
 
     # -- lost deliveries
 
@@ -659,6 +668,7 @@ class TierExecutor(Actor[Any]):
 
     async def _finish_tasks(self) -> None:
         self._drained = anyio.Event()
+        self._guarded.is_draining = True
         self._state.block(DRAINING)
         self._step()
         with anyio.move_on_after(self._config.drain_s):
@@ -669,6 +679,21 @@ class TierExecutor(Actor[Any]):
             await self._drained.wait()
             if self._bus.is_open:  # Let the remaining jobs advance their flows.
                 await self._jobs.wait_idle(KILL_S)
+
+
+def _split_batch(
+    succeeded: list[tuple[HeldTask, Succeeded]],
+) -> tuple[list[tuple[HeldTask, Succeeded]], list[tuple[HeldTask, Succeeded]]]:
+    """Split results into the next batch and the rest. The results in a batch have the same time to live."""
+    batch, skipped, size = list[tuple[HeldTask, Succeeded]](), list[tuple[HeldTask, Succeeded]](), 0
+    ttl_s = succeeded[0][0].task.result_ttl
+    for each in succeeded[:RESULT_BATCH]:
+        if size < RESULT_BATCH_BYTES and each[0].task.result_ttl == ttl_s:
+            batch.append(each)
+            size += len(each[1].value)
+        else:
+            skipped.append(each)
+    return batch, skipped + succeeded[RESULT_BATCH:]
 
 
 async def _in_span(span: Span, attempt: Awaitable[AttemptOutcome], held: HeldTask) -> AttemptOutcome:

@@ -14,8 +14,12 @@ from fogactors.tasks.executor.jobs import Job
 from fogactors.tasks.executor.state import Entry
 
 if TYPE_CHECKING:
+    from collections import deque
+    from weakref import ref
+
     import anyio
 
+    from fogactors.tasks.client.handle import Handle
     from fogactors.tasks.process.lifetime import PermitDeadline
     from fogactors.tasks.task import TaskDef
 
@@ -41,6 +45,8 @@ class HeldTask(Entry, kw_only=True):
         resumed: The event that a suspended function is waiting for.
         stuck_threads: The number of the attempt's threads that are still running although they were interrupted.
         is_in_history: Whether the history shows the task as running.
+        handles: The function's handles whose results are not held yet, with their creation times.
+        has_holds: Whether the attempt holds any results in the store.
     """
 
     task: TaskMessage
@@ -59,6 +65,8 @@ class HeldTask(Entry, kw_only=True):
     resumed: anyio.Event | None = None
     stuck_threads: int = 0
     is_in_history: bool = False
+    handles: deque[tuple[float, ref[Handle[Any]]]] | None = None
+    has_holds: bool = False
 
     @property
     def may_have_run(self) -> bool:

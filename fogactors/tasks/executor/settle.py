@@ -240,14 +240,14 @@ class Settler:
             # The dead letter outlives the flow, so include the previous step's result in the arguments for a replay.
             dead_letter.body = amend(dead_letter.body, {"args": held.task.args}, dead_letter.content_type)
         await self._dead_letter(dead_letter)
-        result = result_of(dead_letter)
+        result = result_of(dead_letter, held.task)
         if result is not None:
             result.started = held.started
             await self._record(held, result)
 
     async def _reject(self, delivery: Delivery, dead_letter: DeadLetter, task: TaskMessage | None) -> None:
         await self._dead_letter(dead_letter)
-        result = result_of(dead_letter)
+        result = result_of(dead_letter, task)
         if result is not None and await self._write(result) == "recorded":
             announce(self._bus, result, task.reply_to if task is not None else None, feed=self._feed)
             if task is not None and self._history is not None:
@@ -397,6 +397,7 @@ class Settler:
             finished=held.finished or self._now(),
             correlation_id=task.correlation_id,
             traceparent=task.traceparent,
+            result_ttl=task.result_ttl,
         )
 
     def _event_fields(self, held: HeldTask) -> dict[str, Any]:

@@ -13,6 +13,7 @@ from fogactors.messages import TaskMessage, TaskResult
 from fogactors.store import AttemptStart, Recorded, Store
 from fogactors.store.attempts import Starts
 from fogactors.store.breaker import CircuitBreaker
+from fogactors.store.budget import MIN_RETENTION_S, Backpressure
 from fogactors.store.clock import Clock
 from fogactors.tasks.events import ResultStoreRecovered, ResultStoreUnavailable
 from fogactors.tasks.executor.config import ExecutorConfig
@@ -20,6 +21,13 @@ from fogactors.tasks.executor.outcomes import Cancelled, Duplicate
 
 _PROBE: Final = AttemptStart("", 0, 0, "", 0)
 """A dummy attempt that is written to test whether the store accepts writes."""
+
+BACKPRESSURE_POLL_S: Final = 0.1
+BACKPRESSURE_S: Final = MIN_RETENTION_S + 10
+"""How long a result waits for memory, in seconds, before it is treated as if the store were unavailable.
+
+The wait must fit in the margin between a task's time limit and the broker's consumer timeout.
+"""
 
 T = TypeVar("T")
 
@@ -31,6 +39,7 @@ class GuardedStore:
 
     Attributes:
         unrecorded: The number of results that the `Settler` has published to `results.pending` instead of storing them.
+        is_draining: Whether the executor is shutting down, and therefore cannot wait for memory.
     """
 
     def __init__(self, store: Store, config: ExecutorConfig, emit: Callable[[object], None]) -> None:
@@ -40,7 +49,9 @@ class GuardedStore:
         self._now = config.now
         self._result_ttl_s = config.result_ttl_s
         self._breaker = CircuitBreaker(config.timings.store_timeout_s, config.timings.retry_s, self._report)
+        self._waiting_line = anyio.Lock()
         self.unrecorded = 0
+        self.is_draining = False
 
     @property
     def clock(self) -> Clock:
@@ -62,14 +73,29 @@ class GuardedStore:
 
     async def record(self, result: TaskResult) -> Recorded | None:
         """Store a result. Return `None` if the store is unavailable."""
-        return await self._breaker.try_call(lambda: self._store.record(result, ttl_s=self._result_ttl_s))
+        return await self._write(lambda: self._store.record(result, ttl_s=self._result_ttl_s, can_wait=True))
 
     async def record_new(self, results: Sequence[TaskResult], registered: Sequence[TaskResult]) -> list[int]:
         """Store a batch of results with `Store.record_new`. Return the indexes of the results that were not stored."""
-        others = await self._breaker.try_call(
+        others = await self._write(
             lambda: self._store.record_new(results, registered=registered, ttl_s=self._result_ttl_s)
         )
         return list(range(len(results))) if others is None else others
+
+    async def _write(self, write: Callable[[], Awaitable[T]]) -> T | None:
+        """Record results, waiting while the store applies backpressure.
+
+        The deliveries stay unacknowledged during the wait, so the broker stops sending tasks to this executor.
+        """
+        with suppress(Backpressure):
+            return await self._breaker.try_call(write)
+        with anyio.move_on_after(BACKPRESSURE_S):
+            async with self._waiting_line:  # Only the first writer polls.
+                while not self.is_draining:
+                    with suppress(Backpressure):
+                        return await self._breaker.try_call(write)
+                    await anyio.sleep(BACKPRESSURE_POLL_S)
+        return None
 
     async def earlier_outcome(self, task: TaskMessage) -> Cancelled | Duplicate | None:
         """Return `Cancelled` or `Duplicate` if the task has a stored result from the same or a newer generation.

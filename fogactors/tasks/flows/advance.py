@@ -149,13 +149,15 @@ class Advancer:
                 result = replace(result, state="cancelled", error=None)
             else:
                 result = replace(result, error=error_of(last))
+        if isinstance(last, TaskResult):
+            result.result_ttl = last.result_ttl
         is_new = await self.store.record(result, ttl_s=self.result_ttl_s) == "recorded"
         if self.history is not None and (is_new or state.end == START):
             flow = as_task(state.head)
             # Record the value only under the last step. The console redacts values by task name, so a copy recorded
             # under the flow would not be redacted.
             self.history.add(flow, None, result.state, result.finished, flow.created, error=result.error)
-        await flows.close(flow_id, self.result_ttl_s)
+        await flows.close(flow_id, result.result_ttl or self.result_ttl_s)
 
 
 def as_task(head: FlowHead) -> TaskMessage:

@@ -30,13 +30,14 @@ STORING = {
     "record": lambda c: c.record(RESULT),
     "acquire": lambda c: c.acquire("other", "n1", 30),
     "join": lambda c: c.join("g", "a"),
-    "cancel": lambda c: c.cancel(CANCELLED),
     "claim": lambda c: c.claim("k", "me-1", ttl_s=60),
-    "confirm": lambda c: c.confirm("k", "me-1", ttl_s=60),
     "apply": lambda c: c.dlq.apply(None, [LETTER], 0),
     "mark": lambda c: c.dlq.mark(FATE),
 }
 THE_REST = {
+    "cancel": lambda c: c.cancel(CANCELLED),
+    "confirm": lambda c: c.confirm("k", "me-1", ttl_s=60),
+    "trim": lambda c: c.budget.trim(),
     "result": lambda c: c.result("me-1"),
     "notify": lambda c: c.notify("c", "p"),
     "renew": lambda c: c.renew(LEASE),
@@ -191,9 +192,12 @@ async def test_expired_results_are_freed():
     keyspace = Keyspace(lambda: now)
     store = local_store(keyspace)
     for n in range(1000):
-        await store.record(TaskResult(task_id=f"me-{n}", name="t", state="succeeded", finished=AT), ttl_s=10)
+        await store.record(
+            TaskResult(task_id=f"me-{n}", name="t", state="succeeded", finished=AT), ttl_s=10, can_wait=True
+        )
         now += 1
-    assert len(keyspace.database.values) == 10
+    assert sum(key.startswith(b"fog:result:") for key in keyspace.database.values) == 10
+    assert keyspace.database.memory_bytes < 30_000
 
 
 async def test_every_call_yields_to_event_loop(store):

@@ -1,0 +1,63 @@
+"""Free memory in the store and report its usage. This is part of the `dlq-reaper` role."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import anyio
+from msgspec import Struct
+
+from fogactors.core import Actor
+from fogactors.core.scopes import move_on_when
+from fogactors.errors import StoreError
+from fogactors.messages import StoreMemory
+from fogactors.roles.base import RoleContext
+
+
+class StoreMemoryMeasured(Struct, frozen=True):
+    """The store's memory usage was read. The metrics report includes the latest measurement."""
+
+    memory: StoreMemory
+
+    level = "debug"
+
+
+class ResultEvictionStarted(Struct, frozen=True, kw_only=True):
+    """The store is short of memory, and evicts results after `retention_s` seconds, before they expire."""
+
+    retention_s: float
+    limit_mb: int
+
+    level = "warning"
+
+
+class ResultEvictionStopped(Struct, frozen=True):
+    """Results are kept until they expire again."""
+
+
+class BudgetKeeper(Actor[None]):
+    """The actor that periodically trims the store. Several instances can safely run at the same time."""
+
+    def __init__(self, context: RoleContext) -> None:
+        self._budget = context.store.budget
+        self._interval_s = context.timings.budget_s
+        self._is_evicting = False
+
+    async def on_start(self) -> None:
+        self.ctx.send_after(0.0, None)
+
+    async def handle(self, message: None) -> None:
+        async with move_on_when(self.ctx.wait_stop):
+            # Ignore store outages here, because the heartbeat already reports them.
+            with anyio.move_on_after(self._interval_s), suppress(StoreError):
+                await self._budget.trim()
+                self._report(await self._budget.usage())
+        self.ctx.send_after(self._interval_s, None)
+
+    def _report(self, usage: StoreMemory) -> None:
+        self.ctx.emit(StoreMemoryMeasured(usage))
+        if usage.retention_s is not None and not self._is_evicting:
+            self.ctx.emit(ResultEvictionStarted(retention_s=usage.retention_s, limit_mb=usage.limit >> 20))
+        elif usage.retention_s is None and self._is_evicting:
+            self.ctx.emit(ResultEvictionStopped())
+        self._is_evicting = usage.retention_s is not None

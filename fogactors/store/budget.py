@@ -1,0 +1,275 @@
+"""The memory budget, which keeps the store within the Redis `maxmemory` setting.
+
+Redis cannot choose what to evict, because it does not know which keys are still needed. Instead, every script that adds
+data counts its bytes by kind, and the rules below apply. *Available* memory is the free memory plus the counted bytes,
+so the server's overhead and other applications' data reduce it.
+
+- **Results** are indexed when they are recorded. When less than `HEADROOM` of the available memory is free, they are
+  evicted in order of expiry, but never before `MIN_RETENTION_S`. If that does not free enough, executors wait.
+- **Live data** is never evicted, and may use `LIVE_SHARE` of the available memory. New data of one kind is rejected
+  once that kind uses twice as much as the share has left, so no kind can lock out the others. This is the dynamic
+  threshold of Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches" (1998).
+
+| Key | Type | Content |
+|---|---|---|
+| `fog:budget:usage` | hash | The bytes of each kind and each bucket, and the times of the last eviction and wait |
+| `fog:budget:buckets` | sorted set | `<kind> <time>`: the live data that expires at about that time |
+| `fog:budget:recent` | list | The index entries that are younger than `MIN_RETENTION_S` |
+| `fog:budget:evictable` | sorted set | The older index entries, scored by expiry time |
+
+An index entry covers the keys that one request wrote. It has the line `<time> <expiry time> <bytes>`, followed by one
+line per key. Only executors and the reaper may read the index, because it reveals task IDs. Times are in milliseconds.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from fogactors.messages import LIVE_KINDS, LiveKind, MemoryKind, StoreMemory
+from fogactors.store.transport import LuaScript, Operations
+
+MIN_RETENTION_S: Final = 30.0
+"""The age in seconds below which a result is never evicted."""
+HEADROOM: Final = 0.25
+LIVE_SHARE: Final = 0.6
+CANCELLATION_SHARE: Final = 0.1
+CANCELLATION_BYTES: Final = 150
+KEY_BYTES: Final = 120
+"""The approximate memory that Redis needs for a key with an expiry time, in addition to its name and value."""
+ASSUMED_LIMIT: Final = 512 << 20
+"""The memory limit in bytes that is assumed if the server denies the `INFO` command."""
+
+
+class Backpressure(Exception):
+    """Results must wait until older ones can be evicted. This is not a `StoreError`, because the store is working."""
+
+
+MEMORY: Final = """
+-- Returns the server's used memory and its limit, or nothing if the server denies INFO.
+local function server_memory()
+  local info = redis.pcall('INFO', 'memory')
+  if type(info) ~= 'string' then return end
+  local function field(name)
+    local _, last = string.find(info, '\\n' .. name .. ':', 1, true)
+    return last and tonumber(string.match(info, '^%d+', last + 1)) or 0
+  end
+  local limit = field('maxmemory')
+  if limit == 0 then limit = math.floor(field('total_system_memory') / 2) end
+  if limit > 0 then return field('used_memory') - field('mem_not_counted_for_evict'), limit end
+end
+
+-- No eviction can satisfy a limit that is too low for an empty server, so such a limit must not destroy any data.
+local function is_attainable(limit) return limit >= 2^20 end
+"""
+
+BUDGET: Final = f"""{MEMORY}
+local USAGE, BUCKETS = 'fog:budget:usage', 'fog:budget:buckets'
+local RECENT, EVICTABLE = 'fog:budget:recent', 'fog:budget:evictable'
+local KINDS = {{'results', {", ".join(map(repr, LIVE_KINDS))}}}
+
+local function now_ms()
+  local time = redis.call('TIME')
+  return time[1] * 1000 + math.floor(time[2] / 1000)
+end
+
+-- A full Redis checks only a script's first write, and always accepts a deletion. This one changes nothing.
+local function ignore_memory_limit() redis.call('HDEL', USAGE, '') end
+
+-- Adds bytes to a kind, or subtracts them. With a time to live, the change is undone when that time has passed.
+local function charge(kind, bytes, ttl)
+  redis.call('HINCRBY', USAGE, kind, bytes)
+  if not ttl then return end
+  local width = 1000
+  while width * 128 < tonumber(ttl) do width = width * 2 end
+  local due = math.ceil((now_ms() + ttl) / width) * width
+  local bucket = kind .. ' ' .. due
+  redis.call('HINCRBY', USAGE, bucket, bytes)
+  redis.call('ZADD', BUCKETS, due, bucket)
+end
+
+local budget
+
+-- Sets `budget` on the first call, and returns it. From then on, the script must check `is_full` before it adds data.
+local function measure()
+  if budget then return budget end
+  local probe = redis.pcall('SET', 'fog:budget:probe', '', 'XX')
+  budget = {{is_full = probe and probe.err and string.find(probe.err, 'OOM', 1, true) ~= nil}}
+  if budget.is_full then ignore_memory_limit() end
+  for _, bucket in ipairs(redis.call('ZRANGE', BUCKETS, '-inf', now_ms(), 'BYSCORE', 'LIMIT', 0, 1000)) do
+    charge(string.match(bucket, '^%S*'), 0 - (tonumber(redis.call('HGET', USAGE, bucket)) or 0))
+    redis.call('HDEL', USAGE, bucket)
+    redis.call('ZREM', BUCKETS, bucket)
+  end
+  local counted = 0
+  for i, bytes in ipairs(redis.call('HMGET', USAGE, unpack(KINDS))) do
+    budget[KINDS[i]] = math.max(0, tonumber(bytes) or 0)
+    counted = counted + budget[KINDS[i]]
+  end
+  local used, limit = server_memory()
+  if not used then used, limit = counted, budget.is_full and counted or {ASSUMED_LIMIT} end
+  budget.used, budget.limit, budget.free = used, limit, limit - used
+  budget.available = math.max(0, budget.free + math.min(counted, used))
+  budget.spare = {LIVE_SHARE} * budget.available - (counted - budget.results)
+  return budget
+end
+
+local function mib(bytes) return string.format('%.1f MiB', bytes / 2^20) end
+
+-- Returns the error reply that clients raise as `StoreFull`.
+local function out_of_memory(reason)
+  reason = reason or string.format('the store is full (%s used of %s)', mib(budget.used), mib(budget.limit))
+  return {{err = 'OOM ' .. reason .. '; run `fogactors status` for the memory usage and how to reduce it'}}
+end
+
+-- Returns an error reply if new data of this kind must be rejected.
+local function rejection(kind)
+  if measure().is_full then return out_of_memory() end
+  if budget[kind] < 2 * budget.spare then return end
+  local text = '%s have reached their share of the store\\'s memory (%s of %s)'
+  return out_of_memory(string.format(text, string.gsub(kind, '_', ' '), mib(budget[kind]), mib(budget.limit)))
+end
+
+-- Indexes keys that expire in `ttl`, so that they can be evicted earlier.
+local function index_results(keys, bytes, ttl)
+  local now, names = now_ms(), table.concat(keys, '\\n')
+  bytes = bytes + 2 * #names + {KEY_BYTES} * (#keys + 1)
+  redis.call('RPUSH', RECENT, string.format('%.0f %.0f %.0f\\n', now, now + ttl, bytes) .. names)
+  charge('results', bytes)
+end
+"""
+"""Lua code for every script that adds or frees counted data."""
+
+EVICTION: Final = f"""
+local MIN_RETENTION, TOLERANCE = {MIN_RETENTION_S * 1000:.0f}, 1000
+
+local function parse(entry)
+  local created, expires, bytes = string.match(entry, '^(%d+) (%d+) (%d+)\\n')
+  return tonumber(created) or 0, tonumber(expires) or 0, tonumber(bytes) or 0
+end
+
+-- Moves entries that are old enough to EVICTABLE. Returns the age of the oldest entry that remains, if any.
+local function promote(now)
+  for _ = 1, 500 do
+    local entry = redis.call('LINDEX', RECENT, 0)
+    if not entry then return end
+    local created, expires = parse(entry)
+    local age = math.abs(now - created) -- The clock may have been set back.
+    if age < MIN_RETENTION + TOLERANCE then return age end
+    redis.call('LPOP', RECENT)
+    redis.call('ZADD', EVICTABLE, expires, entry)
+  end
+end
+
+-- Drops expired entries, and evicts results while memory is short. Returns true if it stopped before it was done.
+local function evict(now)
+  local work = 0
+  while work < 2000 do
+    local entry = redis.call('ZRANGE', EVICTABLE, 0, 0)[1]
+    if not entry then return false end
+    local created, expires, bytes = parse(entry)
+    if expires > now then
+      if budget.free >= {HEADROOM} * budget.available or not is_attainable(budget.limit) then return false end
+      for key in string.gmatch(entry, '\\n([^\\n]+)') do
+        -- A key with a different expiry time has been rewritten or held since it was indexed.
+        local ttl = redis.pcall('PTTL', key)
+        if type(ttl) == 'number' and ttl > 0 and math.abs(now + ttl - expires) <= TOLERANCE then
+          redis.call('UNLINK', key)
+        end
+        work = work + 1
+      end
+      redis.call('HSET', USAGE, 'evicted_at', now, 'evicted_age', now - created)
+      budget.free = budget.free + bytes
+    end
+    redis.call('ZREM', EVICTABLE, entry)
+    charge('results', 0 - bytes)
+    budget.results, work = budget.results - bytes, work + 4
+  end
+  return true
+end
+
+-- Evicts results if necessary. Returns true if new results must wait.
+local function needs_backpressure()
+  measure()
+  local now = now_ms()
+  local age = promote(now)
+  if evict(now) or not age or not is_attainable(budget.limit) then return false end
+  local results = math.min(budget.results, budget.used)
+  if budget.free + results <= 0 then return false end -- Waiting would not help.
+  -- The reserve shrinks until the oldest result can be evicted, so a burst slows down instead of stopping.
+  if budget.free >= results * (0.3 - 0.15 * age / MIN_RETENTION) then return false end
+  redis.call('HSET', USAGE, 'waited_at', now)
+  return true
+end
+"""
+"""Lua code for the scripts that evict results. It requires `BUDGET`."""
+
+COUNT_DEAD_LETTERS: Final = """
+local function count_dead_letters()
+  local entries, updates = redis.pcall('HLEN', 'fog:dlq:letters'), redis.pcall('HLEN', 'fog:dlq:fates')
+  return 900 * (tonumber(entries) or 0) + 300 * (tonumber(updates) or 0)
+end
+"""
+
+_USAGE: Final = LuaScript(f"""{BUDGET}{COUNT_DEAD_LETTERS}
+-- Returns the used, maximum and available memory, the age of evicted results (0 for none), whether results had to wait,
+-- the size of the history, and the size of each kind.
+measure()
+budget.dead_letters = count_dead_letters()
+local now, last = now_ms(), redis.call('HMGET', USAGE, 'evicted_at', 'evicted_age', 'waited_at')
+local function is_recent(time) return now - (tonumber(time) or 0) < 60000 end
+local history = tonumber(redis.call('HGET', 'fog:history:index:state', 'bytes')) or 0
+local age = is_recent(last[1]) and tonumber(last[2]) or 0
+local reply = {{budget.used, budget.limit, budget.available, age, is_recent(last[3]) and 1 or 0, history}}
+for _, kind in ipairs(KINDS) do reply[#reply + 1] = budget[kind] end
+return reply
+""")
+
+_TRIM: Final = LuaScript(f"""{BUDGET}{EVICTION}{COUNT_DEAD_LETTERS}
+-- Returns 1 if there is more to do.
+measure()
+local now = now_ms()
+local expired = redis.pcall('ZRANGE', 'fog:cancelled', '-inf', now, 'BYSCORE', 'LIMIT', 0, 1000)
+if #expired > 0 then redis.call('ZREM', 'fog:cancelled', unpack(expired)) end
+local cancellations = {CANCELLATION_BYTES} * (tonumber(redis.pcall('ZCARD', 'fog:cancelled')) or 0)
+for kind, bytes in pairs({{cancellations = cancellations, dead_letters = count_dead_letters()}}) do
+  if bytes ~= budget[kind] then redis.call('HSET', USAGE, kind, bytes) end
+end
+-- The bookkeeping expires if the database is no longer used.
+for _, key in ipairs({{USAGE, BUCKETS, RECENT, EVICTABLE}}) do
+  local ttl = redis.call('PTTL', key)
+  if ttl ~= -2 and ttl < 364 * 86400000 then redis.call('PEXPIRE', key, 365 * 86400000) end
+end
+promote(now)
+return (evict(now) or #expired == 1000) and 1 or 0
+""")
+
+
+class BudgetStore(Operations):
+    """The store operations that report on the memory budget and maintain it."""
+
+    async def usage(self) -> StoreMemory:
+        """Return the current memory usage."""
+        reply = await self.transport.run("read the memory usage", _USAGE, [], [], durable=False)
+        used, limit, available, age_ms, has_waited, *sizes = reply
+        names: tuple[MemoryKind, ...] = ("history", "results", *LIVE_KINDS)
+        kinds = dict(zip(names, sizes, strict=True))
+        spare = LIVE_SHARE * available - sum(kinds[kind] for kind in LIVE_KINDS)
+        limits: dict[LiveKind, int] = {kind: max(0, round(2 * (kinds[kind] + spare) / 3)) for kind in LIVE_KINDS}
+        limits["cancellations"] = max(1 << 20, round(CANCELLATION_SHARE * limit))
+        return StoreMemory(
+            used=used,
+            limit=limit,
+            pressure=round(min(1.0, 1 - (limit - used) / available), 3) if available else 1.0,
+            kinds=kinds,
+            limits=limits,
+            retention_s=age_ms / 1000 if age_ms else None,
+            has_backpressure=bool(has_waited),
+        )
+
+    async def trim(self) -> None:
+        """Remove expired bookkeeping and cancellations, and evict results if memory is short.
+
+        Executors also evict whenever they record results. This method covers the times when no task finishes.
+        """
+        while await self.transport.run("free memory", _TRIM, [], [], durable=False):
+            pass

@@ -1,0 +1,332 @@
+"""The memory budget and holds, in virtual time. `test_equivalence.py` shows that the scripts behave the same on Redis."""
+
+from datetime import UTC, datetime
+from itertools import count
+
+import pytest
+from msgspec import Raw
+from msgspec.structs import replace
+
+from fogactors.errors import StoreFull, TaskResultError
+from fogactors.journal import Journal
+from fogactors.messages import DeadLetterUpdate, TaskResult
+from fogactors.store import AttemptStart, DeadLetterEntry, Keyspace, Store, local_store
+from fogactors.store.budget import MIN_RETENTION_S, Backpressure
+from fogactors.store.flows import START
+from fogactors.store.history import MIN_SHARE
+from fogactors.testing.store import KitKeyspace
+from tests.store import test_contract_flows as flows
+from tests.store.test_contract_schedules import stored
+from tests.support.errors import Mentions
+
+pytestmark = pytest.mark.asyncio
+
+AT = datetime(2030, 1, 1, tzinfo=UTC)
+LIMIT = 2 << 20
+LARGE = b'"%s"' % (b"x" * 20_000)
+DAY = 86_400.0
+
+
+class Small(KitKeyspace):
+    """A keyspace of 2 MiB, whose clock moves only when the test changes `now`."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        super().__init__(lambda: self.now)
+        self.max_memory = LIMIT
+
+
+@pytest.fixture
+def keyspace() -> Small:
+    return Small()
+
+
+@pytest.fixture
+def store(keyspace) -> Store:
+    return local_store(keyspace)
+
+
+def result(task_id: str, **fields) -> TaskResult:
+    return TaskResult(task_id=task_id, name="t", state="succeeded", value=Raw(LARGE), finished=AT, **fields)
+
+
+async def overflow(store: Store, keyspace: Small) -> None:
+    """Record three times as many results as the store can hold, one per second."""
+    for number in range(300):
+        await store.record_new([result(f"a-{number}")])
+        keyspace.now += 1
+
+
+async def fill(add) -> int:
+    """Call `add` with increasing numbers until the store rejects it, and return the number of accepted calls."""
+    for number in range(10_000):
+        try:
+            await add(number)
+        except (StoreFull, Backpressure):
+            return number
+    raise AssertionError("the store accepted everything")
+
+
+def claim(store: Store, number: int):
+    return store.claim(f"{number} {'k' * 2000}", "a-1", ttl_s=DAY)
+
+
+def dead_letter(number: int) -> DeadLetterEntry:
+    return DeadLetterEntry(id=f"a-{number}", offset=number, reason="failed", first=AT, last=AT)
+
+
+# -- Results
+
+
+async def test_oldest_results_are_evicted_first(store, keyspace):
+    await overflow(store, keyspace)
+    kept = await store.finished([f"a-{number}" for number in range(300)])
+    assert kept == [f"a-{number}" for number in range(300 - len(kept), 300)]
+    usage = await store.budget.usage()
+    assert 0.7 * LIMIT < usage.used < 0.8 * LIMIT
+    assert usage.retention_s == pytest.approx(len(kept), abs=1)
+
+
+async def test_young_results_cause_backpressure_instead_of_being_evicted(store, keyspace):
+    accepted = await fill(lambda number: store.record_new([result(f"a-{number}")]))
+    keyspace.now += MIN_RETENTION_S - 1
+    accepted += await fill(lambda number: store.record(result(f"a-{accepted + number}"), can_wait=True))
+    assert len(await store.finished([f"a-{number}" for number in range(accepted)])) == accepted
+    assert (await store.budget.usage()).has_backpressure
+    await store.check_writable()  # There is still memory for heartbeats and permits.
+    keyspace.now += 3
+    assert await store.record_new([result("b-1")]) == []
+
+
+async def test_backpressure_admits_results_gradually(store, keyspace):
+    ids = (f"a-{number}" for number in count())
+    for _ in range(5):
+        assert await fill(lambda _: store.record_new([result(next(ids))])) > 0
+        keyspace.now += 5
+
+
+async def test_result_with_longer_ttl_is_evicted_last(store, keyspace):
+    await store.record(result("b-1", result_ttl=DAY))
+    await overflow(store, keyspace)
+    assert await store.finished(["b-1", "a-0"]) == ["b-1"]
+
+
+async def test_replaced_result_is_not_evicted_with_its_predecessor(store, keyspace):
+    await store.record(result("b-1"))
+    keyspace.now += 60
+    await store.record(result("b-1", generation=1))
+    await fill(lambda number: store.record_new([result(f"a-{number}")]))
+    assert await store.finished(["b-1"]) == ["b-1"]
+
+
+async def test_eviction_removes_attempts_steps_and_flows(store, keyspace):
+    await store.start_attempt(AttemptStart("b-1", 0, 1, "", 0, "w:1"), ttl_s=DAY)
+    await store.steps.put("b-1", "charge", "1", DAY)
+    await store.record(result("b-1"))
+    await store.steps.expire("b-1", 900)
+    await store.flows.add(flows.HEAD, flows.joined(), 60)
+    await store.cancel(flows.result(0, "cancelled"))
+    await store.flows.close(flows.ID, 900)
+    await overflow(store, keyspace)
+    assert keyspace.keys("*b-1*") + keyspace.keys("*.flow*") == []
+    assert await store.cancelled() == {flows.ID: 0}
+
+
+async def test_unattainable_limit_evicts_nothing(store, keyspace):
+    await store.record(result("a-1"))
+    keyspace.now, keyspace.max_memory = 100, 1
+    with pytest.raises(StoreFull):
+        await store.record_new([result("a-2")])
+    await store.budget.trim()
+    assert await store.finished(["a-1"]) == ["a-1"]
+
+
+async def test_trim_recovers_from_a_lowered_limit(store, keyspace):
+    await overflow(store, keyspace)
+    keyspace.now += 60
+    keyspace.max_memory = LIMIT // 2
+    await store.budget.trim()
+    await store.check_writable()
+
+
+async def test_history_shrinks_when_memory_is_short(store, keyspace):
+    for _ in range(50):
+        await store.history.append(b"x" * 20_000)
+    for number in range(300):
+        await store.record_new([result(f"a-{number}")])
+        await store.history.append(b"x")
+        keyspace.now += 1
+    assert (await store.budget.usage()).kinds["history"] < 2 * MIN_SHARE * LIMIT
+
+
+async def test_usage_returns_to_zero_when_everything_has_expired(store, keyspace):
+    await claim(store, 1)
+    for name in "ab":
+        await store.steps.put("a-1", name, "1", DAY)
+        keyspace.now += 1000
+    await store.holds.hold("a-1", ["a-2", "a-3"], DAY)
+    await store.record_new([result("a-2"), result("a-4")])
+    await store.cancel(replace(result("a-5"), state="cancelled"), keep_s=DAY)
+    await store.schedules.swap("s/a", "", stored("s/a", "1", 0))
+    await store.flows.add(flows.HEAD, flows.joined(), 60)
+    assert sum(map(bool, (await store.budget.usage()).kinds.values())) == 7
+    await store.schedules.swap("s/a", "1", None)
+    await store.flows.close(flows.ID, 60)
+    keyspace.now += 2 * DAY
+    await store.budget.trim()
+    assert not any((await store.budget.usage()).kinds.values())
+    assert keyspace.keys("*") == ["fog:budget:usage"]
+
+
+# -- Live data
+
+
+async def test_new_idempotency_keys_are_rejected_and_existing_ones_kept(store, keyspace):
+    accepted = await fill(lambda number: claim(store, number))
+    with pytest.raises(StoreFull) as rejection:
+        await claim(store, accepted)
+    assert str(rejection.value) == Mentions("idempotency keys", "2.0 MiB", "fogactors status")
+    await overflow_slowly(store, keyspace)
+    for number in range(accepted):
+        await claim(store, number)
+
+
+async def overflow_slowly(store: Store, keyspace: Small) -> None:
+    for number in range(150):
+        await store.record_new([result(f"a-{number}")])
+        keyspace.now += 3
+
+
+async def test_one_kind_cannot_lock_out_the_others(store):
+    await fill(lambda number: claim(store, number))
+    assert await store.flows.add(flows.HEAD, flows.joined(), 60)
+    assert await store.schedules.swap("s/a", "", stored("s/a", "1", 0))
+    assert await store.steps.get("a-1", "charge") is None
+
+
+async def test_new_flows_are_rejected_while_running_flows_finish(store):
+    await store.flows.add(flows.HEAD, flows.joined(), 60)
+    await fill(lambda number: store.flows.add(replace(flows.HEAD, id=f"b-{number}.flow"), flows.joined(20), 60))
+    while numbers := await flows.take(store):
+        await store.record_new([flows.result(number) for number in numbers])
+    assert await flows.states(store) == ["succeeded"] * 3
+
+
+async def test_flow_that_outgrows_its_share_fails(store, keyspace):
+    await store.flows.add(flows.HEAD, flows.joined(100), 60)
+    for number in await flows.take(store):
+        await store.record_new([flows.result(number, value=LARGE)])
+        keyspace.now += 2
+    [failure] = (await store.flows.results(flows.ID, START, 0)).items
+    assert (failure.state, failure.error.type) == ("failed", "StoreFull")
+    assert (await store.flows.take(flows.ID, 1, 60)).is_finished
+    assert (await store.budget.usage()).kinds["flows"] <= 0.3 * LIMIT
+
+
+async def test_oversized_flow_is_rejected_when_it_is_submitted(store):
+    with pytest.raises(StoreFull, match="the flow needs"):
+        await store.flows.add(flows.HEAD, flows.joined(3000), 60)
+
+
+async def test_full_store_can_cancel_finish_and_close_a_flow(store, keyspace):
+    await store.flows.add(flows.HEAD, flows.joined(), 60)
+    keyspace.full = True
+    assert (await store.cancel(flows.result(0, "cancelled"))).state == "cancelled"
+    assert (await store.flows.take(flows.ID, 1, 60)).is_finished
+    await store.flows.close(flows.ID, 1)
+    assert (await store.budget.usage()).kinds["flows"] == 0
+
+
+async def test_full_store_updates_schedules_but_rejects_new_ones(store, keyspace):
+    await store.schedules.swap("s/a", "", stored("s/a", "1", 0))
+    keyspace.full = True
+    assert await store.schedules.swap("s/a", "1", stored("s/a", "2", 0))
+    with pytest.raises(StoreFull):
+        await store.schedules.swap("s/b", "", stored("s/b", "1", 0))
+
+
+async def test_task_is_rejected_before_its_first_step_but_not_after(store):
+    async def run_step(number: int) -> None:
+        await store.steps.get(f"a-{number}", "first")
+        await store.steps.put(f"a-{number}", "first", LARGE.decode(), DAY)
+
+    await fill(run_step)
+    assert await store.steps.get("a-0", "second") is None
+    assert await store.steps.put("a-0", "second", "1", DAY) == "1"
+
+
+async def test_steps_of_one_task_are_limited(store):
+    with pytest.raises(TaskResultError, match=r"0\.2 MiB"):
+        await fill(lambda number: store.steps.put("a-1", str(number), LARGE.decode(), DAY))
+
+
+async def test_dead_letter_index_pauses_until_entries_are_purged(store):
+    accepted = await fill(lambda n: store.dlq.apply(n - 1 if n else None, [dead_letter(n)], n))
+    assert await store.dlq.position() == accepted - 1
+    for number in range(10):
+        await store.dlq.mark(DeadLetterUpdate(id=f"a-{number}", state="purged", at=AT))
+    assert await store.dlq.apply(accepted - 1, [dead_letter(accepted)], accepted) == accepted
+
+
+# -- Holds
+
+
+@pytest.mark.parametrize("order", ["hold first", "record first", "hold, then batch"])
+async def test_held_result_neither_expires_nor_is_evicted(store, keyspace, order):
+    if order == "record first":
+        await store.record(result("b-1"), ttl_s=100)
+    await store.holds.hold("parent", ["b-1"], DAY)
+    await (store.record_new([result("b-1")], ttl_s=100) if "batch" in order else store.record(result("b-1"), ttl_s=100))
+    await overflow(store, keyspace)
+    assert await store.finished(["b-1"]) == ["b-1"]
+
+
+async def test_result_expires_after_its_last_holder_releases_it(store, keyspace):
+    for holder in ("first", "second"):
+        await store.holds.hold(holder, ["b-1", "b-2"], DAY)
+    await store.record(result("b-1"))
+    await store.record(result("b-2", result_ttl=500))
+    await store.holds.release("first", 100)
+    keyspace.now += 1000
+    await store.holds.release("second", 100)
+    assert (await store.budget.usage()).kinds["held_results"] == 0
+    assert await store.finished(["b-1", "b-2"]) == ["b-1", "b-2"]
+    keyspace.now += 101
+    assert await store.finished(["b-1", "b-2"]) == ["b-2"]
+
+
+async def test_held_flow_keeps_the_results_of_its_members(store, keyspace):
+    await store.flows.add(flows.HEAD, flows.joined(), 60)
+    await store.holds.hold("parent", [flows.ID], DAY)
+    await store.record(flows.result(1))
+    await store.record(flows.result(0))
+    await store.flows.close(flows.ID, 10)
+    keyspace.now += 1000
+    assert await store.flows.results(flows.ID, 1, 0) is not None
+    await store.holds.release("parent", 10)
+    keyspace.now += 11
+    assert await store.flows.state(flows.ID) is None
+
+
+# -- The embedded store
+
+
+async def test_large_results_stay_on_disk_across_a_restart(tmp_path):
+    for is_restart in (False, True):
+        async with Journal.open(tmp_path, sync="normal") as journal:
+            keyspace = Keyspace()
+            keyspace.keep(journal)
+            store = local_store(keyspace)
+            if not is_restart:
+                await store.record_new([result(f"a-{number}") for number in range(50)])
+            assert await store.result("a-7") == result("a-7")
+            assert keyspace.database.memory_bytes < 50_000
+            assert keyspace.database.disk_bytes > 50 * len(LARGE)
+
+
+async def test_deleting_every_key_frees_all_counted_memory(store, keyspace):
+    await store.flows.add(flows.HEAD, flows.joined(), 60)
+    await store.history.append(b"chunk")
+    await overflow(store, keyspace)
+    keyspace.delete("*")
+    assert keyspace.database.memory_bytes == 0

@@ -1,0 +1,154 @@
+"""How long results are kept, and how tasks behave when the store is short of memory."""
+
+import asyncio
+
+import pytest
+
+from fogactors import Context, Retry, Service, gather
+from fogactors.errors import StoreFull, TaskDefinitionError, TaskFailed, TaskResultError
+from fogactors.tasks.events import ResultStoreUnavailable, TaskStarted
+from fogactors.testing import eventually
+from tests.support.timings import fast
+
+pytestmark = pytest.mark.asyncio
+
+shop = Service("shop")
+HOUR = 3600
+
+
+@shop.task
+async def page(size: int) -> str:
+    return "x" * size
+
+
+@shop.task(result_ttl=HOUR)
+async def report(fails: bool = False) -> int:
+    if fails:
+        raise ValueError("planned")
+    return 7
+
+
+def ttl_s(fog, task_id: str) -> int:
+    return fog.store.execute("TTL", f"fog:result:{task_id}")
+
+
+@pytest.mark.parametrize("fails", [False, True])
+async def test_task_sets_the_ttl_of_its_result(fails):
+    async with shop.testing() as fog:
+        handles = await shop.submit_many([page.call(1), report.call(fails)] * 5)
+        for handle in handles:
+            await handle.outcome(30)
+        assert [round(ttl_s(fog, handle) / 900) for handle in handles] == [1, 4] * 5
+
+
+async def test_result_ttl_applies_to_result_delayed_by_store_outage():
+    async with shop.testing(timings=fast()) as fog:
+        fog.store.unavailable = True
+        handle = await report.submit()
+        await eventually(lambda: fog.recorder.of(ResultStoreUnavailable), "the outage", 30)
+        fog.store.unavailable = False
+        await handle.result(timeout=30)
+        assert ttl_s(fog, handle) > 900
+
+
+async def test_flow_uses_result_ttl_of_its_last_step():
+    async with shop.testing() as fog:
+        flow = await gather([page.call(1)], into=report.call()).submit()
+        await flow.result(timeout=30)
+        assert ttl_s(fog, flow) > 900
+
+
+@pytest.mark.parametrize("value", [0, -1, "60", True, float("nan")])
+async def test_invalid_result_ttl_is_rejected(value):
+    with pytest.raises(TaskDefinitionError, match="result_ttl"):
+        page.options(result_ttl=value)
+
+
+async def test_child_result_is_kept_until_its_parent_succeeds():
+    service, seen = Service("other"), []
+
+    @service.task
+    async def child() -> int:
+        return 7
+
+    @service.task(retry=1)
+    async def parent(ctx: Context = Context()) -> str:
+        handle = await ctx.step("child", child.submit)
+        await handle.result(timeout=30)
+        seen.append(ttl_s(fog, handle))
+        if ctx.attempt == 1:
+            raise Retry(delay=1)
+        return handle.id
+
+    async with service.testing() as fog:
+        child_id = await (await parent.submit()).result(timeout=30)
+        assert min(seen) > 24 * HOUR
+        await eventually(lambda: 0 < ttl_s(fog, child_id) <= 900, "the release", 30)
+
+
+async def test_result_is_kept_while_running_task_has_an_unread_handle():
+    service = Service("other")
+
+    @service.task(result_ttl=0.2)
+    async def child() -> int:
+        return 7
+
+    @service.task
+    async def parent() -> int:
+        dropped = (await child.submit()).id
+        handle = await child.options(delay_s=HOUR).submit()
+        await eventually(lambda: fog.store.keys("fog:hold:on:*"), "the hold", 30)
+        assert fog.store.keys("fog:hold:on:*") == [f"fog:hold:on:{handle}"], dropped
+        await handle.cancel()
+        return ttl_s(fog, handle)
+
+    async with service.testing(timings=fast(executor_tick_s=0.02), skip_delays=False) as fog:
+        assert await (await parent.submit()).result(timeout=30) > 900
+        await eventually(lambda: not fog.store.keys("fog:hold:*"), "the release", 30)
+
+
+async def test_cancel_does_not_replace_an_expired_success():
+    async with shop.testing() as fog:
+        handle = await page.submit(1)
+        await handle.result(timeout=30)
+        fog.store.expire_now("results")
+        assert (await handle.cancel()).state == "succeeded"
+        assert fog.store.result(handle) is None
+
+
+async def test_expired_gather_results_are_reported_as_expired():
+    async with shop.testing() as fog:
+        flow = await gather([page.call(1)]).submit()
+        await flow.result(timeout=30)
+        fog.store.delete(f"fog:flow:{flow}*")
+        with pytest.raises(TaskResultError, match="expired"):
+            await flow.result(timeout=30)
+
+
+async def test_worker_stops_taking_tasks_until_the_store_has_memory():
+    async with shop.testing() as fog:
+        fog.store.max_memory = 1 << 20
+        handles = await shop.submit_many([page.call(5000)] * 1500)
+        await eventually(lambda: fog.store.execute("HGET", "fog:budget:usage", "waited_at"), "backpressure", 30)
+        await asyncio.sleep(0.5)
+        assert len(fog.recorder.of(TaskStarted)) < 1000
+        fog.store.max_memory = 100 << 20
+        for handle in handles:
+            await handle.result(timeout=30)
+        assert not fog.recorder.of(ResultStoreUnavailable)
+
+
+async def test_flow_with_too_many_results_fails_with_clear_error():
+    async with shop.testing() as fog:
+        fog.store.max_memory = 4 << 20
+        flow = await gather(page.call(60_000) for _ in range(25)).submit()
+        with pytest.raises(TaskFailed, match=r"StoreFull.*4\.0 MiB"):
+            await flow.result(timeout=30)
+
+
+async def test_submitting_an_oversized_flow_raises_and_fails_it():
+    async with shop.testing() as fog:
+        fog.store.max_memory = 2 << 20
+        with pytest.raises(StoreFull, match="the flow needs"):
+            await gather(page.call(1) for _ in range(5000)).submit()
+        await eventually(lambda: not fog.store.keys("fog:flow:due"), "the flow to be closed", 30)
