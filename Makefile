@@ -6,7 +6,7 @@
 .NOTPARALLEL:
 .PHONY: help venv demo shop kitt failover screenshots fmt services services-stop images clean
 .PHONY: bench bench-scheduling bench-parts bench-check
-.PHONY: check docs servers test test-system test-python test-full
+.PHONY: check docs servers test test-system test-python test-compatibility test-full
 .PHONY: secrets certs label doctor up update status rabbitmq redis scale logs backup restore down
 
 # Use the first interpreter that runs and is recent enough. A version manager's shim can exist but fail to run.
@@ -37,6 +37,14 @@ with-services = $(PY) -m pytest $(BY_FILE) --tx '$(WORKERS)*popen//python=$(PY) 
 on-python = $(PY) -m tests.pythons $(1) $(BY_FILE) -n $(WORKERS) --ignore tests/clients \
 	-m "not services and not swarm and not slow"
 
+# Run a command with each of the given stores. Arguments: names from tests/services/releases.py, and the command.
+on-stores = for store in $(1); do echo "== $$store"; FOGACTORS_TEST_STORE=$$store $(2) || exit 1; done
+
+STORES ?= $(shell $(PY) -c 'from tests.services.releases import STORES; print(*STORES)')
+CI_STORES := redis-7.0 valkey-9.1
+STORE_TESTS := tests/store/test_capabilities.py tests/store/test_contract*.py
+STORE_SYSTEM_TESTS := $(addprefix tests/integration/test_,compatibility.py flows.py steps.py)
+
 OLDEST_PYTHON := 3.11
 NEWEST_PYTHON := 3.14
 VERSION ?= $(NEWEST_PYTHON)
@@ -44,7 +52,7 @@ VERSION ?= $(NEWEST_PYTHON)
 SCENARIOS := $(PY) -m pytest tests/swarm/test_scenarios.py
 
 help: ## List the available targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-16s  %s\n", $$1, $$2 }' Makefile
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-18s  %s\n", $$1, $$2 }' Makefile
 
 demo: $(RUNTIME) ## Run the demo job on real files, e.g. make demo ARGS="~/src --out results.jsonl"
 	@$(PY) -m fogactors demo $(ARGS)
@@ -91,6 +99,7 @@ ifeq ($(strip $(ARGS)),)
 	@$(PY) -m pytest tests/integration -m "alone and not slow"
 	@echo "== RabbitMQ 4.0"
 	@$(call with-services,--rabbitmq 4.0 --redis) tests/bus tests/integration -m "versions and not slow"
+	@$(call on-stores,$(CI_STORES),$(call with-services,--redis) $(STORE_TESTS) -m "services and not system and not slow")
 	@for version in $(OLDEST_PYTHON) $(NEWEST_PYTHON); do \
 		echo "== Python $$version"; \
 		if $(PY) -V | grep -qF " $$version."; then echo "Already covered: .venv uses this version."; \
@@ -101,6 +110,14 @@ endif
 
 test-python: $(DEV) ## Run the tests that need no services on another Python, e.g. make test-python VERSION=3.12
 	@$(call on-python,$(VERSION)) $(ARGS)
+
+test-compatibility: $(DEV) ## Test the servers in docs/compatibility.md, e.g. make test-compatibility STORES=valkey-9.1
+	@$(call on-stores,$(STORES),$(PY) -m tests.services run -- $(PY) -m pytest $(STORE_TESTS) $(STORE_SYSTEM_TESTS) \
+		tests/store/test_redis_access.py -m "services and not slow" -k "not TestBroker")
+	@$(call on-stores,$(filter $(CI_STORES),$(STORES)),$(PY) -m tests.services run --redis -- $(PY) -m pytest \
+		tests/store/test_equivalence.py -m "not slow")
+	@echo "== brokers"
+	@$(PY) -m tests.services run -- $(PY) -m pytest tests/integration/test_compatibility.py -k TestBroker
 
 test-full: check ## Run the checks and all tests, including the slow ones, on both RabbitMQ versions
 	@$(PY) -m tests.services run -- $(PY) -m pytest -m "not swarm" $(ARGS)

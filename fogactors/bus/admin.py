@@ -41,6 +41,11 @@ from fogactors.wire.topology import Topology
 Forward = Callable[[str, Message], Awaitable[None]]
 """A function that publishes a message with a routing key and waits for the broker to confirm it."""
 
+DEFAULT_DEAD_LETTER_PREFETCH: Final = 32
+"""RabbitMQ's default for `dead_letter_worker_consumer_prefetch`."""
+STALL_S: Final = 2.0
+"""Seconds after which a dead letter that has not arrived is considered blocked."""
+
 _REPLY_CODES: Final = {"ACCESS_REFUSED": 403, "NOT_FOUND": 404, "RESOURCE_LOCKED": 405, "PRECONDITION_FAILED": 406}
 """Reply codes, keyed by the first word of the reply text. aio-pika's channel errors include only the text."""
 
@@ -120,6 +125,47 @@ class BrokerAdmin:
                 except QueueMissing:
                     missing.append(f"{kind} {each.name} is missing")
         return missing
+
+    async def has_default_dead_letter_prefetch(self, prefix: str) -> bool:
+        """Return whether 32 undeliverable dead letters block all other dead letters of their queue.
+
+        RabbitMQ reports its dead letter settings only to `rabbitmqctl`, so this method tests the behavior. It uses
+        temporary queues and exchanges whose names start with `prefix`.
+        """
+        name, purpose = f"{prefix}.{uuid4().hex}", "test dead-lettering"
+        arguments: dict[str, Any] = {
+            "x-queue-type": "quorum",
+            "x-message-ttl": 0,
+            "x-overflow": "reject-publish",
+            "x-dead-letter-strategy": "at-least-once",
+            "x-dead-letter-exchange": f"{name}.out",
+            "x-expires": 60_000,  # Remove the queue even if this process is killed.
+        }
+        arrivals = anyio.Semaphore(0)
+
+        async def on_arrival(_: object) -> None:
+            arrivals.release()
+
+        async with self._channel() as channel:
+            try:
+                with self._operation(purpose):
+                    target = await channel.declare_queue(f"{name}.target", exclusive=True)
+                    await target.bind(await channel.declare_exchange(f"{name}.out", auto_delete=True), "routable")
+                    await target.consume(on_arrival, no_ack=True)
+                    source = await channel.declare_queue(name, durable=True, arguments=arguments)
+                    entrance = await channel.declare_exchange(f"{name}.in", "fanout", auto_delete=True)
+                    await source.bind(entrance)
+                    # The first routable message arrives with any setting. The second needs a 33rd delivery in flight.
+                    for key in ["unroutable"] * (DEFAULT_DEAD_LETTER_PREFETCH - 1) + ["routable"]:
+                        await entrance.publish(aio_pika.Message(b""), key)
+                    await arrivals.acquire()
+                    for key in ("unroutable", "routable"):
+                        await entrance.publish(aio_pika.Message(b""), key)
+                with anyio.move_on_after(STALL_S) as waiting:
+                    await arrivals.acquire()
+                return waiting.cancelled_caught
+            finally:
+                await _clean_up(lambda: channel.queue_delete(name))
 
     @asynccontextmanager
     async def forwarding_to(self, queue: str) -> AsyncGenerator[Forward]:

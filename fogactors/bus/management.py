@@ -91,6 +91,10 @@ class Management:
     async def check_login(self) -> None:
         await self._call("GET", "/api/whoami")
 
+    async def version(self) -> str:
+        """Return the RabbitMQ version of the node that serves the API."""
+        return (await self._call("GET", "/api/overview?columns=rabbitmq_version")).get("rabbitmq_version", "")
+
     async def nodes(self) -> list[dict[str, Any]]:
         """Return the cluster's nodes, including those that are down. The user must have the `monitoring` tag."""
         return await self._call("GET", "/api/nodes", needs="the monitoring tag")
@@ -181,6 +185,10 @@ class Management:
                 raise AccessRefused(f"{where} presented an untrusted certificate: {reason}") from error
             raise BusUnavailable(f"{where} cannot be reached: {reason}; check [bus] management_url") from error
         text = response.text.strip()[:200]
+        if path == "/api/whoami" and response.status_code < 500 and not _is_api_response(response):
+            raise AccessRefused(f"{where} is not RabbitMQ's (HTTP {response.status_code}); check [bus] management_url")
+        if response.status_code == 400 and "Validation failed" in text:
+            raise ConfigError(f"{where} rejected {method} {path} as invalid (response: {text})")
         if response.status_code == 404 and method == "GET":
             raise AccessRefused(f"{where} has no virtual host {self._vhost_name!r}; create it, or correct [bus] url")
         if 400 <= response.status_code < 500:
@@ -191,6 +199,12 @@ class Management:
         if response.status_code >= 500:
             raise BusUnavailable(f"{where} returned HTTP {response.status_code} for {method} {path}: {text}")
         return response.json() if response.content else None
+
+
+def _is_api_response(response: httpx2.Response) -> bool:
+    """Return whether a response to a login check could come from the API rather than from another web server."""
+    is_json = "json" in response.headers.get("content-type", "")
+    return response.status_code in (401, 403) or (response.status_code == 200 and is_json)
 
 
 def _parsed(url: str) -> tuple[str, str, str]:

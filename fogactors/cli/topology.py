@@ -18,11 +18,11 @@ from fogactors.cli.common import (
     print_stderr,
     remote_settings,
 )
-from fogactors.config.cluster import boot_definitions
+from fogactors.config.cluster import boot_definitions, topology_definitions
 from fogactors.config.topology import topology_of
 from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.ops.problems import count_of
-from fogactors.ops.topology import apply_topology, open_management
+from fogactors.ops.topology import apply_topology, require_management
 from fogactors.wire import Topology
 from fogactors.wire.definitions import definitions, policy_definition
 
@@ -86,7 +86,7 @@ async def diff(json: Json = False) -> int:
     Exits 2 if there are differences."""
     settings = remote_settings()
     wanted = topology_of(settings)
-    async with open_management(settings) as management:
+    async with require_management(settings) as management:
         found = await management.diff(wanted)
     lines = [str(each) for each in found] or [f"{_count(wanted)}: no differences"]
     print_result(json, found, *lines)
@@ -98,9 +98,15 @@ def _count(wanted: Topology) -> str:
 
 
 @topology.command()
-def export(out: OutFile = None) -> None:
-    """Print a definitions.json file for the broker to load at boot. It includes users and password hashes."""
-    found, added = boot_definitions(load_settings())
+def export(
+    out: OutFile = None,
+    no_users: Annotated[
+        bool, typer.Option("--no-users", help="Omit users and permissions, for import into an existing broker.")
+    ] = False,
+) -> None:
+    """Print a definitions.json file for the broker to load. By default, it includes users and password hashes."""
+    settings = load_settings()
+    found, added = (topology_definitions(settings), ()) if no_users else boot_definitions(settings)
     if added:
         print_stderr(
             f"[users] has no passwords, so the logins in [bus] are exported as administrators: {', '.join(added)}"

@@ -13,13 +13,18 @@ from fogactors.wire.access import User, user_definitions
 from fogactors.wire.definitions import definitions
 
 
+def topology_definitions(settings: Settings) -> dict[str, Any]:
+    """Return the RabbitMQ definitions of the topology alone, for the virtual host in `[bus] url`."""
+    return definitions(topology_of(settings), _vhost(settings))
+
+
 def broker_definitions(settings: Settings, *, queues: bool) -> Mapping[str, Any]:
     """Return the RabbitMQ definitions for the virtual host in `[bus] url`.
 
     They contain users, permissions, policies and exchanges. If `queues` is true, they also contain queues and bindings.
     """
     vhost = _vhost(settings)
-    whole = definitions(topology_of(settings), vhost)
+    whole = topology_definitions(settings)
     if not queues:
         whole |= {"queues": [], "bindings": []}
     users = users_of(settings)

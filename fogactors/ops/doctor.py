@@ -11,18 +11,18 @@ from typing import Any, Final, Literal
 
 from msgspec import Struct, field
 
+from fogactors.bus.amqp.login import OLDEST
 from fogactors.bus.hosts import parse_hosts
 from fogactors.bus.management import Difference
 from fogactors.config.container import OWN_MB, low_memory_warning, memory_limit_mb
 from fogactors.config.settings import Settings, users_of
 from fogactors.config.topology import topology_of
-from fogactors.errors import AccessRefused, BusUnavailable
+from fogactors.errors import AccessRefused, BusError, BusUnavailable
 from fogactors.ops.problems import Problem, count_of, problems_of
 from fogactors.ops.status import SystemStatus, read_status
 from fogactors.ops.topology import open_management
-from fogactors.wire.access import is_on_broker, permissions
+from fogactors.wire.access import control_queue, is_on_broker, permissions
 
-OLDEST: Final = (4, 0)
 NEWEST: Final = (4, 3)
 LEVELS_SINCE: Final = (4, 3)
 ANY: Final = (".*", "^.*$")
@@ -36,6 +36,7 @@ class Installation(Struct, kw_only=True):
         differences: The differences between the configured topology and the broker.
         rights: The permissions of each broker user, as reported by the management API. Empty if unknown.
         limit_mb: The memory limit of this process's container, or `None` if there is no limit.
+        blocks_delays: Whether the broker has RabbitMQ's default dead letter settings.
         unchecked: The checks that were skipped, each with the reason.
     """
 
@@ -44,6 +45,7 @@ class Installation(Struct, kw_only=True):
     differences: tuple[Difference, ...] = ()
     rights: tuple[dict[str, Any], ...] = ()
     limit_mb: int | None = None
+    blocks_delays: bool = False
     unchecked: list[str] = field(default_factory=list[str])
 
 
@@ -56,6 +58,7 @@ async def read_installation(settings: Settings) -> Installation:
     if not (snapshot.store.sync or snapshot.store.error):
         hidden = "appendfsync" if snapshot.store.eviction else "settings"
         setup.unchecked.append(f"Redis {hidden}, which this user is not allowed to read")
+    await _test_dead_lettering(setup)
     reading = "topology"
     try:
         async with open_management(settings) as management:
@@ -67,11 +70,26 @@ async def read_installation(settings: Settings) -> Installation:
     return setup
 
 
+async def _test_dead_lettering(setup: Installation) -> None:
+    from fogactors.bus.admin import BrokerAdmin  # aio-pika is slow to import.
+
+    url, what = setup.settings.bus.url, "the broker's dead letter settings (see docs/compatibility.md)"
+    if any(node.alarms for node in setup.snapshot.broker.nodes):
+        setup.unchecked.append(f"{what}: the broker blocks publishing")
+        return
+    try:
+        async with BrokerAdmin.open(url, "doctor") as admin:
+            prefix = control_queue(parse_hosts(url).user, "doctor")
+            setup.blocks_delays = await admin.has_default_dead_letter_prefetch(prefix)
+    except BusError as error:
+        setup.unchecked.append(f"{what}: {error}")
+
+
 def findings_of(setup: Installation) -> list[Problem]:
     """Return all findings: current failures first, then configuration problems."""
     # Dead letters indicate an application failure rather than a problem with the installation.
     current = [problem for problem in problems_of(setup.snapshot) if problem.code != "dead_letters"]
-    checks = (_check_redis, _check_version, _check_topology, _check_permissions, _check_container)
+    checks = (_check_redis, _check_version, _check_delays, _check_topology, _check_permissions, _check_container)
     return current + [problem for check in checks for problem in check(setup)]
 
 
@@ -130,6 +148,17 @@ def _check_version(setup: Installation) -> Iterator[Problem]:
             f'RabbitMQ {text} has only two priorities, and {", ".join(levels)} has priority = "levels"',
             "Tasks of different priorities run in the wrong order.",
             'install RabbitMQ 4.3, or set priority = "bands"',
+        )
+
+
+def _check_delays(setup: Installation) -> Iterator[Problem]:
+    if setup.blocks_delays:
+        yield Problem(
+            "default_dead_letter_settings",
+            "RabbitMQ moves at most 32 delayed messages per queue at a time, which is its default",
+            "If a queue is full when delayed tasks or retries become due, its delays stall for up to 3 more minutes.",
+            "in advanced.config, set dead_letter_worker_consumer_prefetch to 1000 and "
+            "dead_letter_worker_publisher_confirm_timeout to 5000, and restart RabbitMQ",
         )
 
 

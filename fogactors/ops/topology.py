@@ -6,22 +6,28 @@ This module is used by the `fogactors topology` command and by programs that def
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from typing import Final
 
 import anyio
 
+from fogactors.bus.amqp.login import require_supported
 from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.bus.hosts import default_management_urls, parse_hosts
 from fogactors.bus.management import Difference, Management
 from fogactors.config.settings import Settings
 from fogactors.config.topology import topology_of
-from fogactors.errors import BusUnavailable, ConfigError
+from fogactors.errors import AccessRefused, BrokerUnsupported, BusError, BusUnavailable, ConfigError
+from fogactors.runtime.connect import connect
 from fogactors.wire.topology import Topology
 
 HOST_TIMEOUT_S: Final = 3.0
 """Seconds to wait for a broker's first response before trying the next host."""
+ASK_ADMINISTRATOR: Final = (
+    "without that access, run `fogactors topology export --no-users` and ask an administrator to import the file with "
+    "`rabbitmqctl import_definitions`"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +79,40 @@ async def open_management(settings: Settings) -> AsyncGenerator[Management]:
             return
 
 
+@asynccontextmanager
+async def require_management(settings: Settings) -> AsyncGenerator[Management]:
+    """Connect like `open_management`, for a command that cannot work without the API.
+
+    Raises:
+        BusUnavailable: Neither the management API nor the broker responds.
+        ConfigError: The broker is running, but its management API does not respond.
+        AccessRefused: The API rejected the login, or the broker's version is not supported.
+    """
+    async with AsyncExitStack() as stack:
+        try:
+            management = await stack.enter_async_context(open_management(settings))
+        except AccessRefused as error:
+            raise AccessRefused(f"{error}; {ASK_ADMINISTRATOR}") from error
+        except BusUnavailable as error:
+            if not await _accepts_login(settings):
+                raise
+            text = f"{error}; the broker itself is running, so its rabbitmq_management plugin may be disabled"
+            raise ConfigError(f"{text}; {ASK_ADMINISTRATOR}") from None
+        require_supported("[bus] url", await management.version())
+        yield management
+
+
+async def _accepts_login(settings: Settings) -> bool:
+    async with connect(settings, "topology") as clients:
+        try:
+            await clients.open_bus(HOST_TIMEOUT_S)
+        except BrokerUnsupported:
+            raise
+        except BusError:
+            return False
+    return True
+
+
 async def apply_topology(settings: Settings, *, create_vhost: bool = False) -> Applied:
     """Create missing exchanges, queues and bindings, and update the policies.
 
@@ -87,9 +127,10 @@ async def apply_topology(settings: Settings, *, create_vhost: bool = False) -> A
         The number of changes applied, and the differences that remain.
 
     Raises:
-        ConfigError: The broker cannot apply a change, such as a different queue type. Nothing was changed.
+        ConfigError: The broker cannot apply a change, such as a different queue type, or has no management API.
+            Nothing was changed.
         BusUnavailable: The broker does not respond.
-        AccessRefused: The broker rejected the login.
+        AccessRefused: The broker rejected the login, denied a change, or is too old.
     """
     wanted = topology_of(settings)
     if settings.bus.is_embedded:
@@ -97,14 +138,19 @@ async def apply_topology(settings: Settings, *, create_vhost: bool = False) -> A
         return Applied(wanted, 0, [])
     from fogactors.bus.admin import BrokerAdmin  # aio-pika is slow to import.
 
-    async with open_management(settings) as management:
+    async with require_management(settings) as management:
         if create_vhost:
             await management.create_vhost()
         before = await management.diff(wanted)
         for each in before:
             if each.fatal:
                 raise ConfigError(f"{each} (nothing was changed)")
-        await management.apply_policies(wanted)
+        try:
+            await management.apply_policies(wanted)
+        except AccessRefused as error:
+            # An administrator may already have imported the policies.
+            if any(each.what.startswith("policy ") for each in before):
+                raise AccessRefused(f"{error}; {ASK_ADMINISTRATOR}") from error
         async with BrokerAdmin.open(settings.bus.url, "topology") as admin:
             await admin.declare(wanted)
         left = await management.diff(wanted)

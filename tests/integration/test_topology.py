@@ -215,6 +215,22 @@ def test_apply_without_permission_prints_one_line_error(command, bare, tags):
     assert {"management": "policymaker tag", "policymaker": "configure access", "": "management tag"}[tags] in done.err
 
 
+def test_imported_topology_needs_no_policy_permission(command, bare):
+    with user(bare, "management", configure=".*", read=".*", write=".*") as team:
+        refused = command("topology", "apply", services=team)
+        assert (refused.code, refused.err) == (2, Mentions("fogactors topology export --no-users"))
+        exported = json.loads(command("topology", "export", "--no-users", services=team).out)
+        assert not {"users", "permissions"} & exported.keys()
+        bare.api("POST", "/definitions", exported)
+        done = command("topology", "apply", services=team)
+    assert (done.code, done.out) == (0, Mentions("already up to date"))
+
+
+def test_unreachable_broker_is_an_outage(command, bare):
+    stopped = replace(bare, amqp_url="amqp://127.0.0.1:1/a", management_url="http://127.0.0.1:1")
+    assert command("topology", "apply", services=stopped).code == 3
+
+
 @pytest.mark.asyncio
 async def test_executor_needs_no_configure_permission(fog):
     """The only exception is the executor's queue on the control exchange."""
@@ -229,11 +245,11 @@ async def test_executor_needs_no_configure_permission(fog):
     ("url", "code", "says"),
     [
         ("http://{login}wrong@{place}", 2, "fogadmin"),
-        ("http://{login}@127.0.0.1:1", 3, ("127.0.0.1:1", "[bus] management_url")),
-        ("http://{login}@{broker}", 3, "check [bus] management_url"),
-        ("https://{login}@{place}", 3, "check [bus] management_url"),
+        ("http://{login}@127.0.0.1:1", 2, ("127.0.0.1:1", "[bus] management_url", "topology export")),
+        ("http://{login}@{broker}", 2, "check [bus] management_url"),
+        ("https://{login}@{place}", 2, "check [bus] management_url"),
         ("{place}", 2, ("[bus] management_url", "http://user:password@host")),
-        ("", 3, (15672, "[bus] management_url")),
+        ("", 2, (15672, "[bus] management_url")),
     ],
 )
 def test_wrong_management_url_prints_one_line_error(command, bare, url, code, says):

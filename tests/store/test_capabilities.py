@@ -132,7 +132,8 @@ async def test_password_is_accepted_by_a_server_without_one():
 
 
 async def test_error_for_renamed_auth_omits_the_password():
-    async with started(RestrictedRedis(renamed=("AUTH",))) as server, client(server.url) as store:
+    server = RestrictedRedis(renamed=("AUTH",), config={"requirepass": '""'})
+    async with started(server), client(server.url) as store:
         with raises(StoreUnsupported, "AUTH") as caught:
             await store.check()
     assert server.password not in str(caught.value)
