@@ -4,7 +4,7 @@
 |---|---|
 | 0 | The program stopped on request. |
 | 1 | The work failed, for example a submitted task or a demo that lost tasks. |
-| 2 | The configuration or arguments are invalid, or the broker denied access. |
+| 2 | The configuration or arguments are invalid, or a server denied access or is not supported. |
 | 3 | The broker was unreachable at startup. |
 | 4 | The restart intensity was exceeded. |
 | 5 | The shutdown timed out, an actor did not stop, or too many threads are stuck. |

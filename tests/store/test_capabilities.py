@@ -14,6 +14,7 @@ import redis.asyncio
 from fogactors.errors import StoreUnavailable, StoreUnsupported
 from fogactors.messages import Heartbeat, TaskResult
 from fogactors.store import Store, done_channel
+from fogactors.wire.access import ACCESS_ROLES
 from tests.services.releases import OLD_REDIS
 from tests.store.far import client
 from tests.store.heartbeats import write_beat
@@ -148,3 +149,14 @@ async def test_failover_after_the_check_is_an_outage():
             await store.check()
             with pytest.raises(StoreUnavailable):
                 await store.check_writable()
+
+
+@pytest.mark.parametrize("role", ACCESS_ROLES)
+async def test_every_role_passes_the_check_under_its_acl(walled, role):
+    async with client(walled.url_of(role)) as store:
+        await store.check(runs_scripts=role in ("tier-executor", "task-worker", "dlq-reaper"))
+
+
+async def test_operator_can_read_memory_and_persistence_settings(walled):
+    async with client(walled.url_of("operator")) as store:
+        assert {"used_memory", "maxmemory_policy", "aof_enabled"} <= (await store.transport.describe()).keys()
