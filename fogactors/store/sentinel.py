@@ -31,6 +31,7 @@ from redis.exceptions import AuthenticationError, RedisError, ResponseError
 from redis.retry import Retry
 
 from fogactors.errors import StoreError, StoreRejected, StoreUnreachable
+from fogactors.store.login import blocking_login
 from fogactors.store.replication import Member, Replication
 from fogactors.wire.url import RedisUrl, join_address
 
@@ -296,6 +297,8 @@ def _client(url: str) -> Any:
     return redis.Redis.from_url(  # pyright: ignore[reportUnknownMemberType]
         url,
         protocol=2,
+        # Without a handshake, redis-py would mistake a TLS session ticket for an unread reply and drop the connection.
+        redis_connect_func=blocking_login("fogactors"),
         driver_info=None,
         decode_responses=True,
         socket_connect_timeout=TIMEOUT_S,
