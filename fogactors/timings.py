@@ -72,6 +72,11 @@ class Timings:
     flow_repair_s: float = 1.0
     """Interval between scans for stalled flows."""
 
+    loss_poll_s: float = 2.0
+    """Interval in seconds at which the reaper and busy workers check whether the store has lost data."""
+    loss_mark_s: float = 0.25
+    """The minimum interval between the marks that a busy worker writes to detect data loss, in seconds."""
+
     index_timeout_s: float = 2.0
     """Timeout for a call to the dead-letter index. A single call may apply a whole batch of records."""
     index_poll_s: float = 2.0

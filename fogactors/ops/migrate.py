@@ -254,6 +254,7 @@ async def _copy_store(source: Keyspace, url: str) -> dict[str, int]:
     target = create_store(url, "migrate")
     try:
         await target.check(runs_scripts=True)
+        await target.loss.adopt_flows()
         plan = copy_plan(source, target)
         for copy, items in plan.values():
             for start in range(0, len(items), BATCH_SIZE):

@@ -19,6 +19,7 @@ from fogactors.ops.queues import QueueState, with_full_workers
 from fogactors.ops.status import UP, StoreStatus, SystemStatus
 from fogactors.store.budget import HEADROOM, MIN_RETENTION_S
 from fogactors.store.clock import SKEW_WARNING_S
+from fogactors.store.loss import WARN_FOR
 from fogactors.tasks.placement import Placement
 from fogactors.tasks.routes import placement_of
 from fogactors.tasks.tiers import Amount
@@ -72,6 +73,7 @@ def problems_of(snapshot: SystemStatus) -> list[Problem]:
         _check_store,
         _check_replication,
         _check_store_memory,
+        _check_data_loss,
         _check_workers,
         _check_placements,
         _check_threads,
@@ -218,6 +220,19 @@ def _check_replication(snapshot: SystemStatus) -> Iterator[Problem]:
             f"Redis Sentinel has {count_of(voters, 'voting instance')}, and a failover requires {quorum}",
             "If a machine fails, the store may be unable to fail over.",
             "run Redis Sentinel on three machines that can reach each other",
+        )
+
+
+def _check_data_loss(snapshot: SystemStatus) -> Iterator[Problem]:
+    loss = snapshot.store.data_loss
+    if loss is not None and snapshot.at < loss.detected + WARN_FOR:
+        yield Problem(
+            "store_data_lost",
+            loss.summary,
+            "Cancellations and idempotency keys may be lost, so cancelled tasks may run and submissions may be "
+            "duplicated. Restored flows repeat steps, erased flows fail with FlowLost, and schedules skip their "
+            f"earlier due times. This warning ends at {loss.detected + WARN_FOR:%Y-%m-%d %H:%M} UTC.",
+            "repeat recent cancellations and pauses, check `fogactors schedule list`, and search the logs for FlowLost",
         )
 
 

@@ -25,6 +25,7 @@ from fogactors.ops.topology import open_management
 from fogactors.runtime.connect import Clients, connect
 from fogactors.store import Store
 from fogactors.store.dlq import DeadLetterEntry
+from fogactors.store.loss import DataLoss
 from fogactors.store.replication import Replication
 
 CONNECT_S: Final = 3.0
@@ -78,6 +79,7 @@ class StoreStatus(Struct, kw_only=True):
         eviction: The Redis `maxmemory-policy` setting.
         append_only: The Redis `appendonly` setting, which determines whether data is written to disk.
         sync: The Redis `appendfsync` setting.
+        data_loss: The most recent loss of data, however long ago.
     """
 
     address: str = field(name="place")
@@ -92,6 +94,7 @@ class StoreStatus(Struct, kw_only=True):
     eviction: str | None = None
     append_only: bool | None = field(default=None, name="keeps")
     sync: str | None = None
+    data_loss: DataLoss | None = None
 
 
 class DeadLetterSummary(Struct, frozen=True, kw_only=True):
@@ -219,6 +222,8 @@ async def _read_store(clients: Clients, status: SystemStatus, known: DeadLetterS
         status.store.write_error = str(error)
     with suppress(StoreError):  # Redis may still have the ACL of an earlier version.
         status.store.memory = await store.budget.usage()
+    with suppress(StoreUnavailable):
+        status.store.data_loss = await store.loss.check()
     # Reading the heartbeats also removes old ones, and a replica may reject that write.
     with suppress(StoreUnavailable):
         status.processes = tuple(await store.heartbeats())

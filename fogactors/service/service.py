@@ -721,16 +721,14 @@ class Service:
 
         Raises:
             TaskDefinitionError: Arguments were passed, or the flow's first task belongs to another service.
+            StoreUnavailable: The store is unavailable.
             ConfigError: The service is not connected.
         """
         if args or kwargs:
             raise TaskDefinitionError(f"{flow.name} takes no arguments; pass them to its first step with .call(...)")
         self._check(flow.first)
 
-        async def build(link: Link) -> Submission[R]:
-            return link.submitter.submission(flow)
-
-        return await self._send(build)
+        return await self._send(lambda link: link.submitter.submission(flow))
 
     async def read_flows(self, question: Callable[[FlowStore], Awaitable[T]]) -> T:
         """Run a query against the flow store. `FlowHandle` uses this method.

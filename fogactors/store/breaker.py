@@ -2,15 +2,26 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import TypeVar
+from typing import Final, TypeVar
 
 import anyio
 
 from fogactors.errors import StoreError, StoreUnavailable, WireError
 
 T = TypeVar("T")
+
+_CORRUPT: Final = re.compile(r"WRONGTYPE|script:\d+: (attempt to|bad argument|Expected)|cannot decode JSON|is not an? ")
+
+
+def is_corrupt(error: Exception) -> bool:
+    """Return whether a request failed because one of its keys has the wrong type or content.
+
+    Such an error recurs for that record, and says nothing about the store or about other records.
+    """
+    return isinstance(error, StoreError) and _CORRUPT.search(str(error)) is not None
 
 
 async def within(timeout_s: float, call: Awaitable[T]) -> T:
@@ -26,6 +37,7 @@ class CircuitBreaker:
 
     A failure opens the breaker. Calls then fail immediately, except for one trial call after `retry_s`. The breaker
     closes when a call succeeds or raises an error that is not an instance of `opens_on`.
+    A corrupt record never opens it.
 
     Attributes:
         timeout_s: The timeout for each call, in seconds.
@@ -62,12 +74,11 @@ class CircuitBreaker:
             self._retry_at = now + self.timeout_s + self.retry_s  # Allow one trial call at a time.
         try:
             reply = await within(self.timeout_s, function(*args))
-        except self.opens_on as error:
-            self._retry_at = anyio.current_time() + self.retry_s
-            self._set_error(str(error) or type(error).__name__)
-            raise
-        except (StoreError, WireError):
-            if can_close:
+        except (StoreError, WireError) as error:
+            if isinstance(error, self.opens_on) and not is_corrupt(error):
+                self._retry_at = anyio.current_time() + self.retry_s
+                self._set_error(str(error) or type(error).__name__)
+            elif can_close:
                 self._set_error("")
             raise
         if can_close:

@@ -20,6 +20,7 @@ from fogactors.store.holds import HoldStore
 from fogactors.store.idempotency import IdempotencyOperations
 from fogactors.store.leases import LeaseOperations
 from fogactors.store.limits import LimitStore
+from fogactors.store.loss import LossDetector
 from fogactors.store.quarantine import QuarantineStore
 from fogactors.store.results import ResultOperations
 from fogactors.store.schedules import ScheduleStore
@@ -50,6 +51,7 @@ class Store(
         self.history = HistoryStore(transport)
         self.dlq = DeadLetterIndex(transport)
         self.limits = LimitStore(transport)
+        self.loss = LossDetector(transport)
         self.schedules = ScheduleStore(transport)
         self.statuses = StatusStore(transport)
         self.steps = StepStore(transport)

@@ -12,6 +12,7 @@ Every script takes all of `KEYS`, in this order:
    state change does not re-encode the entry. A purged entry leaves its update behind to block later copies.
 4. `ages`: A sorted set of the IDs of entries and updates, scored by the timestamp (µs) that `sweep` compares.
 5. `position`: The stream offset up to which all records have been applied.
+6. `last`: That offset and the checksum of its record. A recreated stream reuses offsets, but for different records.
 
 Each script processes a bounded batch, so that it does not block the store for long.
 """
@@ -42,7 +43,7 @@ LARGEST_PAGE: Final = 2000
 SWEEP_BATCH: Final = 500
 
 _PREFIX: Final = transient("fog:dlq:")  # The index is rebuilt from the stream after a restart.
-KEYS: Final = [_PREFIX + name for name in ("letters", "order", "fates", "ages", "position")]
+KEYS: Final = [_PREFIX + name for name in ("letters", "order", "fates", "ages", "position", "last")]
 
 
 class DeadLetterEntry(Struct, kw_only=True, omit_defaults=True):
@@ -89,14 +90,14 @@ class DeadLetterEntry(Struct, kw_only=True, omit_defaults=True):
 _PRELUDE: Final = """
 -- If one of the keys has a foreign type, delete the whole index: without a position it is built again from the stream.
 -- A partial index would look like a complete one.
-for i, kind in ipairs({'hash', 'zset', 'hash', 'zset', 'string'}) do
+for i, kind in ipairs({'hash', 'zset', 'hash', 'zset', 'string', 'string'}) do
   local found = redis.call('TYPE', KEYS[i]).ok
   if found ~= kind and found ~= 'none' then
     redis.call('DEL', unpack(KEYS))
     break
   end
 end
-local ENTRIES, ORDER, UPDATES, AGES, POSITION = unpack(KEYS)
+local ENTRIES, ORDER, UPDATES, AGES, POSITION, LAST = unpack(KEYS)
 
 local function position() -- nil if it is no number
   return tonumber(string.match(redis.call('GET', POSITION) or '', '^%d+$'))
@@ -136,9 +137,11 @@ def _script(body: str) -> LuaScript:
 
 _POSITION: Final = _script("return position()")
 
+_LAST: Final = _script("return redis.call('GET', LAST)")
+
 _APPLY: Final = _script(f"""{BUDGET}{COUNT_DEAD_LETTERS}
--- ARGV: after ('' for none), upto, then six per record: id, generation, revision ('' for an update), offset or the
--- update's state, body, age. Returns the position.
+-- ARGV: after ('' for none), upto, checksum, then six per record: id, generation, revision ('' for an update), offset
+-- or the update's state, body, age. Returns the position.
 local function add(id, generation, revision, offset, body, age)
   local entry, update = known(ENTRIES, id), known(UPDATES, id)
   if update and update.state == 'purged' and update.generation >= generation then return end
@@ -159,11 +162,11 @@ measure()
 local bytes = count_dead_letters()
 budget.spare, budget.dead_letters = budget.spare + budget.dead_letters - bytes, bytes
 redis.call('HSET', USAGE, 'dead_letters', bytes)
-for i = 5, #ARGV, 6 do
+for i = 6, #ARGV, 6 do
   local rejected = ARGV[i] ~= '' and rejection('dead_letters')
   if rejected then return rejected end
 end
-for i = 3, #ARGV, 6 do
+for i = 4, #ARGV, 6 do
   local id, generation, revision, where, body, age = unpack(ARGV, i, i + 5)
   if revision == '' then
     mark(id, tonumber(generation), where, body, age)
@@ -172,6 +175,7 @@ for i = 3, #ARGV, 6 do
   end
 end
 redis.call('SET', POSITION, ARGV[2])
+redis.call('SET', LAST, ARGV[2] .. ' ' .. ARGV[3])
 return tonumber(ARGV[2])
 """)
 
@@ -228,8 +232,14 @@ class DeadLetterIndex(Operations):
         """Return the stream offset up to which all records have been applied, or `None` if the index is empty."""
         return await self._run("read the dead-letter index position", _POSITION)
 
+    async def checksum(self, offset: int) -> str:
+        """Return the checksum of the last record that was applied if it had this offset, otherwise an empty string."""
+        last = await self._run("read the last indexed record", _LAST) or b""
+        at, _, checksum = last.decode(errors="replace").partition(" ")
+        return checksum if at == str(offset) else ""
+
     async def apply(
-        self, after: int | None, records: Sequence[DeadLetterEntry | DeadLetterUpdate], upto: int
+        self, after: int | None, records: Sequence[DeadLetterEntry | DeadLetterUpdate], upto: int, checksum: str = ""
     ) -> int | None:
         """Apply records in stream order. The call is safe to retry if the reply was lost.
 
@@ -242,6 +252,7 @@ class DeadLetterIndex(Operations):
             after: The position that the caller expects the index to have.
             records: The records that follow that position.
             upto: The offset of the last record that the caller read, whether or not it is included in `records`.
+            checksum: The checksum of that record.
 
         Returns:
             The position of the index. Any value other than `upto` means that the index was not at `after` and nothing
@@ -251,7 +262,7 @@ class DeadLetterIndex(Operations):
             StoreFull: The index has reached its share of the memory. New dead letters wait in the stream.
         """
         args = [arg for record in records for arg in _script_args(record)]
-        return await self._run("index dead letters", _APPLY, "" if after is None else after, upto, *args)
+        return await self._run("index dead letters", _APPLY, "" if after is None else after, upto, checksum, *args)
 
     async def mark(self, update: DeadLetterUpdate) -> None:
         """Apply an update immediately, before it has been read from the stream.

@@ -38,12 +38,13 @@ Times are in milliseconds and use the store's clock.
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, Sequence
 from typing import Any, Final, Literal
 
 import msgspec
 from msgspec import Raw, Struct
 
+from fogactors.errors import WireError
 from fogactors.messages import UTC, TaskResult, TaskState
 from fogactors.store.budget import BUDGET
 from fogactors.store.holds import RETAIN
@@ -373,7 +374,28 @@ if redis.call('EXISTS', DUE) == 0 then redis.call('HDEL', USAGE, 'flows') else c
 retain(id, {flow, redis.call('EXISTS', taken) == 1 and taken or nil}, bytes, ARGV[2])
 """)
 
-_DUE: Final = _script("return redis.call('ZRANGE', DUE, '-inf', now_ms(), 'BYSCORE', 'LIMIT', 0, ARGV[2])")
+_DUE: Final = _script("""
+-- ARGV: limit, lease.
+local now = now_ms()
+local due = redis.call('ZRANGE', DUE, '-inf', now, 'BYSCORE', 'LIMIT', 0, ARGV[2])
+if #due > 0 then ignore_memory_limit() end
+for _, each in ipairs(due) do redis.call('ZADD', DUE, now + ARGV[3], each) end
+return due
+""")
+
+_UNCLOSED: Final = _script("return redis.call('ZSCAN', DUE, ARGV[2], 'COUNT', PAGE)")
+
+_REOPEN: Final = _script("""
+-- ARGV: the loss. An attempt record would make the executor reject the new copy of its step as a duplicate.
+if not redis.call('ZSCORE', DUE, id) or redis.call('HGET', flow, 'reopened') == ARGV[2] then return end
+ignore_memory_limit()
+redis.call('HSET', flow, 'reopened', ARGV[2])
+for _, step in ipairs(redis.call('ZRANGE', taken, 0, -1)) do
+  redis.call('ZADD', taken, 0, step)
+  redis.call('PEXPIRE', 'fog:attempt:0:' .. id .. '.' .. step, 0)
+end
+redis.call('ZADD', DUE, 'LT', now_ms(), id)
+""")
 
 _STATE: Final = _script("return redis.call('HMGET', flow, 'head', 'steps', 'ended', END)")
 
@@ -450,17 +472,40 @@ class FlowStore(Operations):
         """Set a finished flow to expire in `ttl_s` seconds. Call this once the flow's result has been recorded."""
         await self._run("close a flow", _CLOSE, flow_id, round(ttl_s * 1000))
 
-    async def due(self, limit: int) -> list[str]:
-        """Return the IDs of up to `limit` flows that may have pending work for `take`, most overdue first."""
-        found = await self._run("find due flows", _DUE, "due", limit, durable=False)
+    async def due(self, limit: int, lease_s: float = 0.0) -> list[str]:
+        """Return the IDs of up to `limit` flows that may have pending work for `take`, most overdue first.
+
+        Unless `take` succeeds, they are next due in `lease_s` seconds, so flows that keep failing do not hide others.
+        """
+        found = await self._run("find due flows", _DUE, "due", limit, round(lease_s * 1000), durable=False)
         return [each.decode(errors="replace") for each in found]
+
+    async def unclosed(self) -> AsyncGenerator[str]:
+        """Yield the ID of each flow that has not been closed, possibly more than once."""
+        cursor = b"0"
+        while True:
+            cursor, found = await self._run("list the flows", _UNCLOSED, "due", cursor, durable=False)
+            for each in found[::2]:
+                yield each.decode(errors="replace")
+            if int(cursor) == 0:
+                return
+
+    async def reopen(self, flow_id: str, loss: str) -> None:
+        """Make `take` return a restored flow's unfinished steps again, because the broker may no longer have them.
+
+        Only the first call for each `loss` has an effect.
+        """
+        await self._run("resume a restored flow", _REOPEN, flow_id, loss)
 
     async def state(self, flow_id: str) -> FlowState | None:
         """Return the progress of a flow, or `None` if the flow does not exist."""
         head, steps, finished, end = await self._run("read a flow", _STATE, flow_id)
         if head is None:
             return None
-        return FlowState(decode(head, FlowHead), int(steps), int(finished or 0), None if end is None else int(end))
+        try:
+            return FlowState(decode(head, FlowHead), int(steps), int(finished or 0), None if end is None else int(end))
+        except (TypeError, ValueError) as error:
+            raise WireError(f"the state of flow {flow_id} cannot be read: {error}") from error
 
     async def results(self, flow_id: str, node: int, start: int) -> ResultPage | None:
         """Return a step's result, or a page of a gather's results starting at position `start`.

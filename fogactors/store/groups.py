@@ -67,7 +67,7 @@ class GroupOperations(Operations):
     async def members(self, group: str) -> frozenset[str]:
         """Return the members of a group."""
         members = await self.transport.command("read a group", "SMEMBERS", group, durable=False)
-        return frozenset(member.decode() for member in members)
+        return frozenset(member.decode(errors="replace") for member in members)
 
     async def expire_members(self, lease: Lease, watched_s: float) -> list[str]:
         """Remove RabbitMQ cluster members that have no heartbeat, and return their names in sorted order.

@@ -59,12 +59,14 @@ local function trim(keep_s, max_bytes)
     max_bytes = math.min(max_bytes, math.max({MIN_SHARE} * limit, bytes - excess))
   end
   for _ = 1, 10000 do
-    local position, size = string.match(redis.call('LINDEX', sizes, 0) or '', '^(%d+) (%d+)$')
-    if not position then return bytes ~= 0 and redis.call('HDEL', state, 'bytes') end
+    local entry = redis.call('LINDEX', sizes, 0)
+    if not entry then return bytes ~= 0 and redis.call('HDEL', state, 'bytes') end
+    local position, size = string.match(entry, '^(%d+) (%d+)$')
+    if not position then position, size = '0', '0' end -- A corrupt entry must not keep the later chunks forever.
     if bytes <= tonumber(max_bytes) and tonumber(position) > now - keep_s * 1000000 then return end
     redis.call('LPOP', sizes)
     redis.call('XTRIM', log, 'MINID', position .. '-1')
-    bytes = redis.call('HINCRBY', state, 'bytes', -size)
+    bytes = redis.call('HINCRBY', state, 'bytes', 0 - size)
   end
 end
 """
@@ -74,7 +76,7 @@ _APPEND: Final = LuaScript(
 local set = redis.call('HMGET', limits, 'keep_s', 'max_bytes')
 local keep_s, max_bytes = set[1] or {KEEP_S}, set[2] or {MAX_MB << 20}
 trim(keep_s, max_bytes) -- first, because a full Redis rejects a script that begins with a write that needs memory
-local position = string.format('%.0f', math.max(now, (redis.call('HGET', state, 'last') or 0) + 1))
+local position = string.format('%.0f', math.max(now, (tonumber(redis.call('HGET', state, 'last')) or 0) + 1))
 local size = #ARGV[1] + {OVERHEAD_BYTES}
 redis.call('XADD', log, position .. '-0', 'chunk', ARGV[1])
 redis.call('RPUSH', sizes, position .. ' ' .. size)

@@ -8,7 +8,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, Literal
 
 from fogactors.errors import MessageTooLarge
@@ -48,10 +48,11 @@ _RECORD: Final = LuaScript(f"""{_RECORDING}
 -- KEYS: result, attempt, starts. ARGV: body, generation, ttl in ms, channel, id, whether the writer can wait.
 -- Returns 1 (recorded) or 0 (there is another). The attempt expires with the result. If it were kept for longer, the
 -- same task, submitted again, would look like a second copy.
-local known = redis.call('GET', KEYS[1])
-if known then
+local known = redis.pcall('GET', KEYS[1])
+if type(known) == 'string' then -- Anything that is not a result is replaced.
   local readable, old = pcall(cjson.decode, known)
-  if known == ARGV[1] or (readable and (old['generation'] or 0) >= tonumber(ARGV[2])) then
+  local generation = readable and type(old) == 'table' and (tonumber(old['generation']) or 0)
+  if known == ARGV[1] or (generation and generation >= tonumber(ARGV[2])) then
     local rest = redis.call('PTTL', KEYS[1])
     if rest > 0 then redis.call('PEXPIRE', KEYS[2], rest) end
     return known == ARGV[1] and 1 or 0
@@ -110,7 +111,8 @@ _CANCEL: Final = LuaScript(f"""{BUDGET}{RETAIN}{ON_RECORDED}
 -- KEYS: result, cancelled, attempt. ARGV: body, generation, ttl in ms, channel, task id, how long to keep in ms.
 -- Returns the stored result; the attempt expires with it, as in RECORD. Expiry times of cancellations are by this
 -- server's clock: a client whose clock is wrong by days would delete those of the others.
-local stored = redis.call('GET', KEYS[1])
+local stored = redis.pcall('GET', KEYS[1])
+if type(stored) ~= 'string' then stored = nil end
 local keep = stored == ARGV[1]
 if stored and not keep then
   local readable, old = pcall(cjson.decode, stored)
@@ -156,6 +158,12 @@ for i = 1, #found[2], 2 do
   if tonumber(found[2][i + 1]) > now then live[#live + 1] = found[2][i] end
 end
 return {found[1], live}
+""")
+
+_RESTORE_CANCELLED: Final = LuaScript("""
+-- KEYS: cancelled. ARGV: how long to keep in ms, members.
+local expires = redis.call('TIME')[1] * 1000 + ARGV[1]
+for i = 2, #ARGV do redis.call('ZADD', KEYS[1], 'NX', expires, ARGV[i]) end
 """)
 
 
@@ -267,6 +275,13 @@ class ResultOperations(Operations):
                     found[task_id] = max(int(generation), found.get(task_id, 0))
             if int(cursor) == 0:
                 return found
+
+    async def restore_cancelled(self, cancelled: Mapping[str, int]) -> None:
+        """Add the cancellations that the store has lost. The argument has the format that `cancelled` returns."""
+        members = [f"{generation}:{task_id}" for task_id, generation in cancelled.items()]
+        for start in range(0, len(members), FINISHED_BATCH):
+            args = [ttl_ms(CANCEL_KEEP_S), *members[start : start + FINISHED_BATCH]]
+            await self.transport.run("restore the cancellations", _RESTORE_CANCELLED, [CANCELLED], args)
 
 
 def done_channel(task_id: str) -> str:

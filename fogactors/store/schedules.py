@@ -136,6 +136,17 @@ _UPCOMING: Final = LuaScript(
 
 _PAGE: Final = LuaScript("return redis.call('ZRANGE', KEYS[1], '(' .. ARGV[1], '+', 'BYLEX', 'LIMIT', 0, ARGV[2])")
 
+_REVISIONS: Final = LuaScript(f"""
+-- KEYS: ids. ARGV: service, limit. In ASCII, the slash that follows the service's name precedes the zero.
+local found = {{}}
+local ids = redis.call('ZRANGE', KEYS[1], '[' .. ARGV[1] .. '/', '(' .. ARGV[1] .. '0', 'BYLEX', 'LIMIT', 0, ARGV[2])
+for _, id in ipairs(ids) do
+  local revision = redis.pcall('HGET', '{_STATE}' .. id, 'revision')
+  if type(revision) == 'string' then found[#found + 1] = {{id, revision}} end
+end
+return found
+""")
+
 _SWAP: Final = LuaScript(f"""{BUDGET}
 -- KEYS: state, wake, ids. ARGV: id, old revision, new revision (empty: delete), body, wake. Returns 0 after another
 -- client's write. The new revision is accepted, too, because the script runs again when its reply was lost.
@@ -191,12 +202,17 @@ class ScheduleStore(Operations):
         found = await self.transport.run(
             "read the due schedules", _UPCOMING, [_WAKE + service], [until, limit], durable=False
         )
-        return [(float(wake), each.decode()) for each, wake in zip(found[::2], found[1::2], strict=True)]
+        return [(float(wake), _text(each)) for each, wake in zip(found[::2], found[1::2], strict=True)]
 
     async def ids(self, after: str, limit: int) -> list[str]:
         """Return up to `limit` schedule IDs that follow `after`, in alphabetical order."""
         found = await self.transport.run("list the schedules", _PAGE, [_IDS], [after, limit], durable=False)
-        return [each.decode() for each in found]
+        return [_text(each) for each in found]
+
+    async def revisions(self, service: str, limit: int) -> dict[str, str]:
+        """Return the revisions of a service's first `limit` schedules, by ID."""
+        found = await self.transport.run("read the schedule revisions", _REVISIONS, [_IDS], [service, limit], durable=False)
+        return {_text(each): _text(revision) for each, revision in found}
 
     async def keep_thread(self, task_id: str, thread: str, ttl_s: float) -> None:
         """Record that a run has a stuck thread. The record expires `ttl_s` seconds after the last call for that run."""
@@ -209,3 +225,7 @@ class ScheduleStore(Operations):
     async def has_thread(self, task_id: str) -> bool:
         """Return whether a run has a stuck thread."""
         return bool(await self.transport.command("count stuck threads", "SCARD", _THREADS + task_id, durable=False))
+
+
+def _text(stored: bytes) -> str:
+    return stored.decode(errors="replace")

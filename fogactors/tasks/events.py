@@ -232,6 +232,23 @@ class FlowDelayed(WorkerEvent, frozen=True, kw_only=True):
     store_component = "flows"
 
 
+class FlowLost(WorkerEvent, frozen=True, kw_only=True):
+    """A flow has failed because the store lost its data, or because that data is corrupt."""
+
+    flow_id: str
+    error: str
+
+    level = "warning"
+
+
+class StoreDataLost(WorkerEvent, frozen=True, kw_only=True):
+    """The store was erased, or was restored to an earlier state."""
+
+    error: str
+
+    level = "warning"
+
+
 class ResultStoreUnavailable(WorkerEvent, frozen=True, kw_only=True):
     """The store is unavailable, so results are being sent to the `results.pending` queue.
 

@@ -140,6 +140,9 @@ _RECORD: Final = (
     "%W~fog:history:log +xadd +xtrim",
     "~fog:history:index:* +hget +lindex +hdel +hincrby +hset +lpop +rpush",
     "~fog:history:limits +hmget",
+    # Any of these roles may be the first to notice that the store has lost data.
+    "~fog:loss:* +get +sismember +type +zcard +zcount +zrange +zscore +del +pexpire +zadd +zremrangebyrank",
+    "~fog:cancelled +zscore",
 )
 _READ_CANCELLED: Final = "~fog:cancelled +type +zscan"
 _CANCEL: Final = "~fog:cancelled +type +zcard +zrange +del +zadd +zrem"
@@ -156,6 +159,7 @@ _EXECUTE: Final = (
     "~fog:paused +smembers",
     "~fog:healthy:* ~fog:status:* +get +del +set",
     _READ_CANCELLED,
+    "~fog:cancelled +zadd",  # Executors write back the cancellations that the store has lost.
     *_HEARTBEATS,
 )
 _AWAIT_RESULTS: Final = ("&fog:done:* +subscribe", "~fog:result:* +mget")
@@ -202,7 +206,8 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
             "~fog:budget:* +pexpire +pttl",
             "~fog:cancelled +zcard +zrange +zrem",
             "~fog:dlq:* +hexists +set",
-            "~fog:flow:due +zrange",
+            "~fog:flow:due +zrange +zscan",
+            "~fog:loss:survivors +sadd",
             "~fog:history:limits +hset",
         ),
     ),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from msgspec.structs import replace
@@ -14,6 +14,7 @@ from fogactors.ops.problems import memory_text, problems_of
 from fogactors.ops.queues import Queues, QueueState
 from fogactors.ops.status import BrokerNode, BrokerStatus, DeadLetterSummary, StoreStatus, SystemStatus, node_of_row
 from fogactors.store.dlq import DeadLetterEntry
+from fogactors.store.loss import DataLoss
 from fogactors.store.replication import Member, Replication
 from tests.support.errors import Mentions
 
@@ -86,6 +87,12 @@ def test_status_shows_the_members_of_a_replicated_store(capsys):
     create_console().print(view(replace(WELL, replication=replace(REPLICATED, replicas=members("r2", "-r3")))))
     shown = capsys.readouterr().out
     assert [text for text in ("r1 up", "r2 up", "r3 DOWN", "s3 up") if text not in shown] == []
+
+
+@pytest.mark.parametrize(("hours", "codes"), [(23, ["store_data_lost"]), (25, [])])
+def test_data_loss_is_a_problem_for_one_day(hours, codes):
+    store = replace(WELL.store, data_loss=DataLoss(NOW - timedelta(hours=hours), None))
+    assert [line.split()[0] for line in told(store=store)] == codes
 
 
 def test_alarm_report_includes_node_and_troubleshooting_hint():

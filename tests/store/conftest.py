@@ -1,7 +1,7 @@
 """Run each contract test with every transport in `HARNESSES`."""
 
 import os
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager
 from secrets import token_urlsafe
 from urllib.parse import urlsplit
@@ -21,6 +21,7 @@ from fogactors.testing.store import KitKeyspace
 from fogactors.wire.access import ACCESS_ROLES, User, redis_rules
 from tests.services import RedisServer, ServiceUnavailable, service_url, skip_or_fail
 from tests.store.walled import AclRedis
+from tests.support.backup import backup
 
 
 class MemoryHarness:
@@ -40,6 +41,13 @@ class MemoryHarness:
     async def wipe(self) -> None:
         """Delete everything."""
         self.store.delete("*")
+
+    def execute(self, *command) -> None:
+        self.store.execute(*command)
+
+    def backup(self) -> Callable[[], None]:
+        """Copy the data, and return a function that restores the copy."""
+        return backup(self.store)
 
 
 class RedisHarness:
@@ -76,6 +84,21 @@ class RedisHarness:
 
     async def wipe(self) -> None:
         await anyio.to_thread.run_sync(self._flush)
+
+    def execute(self, *command) -> None:
+        with redis.Redis.from_url(self.url) as client:
+            client.execute_command(*command)
+
+    def backup(self) -> Callable[[], None]:
+        with redis.Redis.from_url(self.url) as client:
+            dumps = [(key, max(0, client.pttl(key)), client.dump(key)) for key in client.scan_iter()]
+
+        def restore() -> None:
+            self._flush()
+            for each in dumps:
+                self.execute("RESTORE", *each)
+
+        return restore
 
 
 class ServedHarness(MemoryHarness):

@@ -27,6 +27,7 @@ from fogactors.store.embedded import keyspace
 from fogactors.store.embedded.commands import COMMANDS
 from fogactors.store.flows import END, FlowHead, FlowNode
 from fogactors.store.limits import Permit
+from fogactors.store.loss import marked_flow_id
 from fogactors.store.statuses import StatusUpdate
 from fogactors.store.transport import LuaScript, Operations
 from tests.store.mirror import Mirror
@@ -107,6 +108,7 @@ dead_letter = st.builds(
 update = st.builds(DeadLetterUpdate, id=task, generation=small, state=one("replayed", "purged"), at=date, by=name)
 status = st.builds(StatusUpdate, task, one(9, 10, 2**52), one(b"", b"1", b"2"))
 schedule_id = one("s/a", "s/b", "t/a")
+marked_flow = one(-1, 0, 2, 500).map(lambda after_s: marked_flow_id("a-1", (Mirror.START_S + after_s) * 10**6))
 head = one(FlowHead(id=FLOW, name="flow", created=AT, correlation_id="c"))
 
 FAULTS = [
@@ -126,6 +128,7 @@ FEATURES = [
         call("finished", st.lists(task, max_size=2)),
         call("cancel", results(task, "cancelled"), ttl_s=seconds, keep_s=seconds),
         call("cancelled"),
+        call("restore_cancelled", st.dictionaries(task, small)),
         call("start_attempt", start, ttl_s=seconds),
         call("count_starts", start),
         call("release_start", start),
@@ -136,7 +139,9 @@ FEATURES = [
             call("flows.take", flow, count, seconds),
             call("flows.confirm", flow, one([1], [2, 3], [])),
             call("flows.close", one("other.flow", "another.flow", FLOW), seconds),
-            call("flows.due", count),
+            call("flows.due", count, small),
+            call("flows.unclosed"),
+            call("flows.reopen", flow, name),
             call("flows.state", flow),
             call("flows.results", flow, one(-1, 0, 1), small),
             call("flows.steps", flow, one(1, 2)),
@@ -174,11 +179,21 @@ FEATURES = [
         call("quarantine.vouch", name, st.lists(st.tuples(one("queue"), name), max_size=2), seconds),
         call("quarantine.withdraw_and_read", name, one("queue"), st.lists(name, max_size=2)),
     ],
+    [
+        call("loss.check"),
+        call("loss.mark"),
+        call("loss.erased", marked_flow),
+        call("loss.keep_survivor", marked_flow),
+        call("loss.adopt_flows"),
+        call("transport.execute", one("DEL"), one("fog:loss:marks", "fog:loss:events")),
+        call("transport.execute", one("SET"), one("fog:loss:restored", "fog:loss:gaps"), one(Mirror.START_S, "x")),
+    ],
     [call("statuses.update", st.lists(status, max_size=3), seconds), call("statuses.get", task)],
     [call("limits.acquire", permit), call("limits.renew", permit), call("limits.release", permit, one(0, 0.3, 1e-7))],
     [
         call("dlq.apply", one(None, 1), st.lists(dead_letter | update, max_size=3), one(1)),
         call("dlq.position"),
+        call("dlq.checksum", small),
         call("dlq.mark", update),
         call("dlq.get", task),
         call("dlq.scan", count),
@@ -189,6 +204,7 @@ FEATURES = [
         call("schedules.get", schedule_id),
         call("schedules.upcoming", one("s"), seconds.map(lambda at: stored("", "", at).wake.timestamp()), count),
         call("schedules.ids", one("", "s/a"), count),
+        call("schedules.revisions", one("s", "t"), count),
         call("schedules.keep_thread", task, name, one(1.0, 30.0)),
         call("schedules.remove_thread", task, name),
         call("schedules.has_thread", task),

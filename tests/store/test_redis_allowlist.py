@@ -20,6 +20,7 @@ RECORDERS = f"{EXECUTORS} {SUBMITTERS} dlq-reaper"
 EVICTORS = f"{EXECUTORS} dlq-reaper"
 PROCESSES = f"{EXECUTORS} dlq-reaper metrics-sink node-sentinel heartbeat operator"
 FLOW = "exists hdel hexists hget hincrby hmget hset hsetnx pexpire zadd zrem zscore"
+LOSS = "del get pexpire sismember type zadd zcard zcount zrange zremrangebyrank zscore"
 
 # A key or channel of each family, then roles and their commands.
 ALLOWED = {
@@ -33,9 +34,12 @@ ALLOWED = {
     "fog:attempt:0:a": {RECORDERS: "pexpire pttl unlink", EXECUTORS: "del get sadd scard set sismember srem type"},
     "fog:cancelled": {
         f"{SUBMITTERS} task-worker": "del type zadd zcard zrange zrem",
-        f"{EXECUTORS} operator": "type zscan",
+        f"{EXECUTORS} operator": "type zadd zscan",
         "dlq-reaper": "zcard zrange zrem",
+        RECORDERS: "zscore",
     },
+    "fog:loss:marks": {RECORDERS: LOSS},
+    "fog:loss:survivors": {RECORDERS: LOSS, "dlq-reaper": "sadd"},
     "fog:budget:usage": {f"{RECORDERS} event-subscriber": "hdel hget hincrby hmget hset", "dlq-reaper": "pexpire pttl"},
     "fog:budget:buckets": {f"{RECORDERS} event-subscriber": "zadd zrange zrem", "dlq-reaper": "pexpire pttl"},
     "fog:budget:probe": {f"{RECORDERS} event-subscriber": "set", "dlq-reaper": "pexpire pttl"},
@@ -49,7 +53,7 @@ ALLOWED = {
         RECORDERS: f"{FLOW} unlink zcard zcount zpopmin zrange zremrangebyscore",
         EVICTORS: "pttl",
     },
-    "fog:flow:due": {RECORDERS: FLOW, EVICTORS: "pttl unlink", "dlq-reaper": "zrange"},
+    "fog:flow:due": {RECORDERS: FLOW, EVICTORS: "pttl unlink", "dlq-reaper": "zrange zscan"},
     "fog:steps:a": {EXECUTORS: "exists hdel hget hset hsetnx pexpire", EVICTORS: "pttl unlink"},
     "fog:healthy:a:b": {EXECUTORS: "del get set"},
     "fog:limit:state:a": {

@@ -147,7 +147,7 @@ class Mortal:
 
 def _gone(name: str) -> None:
     kind, _, method = name.partition(".")
-    if kind in ("store", "dlq", "schedules", "flows"):
+    if kind in ("store", "dlq", "schedules", "flows", "loss"):
         raise StoreUnavailable(f"{name}: the process is dead")
     if kind == "bus" and method != "close":
         raise BusUnavailable(f"{name}: the process is dead")
@@ -210,6 +210,10 @@ class _MortalStore(_Hooked):
     @property
     def flows(self) -> Any:
         return _Hooked("flows", cast("Store", self._target).flows, self._mortal)
+
+    @property
+    def loss(self) -> Any:
+        return _Hooked("loss", cast("Store", self._target).loss, self._mortal)
 
     @property
     def dlq(self) -> Any:

@@ -1,4 +1,4 @@
-"""Resume flows that were stalled by a crash, an outage or a full queue. This is part of the `dlq-reaper` role."""
+"""Resume flows that were stalled by a crash, an outage, a full queue or a restore. This is part of `dlq-reaper`."""
 
 from __future__ import annotations
 
@@ -12,6 +12,9 @@ from fogactors.core import Actor
 from fogactors.core.scopes import move_on_when
 from fogactors.errors import StoreError
 from fogactors.roles.base import RoleContext
+from fogactors.store.breaker import is_corrupt, within
+from fogactors.store.loss import DataLoss, mark_of, time_of
+from fogactors.tasks.data_loss import LossWatcher
 from fogactors.tasks.flows.advance import Advancer
 from fogactors.tasks.history import HistoryWriter
 
@@ -39,29 +42,53 @@ class FlowRepairer(Actor[None]):
             history,
             context.timings,
         )
+        self._watcher = LossWatcher(
+            context.store, self._advancer.worker, lambda event: self.ctx.emit(event), context.timings
+        )
+        self._check_at = 0.0
+        self._handled: DataLoss | None = None
 
     async def on_start(self) -> None:
         self.ctx.send_after(self._timings.flow_repair_s, None)
 
     async def handle(self, message: None) -> None:
-        advanced: list[bool] = []
-
-        async def advance(flow_id: str) -> None:
-            advanced.append(await self._advancer.advance(flow_id) is not None)
-
+        due: list[str] = []
         # Stop promptly, because the broker link cannot reconnect until this actor exits. If stopping interrupts the
         # publishing of a flow's steps, those steps are published again when their lease expires.
         async with move_on_when(self.ctx.wait_stop), anyio.create_task_group() as group:
-            for flow_id in await self._due():
-                group.start_soon(advance, flow_id)
-        self.ctx.send_after(
-            0.0 if len(advanced) == CONCURRENCY and any(advanced) else self._timings.flow_repair_s, None
-        )
+            for flow_id in (due := await self._due()):
+                group.start_soon(self._advancer.advance, flow_id)
+            if self.ctx.now() >= self._check_at:
+                self._check_at = self.ctx.now() + self._timings.loss_poll_s
+                with suppress(StoreError):
+                    await self._reopen_restored()
+        self.ctx.send_after(0.0 if len(due) == CONCURRENCY else self._timings.flow_repair_s, None)
+
+    async def _reopen_restored(self) -> None:
+        """After a data loss, have the steps of the remaining flows published again. Raises `StoreError`.
+
+        Those steps may have run since the backup was made, in which case no message is left to finish them.
+        """
+        store, loss = self._store, await within(self._timings.store_timeout_s, self._watcher.check())
+        if loss is None or loss == self._handled:
+            return
+        async for flow_id in store.flows.unclosed():
+            submitted = time_of(mark_of(flow_id) or 0)
+            if submitted >= loss.detected:
+                continue
+            if loss.since is None or submitted >= loss.since:
+                await store.loss.keep_survivor(flow_id)
+            try:
+                await store.flows.reopen(flow_id, loss.detected.isoformat())
+            except StoreError as error:
+                if not is_corrupt(error):
+                    raise
+        self._handled = loss
 
     async def _due(self) -> list[str]:
         if not self._bus.is_open:
             return []
         # Ignore store outages here, because the heartbeat already reports them.
         with anyio.move_on_after(self._timings.store_timeout_s), suppress(StoreError):
-            return await self._store.flows.due(CONCURRENCY)
+            return await self._store.flows.due(CONCURRENCY, self._timings.flow_lease_s)
         return []

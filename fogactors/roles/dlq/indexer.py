@@ -7,6 +7,7 @@ reaper detects that they have already been applied.
 
 from __future__ import annotations
 
+import zlib
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -170,8 +171,9 @@ class DLQIndexer(Actor[Step]):
         while self._waiting:
             batch = list(self._waiting)
             if self._unverified_since is not None:
+                is_recreated = await self._is_recreated(batch[0])
                 self._unverified_since = None
-                if self._position is not None and stream_offset(batch[0]) < self._position:
+                if is_recreated:
                     return await self._open(self._position, rewind=True)
             known = -1 if self._rewound or self._position is None else self._position
             fresh = [each for each in batch if stream_offset(each) > known]
@@ -182,11 +184,18 @@ class DLQIndexer(Actor[Step]):
                 await each.ack()
         return None
 
+    async def _is_recreated(self, first: Delivery) -> bool:
+        """Return whether the first record of a new consumer shows that the index was built from another stream."""
+        offset = stream_offset(first)
+        if offset != self._position:
+            return self._position is not None and offset < self._position
+        return await self._call_store(self._store.dlq.checksum(offset)) not in ("", _checksum(first))
+
     async def _apply(self, fresh: list[Delivery]) -> bool:
         """Apply records to the index. Return false if the index was not at the expected stream position."""
         records = [record for record in map(self._read, fresh) if record is not None]
         upto = stream_offset(fresh[-1])
-        position = await self._call_store(self._store.dlq.apply(self._position, records, upto))
+        position = await self._call_store(self._store.dlq.apply(self._position, records, upto, _checksum(fresh[-1])))
         if position == upto:
             if self._rewound and self._position is not None and stream_offset(fresh[0]) <= self._position:
                 self._emit_reset(None)
@@ -294,3 +303,7 @@ class DLQIndexer(Actor[Step]):
         self.ctx.emit(
             DeadLetterIndexReset(at=self._now(), worker=self._worker, position=position, previous=self._position)
         )
+
+
+def _checksum(record: Delivery) -> str:
+    return f"{zlib.crc32(record.body):08x}"

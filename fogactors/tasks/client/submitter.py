@@ -31,7 +31,8 @@ from fogactors.errors import (
 )
 from fogactors.messages import Priority, TaskMessage, TaskResult
 from fogactors.store import RESULT_TTL_S, Store, done_channel
-from fogactors.store.flows import FlowStore
+from fogactors.store.flows import FLOW, FlowStore
+from fogactors.store.loss import marked_flow_id
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S, IdempotencyKeys
 from fogactors.tasks.client.placements import PlacementClient
@@ -329,16 +330,20 @@ class Submitter:
         """The store interface for reading and writing flows."""
         return self._store.flows
 
-    def submission(self, flow: Flow[R]) -> Submission[R]:
-        """Prepare a flow for submission, without storing or publishing anything.
+    async def submission(self, flow: Flow[R]) -> Submission[R]:
+        """Prepare a flow for submission, without storing the flow or publishing anything.
 
         Args:
             flow: The flow to submit.
 
         Returns:
             An object whose `run` method submits the flow.
+
+        Raises:
+            StoreUnavailable: The store is unavailable.
         """
-        return Submission(flow, next(self._ids), self._step_message, self._placements.prepare, self._advancer)
+        id_ = marked_flow_id(next(self._ids), await self._store.loss.mark())
+        return Submission(flow, id_, self._step_message, self._placements.prepare, self._advancer)
 
     def _step_message(self, task: TaskDef[..., Any], args: Raw, id_: str) -> TaskMessage:
         """Build a step's message, which `Advancer` publishes when the step is ready. This method is thread-safe."""
@@ -448,7 +453,7 @@ class Submitter:
                 while True:
                     self._require_supported()
                     try:
-                        if (result := await self._store.result(task_id)) is not None:
+                        if (result := await self._tracker.result(task_id)) is not None:
                             return result
                         self._store_error = unreadable = ""
                     except StoreError as error:
@@ -553,11 +558,16 @@ class Submitter:
 
     async def _poll(self) -> None:
         """Poll for all awaited results together, in case a notification was lost or went to another submitter."""
+        known = None
         while True:
             await anyio.sleep(self._timings.result_poll_s)
             task_ids = list(self._waiting)
             try:
                 self._wake(await self._store.finished(task_ids))
+                flow_ids = [each for each in task_ids if each.endswith(FLOW)]
+                if flow_ids and (loss := await self._store.loss.check()) != known:
+                    known = loss
+                    self._wake(flow_ids)
                 self._store_error = ""
             except StoreUnavailable as error:
                 self._store_error = _explain(error)

@@ -25,12 +25,16 @@ from fogactors.store import CANCEL_KEEP_S, RESULT_TTL_S, Store
 from fogactors.store.flows import FLOW
 from fogactors.store.results import RESULT_PREFIX
 from fogactors.tasks.commands import COMMAND_WAIT_S, CommandClient
+from fogactors.tasks.data_loss import LOST, finish_if_lost
+from fogactors.tasks.event_log import log_event
 from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.tasks.times import utc_now
 from fogactors.wire.codec import decode
 
 REREAD_S: Final = 0.2
 """How often to read the store while waiting for a task's status to appear, in seconds."""
+REMEMBERED_FLOWS: Final = 10_000
+"""The number of finished flows that a client remembers, so that it does not report them as lost after a data loss."""
 THREAD: Final = "it runs in a thread, which cannot be stopped, so it may still run (process=True allows killing it)"
 
 
@@ -110,9 +114,30 @@ class Tracker:
         self._commands = CommandClient(bus)
         self._result_ttl_s = result_ttl_s
         self._now = now
+        self._finished_flows: dict[str, TaskState] = {}
 
     async def close(self) -> None:
         await self._commands.close()
+
+    async def result(self, task_id: str) -> TaskResult | None:
+        """Return a task's result, or `None` if there is none. A flow that the store has lost gets its result here."""
+        result = await self._store.result(task_id)
+        if not task_id.endswith(FLOW):
+            return result
+        seen = self._finished_flows.get(task_id)
+        if result is None and seen in (None, "cancelled"):
+            store, now, ttl_s = self._store, self._now(), self._result_ttl_s
+            if await finish_if_lost(store, task_id, now, ttl_s, "submitter", log_event, is_cancelled=bool(seen)):
+                result = await store.result(task_id)
+        if result is not None:
+            self._remember(result)
+        return result
+
+    def _remember(self, flow: TaskResult) -> None:
+        if flow.error is None or flow.error.type != LOST.type:
+            self._finished_flows[flow.task_id] = flow.state
+            if len(self._finished_flows) > REMEMBERED_FLOWS:
+                del self._finished_flows[next(iter(self._finished_flows))]
 
     async def cancel(self, task_id: str, *, name: str = "", wait_s: float = COMMAND_WAIT_S) -> Cancellation:
         """Cancel a task, as `Handle.cancel` does.
@@ -138,6 +163,8 @@ class Tracker:
             # Keep the exception type, so that callers can distinguish an outage from a rejected request.
             text = f"{task_id} could not be marked as cancelled: {unavailable}; {notified}; cancel it again"
             raise type(unavailable)(text) from unavailable
+        if is_flow:
+            self._remember(record)
         if record.state != "cancelled":
             outcome = "failed permanently" if record.state == "worker_lost" else record.state
             return Cancellation(
@@ -196,7 +223,7 @@ class Tracker:
         deadline = anyio.current_time() + wait_s
         while True:
             rest_s = deadline - anyio.current_time()
-            record = await self._store.result(task_id)
+            record = await self.result(task_id)
             if record is not None and not await self._is_replayed(record):
                 return TaskStatus(
                     task_id=task_id,

@@ -24,6 +24,7 @@ from fogactors.store import PAUSED_QUEUES, Store
 from fogactors.store.flows import FLOW
 from fogactors.tasks.capacity import Budget
 from fogactors.tasks.context import current_node
+from fogactors.tasks.data_loss import LossWatcher
 from fogactors.tasks.events import TaskIsolated, TaskStarted, ThreadAbandoned
 from fogactors.tasks.executor.admission import Admission, Rejection, waited_s
 from fogactors.tasks.executor.attempt import Attempt, error_of
@@ -205,7 +206,8 @@ class TierExecutor(Actor[Any]):
         advancer = Advancer(
             self._bus, self._store, config.now, config.result_ttl_s, config.worker, emit, self._history, config.timings
         )
-        self._flows = FlowSteps(advancer, guarded, self._jobs)
+        self._flows = FlowSteps(advancer, guarded, self._jobs, self._cancelled.has_flow)
+        self._loss = LossWatcher(self._store, config.worker, emit, config.timings)
         self._preparer = Preparer(config, guarded, self._flows, self._limiter, self._crashes)
         self._reporter = Reporter(state, config, self._tiers, guarded, self._settler.passed_on, self.ctx.now)
         self._statuses = StatusWriter(self._reporter, self._store, config.timings)
@@ -245,6 +247,7 @@ class TierExecutor(Actor[Any]):
 
     def _start_services(self, tasks: TaskGroup) -> None:
         tasks.start_soon(self._cancelled.run)
+        tasks.start_soon(self._loss.run, self._cancelled.refresh, lambda: bool(self._cancelled))
         tasks.start_soon(self._paused_queues.run)
         tasks.start_soon(self._placements.run)
         tasks.start_soon(self._placements.poll)
@@ -263,6 +266,7 @@ class TierExecutor(Actor[Any]):
                 cleanup.start_soon(self._pool.close)
                 cleanup.start_soon(self._limiter.close)
                 cleanup.start_soon(self._statuses.close)
+                cleanup.start_soon(self._cancelled.close)
                 if self._history is not None:
                     cleanup.start_soon(self._history.close)
                 # Keep the registrations so that a kill counts as a crash, because a task may have caused the kill.
@@ -286,6 +290,7 @@ class TierExecutor(Actor[Any]):
                 self._cancelled.add(task_id)
                 self._jobs.start(self._cancelled.look_up(task_id))
                 self._flows.forget(task_id)
+                self._loss.touch()
                 self._cancel(lambda task: task_id in (task.id, flow_of(task)))
                 return status
             case Refresh():
@@ -523,6 +528,7 @@ class TierExecutor(Actor[Any]):
                 else:
                     self._jobs.start(self._settle(held))
             self._schedule_step()
+            self._loss.touch()
             is_busy = not is_cut
         self._is_recording = False
 
@@ -537,6 +543,7 @@ class TierExecutor(Actor[Any]):
             self._jobs.start(self._limiter.withdraw(held, limit))
         if FLOW in held.task.id and not isinstance(outcome, Returned):
             self._flows.on_settled(held.task)
+        self._loss.touch()
         self._state.settled(held, self.ctx.now(), is_recorded=is_recorded)
         self._schedule_step()
 

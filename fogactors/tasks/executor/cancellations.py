@@ -4,11 +4,14 @@ A cancellation is stored and then sent to all executors as a command. Executors 
 be queued or delayed. They reload the whole set whenever they connect, and poll it while they are disconnected. Checking
 a delivery therefore needs no store request. If a task starts before the executor learns of its cancellation, the task
 is interrupted.
+
+If the store loses data, each executor writes back the cancellations that it remembers.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Final
 
 import anyio
@@ -17,6 +20,7 @@ from fogactors.errors import StoreError, WireError
 from fogactors.messages import TaskMessage
 from fogactors.store import Store
 from fogactors.store.flows import FLOW
+from fogactors.store.loss import DataLoss
 from fogactors.tasks.executor.flows import flow_of
 from fogactors.timings import Timings
 
@@ -75,6 +79,11 @@ class Cancellations(Loader):
         self._recorded: dict[str, int] = {}
         self._notified: dict[str, int] = {}
         self._load_s = 0.0
+        self._loss: DataLoss | None = None
+        """The last data loss after which the cancellations were written back."""
+
+    def __len__(self) -> int:
+        return len(self._recorded) + len(self._notified)
 
     def __contains__(self, task: TaskMessage) -> bool:
         return task.generation <= max(self._recorded.get(task.id, -1), self._notified.get(task.id, -1))
@@ -86,6 +95,10 @@ class Cancellations(Loader):
     def has_flow_of(self, task: TaskMessage) -> bool:
         """Return whether a task is a step of a cancelled flow. Replayed steps do not count as part of their flow."""
         flow_id = flow_of(task) if FLOW in task.id and not task.generation else None
+        return flow_id is not None and self.has_flow(flow_id)
+
+    def has_flow(self, flow_id: str) -> bool:
+        """Return whether a flow has been cancelled."""
         return flow_id in self._recorded or flow_id in self._notified
 
     async def poll(self) -> None:
@@ -96,9 +109,29 @@ class Cancellations(Loader):
 
     async def _load(self) -> None:
         began = anyio.current_time()
-        self._recorded = await self._store.cancelled()
+        recorded = await self._store.cancelled()
         self._load_s = anyio.current_time() - began
+        # Forget nothing until it is certain that the missing cancellations have expired, and were not lost.
+        had_any, self._recorded = bool(self), self._recorded | recorded
         self._changed()
+        if not had_any:
+            self._loss = self._store.loss.latest
+        elif not await self._write_back():
+            self._recorded = recorded
+
+    async def _write_back(self) -> bool:
+        """Write all cancellations to the store if it has lost data since the last call, and return whether it has."""
+        if (loss := await self._store.loss.check()) == self._loss:
+            return False
+        await self._store.restore_cancelled(self._notified | self._recorded)
+        self._loss = loss
+        return True
+
+    async def close(self) -> None:
+        """Check for data loss one last time, because no other worker may remember these cancellations."""
+        if self:
+            with anyio.move_on_after(self._timings.store_timeout_s), suppress(StoreError):
+                await self._write_back()
 
     def add(self, task_id: str) -> None:
         """Record a cancellation that was received as a command.

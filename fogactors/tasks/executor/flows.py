@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -19,28 +19,34 @@ from fogactors.store.flows import ResultPage, node_of
 from fogactors.tasks import slot
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.jobs import Jobs
-from fogactors.tasks.executor.outcomes import Cancelled, FailedPermanently, NotRun
+from fogactors.tasks.executor.outcomes import Cancelled, FailedPermanently, NotRun, Postponed
 from fogactors.tasks.executor.store import GuardedStore
 from fogactors.tasks.flows.advance import WINDOW, Advancer
 from fogactors.tasks.flows.results import paged_type, read_items, read_value
+from fogactors.tasks.retry import backoff_for_hops
 
 COLLECT_S: Final = 0.1
 """The delay in seconds before advancing a flow that has `WINDOW` steps in flight. Larger batches are cheaper."""
+_PAST_END: Final = 2**32
+"""A position after the last result of any gather. Reading from there transfers no results."""
 
 
 class FlowSteps:
     """The part of an executor that prepares flow steps and advances their flows."""
 
-    def __init__(self, advancer: Advancer, store: GuardedStore, jobs: Jobs) -> None:
+    def __init__(
+        self, advancer: Advancer, store: GuardedStore, jobs: Jobs, is_cancelled: Callable[[str], bool]
+    ) -> None:
         self._advancer = advancer
         self._flows = advancer.store.flows
         self._store = store
         self._jobs = jobs
+        self._is_cancelled = is_cancelled
         self._finished_cache: dict[str, asyncio.Future[bool]] = {}
         self._advancing: dict[str, bool] = {}
         """Maps each flow that is being advanced to whether another of its steps has finished in the meantime."""
 
-    async def prepare(self, held: HeldTask) -> TaskMessage | Cancelled | FailedPermanently | NotRun:
+    async def prepare(self, held: HeldTask) -> TaskMessage | Cancelled | FailedPermanently | NotRun | Postponed:
         """Return a step with the previous result added to its arguments, or its outcome if it must not run."""
         task = held.task
         if (flow_id := flow_of(task)) is None:
@@ -54,6 +60,8 @@ class FlowSteps:
         try:
             args = from_json(task.args, dict[str, Raw])
             if parameter is not None and (item := paged_type(parameter.type)) is not None:
+                if await self._is_ahead(task, flow_id, task.after):
+                    return Postponed(backoff_for_hops(task.hops))
                 held.read_results = partial(self._read_with_retry, flow_id, task.after, item)
                 value = b"{}"
             elif task.parameter in args:  # The step is a replay, or has already waited here for a permit.
@@ -66,6 +74,8 @@ class FlowSteps:
         except StoreError as error:
             return NotRun(f"the previous step's result cannot be read: {error}")
         except (TaskResultError, WireError, *BAD_VALUE) as error:
+            if await self._is_ahead(task, flow_id, task.after):
+                return Postponed(backoff_for_hops(task.hops))
             return FailedPermanently("bad_arguments", error_info(error))
 
     def forget(self, flow_id: str) -> None:
@@ -82,9 +92,20 @@ class FlowSteps:
     async def _advance(self, flow_id: str) -> None:
         while self._advancing[flow_id]:
             self._advancing[flow_id] = False
-            in_flight = await self._advancer.advance(flow_id) or 0
+            in_flight = await self._advancer.advance(flow_id, is_cancelled=self._is_cancelled(flow_id)) or 0
             await asyncio.sleep(COLLECT_S * in_flight / WINDOW)
         del self._advancing[flow_id]
+
+    async def _is_ahead(self, task: TaskMessage, flow_id: str, after: int) -> bool:
+        """Return whether a step's input is missing because the store was restored to a time before it was recorded.
+
+        The step must then wait for the earlier steps to run again.
+        """
+
+        async def ask() -> bool:
+            return await self._flows.results(flow_id, after, _PAST_END) is None
+
+        return not task.generation and bool(await self._store.read(ask))
 
     async def _is_finished(self, flow_id: str) -> bool:
         """Return whether a flow has finished or expired. Return false if the store does not reply."""

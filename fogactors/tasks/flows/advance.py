@@ -14,6 +14,7 @@ from a crash at any of these points:
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final
@@ -23,11 +24,13 @@ from msgspec.structs import asdict, replace
 
 from fogactors.bus.base import Bus, Message
 from fogactors.calls import error_info
-from fogactors.errors import BusError, FogError, MessageTooLarge, WireError
+from fogactors.errors import BusError, FogError, MessageTooLarge, StoreError, WireError
 from fogactors.messages import ErrorInfo, TaskMessage, TaskResult
 from fogactors.store import Store
+from fogactors.store.breaker import is_corrupt
 from fogactors.store.flows import FLOW_CANCELLED, START, FlowHead, ReadyStep
-from fogactors.tasks.events import FlowDelayed
+from fogactors.tasks.data_loss import LOST, finish_if_lost
+from fogactors.tasks.events import FlowDelayed, FlowLost
 from fogactors.tasks.flows.results import error_of
 from fogactors.tasks.history import HistoryWriter
 from fogactors.timings import Timings
@@ -71,14 +74,16 @@ class Advancer:
     now: Callable[[], datetime]
     result_ttl_s: float
     worker: str
-    emit: Callable[[FlowDelayed], None]
+    emit: Callable[[FlowDelayed | FlowLost], None]
     history: HistoryWriter | None
     timings: Timings
 
-    async def advance(self, flow_id: str) -> int | None:
+    async def advance(self, flow_id: str, *, is_cancelled: bool = False) -> int | None:
         """Perform a flow's pending work, and return the number of its steps that are in flight.
 
         If an error occurs, log it and return `None`. The flow will become due again later.
+
+        A flow that the store has lost fails, unless `is_cancelled` specifies that the caller knows of its cancellation.
         """
         try:
             if not self.store.clock.is_shared:
@@ -90,14 +95,33 @@ class Advancer:
                     await self._finish(flow_id)
                 elif taken.steps:
                     await self._publish_all(flow_id, taken.steps)
+                elif not taken.in_flight:
+                    store, now, ttl_s = self.store, self.now(), self.result_ttl_s
+                    await finish_if_lost(store, flow_id, now, ttl_s, self.worker, self.emit, is_cancelled=is_cancelled)
                 published += len(taken.steps)
                 # Stop after publishing `WINDOW` steps, because no more can be published until they finish. The
                 # executors that run those steps will continue to advance the flow.
                 if not taken.has_more or published >= WINDOW:
                     return taken.in_flight
-        except FogError as error:
-            self.emit(FlowDelayed(at=self.now(), worker=self.worker, flow_id=flow_id, error=str(error)))
+        except Exception as error:  # Whatever a corrupt flow raises must not affect the other flows.
+            if is_corrupt(error):
+                await self._fail_corrupt(flow_id, error)
+            else:
+                text = str(error) if isinstance(error, FogError) else repr(error)
+                self.emit(FlowDelayed(at=self.now(), worker=self.worker, flow_id=flow_id, error=text))
             return None
+
+    async def _fail_corrupt(self, flow_id: str, error: Exception) -> None:
+        info = replace(LOST, message=f"the flow's data in the store is corrupt: {error}")
+        self.emit(FlowLost(at=self.now(), worker=self.worker, flow_id=flow_id, error=info.message))
+        result = TaskResult(task_id=flow_id, name="", state="failed", error=info, finished=self.now())
+        try:
+            await self.store.record(result, ttl_s=self.result_ttl_s)
+        except StoreError as failure:
+            if not is_corrupt(failure):  # The script stores the result before it reaches the corrupt data.
+                return
+        with suppress(StoreError):
+            await self.store.flows.close(flow_id, self.result_ttl_s)
 
     async def _publish_all(self, flow_id: str, steps: Sequence[ReadyStep]) -> None:
         now, published, errors = self.now(), list[int](), dict[int, FogError]()

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from fogactors.calls import error_info
 from fogactors.errors import MessageTooLarge, StoreError
 from fogactors.messages import TaskMessage
-from fogactors.store.flows import FLOW, PAGE, PAGE_BYTES, FlowHead, FlowNode
+from fogactors.store.flows import PAGE, PAGE_BYTES, FlowHead, FlowNode
 from fogactors.tasks.flows.advance import Advancer, as_task, failure_of
 from fogactors.tasks.flows.define import Flow, Plan, Planned
 from fogactors.tasks.flows.handle import FlowClient, FlowHandle
@@ -38,7 +38,7 @@ class Submission(Generic[R]):
 
     Args:
         flow: The flow to submit.
-        unique: An unused task ID, from which the flow's ID is derived.
+        id_: The flow's ID.
         draft: A function that builds a step's message from its task, arguments and ID.
         prepare: A function that creates the queues for a placement, if they do not exist.
         advancer: The advancer that publishes the first steps.
@@ -47,12 +47,11 @@ class Submission(Generic[R]):
     def __init__(
         self,
         flow: Flow[R],
-        unique: str,
+        id_: str,
         draft: Callable[[TaskDef[..., Any], Raw, str], TaskMessage],
         prepare: Callable[[str], Awaitable[None]],
         advancer: Advancer,
     ) -> None:
-        id_ = unique + FLOW
         head = FlowHead(
             id=id_,
             name=flow.name,

@@ -10,8 +10,9 @@ from typing import Final, TypeVar
 
 from msgspec import Raw, Struct
 
-from fogactors.errors import ScheduleError, StoreUnavailable, WireError
+from fogactors.errors import ScheduleError, StoreError, StoreUnavailable, WireError
 from fogactors.store import Store
+from fogactors.store.breaker import is_corrupt
 from fogactors.store.schedules import Definition, Schedule, ScheduleRun
 from fogactors.tasks.schedules.rules import DECLARATION, define, run_id, wake_time
 from fogactors.tasks.schedules.timing import describe, next_due
@@ -91,7 +92,7 @@ class ScheduleClient:
         """Return the sorted schedule IDs of one service, or of all services if `service` is empty."""
         store, found = self._store.schedules, list[str]()
         after = prefix = f"{service}/" if service else ""
-        while ids := [each for each in await store.ids(after, PAGE) if each.startswith(prefix)]:
+        while ids := [each for each in await store.ids(after, PAGE) if each.startswith(prefix) and each > after]:
             found += ids
             after = ids[-1]
         return found
@@ -106,7 +107,9 @@ class ScheduleClient:
             try:
                 if schedule := await self._store.schedules.get(each):
                     found.append(ScheduleStatus.of(schedule))
-            except WireError as error:
+            except (WireError, ScheduleError, StoreError) as error:
+                if isinstance(error, StoreError) and not is_corrupt(error):
+                    raise
                 text = f"the stored schedule cannot be read ({error}); upgrade fogactors if a newer version wrote it"
                 found.append(ScheduleStatus(id=each, error=text))
         return found

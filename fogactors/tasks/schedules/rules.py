@@ -30,6 +30,8 @@ CHECK_RESULT: Final = timedelta(seconds=10)
 """The interval between polls for the result of an unfinished run, so that the result is read before it expires."""
 DECLARATION: Final = timedelta(seconds=60)
 """The time until a schedule that is defined in code or settings expires, unless a worker confirms that it is in use."""
+REPORT_AFTER_LOSS: Final = timedelta(seconds=10)
+"""How long after a data loss the worker that holds a run has to report it, before the run is presumed finished."""
 QUEUED_S: Final = 3600
 """How long a run may spend in queues before it is presumed lost, in seconds."""
 
@@ -88,7 +90,7 @@ class RunReplaced(ScheduleEvent, frozen=True, kw_only=True):
 
 
 class RunLost(ScheduleEvent, frozen=True, kw_only=True):
-    """A run produced no result within its maximum duration, possibly because its queue was purged."""
+    """A run produced no result within its maximum duration, or its result was lost with the store's data."""
 
     task_id: str
 
@@ -142,6 +144,24 @@ def confirm(schedule: Schedule, published: Collection[datetime]) -> None:
     schedule.outbox = tuple(due for due in schedule.outbox if due not in published)
     if not schedule.outbox:
         schedule.replaced = schedule.error = ""
+
+
+def skip_until(schedule: Schedule, until: datetime, events: list[ScheduleEvent]) -> None:
+    """Drop the due times up to `until`, when a data loss was detected. They may have run without a trace."""
+    claimed = (*schedule.outbox, *schedule.waiting, *filter(None, [schedule.requested]))
+    lost = [due for due in claimed if due <= until]
+    count = len(lost)
+    confirm(schedule, lost)
+    schedule.waiting = tuple(due for due in schedule.waiting if due > until)
+    if schedule.requested in lost:
+        schedule.requested = None
+    if not schedule.is_paused and schedule.next_due <= until:
+        lost.append(schedule.next_due)
+        count += due_since(schedule.definition.timing, schedule.next_due, until, 1)[1]
+        schedule.next_due = next_due(schedule.definition.timing, until)
+    if lost:
+        schedule.missed += count
+        events.append(RunsMissed(schedule=schedule.id, since=min(lost).isoformat(), dropped=count, kept=0))
 
 
 def longest_run_s(definition: Definition, time_limit_s: float) -> float:

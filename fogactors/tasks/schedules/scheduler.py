@@ -7,6 +7,9 @@ and submits runs only if the stored definition matches its own. It also confirms
 worker confirms a definition for a minute, it is replaced by the definition of a running worker, or removed if there is
 none. The store therefore converges on the schedules of the remaining workers, regardless of the order in which workers
 start and stop.
+
+Each worker also keeps a copy of the service's schedules. If the store loses data, the workers write back the schedules
+that are missing, and skip the due times before the loss was detected, because those may have run already.
 """
 
 from __future__ import annotations
@@ -14,8 +17,9 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
+from copy import copy
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, Final
 
 import anyio
@@ -23,10 +27,11 @@ from msgspec.structs import asdict, replace
 
 from fogactors.bus.base import Bus
 from fogactors.core import Actor, StopRequested
-from fogactors.errors import FogError, NoTierFits, StoreError
+from fogactors.errors import FogError, NoTierFits, StoreError, WireError
 from fogactors.messages import TaskResult
 from fogactors.store import PAUSED_QUEUES, RESULT_TTL_S, Store
-from fogactors.store.schedules import Definition, Schedule, Template
+from fogactors.store.loss import DataLoss
+from fogactors.store.schedules import Definition, Schedule, ScheduleRun, Template
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.commands import broadcast
 from fogactors.tasks.events import TaskFinished
@@ -35,6 +40,7 @@ from fogactors.tasks.schedules.manage import PAGE, ScheduleClient
 from fogactors.tasks.schedules.rules import (
     DECLARATION,
     ON_TIME_S,
+    REPORT_AFTER_LOSS,
     RunLost,
     RunSubmitted,
     ScheduleChanged,
@@ -49,6 +55,8 @@ CONFIRM: Final = DECLARATION / 4
 """The interval at which a worker confirms in the store that its schedule definitions are still in use."""
 CONCURRENCY: Final = 8
 """The maximum number of schedules that a worker advances concurrently."""
+MAX_COPIES: Final = 1000
+"""The maximum number of schedules that a worker can write back after a data loss."""
 GRACE_S: Final = 1.0
 """The maximum time that a worker waits for the scheduler during startup and shutdown, in seconds."""
 
@@ -84,6 +92,12 @@ class Scheduler:
         self._failing: set[str] = set()
         self._confirmed: datetime | None = None
         self._watching_since: datetime | None = None
+        self._copies: dict[str, Schedule] = {}
+        self._loss: DataLoss | None = None
+        self._lost: set[str] = set()
+        """The schedules that have a copy and have not been processed since the last data loss."""
+        self._unusable: set[str] = set()
+        """The IDs that stay due in the store, because their schedules are missing or cannot be processed."""
 
     def reset_timeouts(self) -> None:
         """Restart the timeouts that detect lost workers and runs.
@@ -111,16 +125,24 @@ class Scheduler:
         """
         try:
             now = await self.client.now()
-            upcoming = await self.store.schedules.upcoming(self.service, now.timestamp() + POLL_S, PAGE)
+            limit = PAGE + len(self._unusable)
+            upcoming = await self.store.schedules.upcoming(self.service, now.timestamp() + POLL_S, limit)
+            woken = {each for wake, each in upcoming if wake <= now.timestamp()}
+            # A schedule that is due according to its copy has either been changed or been lost.
+            due = {*finished, *self._unstored, *woken, *(id_ for id_, it in self._copies.items() if it.wake <= now)}
+            if self._confirmed is None or abs(now - self._confirmed) >= CONFIRM:
+                await self._refresh_copies()
+                self._confirmed = now
+                due.update(self.declared)
+            elif due:
+                await self._check_loss()
         except StoreError as error:
             self.reset_timeouts()
             self._report(f"{self.service}/*", error)
             return POLL_S
         self._report(f"{self.service}/*", None)
-        due = {*finished, *self._unstored, *(each for wake, each in upcoming if wake <= now.timestamp())}
-        if self._confirmed is None or abs(now - self._confirmed) >= CONFIRM:
-            self._confirmed = now
-            due.update(self.declared)
+        due |= self._lost
+        self._unusable &= woken
         since = self._watching_since = self._watching_since or now
         todo = random.sample(list(due), len(due))  # Shuffle, so that workers do not all compete for the same schedule.
         wakes = [wake for wake, each in upcoming if each not in due]
@@ -132,15 +154,57 @@ class Scheduler:
                     if schedule := await self._advance(schedule_id, since):
                         wakes.append(schedule.wake.timestamp())
                     self._report(schedule_id, None)
-                except FogError as error:
+                except Exception as error:  # Whatever a corrupt schedule raises must not affect the others.
+                    self._unusable.add(schedule_id)
                     self._report(schedule_id, error)
 
         async with anyio.create_task_group() as group:
             for _ in range(min(CONCURRENCY, len(todo))):
                 group.start_soon(work)
+        if woken - self._unusable:
+            with suppress(StoreError):  # With this mark, a restore cannot undo the claims unnoticed.
+                await self.store.loss.mark()
         await self.submitter.write_history()
         after = (await self.client.now()).timestamp()
         return max(0.0, min([POLL_S, *(wake - after for wake in wakes)]))
+
+    async def _check_loss(self) -> None:
+        if (loss := await self.store.loss.check()) != self._loss:
+            self._loss, self._lost = loss, set(self._copies)
+
+    async def _refresh_copies(self) -> None:
+        """Update the copies of the schedules that other clients have added, changed or removed."""
+        revisions = await self.store.schedules.revisions(self.service, MAX_COPIES)
+        if not (revisions or self._copies or self.declared):
+            return
+        await self._check_loss()  # Check after reading, so that a lost schedule is not mistaken for a removed one.
+        self._copies = {id_: it for id_, it in self._copies.items() if id_ in revisions or id_ in self._lost}
+        for schedule_id, revision in revisions.items():
+            known = self._copies.get(schedule_id)
+            if schedule_id not in self._lost and (known is None or known.revision != revision):
+                with suppress(WireError):
+                    self._keep_copy(schedule_id, await self.store.schedules.get(schedule_id))
+
+    def _keep_copy(self, schedule_id: str, schedule: Schedule | None) -> None:
+        if schedule is None:
+            self._copies.pop(schedule_id, None)
+        elif schedule_id in self._copies or len(self._copies) < MAX_COPIES:
+            self._copies[schedule_id] = schedule
+
+    def _recover(self, schedule_id: str, stored: Schedule | None, events: list[ScheduleEvent]) -> Schedule | None:
+        """Return a schedule's state after a data loss, given what is left of it in the store."""
+        known = self._copies.get(schedule_id) if schedule_id in self._lost else None
+        if known is not None and stored is None:
+            events.append(ScheduleChanged(schedule=schedule_id, change="written back after the store lost it"))
+            return copy(known)
+        if known is not None and stored is not None and known.next_due > stored.next_due:
+            stored.next_due, stored.last, stored.outbox = known.next_due, known.last, ()
+        return stored
+
+    def _lost_until(self, now: datetime) -> datetime | None:
+        """Return when the last data loss was detected, unless a wrong clock has dated it in the future."""
+        loss = self._loss
+        return loss.detected if loss is not None and loss.detected < now + timedelta(seconds=ON_TIME_S) else None
 
     async def _advance(self, schedule_id: str, since: datetime, *, may_claim: bool = True) -> Schedule | None:
         """Bring one schedule up to date and publish its runs.
@@ -160,10 +224,13 @@ class Scheduler:
             nonlocal must_publish
             must_publish = False
             events.clear()
+            schedule = self._recover(schedule_id, schedule, events)
             if not self.is_draining():
                 schedule = self._reconcile(schedule_id, schedule, now, since, events)
             if schedule is None:
                 return None
+            if (until := self._lost_until(now)) is not None:
+                rules.skip_until(schedule, until, events)
             await self._check_run(schedule, now, since, events)
             if may_claim and self._is_mine(schedule):
                 must_publish = rules.advance(schedule, now, events)
@@ -173,10 +240,13 @@ class Scheduler:
 
         schedule = await self.client.update(schedule_id, change)
         self._unstored.discard(schedule_id)
+        self._lost.discard(schedule_id)
+        (self._unusable.add if schedule is None else self._unusable.discard)(schedule_id)
         for event in events:
             self.emit(event)
         if schedule is not None and must_publish:
             schedule = await self._publish(schedule)
+        self._keep_copy(schedule_id, schedule)
         return schedule if schedule is not None and self._is_mine(schedule) else None
 
     def _is_mine(self, schedule: Schedule) -> bool:
@@ -218,12 +288,22 @@ class Scheduler:
             return
         if result is not None:
             rules.finish_run(schedule, run, result.state)
+        elif await self._is_result_lost(run, now):
+            rules.finish_run(schedule, run, "unknown")
+            events.append(RunLost(schedule=schedule.id, task_id=run.task_id))
         elif not schedule.outbox and waited_s > ON_TIME_S and await self._is_queue_paused(schedule.definition.task):
             # Restart the timeout. Otherwise, runs would accumulate in the paused queue and all start when it resumes.
             schedule.last = replace(run, submitted=now)
         elif not schedule.outbox and waited_s > rules.longest_run_s(schedule.definition, self.time_limit_s):
             rules.finish_run(schedule, run, "unknown")
             events.append(RunLost(schedule=schedule.id, task_id=run.task_id))
+
+    async def _is_result_lost(self, run: ScheduleRun, now: datetime) -> bool:
+        """Return whether a run predates a data loss, and no worker has reported since then that it holds the run."""
+        until = self._lost_until(now)
+        if until is None or run.due > until or now < until + REPORT_AFTER_LOSS:
+            return False
+        return await self.store.statuses.get(run.task_id) is None
 
     async def _is_queue_paused(self, task: Template) -> bool:
         try:
@@ -263,7 +343,7 @@ class Scheduler:
         if (await self.store.cancel(result, ttl_s=self.result_ttl_s)).state == "cancelled":
             await broadcast(self.bus, "cancel", task_id=task_id)
 
-    def _report(self, schedule_id: str, error: FogError | None) -> None:
+    def _report(self, schedule_id: str, error: Exception | None) -> None:
         """Emit an event when a schedule starts failing. The event is not repeated on later ticks."""
         if error is None:
             self._failing.discard(schedule_id)

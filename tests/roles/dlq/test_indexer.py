@@ -154,6 +154,27 @@ async def test_redeclared_stream_is_read_from_its_start():
         assert (event.position, event.previous) == (None, 1000)
 
 
+async def test_recreated_stream_that_passed_the_old_position_is_read_from_its_start():
+    async with reaper() as system:
+        await park(system, *(letter(f"new-{n}") for n in range(3)))
+        await indexed(system, 2)
+        system.actors.ref(INDEXER).kill()
+        system.store.delete("fog:dlq:*")
+        await local_store(system.store).dlq.apply(None, [entry_of(letter("old"), 1)], 1, "another record")
+        await index_holds(system, "old", "new-0", "new-1", "new-2")
+
+
+async def test_restarted_indexer_does_not_reread_the_same_stream():
+    async with reaper(timings=timings(index_verify_s=60)) as system:
+        await park(system, letter("a-1"), letter("a-2"))
+        await indexed(system, 1)
+        system.actors.ref(INDEXER).kill()
+        await system.recorder.wait_for(ActorStarted, path=INDEXER, incarnation=2)
+        await park(system, letter("a-3"))
+        await indexed(system, 2)
+        assert not system.recorder.of(DeadLetterIndexReset)
+
+
 @pytest.mark.parametrize("how", ["away", "hangs"])
 async def test_dead_letters_are_stored_during_store_outage_and_indexed_later(how):
     switch = {"hangs": how == "hangs"}

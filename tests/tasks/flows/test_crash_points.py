@@ -65,9 +65,12 @@ async def submit_mortally(world: World, flow) -> tuple[str, bool]:
     submitter = Submitter(
         process.bus("", bus), process.store(local_store(world.store)), TIERS, now=world.now, timings=TIMINGS
     )
+    flow_id = ""
     with suppress(FogError):
-        await submitter.submission(flow).run(batch_size=2)
-    return f"{submitter.id}-1.flow", process.dead
+        submission = await submitter.submission(flow)
+        flow_id = submission.handle(submitter).id
+        await submission.run(batch_size=2)
+    return flow_id, process.dead
 
 
 def play(schedule: Schedule) -> World:
@@ -99,7 +102,7 @@ def play(schedule: Schedule) -> World:
     return world
 
 
-IDLE = {"bus.open", "bus.open_exclusive", "bus.consume", "bus.inspect", "flows.due", "dlq.position"}
+IDLE = {"bus.open", "bus.open_exclusive", "bus.consume", "bus.inspect", "flows.due", "dlq.position", "loss.check"}
 """Calls that a process makes even when idle. Crashing at the first occurrence of each is sufficient."""
 
 

@@ -383,8 +383,9 @@ async def test_generator_error_propagates_and_fails_flow(is_blocking):
         flow = gather(breaking(), into=total)
         with pytest.raises(OSError, match="no more rows"):
             await (anyio.to_thread.run_sync(shop.blocking.submit, flow) if is_blocking else flow.submit())
+        [key] = fog.store.keys("fog:flow:*.flow")
         with pytest.raises(TaskFailed, match="no more rows"):
-            await shop.flow(f"{fog.submitter.id}-1.flow").result(30)
+            await shop.flow(key.removeprefix("fog:flow:")).result(30)
 
 
 async def test_flow_fails_when_submitter_stops_midway():

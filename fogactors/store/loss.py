@@ -1,0 +1,233 @@
+"""Detection of data loss: a store that was erased, or that went back in time because a backup was restored.
+
+A client writes a *mark*, which is a timestamp that is higher than every earlier one, and remembers it once the store
+has confirmed the write. If the store later has an older mark for that client, or none, it has lost a confirmed write.
+Each client has its own mark, because other clients would advance a shared one and hide the loss. Server IDs are of no
+use here: they change in a harmless restart or failover, and stay the same when keys are restored into a running server.
+
+A flow's ID contains the mark that was written when the flow was submitted. This distinguishes a flow that was erased,
+whose mark is in a lost period, from one that has finished and expired. The ID also reveals a loss that no process
+witnessed: a client's first mark records the *gap* since the previous mark, and an intact store issued no mark in a gap.
+
+| Key | Type | Content |
+|---|---|---|
+| `fog:loss:marks` | sorted set | Clients, scored by their latest mark |
+| `fog:loss:gaps` | sorted set | The mark before each gap, scored by the mark after it |
+| `fog:loss:events` | sorted set | `<since> <until> <detected>` for each loss, scored by the mark that recorded it |
+| `fog:loss:survivors` | set | The flows that were found in the store although their marks are in a lost period |
+| `fog:loss:restored` | string | The Unix time of a restore, written by whoever restored the data |
+
+Marks are in microseconds.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import secrets
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final, Literal
+
+from msgspec import Struct
+
+from fogactors.errors import StoreRejected
+from fogactors.store.flows import FLOW
+from fogactors.store.results import CANCELLED, RESULT_PREFIX
+from fogactors.store.transport import LuaScript, Operations, Transport
+
+MAX_MARKS: Final = 5000
+MAX_GAPS: Final = 1000
+MAX_EVENTS: Final = 100
+KEEP_MS: Final = 400 * 24 * 3600 * 1000
+"""How long the keys outlive the last mark. This is longer than the longest delay of a task."""
+WARN_FOR: Final = timedelta(days=1)
+"""How long a loss is reported as a problem. The idempotency keys that were lost have expired by then, by default."""
+
+_GAPS: Final = "fog:loss:gaps"
+_SURVIVORS: Final = "fog:loss:survivors"
+_MARKED: Final = re.compile(r".+_([0-9a-f]{13})\.flow")
+_UNIX_EPOCH: Final = datetime.fromtimestamp(0, UTC)
+
+
+class DataLoss(Struct, frozen=True):
+    """A loss of data.
+
+    Attributes:
+        detected: When the loss was detected, on the store's clock.
+        since: The time that the store went back to, or `None` if it was erased. The data may be slightly newer.
+    """
+
+    detected: datetime
+    since: datetime | None
+
+    @property
+    def summary(self) -> str:
+        what = "was erased" if self.since is None else f"went back to its state of {self.since:%Y-%m-%d %H:%M:%S} UTC"
+        return f"the store lost data: it {what} (detected at {self.detected:%Y-%m-%d %H:%M:%S} UTC)"
+
+
+def marked_flow_id(unique: str, mark: int | None) -> str:
+    """Return the ID of a new flow."""
+    return f"{unique}{FLOW}" if mark is None else f"{unique}_{mark:013x}{FLOW}"
+
+
+def mark_of(task_id: str) -> int | None:
+    """Return the mark in a flow's ID. Return `None` for a task, or for a flow that an earlier version submitted."""
+    found = _MARKED.fullmatch(task_id) if task_id.endswith(FLOW) else None
+    return None if found is None else int(found[1], 16)
+
+
+def time_of(mark: int) -> datetime:
+    return _UNIX_EPOCH + timedelta(microseconds=mark)
+
+
+_PRELUDE: Final = f"""
+-- ARGV: the client, its last confirmed mark or 0, and then the script's own.
+local MARKS, GAPS, EVENTS = 'fog:loss:marks', '{_GAPS}', 'fog:loss:events'
+local SURVIVORS, RESTORED = '{_SURVIVORS}', 'fog:loss:restored'
+local kinds = {{[MARKS] = 'zset', [GAPS] = 'zset', [EVENTS] = 'zset', [SURVIVORS] = 'set', [RESTORED] = 'string'}}
+for key, kind in pairs(kinds) do
+  local found = redis.call('TYPE', key).ok
+  if found ~= kind and found ~= 'none' then redis.call('DEL', key) end
+end
+local client, last, time = ARGV[1], tonumber(ARGV[2]), redis.call('TIME')
+local now = time[1] * 1000000 + time[2]
+
+local function text(number) return string.format('%.0f', number) end
+local function score(key, rank) return tonumber(redis.call('ZRANGE', key, rank, rank, 'WITHSCORES')[2]) or 0 end
+
+-- Runs `write` with a new mark that is higher than `above`, and returns the mark.
+local function mark(above, write)
+  -- A script that starts with a deletion can write to a full store. The size of these keys is limited.
+  redis.call('ZREMRANGEBYRANK', MARKS, 0, -{MAX_MARKS} - 1)
+  local newest = score(MARKS, -1)
+  local new = math.max(now, newest + 1, above + 1)
+  write(new, newest)
+  redis.call('ZADD', MARKS, text(new), client)
+  for _, key in ipairs({{MARKS, GAPS, EVENTS, SURVIVORS}}) do redis.call('PEXPIRE', key, '{KEEP_MS}') end
+  return new
+end
+
+local function gap_around(at)
+  local gap = redis.call('ZRANGE', GAPS, '(' .. text(at), '+inf', 'BYSCORE', 'LIMIT', 0, 1, 'WITHSCORES')
+  if (tonumber(gap[1]) or at) < at then return tonumber(gap[1]), tonumber(gap[2]) end
+end
+
+-- Records the loss of the writes around the mark `at`.
+local function lose(at)
+  local since, upto = gap_around(at)
+  local older = redis.call('ZCOUNT', MARKS, '-inf', '(' .. text(at))
+  since = since or older > 0 and score(MARKS, older - 1) or 0
+  mark(at, function(new)
+    redis.call('ZADD', EVENTS, text(new), text(since) .. ' ' .. text(upto or new) .. ' ' .. text(now))
+    redis.call('ZREMRANGEBYRANK', EVENTS, 0, -{MAX_EVENTS} - 1)
+  end)
+end
+
+local stored = tonumber(redis.call('ZSCORE', MARKS, client)) or 0
+local is_trimmed = redis.call('ZCARD', MARKS) >= {MAX_MARKS} and score(MARKS, 0) > last
+if stored < last and not is_trimmed and score(EVENTS, -1) < last then lose(last) end
+
+local restored = redis.call('GET', RESTORED)
+if restored then
+  redis.call('DEL', RESTORED)
+  -- The time is rounded up, so that it is after the last mark in the backup.
+  local at = math.min(now, ((tonumber(string.match(restored, '^%d+')) or math.huge) + 1) * 1000000)
+  if score(EVENTS, -1) < at - 1000000 then lose(at) end
+end
+
+local function reply(value) return {{value, redis.call('ZRANGE', EVENTS, -1, -1)[1] or ''}} end
+"""
+
+_CHECK: Final = LuaScript(f"{_PRELUDE} return reply(0)", wall_clock=True)
+
+_MARK: Final = LuaScript(
+    f"""{_PRELUDE}
+return reply(text(mark(last, function(new, newest)
+  if last > 0 then return end
+  redis.call('ZADD', GAPS, text(new), text(newest))
+  redis.call('ZREMRANGEBYRANK', GAPS, 1, -{MAX_GAPS}) -- The first gap is the time before the store had any data.
+end)))
+""",
+    wall_clock=True,
+)
+
+_FIND_FLOW: Final = LuaScript(
+    f"""{_PRELUDE}
+-- ARGV: id, the flow's mark. Returns 0 if the flow was not erased, 1 if it was, and 2 if it is also cancelled.
+local id, at = ARGV[3], tonumber(ARGV[4])
+if redis.call('EXISTS', 'fog:flow:' .. id) == 1 or redis.call('PTTL', '{RESULT_PREFIX}' .. id) ~= -2
+  or redis.call('SISMEMBER', SURVIVORS, id) == 1 then return reply(0) end
+local erased = type(redis.pcall('ZSCORE', '{CANCELLED}', '0:' .. id)) == 'string' and 2 or 1
+for _, event in ipairs(redis.call('ZRANGE', EVENTS, 0, -1)) do
+  -- The period includes its start, because a flow is stored shortly after its mark.
+  local since, upto = string.match(event, '^(%d+) (%d+)')
+  if since and tonumber(since) <= at and at < tonumber(upto) then return reply(erased) end
+end
+if at <= score(MARKS, -1) and not gap_around(at) then return reply(0) end
+lose(at)
+return reply(erased)
+""",
+    wall_clock=True,
+)
+
+
+class LossDetector(Operations):
+    """The store operations that detect data loss. Each of them compares the store with this client's last mark.
+
+    If the Redis ACL of an earlier version denies these operations, they log one warning and detect nothing.
+
+    Attributes:
+        latest: The most recent loss, as of the last reply.
+    """
+
+    def __init__(self, transport: Transport) -> None:
+        super().__init__(transport)
+        self.latest: DataLoss | None = None
+        self._client = secrets.token_hex(8)
+        self._last = 0
+        self._has_warned = False
+
+    async def check(self) -> DataLoss | None:
+        """Return the most recent loss, whichever client detected it. Nothing is written unless a loss is new."""
+        await self._run("check for data loss", _CHECK, durable=False)
+        return self.latest
+
+    async def mark(self) -> int | None:
+        """Write a mark and return it. From now on, this client detects the loss of any earlier write."""
+        if mark := await self._run("write a mark", _MARK, durable=True):
+            self._last = max(self._last, mark)
+        return mark or None
+
+    async def erased(self, flow_id: str) -> Literal["lost", "cancelled"] | None:
+        """Return the outcome of a flow that the store has lost, or `None` if it exists or has merely expired."""
+        if (mark := mark_of(flow_id)) is None:
+            return None
+        found = await self._run("look for a lost flow", _FIND_FLOW, flow_id, mark, durable=False)
+        return None if not found else "lost" if found == 1 else "cancelled"
+
+    async def keep_survivor(self, flow_id: str) -> None:
+        """Record that a flow has survived a loss, so that it is not reported as lost after it expires."""
+        await self.transport.command("record a restored flow", "SADD", _SURVIVORS, flow_id)
+        await self.transport.command("record a restored flow", "PEXPIRE", _SURVIVORS, KEEP_MS)
+
+    async def adopt_flows(self) -> None:
+        """Treat the flows that another store has run until now as expired instead of lost."""
+        if await self.mark():
+            await self.transport.command("adopt earlier flows", "DEL", _GAPS)
+
+    async def _run(self, operation: str, script: LuaScript, *args: Any, durable: bool) -> int:
+        try:
+            value, event = await self.transport.run(
+                operation, script, [], [self._client, self._last, *args], durable=durable
+            )
+        except StoreRejected as error:
+            if not self._has_warned:
+                self._has_warned = True
+                logging.getLogger("fogactors.store").warning(
+                    "data loss cannot be detected: %s; update the ACL with `fogactors access redis-acl`", error
+                )
+            return 0
+        found = re.fullmatch(rb"(\d{1,16}) \d+ (\d{1,16})", event)
+        self.latest = found and DataLoss(time_of(int(found[2])), time_of(int(found[1])) if int(found[1]) else None)
+        return int(value)

@@ -1,0 +1,107 @@
+"""Watch the store for data loss, and report the flows that it has lost. See `fogactors.store.loss` for the method."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from datetime import datetime
+from typing import Final
+
+import anyio
+
+from fogactors.errors import StoreError
+from fogactors.messages import ErrorInfo, TaskResult
+from fogactors.store import Store
+from fogactors.store.loss import WARN_FOR, DataLoss
+from fogactors.tasks.events import FlowLost, StoreDataLost
+from fogactors.timings import Timings
+
+IDLE_MARK_S: Final = 60.0
+"""The interval in seconds between the marks of an idle process.
+
+The reaper polls all the time, so it detects any loss that covers this long. A shorter loss is detected by the workers
+that were busy during it, which keep polling for this long after their last task.
+"""
+
+LOST: Final = ErrorInfo(
+    type="FlowLost",
+    message="the store lost this flow's data, so the flow cannot continue; some or all of its steps may have run",
+)
+
+
+class LossWatcher:
+    """A watcher that keeps a process's mark up to date, and logs each loss once."""
+
+    def __init__(self, store: Store, worker: str, emit: Callable[[object], None], timings: Timings) -> None:
+        self._store = store
+        self._worker = worker
+        self._emit = emit
+        self._timings = timings
+        self._known: DataLoss | None = None
+        self._marked_at = -math.inf
+        self._touched = asyncio.Event()
+
+    def touch(self) -> None:
+        """Ask `run` to write a mark soon, because the store has changed."""
+        self._touched.set()
+
+    async def check(self, *, must_mark: bool = False) -> DataLoss | None:
+        """Return the most recent loss. Raises `StoreError`."""
+        detector, now = self._store.loss, anyio.current_time()
+        if must_mark or now - self._marked_at >= IDLE_MARK_S:
+            await detector.mark()
+            self._marked_at = now
+        else:
+            await detector.check()
+        loss, at = detector.latest, self._store.clock.now()
+        if loss is not None and loss != self._known and at - loss.detected < WARN_FOR:
+            error = f"{loss.summary}; results, flows, cancellations and idempotency keys may be lost"
+            self._emit(StoreDataLost(at=at, worker=self._worker, error=error))
+        self._known = loss
+        return loss
+
+    async def run(self, on_loss: Callable[[], None], is_urgent: Callable[[], bool]) -> None:
+        """Call `on_loss` after each loss, until cancelled. An idle process polls only if `is_urgent` is true."""
+        timings, busy_until = self._timings, -math.inf
+        while True:
+            known, is_touched = self._known, self._touched.is_set()
+            self._touched.clear()
+            try:
+                if await self.check(must_mark=is_touched) != known:
+                    on_loss()
+            except StoreError:  # The heartbeat reports the outage.
+                self.touch()
+                await anyio.sleep(timings.loss_poll_s)
+                continue
+            if is_touched:
+                busy_until = anyio.current_time() + IDLE_MARK_S
+            await anyio.sleep(timings.loss_mark_s)
+            is_alert = anyio.current_time() < busy_until or is_urgent()
+            with anyio.move_on_after(timings.loss_poll_s if is_alert else IDLE_MARK_S):
+                await self._touched.wait()
+
+
+async def finish_if_lost(
+    store: Store,
+    flow_id: str,
+    now: datetime,
+    ttl_s: float,
+    worker: str,
+    emit: Callable[[FlowLost], None],
+    *,
+    is_cancelled: bool = False,
+) -> bool:
+    """Record an outcome for a flow if the store has lost the flow, and return whether it has. Raises `StoreError`.
+
+    `is_cancelled` specifies that the caller remembers a cancellation of the flow, which the store may have lost too.
+    """
+    if (outcome := await store.loss.erased(flow_id)) is None:
+        return False
+    if is_cancelled or outcome == "cancelled":
+        await store.record(TaskResult(task_id=flow_id, name="", state="cancelled", finished=now), ttl_s=ttl_s)
+    else:
+        result = TaskResult(task_id=flow_id, name="", state="failed", error=LOST, finished=now)
+        if await store.record(result, ttl_s=ttl_s) == "recorded":
+            emit(FlowLost(at=now, worker=worker, flow_id=flow_id, error=LOST.message))
+    return True

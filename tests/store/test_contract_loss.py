@@ -1,0 +1,106 @@
+"""Every store detects that it was erased or restored, and tells lost flows from expired ones."""
+
+import time
+
+import pytest
+
+from fogactors.store.loss import marked_flow_id
+from tests.store.conftest import MemoryHarness
+
+pytestmark = pytest.mark.asyncio
+
+
+async def new_flow(client) -> str:
+    """Return the ID of a flow that has no keys, like one that has finished and expired."""
+    return marked_flow_id("a-1", await client.loss.mark())
+
+
+async def test_intact_store_reports_no_loss(store, other):
+    expired = await new_flow(store)
+    await other.loss.mark()
+    assert [await each.loss.erased(expired) for each in (store, other)] == [None, None]
+    assert await store.loss.check() is None
+
+
+async def test_erased_store_is_one_loss_for_all_clients(harness, store, other):
+    await store.loss.mark()
+    await other.loss.mark()
+    await harness.wipe()
+    loss = await store.loss.check()
+    assert loss.since is None
+    assert await other.loss.check() == await store.loss.check() == loss
+
+
+async def test_restore_is_detected_even_if_another_client_writes_first(harness, store, other):
+    await store.loss.mark()
+    await other.loss.mark()
+    restore = harness.backup()
+    await store.loss.mark()
+    restore()
+    await other.loss.mark()
+    assert other.loss.latest is None
+    assert (await store.loss.check()).since is not None
+
+
+async def test_second_restore_of_the_same_backup_is_detected(harness, store):
+    await store.loss.mark()
+    restore, losses = harness.backup(), set()
+    for _ in range(2):
+        await store.loss.mark()
+        restore()
+        losses.add(await store.loss.check())
+    assert len(losses - {None}) == 2
+
+
+async def test_restore_marker_is_reported_once_by_new_client(harness, store, other):
+    await store.loss.mark()
+    harness.execute("SET", "fog:loss:restored", int(time.time()))
+    loss = await other.loss.check()
+    assert loss.since is not None
+    assert await store.loss.check() == loss
+
+
+async def test_only_flows_between_backup_and_restore_are_lost(harness, store):
+    before = await new_flow(store)
+    await store.loss.mark()
+    restore = harness.backup()
+    between = await new_flow(store)
+    restore()
+    after = await new_flow(store)
+    assert [await store.loss.erased(each) for each in (before, between, after)] == [None, "lost", None]
+
+
+@pytest.mark.parametrize("has_backup", [False, True])
+async def test_flow_id_reveals_loss_that_no_client_witnessed(harness, store, other, has_backup):
+    if has_backup:
+        await store.loss.mark()
+    restore = harness.backup()
+    flow_id = await new_flow(store)
+    restore()
+    await other.loss.mark()
+    assert other.loss.latest is None
+    assert await other.loss.erased(flow_id) == "lost"
+    assert other.loss.latest is not None
+
+
+async def test_survivor_is_not_lost_after_it_expires(harness, store):
+    flow_id = await new_flow(store)
+    await harness.wipe()
+    await store.loss.keep_survivor(flow_id)
+    assert await store.loss.erased(flow_id) is None
+
+
+async def test_flow_from_migrated_store_is_not_lost(harness, store, other):
+    flow_id = await new_flow(store)
+    await harness.wipe()
+    await other.loss.adopt_flows()
+    assert await other.loss.erased(flow_id) is None
+
+
+async def test_loss_is_detected_on_full_store():
+    harness = MemoryHarness()
+    store = harness.client()
+    await store.loss.mark()
+    await harness.wipe()
+    harness.store.full = True
+    assert await store.loss.check() is not None
