@@ -46,6 +46,7 @@ WARN_FOR: Final = timedelta(days=1)
 _GAPS: Final = "fog:loss:gaps"
 _SURVIVORS: Final = "fog:loss:survivors"
 _MARKED: Final = re.compile(r".+_([0-9a-f]{13})\.flow")
+_DENIED: Final = re.compile("NOPERM|permission|ACL failure")
 _UNIX_EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
 
@@ -222,6 +223,8 @@ class LossDetector(Operations):
                 operation, script, [], [self._client, self._last, *args], durable=durable
             )
         except StoreRejected as error:
+            if not _DENIED.search(str(error)):
+                raise
             if not self._has_warned:
                 self._has_warned = True
                 logging.getLogger("fogactors.store").warning(

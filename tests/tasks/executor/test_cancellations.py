@@ -8,7 +8,7 @@ import pytest
 from fogactors.core import ActorStarted
 from fogactors.errors import StoreUnavailable
 from fogactors.messages import TaskMessage, TaskResult
-from fogactors.store import local_store
+from fogactors.store import Keyspace, local_store
 from fogactors.tasks.events import DuplicateResult, TaskFinished
 from fogactors.tasks.executor import cancellations
 from fogactors.tasks.executor.cancellations import Cancellations
@@ -34,6 +34,7 @@ class Recorded:
 
     def __init__(self, found):
         self.found, self.unavailable, self.refused = found, False, 0
+        self.loss = local_store(Keyspace()).loss
 
     async def cancelled(self):
         if self.unavailable:

@@ -169,6 +169,7 @@ async def test_cancellation_during_broker_outage_survives_later_store_outage():
 async def test_cancellations_are_polled_less_often_when_store_is_slow():
     class Slow:
         loads = 0
+        loss = local_store(Keyspace()).loss
 
         async def cancelled(self):
             self.loads += 1
