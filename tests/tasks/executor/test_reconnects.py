@@ -9,6 +9,7 @@ import pytest
 
 from fogactors import Service, gather
 from fogactors.core import Intensity
+from fogactors.store import Keyspace, local_store
 from fogactors.tasks.events import (
     DuplicateResult,
     LimitsUnavailable,
