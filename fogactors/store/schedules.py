@@ -211,7 +211,9 @@ class ScheduleStore(Operations):
 
     async def revisions(self, service: str, limit: int) -> dict[str, str]:
         """Return the revisions of a service's first `limit` schedules, by ID."""
-        found = await self.transport.run("read the schedule revisions", _REVISIONS, [_IDS], [service, limit], durable=False)
+        found = await self.transport.run(
+            "read the schedule revisions", _REVISIONS, [_IDS], [service, limit], durable=False
+        )
         return {_text(each): _text(revision) for each, revision in found}
 
     async def keep_thread(self, task_id: str, thread: str, ttl_s: float) -> None:

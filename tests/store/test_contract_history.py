@@ -51,3 +51,12 @@ async def test_no_history_is_stored_when_retention_is_zero(store):
     await store.history.limit(0, 1000)
     await store.history.append(b"secret")
     assert await chunks_in(store) == []
+
+
+async def test_corrupt_index_does_not_stop_writing_or_trimming(harness, store):
+    harness.execute("RPUSH", "fog:history:index:sizes", "x")
+    harness.execute("HSET", "fog:history:index:state", "last", "x")
+    await store.history.limit(60, 1 + OVERHEAD_BYTES)
+    for chunk in (b"a", b"b"):
+        await store.history.append(chunk)
+    assert await chunks_in(store) == [b"b"]

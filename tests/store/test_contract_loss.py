@@ -4,6 +4,7 @@ import time
 
 import pytest
 
+from fogactors.messages import TaskResult
 from fogactors.store.loss import marked_flow_id
 from tests.store.conftest import MemoryHarness
 
@@ -104,3 +105,12 @@ async def test_loss_is_detected_on_full_store():
     await harness.wipe()
     harness.store.full = True
     assert await store.loss.check() is not None
+
+
+@pytest.mark.parametrize("damage", [("SET", "fog:result:a-1", "1"), ("HSET", "fog:result:a-1", "a", "b")])
+@pytest.mark.parametrize("method", ["record", "cancel"])
+async def test_corrupt_result_is_replaced(harness, store, damage, method):
+    harness.execute(*damage)
+    result = TaskResult(task_id="a-1", name="", state="cancelled", finished=store.clock.now())
+    await getattr(store, method)(result)
+    assert await store.result("a-1") == result
