@@ -8,7 +8,7 @@ import pytest
 
 from fogactors import Service, chain, gather
 from fogactors.errors import ResultTimeout, TaskCancelled, TaskFailed
-from fogactors.messages import TaskResult
+from fogactors.messages import TaskMessage, TaskResult
 from fogactors.store import local_store
 from fogactors.store.connect import create_store
 from fogactors.tasks.client.submitter import Submitter
@@ -18,6 +18,8 @@ from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.tasks.schedules.rules import RunSubmitted
 from fogactors.testing import eventually
 from fogactors.timings import Timings
+from fogactors.wire import decode
+from fogactors.wire.topology import RETRY_STEPS_S
 from tests.support.backup import backup
 from tests.support.errors import raises
 from tests.tasks.flows.shop import Size, alone, hold, note, paged_total, seen, shop, times, total
@@ -137,11 +139,15 @@ async def test_step_ahead_of_restored_flow_waits_for_its_input(last):
         seen.clear()
         restore()
         await reach("a")
-        fog.advance(16)
-        await eventually(lambda: fog.ready("retry.1") + fog.ready("retry.4") == 1, "the postponed step")
+
+        async def is_postponed() -> bool:
+            waiting = [each for step in RETRY_STEPS_S for each in await fog.peek(f"retry.{step}")]
+            fog.advance(60)
+            return any(decode(each.body, TaskMessage).hops > 3 for each in waiting)
+
+        await eventually(is_postponed, "several deliveries of the step", timeout=30)
         seen.append("open a")
-        await confirmed(fog, f"{handle}.2")
-        await eventually(lambda: fog.advance(1) or fog.store.result(handle.id), "the result")
+        await eventually(lambda: fog.advance(60) or fog.store.result(handle.id), "the result")
         assert await handle.result(30) == 1
 
 

@@ -23,11 +23,12 @@ joining: list[str] = []
 @task(registry=crash_tasks.registry)
 async def join(parts: list[str], name: str) -> str:
     """Run for longer than a lease, so that a duplicate arrives in the meantime."""
+    await crash_tasks.run(name)  # A simulated process that has just crashed stops here.
     joining.append(name)
     try:
         if joining.count(name) > 1:
             joining.append("twice")
-        await crash_tasks.lasts(name, TIMINGS.flow_lease_s + 3)
+        await anyio.sleep(TIMINGS.flow_lease_s + 3)
     finally:
         joining.remove(name)
     return "".join(parts)
@@ -102,7 +103,16 @@ def play(schedule: Schedule) -> World:
     return world
 
 
-IDLE = {"bus.open", "bus.open_exclusive", "bus.consume", "bus.inspect", "flows.due", "dlq.position", "loss.check"}
+IDLE = {
+    "bus.open",
+    "bus.open_exclusive",
+    "bus.consume",
+    "bus.inspect",
+    "flows.due",
+    "dlq.position",
+    "loss.check",
+    "loss.mark",
+}
 """Calls that a process makes even when idle. Crashing at the first occurrence of each is sufficient."""
 
 
