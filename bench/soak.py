@@ -6,8 +6,8 @@
 `redis` sets the server's `maxmemory` to 128 MiB, so use a disposable server. `up` uses the default settings. The client
 keeps a fixed number of tasks in flight, so the measured rate is the highest that the system sustains.
 
-The benchmark prints one row per minute. It exits with 1 if no task finishes for `STALL_S`, a minute has no finished flow
-or misses scheduled runs, a process keeps growing, or the last minute has less than 80% of the fifth minute's throughput.
+The benchmark prints one row per minute. It exits with 1 if no task finishes for `STALL_S`, flows or scheduled runs
+stop, a process keeps growing, or the last minute has less than 80% of the fifth minute's throughput.
 """
 
 from __future__ import annotations
@@ -122,7 +122,7 @@ async def measure(count: int, processes: dict[str, psutil.Process], ticks: Path)
                 await anyio.sleep_until(min(anyio.current_time() + 1, started + 60 * number))
                 for name, process in processes.items():
                     minute.memory_mib[name] = max(minute.memory_mib.get(name, 0), process.memory_info().rss >> 20)
-            minute.ticks = ticks.stat().st_size - sum(each.ticks for each in minutes)
+            minute.ticks = (await anyio.Path(ticks).stat()).st_size - sum(each.ticks for each in minutes)
             minute.gap_s = max(minute.gap_s, time.monotonic() - last_finished)
             memory = "  ".join(f"{mib:>{len(name) + 5}}" for name, mib in minute.memory_mib.items())
             row = f"{number:>6}  {minute.tasks / 60:>7,.0f}  {minute.gap_s:>6.1f}  {minute.flows:>5}  {minute.ticks:>4}"

@@ -117,7 +117,7 @@ class HistoryStore(Operations):
 
     async def limit(self, keep_s: float, max_bytes: int) -> None:
         """Set the history's age and size limits, and delete the chunks that exceed them."""
-        await self.transport.run("limit the history", _LIMIT, [], [keep_s, max_bytes], durable=False)
+        await self.transport.run("limit the history", _LIMIT, [], [keep_s, max_bytes])
 
     async def read(self, after: int) -> Page:
         """Return the page of chunks that follows a position. Pass 0 to read from the start of the log."""

@@ -45,7 +45,7 @@ NAME_LIMIT: Final = 200
 """The maximum length of a step name, in characters."""
 RETRY_S: Final = 0.5
 
-_TASK_ID: Final = re.compile(r'"([0-9a-f]{16}-[0-9a-f]{1,16}(?:\.flow)?)"')
+_TASK_ID: Final = re.compile(r'"([0-9a-f]{16}-[0-9a-f]{1,16}(?:(?:_[0-9a-f]+)?\.flow)?)"')
 """The JSON of the ID that `Submitter` gives to a task or a flow."""
 
 current_store: Final[ContextVar[StepClient | None]] = ContextVar("fogactors steps", default=None)

@@ -11,7 +11,15 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from fogactors.errors import ConfigError
-from fogactors.messages import ClusterCondition, Histogram, NodeMetrics, ProcessTotals, QueueTotals, TierLoad
+from fogactors.messages import (
+    ClusterCondition,
+    Histogram,
+    NodeMetrics,
+    ProcessTotals,
+    QueueTotals,
+    StoreMemory,
+    TierLoad,
+)
 from fogactors.observe.metrics import serve_metrics
 from fogactors.roles.metrics.reports import Reports
 from fogactors.roles.metrics.totals import Totals
@@ -45,6 +53,7 @@ FULL = NodeMetrics(
         duplicates=2,
         dead_letters={"failed": 3},
         queues={"dlq": 4},
+        store_memory=StoreMemory(used=5, limit=10, pressure=0.5, kinds={"flows": 1}, limits={"flows": 4}),
         bounds_s=[0.005, 0.5],
         queue_totals=[
             QueueTotals(
@@ -176,8 +185,8 @@ def test_docs_list_every_series_with_type_and_labels(reports, scrape):
         )
         for family in families
     }
-    rows = re.findall(r"^\| `(fogactors_\w+)` \| (\w+) \| ([^|]*) \|", PAGE.read_text(), re.MULTILINE)
-    assert {name: (kind, set(labels.replace("`", "").split(", "))) for name, kind, labels in rows} == served
+    rows = re.findall(r"^\| `(fogactors_\w+)` \| (\w+) \|([^|]*)\|", PAGE.read_text(), re.MULTILINE)
+    assert {name: (kind, set(re.findall(r"\w+", labels))) for name, kind, labels in rows} == served
     assert len(rows) == len(served)
 
 

@@ -1,4 +1,4 @@
-"""The memory budget and holds, in virtual time. `test_equivalence.py` shows that the scripts behave the same on Redis."""
+"""The memory budget and holds, in virtual time. `test_equivalence.py` compares the scripts on Redis."""
 
 from datetime import UTC, datetime
 from itertools import count

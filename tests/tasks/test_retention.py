@@ -1,6 +1,6 @@
 """How long results are kept, and how tasks behave when the store is short of memory."""
 
-import asyncio
+from functools import partial
 
 import pytest
 
@@ -116,6 +116,34 @@ async def test_cancel_does_not_replace_an_expired_success():
         assert fog.store.result(handle) is None
 
 
+async def test_expired_flow_cannot_be_cancelled():
+    async with shop.testing() as fog:
+        flow = await gather([page.call(1)]).submit()
+        await flow.result(timeout=30)
+        await eventually(lambda: not fog.store.keys("fog:flow:due"), "the flow to be closed", 30)
+        fog.store.delete(f"*:{flow}*")
+        with pytest.raises(TaskResultError, match="expired"):
+            await shop.flow(flow.id).cancel()
+        assert fog.store.result(flow) is None
+
+
+async def test_flow_started_in_a_step_is_held():
+    service = Service("other")
+
+    @service.task
+    async def child() -> int:
+        return 7
+
+    @service.task
+    async def parent(ctx: Context = Context()) -> int:
+        flow = await ctx.step("flow", gather([child.call()]).submit)
+        await flow.result(timeout=30)
+        return ttl_s(fog, flow)
+
+    async with service.testing() as fog:
+        assert await (await parent.submit()).result(timeout=30) > 24 * HOUR
+
+
 async def test_expired_gather_results_are_reported_as_expired():
     async with shop.testing() as fog:
         flow = await gather([page.call(1)]).submit()
@@ -126,11 +154,17 @@ async def test_expired_gather_results_are_reported_as_expired():
 
 
 async def test_worker_stops_taking_tasks_until_the_store_has_memory():
+    def waited_at() -> bytes | None:
+        return fog.store.execute("HGET", "fog:budget:usage", "waited_at")
+
+    def has_waited_again(before: bytes | None) -> bool:
+        return waited_at() != before
+
     async with shop.testing() as fog:
         fog.store.max_memory = 1 << 20
         handles = await shop.submit_many([page.call(5000)] * 1500)
-        await eventually(lambda: fog.store.execute("HGET", "fog:budget:usage", "waited_at"), "backpressure", 30)
-        await asyncio.sleep(0.5)
+        for _ in range(3):  # Each poll updates the time of the last wait.
+            await eventually(partial(has_waited_again, waited_at()), "another poll", 30)
         assert len(fog.recorder.of(TaskStarted)) < 1000
         fog.store.max_memory = 100 << 20
         for handle in handles:

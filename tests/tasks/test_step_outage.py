@@ -59,10 +59,13 @@ async def test_step_is_not_repeated_while_store_rejects_writes():
 
     @service.task
     async def pay(ctx: Context = Context()) -> None:
-        await ctx.step("charge", lambda: calls.append(1))
+        await ctx.step("charge", charge_and_fill_store)
+
+    def charge_and_fill_store() -> None:
+        calls.append(1)
+        fog.store.full = len(calls) == 1
 
     async with service.testing(timings=fast(step_wait_s=0.05)) as fog:
-        fog.store.full = True
         handle = await pay.submit()
         await eventually(lambda: len(fog.recorder.of(TaskRequeued)) >= 3, "three requeues")
         assert len(calls) == 1

@@ -26,6 +26,7 @@ from fogactors.messages import (
     QueueTotals,
     RpcReply,
     RpcRequest,
+    StoreMemory,
     TaskMessage,
     TaskResult,
     TierLoad,
@@ -233,6 +234,9 @@ MESSAGES = {
     ),
     "error-minimal": ErrorInfo(type="ValueError"),
     "error-full": ErrorInfo(type="ValueError", message="no", traceback="tb"),
+    "store-memory": StoreMemory(
+        used=5, limit=10, pressure=0.5, kinds={"flows": 1}, limits={"flows": 4}, retention_s=31.0, has_backpressure=True
+    ),
     "load-minimal": TierLoad(tier="light", cpu=0.5, memory_mb=512),
     "load-full": TierLoad(
         tier="light",
@@ -377,6 +381,10 @@ GOLDEN_JSON = {
     ),
     "error-minimal": b'{"type":"ValueError"}',
     "error-full": b'{"type":"ValueError","message":"no","traceback":"tb"}',
+    "store-memory": (
+        b'{"used":5,"limit":10,"pressure":0.5,"kinds":{"flows":1},"limits":{"flows":4},'
+        b'"retention_s":31.0,"has_backpressure":true}'
+    ),
     "load-minimal": b'{"tier":"light","cpu":0.5,"memory_mb":512}',
     "load-full": (
         b'{"tier":"light","cpu":0.5,"memory_mb":512,"cpu_used":0.25,"memory_used_mb":64,"running":1,"waiting":2}'
@@ -408,11 +416,11 @@ GOLDEN_MSGPACK = {
         "d6ff695735a5a56166746572ffa9706172616d65746572a573697a6573"
     ),
     "result-minimal": (
-        "85a6736368656d61a8726573756c742f31a77461736b5f6964a3612d31a46e616d65ac66696c65732e646967657374a5"
+        "de0005a6736368656d61a8726573756c742f31a77461736b5f6964a3612d31a46e616d65ac66696c65732e646967657374a5"
         "7374617465a9737563636565646564a866696e6973686564d6ff695735a5"
     ),
     "result-full": (
-        "8ea6736368656d61a8726573756c742f31a77461736b5f6964a3612d31a46e616d65ac66696c65732e646967657374a5"
+        "de000ea6736368656d61a8726573756c742f31a77461736b5f6964a3612d31a46e616d65ac66696c65732e646967657374a5"
         "7374617465a66661696c6564aa67656e65726174696f6e01a576616c756581a473697a6503a56572726f7283a4747970"
         "65aa56616c75654572726f72a76d657373616765a26e6fa974726163656261636ba27462a8617474656d70747302a677"
         "6f726b6572a6656467652d31a763726561746564d6ff695735a5a773746172746564d6ff695735a5a866696e69736865"
@@ -541,6 +549,11 @@ GOLDEN_MSGPACK = {
     ),
     "error-minimal": "81a474797065aa56616c75654572726f72",
     "error-full": "83a474797065aa56616c75654572726f72a76d657373616765a26e6fa974726163656261636ba27462",
+    "store-memory": (
+        "87a47573656405a56c696d69740aa87072657373757265cb3fe0000000000000a56b696e647381a5666c6f777301a66c"
+        "696d69747381a5666c6f777304ab726574656e74696f6e5f73cb403f000000000000b06861735f6261636b7072657373"
+        "757265c3"
+    ),
     "load-minimal": "83a474696572a56c69676874a3637075cb3fe0000000000000a96d656d6f72795f6d62cd0200",
     "load-full": (
         "87a474696572a56c69676874a3637075cb3fe0000000000000a96d656d6f72795f6d62cd0200a86370755f75736564cb"

@@ -220,6 +220,7 @@ class Handle(str, Generic[R]):
         Raises:
             BusUnavailable: The cancellation is stored, but the workers could not be notified. Call `cancel` again.
             StoreUnavailable: The cancellation could not be stored. Call `cancel` again.
+            TaskResultError: This is the handle of a flow that has expired.
         """
         if self._has_succeeded:  # The result may have expired, and the store would then accept the cancellation.
             from fogactors.tasks.client.tracker import Cancellation

@@ -19,9 +19,10 @@ import msgspec
 from msgspec import Struct
 
 from fogactors.bus.base import Bus
-from fogactors.errors import BusError, ConfigError, StoreError, StoreUnavailable, WireError
+from fogactors.errors import BusError, ConfigError, StoreError, StoreUnavailable, TaskResultError, WireError
 from fogactors.messages import UTC, Command, ControlReply, TaskResult, TaskState
 from fogactors.store import CANCEL_KEEP_S, RESULT_TTL_S, Store
+from fogactors.store.breaker import is_corrupt
 from fogactors.store.flows import FLOW
 from fogactors.store.results import RESULT_PREFIX
 from fogactors.tasks.commands import COMMAND_WAIT_S, CommandClient
@@ -149,6 +150,7 @@ class Tracker:
 
         Raises:
             StoreError: The cancellation could not be stored. The executors were still notified, if possible.
+            TaskResultError: The ID belongs to a flow that has expired.
             BusError: The cancellation is stored, but the executors could not be notified.
         """
         is_flow = task_id.endswith(FLOW)
@@ -265,10 +267,20 @@ class Tracker:
         The result's generation number is taken from the task's dead letter, if there is one. The previous result cannot
         be used for this, because it may expire while a replay is pending.
         """
+        if task_id.endswith(FLOW) and await self._is_expired_flow(task_id):
+            raise TaskResultError(f"cannot cancel flow {task_id}: it has finished and expired, or it never existed")
         dead_letter = await self._store.dlq.get(task_id)
         generation = dead_letter.latest_generation if dead_letter is not None else 0
         result = TaskResult(task_id=task_id, name=name, state="cancelled", generation=generation, finished=self._now())
         return await self._store.cancel(result, ttl_s=self._result_ttl_s, keep_s=max(CANCEL_KEEP_S, self._result_ttl_s))
+
+    async def _is_expired_flow(self, flow_id: str) -> bool:
+        try:
+            return await self._store.flows.state(flow_id) is None and await self.result(flow_id) is None
+        except (StoreError, WireError) as error:
+            if is_corrupt(error):  # A corrupt flow can still be cancelled.
+                return False
+            raise
 
     async def _is_replayed(self, record: TaskResult) -> bool:
         """Return whether the task was replayed after this result was recorded. If so, it may be queued or running."""
