@@ -112,6 +112,13 @@ def test_every_report_value_is_exported_as_series(reports, scrape):
     assert 0 <= age < 60
     mib = 1 << 20
     assert samples == {
+        ("fogactors_store_used_bytes",): 5,
+        ("fogactors_store_limit_bytes",): 10,
+        ("fogactors_store_pressure",): 0.5,
+        ("fogactors_store_backpressure",): 0,
+        ("fogactors_store_retention_seconds",): float("inf"),
+        ("fogactors_store_data_bytes", "flows"): 1,
+        ("fogactors_store_data_limit_bytes", "flows"): 4,
         ("fogactors_node_cpu_percent", *node): 12.5,
         ("fogactors_node_load1", *node): 0.75,
         ("fogactors_node_clock_skew_seconds", *node): 3600.5,
