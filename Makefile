@@ -42,7 +42,7 @@ on-stores = for store in $(1); do echo "== $$store"; FOGACTORS_TEST_STORE=$$stor
 
 STORES ?= $(shell $(PY) -c 'from tests.services.releases import STORES; print(*STORES)')
 CI_STORES := redis-7.0 valkey-9.1
-STORE_TESTS := tests/store/test_capabilities.py tests/store/test_contract*.py
+STORE_TESTS := $(addprefix tests/store/test_,capabilities.py contract*.py redis_access.py)
 STORE_SYSTEM_TESTS := $(addprefix tests/integration/test_,compatibility.py flows.py steps.py)
 
 OLDEST_PYTHON := 3.11
@@ -113,7 +113,7 @@ test-python: $(DEV) ## Run the tests that need no services on another Python, e.
 
 test-compatibility: $(DEV) ## Test the servers in docs/compatibility.md, e.g. make test-compatibility STORES=valkey-9.1
 	@$(call on-stores,$(STORES),$(PY) -m tests.services run -- $(PY) -m pytest $(STORE_TESTS) $(STORE_SYSTEM_TESTS) \
-		tests/store/test_redis_access.py -m "services and not slow" -k "not TestBroker")
+		-m "services and not slow" -k "not TestBroker")
 	@$(call on-stores,$(filter $(CI_STORES),$(STORES)),$(PY) -m tests.services run --redis -- $(PY) -m pytest \
 		tests/store/test_equivalence.py -m "not slow")
 	@echo "== brokers"

@@ -137,6 +137,12 @@ def unsupported_reason(error: Exception) -> str:
     return ""
 
 
+def is_denied(error: Exception) -> bool:
+    """Return whether the ACL denied a command in a script or transaction, which has no specific error class."""
+    in_redis_7_0 = "The user executing the script can't"
+    return any(words in str(error) for words in ("NOPERM", "ACL failure", in_redis_7_0))
+
+
 def _is_cluster_error(reply: object) -> bool:
     return isinstance(reply, ClusterCrossSlotError | ClusterDownError | MovedError)
 

@@ -46,7 +46,7 @@ WARN_FOR: Final = timedelta(days=1)
 _GAPS: Final = "fog:loss:gaps"
 _SURVIVORS: Final = "fog:loss:survivors"
 _MARKED: Final = re.compile(r".+_([0-9a-f]{13})\.flow")
-_DENIED: Final = re.compile("NOPERM|permission|ACL failure")
+_DENIED: Final = re.compile("NOPERM|permission|ACL failure|user executing the script")
 _UNIX_EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
 

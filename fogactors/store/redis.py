@@ -27,7 +27,15 @@ from redis.exceptions import (
 from redis.retry import Retry
 
 from fogactors.errors import StoreFull, StoreRejected, StoreUnavailable, StoreUnreachable, StoreUnsupported
-from fogactors.store.capabilities import DESCRIBE, PROBES, check_replies, fields_of, passed_checks, unsupported_reason
+from fogactors.store.capabilities import (
+    DESCRIBE,
+    PROBES,
+    check_replies,
+    fields_of,
+    is_denied,
+    passed_checks,
+    unsupported_reason,
+)
 from fogactors.store.clock import clock_of
 from fogactors.store.login import async_login, blocking_login
 from fogactors.store.outage import monitor_of
@@ -342,7 +350,7 @@ def _translated(operation: str) -> Generator[None]:
             raise StoreUnsupported(reason) from None
         if "CERTIFICATE_VERIFY_FAILED" in str(error):
             raise StoreRejected(f"{operation}: the Redis server's certificate is not trusted: {error}") from error
-        if "NOPERM" in str(error) or "ACL failure" in str(error):  # In scripts, ACL errors are a plain ResponseError.
+        if is_denied(error):
             raise StoreRejected(f"{operation}: Redis refused access: {error}") from error
         kind = (
             StoreUnreachable if isinstance(error, ConnectionError | redis.TimeoutError | OSError) else StoreUnavailable

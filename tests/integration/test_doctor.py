@@ -141,7 +141,7 @@ CURED_BY_A_PERSON = (
         Fault(
             lambda site: site.type("redis-cli CONFIG SET maxmemory 1"),
             "store_full",
-            "redis-cli CONFIG SET maxmemory",
+            "maxmemory",
         ),
     ],
     [

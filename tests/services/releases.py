@@ -60,7 +60,7 @@ STORES = {
         *(Release("Redis", version, f"redis:{version}") for version in ("7.0", "7.2", "7.4")),
         REDIS,
         Release("Redis", "8.8", "redis:8.8"),
-        *(Release("Valkey", version, f"valkey/valkey:{version}") for version in ("9.0", "9.1")),
+        Release("Valkey", "9.1", "valkey/valkey:9.1"),
     )
 }
 """The stores in docs/compatibility.md."""

@@ -202,5 +202,5 @@ async def test_redis_admin_may_save_and_list_clients(walled: AclRedis):
 async def test_scripts_cannot_use_the_keys_of_other_roles(walled: AclRedis):
     async with redis.asyncio.from_url(walled.url_of("tier-executor")) as raw:
         for key in ("rabbitmq:cluster:master", "fog:once:k", "fog:dlq:letters", "other"):
-            with pytest.raises(redis.exceptions.ResponseError, match="ACL failure"):
+            with pytest.raises(redis.exceptions.ResponseError, match=r"ACL failure|can't access"):
                 await raw.register_script("return redis.call('GET', ARGV[1])")(args=[key])
