@@ -1,8 +1,8 @@
 """Back up and restore the state that the stack cannot recreate: the Redis data and the broker definitions.
 
 A backup does not include messages, because they are replicated on three hosts and a copy would be outdated immediately.
-It does not include `.env` either, because the operator decides where to keep passwords. Backups must run on the host
-that has the Redis volume.
+It does not include `.env` either, because the operator decides where to keep passwords. Backups must run on a host
+that has a Redis volume.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import json
 import os
 import tempfile
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from fogactors.errors import ConfigError
-from swarm.docker import Docker, DockerFailed
+from swarm.docker import Docker, DockerFailed, wait_stopped
 from swarm.inside import in_broker, in_redis, read_json, redis_info
 
 _RDB: Final = "redis.rdb"
@@ -55,14 +55,24 @@ redis-check-rdb restore.rdb >/dev/null
 rm -rf before-restore new-appendonlydir
 mkdir new-appendonlydir
 mv restore.rdb new-appendonlydir/appendonly.aof.1.base.rdb
-printf 'file appendonly.aof.1.base.rdb seq 1 type b\\n' >new-appendonlydir/appendonly.aof.manifest
+append() {
+    printf '*%d\\r\\n' $#
+    for word; do printf '$%d\\r\\n%s\\r\\n' ${#word} "$word"; done
+} >>new-appendonlydir/appendonly.aof.1.incr.aof
+append SET fog:loss:restored "$(date +%s)"
+append SELECT 15
+append SET fog:replication:position restored
+printf 'file appendonly.aof.1.%s seq 1 type %s\\n' base.rdb b incr.aof i >new-appendonlydir/appendonly.aof.manifest
 sync
 if [ -d appendonlydir ]; then mv appendonlydir before-restore; fi
 mv new-appendonlydir appendonlydir
 """
 """A shell script that replaces the Redis data in the directory `$1` with the snapshot on standard input. Redis must be
 stopped. The old data is kept as `before-restore`. With `appendonly yes`, Redis reads only the append-only files, so the
-snapshot is installed as their base file. If the snapshot is corrupt, the data is left unchanged."""
+snapshot is installed as their base file. If the snapshot is corrupt, the data is left unchanged.
+
+The script adds two keys. The first tells fogactors that the store was restored. The second makes the other members of a
+replicated Redis copy this data, although theirs is newer (see images/redis/member.py)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,12 +172,13 @@ def read_manifest(folder: Path) -> Manifest:
     return copy
 
 
-def restore_redis(docker: Docker, service: str, container: str, folder: Path) -> None:
+def restore_redis(docker: Docker, services: Sequence[str], container: str, folder: Path) -> None:
     """Stop Redis, replace its data with the backup, and restart it even if the restore fails.
 
     Args:
-        service: The name of the Redis service, including the stack prefix.
-        container: The Redis container on this host. The data is restored to its volume.
+        services: The names of all Redis services, including the stack prefix.
+        container: The Redis container on this host. The data is restored to its volume, and the other members of a
+            replicated Redis copy it from there.
 
     Raises:
         DockerFailed: Redis did not stop in time, or a Docker command failed.
@@ -175,8 +186,10 @@ def restore_redis(docker: Docker, service: str, container: str, folder: Path) ->
     [found] = docker.inspect("container", container)
     [volume] = [each["Name"] for each in found["Mounts"] if each["Destination"] == "/data"]
     image = found["Image"]  # This is a digest, so it identifies exactly the running version.
-    docker.run("service", "scale", "--detach", f"{service}=0")
     try:
+        docker.run("service", "scale", "--detach", *(f"{service}=0" for service in services))
+        if len(services) > 1:  # Members that kept running would overwrite the restored data.
+            wait_stopped(docker, services, _STOP_S)
         deadline = time.monotonic() + _STOP_S
         running = ("ps", "--quiet", "--no-trunc", "--filter", f"id={container}", "--filter", "status=running")
         while docker.run(*running).strip():
@@ -188,7 +201,7 @@ def restore_redis(docker: Docker, service: str, container: str, folder: Path) ->
         with (folder / _RDB).open("rb") as file:
             docker.run(*words, stdin=file, timeout=_COPY_S)
     finally:
-        docker.run("service", "scale", "--detach", f"{service}=1")
+        docker.run("service", "scale", "--detach", *(f"{service}=1" for service in services))
 
 
 def restore_broker(docker: Docker, container: str, folder: Path) -> None:

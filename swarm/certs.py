@@ -17,8 +17,9 @@ from pathlib import Path
 from typing import Final
 
 from fogactors.errors import ConfigError, FogError
+from swarm.stack import MEMBERS
 
-NAMES: Final = ("rabbitmq1", "rabbitmq2", "rabbitmq3", "redis", "localhost", "127.0.0.1")
+NAMES: Final = ("rabbitmq1", "rabbitmq2", "rabbitmq3", "redis", *MEMBERS, "localhost", "127.0.0.1")
 """The hostnames that appear in server URLs. Clients verify them against the certificate."""
 CA_DAYS: Final = 3650
 SERVER_DAYS: Final = 825
@@ -95,6 +96,15 @@ def create_certs(folder: Path, hosts: Iterable[str] = (), *, days: int = SERVER_
         raise ConfigError(f"cannot write {folder}: {error.strerror or error}") from None
     ends = _openssl(folder, "x509", "-in", "server.crt", "-noout", "-enddate").strip().partition("=")[2]
     return Certs(str(folder), tuple(made), _names(folder), ends)
+
+
+def require_names(folder: Path, names: Iterable[str]) -> None:
+    """Raise `ConfigError` unless the server certificate is valid for all of `names`."""
+    valid = _names(folder)
+    if lacking := [name for name in names if name not in valid]:
+        hosts = " ".join(f"--host {name}" for name in valid if name not in NAMES)
+        command = f"make certs ARGS='{hosts}'" if hosts else "make certs"
+        raise ConfigError(f"{folder / 'server.crt'} is not valid for {', '.join(lacking)}; run `{command}` to renew it")
 
 
 def _is_address(name: str) -> bool:

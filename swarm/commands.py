@@ -30,10 +30,10 @@ from swarm.env import (
     warnings,
 )
 from swarm.host import HostInfo, ask_hosts
-from swarm.inside import broker_view, container_of, in_redis, redis_info
+from swarm.inside import broker_view, container_of, in_redis, local_redis, redis_info, replication
 from swarm.labels import apply_labels, choose, consequences, plan_labels
 from swarm.secrets import missing, prune
-from swarm.stack import Stack, read_stack, switched_on
+from swarm.stack import MEMBERS, SINGLE, Stack, read_stack, switched_on
 
 _REDIS_UP_S: Final = 120.0
 _REDIS_INFO_KEYS: Final = (
@@ -241,12 +241,16 @@ def deploy(
         _check_nodes(client, read, stack)
     values = _with_passwords(client, env, stack)
     wanted = stacks.prepare(client, stack, read, values, certs)
+    if read.is_replicated:
+        stacks.remove_single_redis(client, stack, _report)
     printed = stacks.deploy(client, wanted)
     if not json:
         print(printed, end="")
     states = (
         wait_converged(client, stack, list(read.services), wait, _report) if wait else service_states(client, stack)
     )
+    if wait and _has_member(client, stack, states):
+        stacks.wait_replication(client, stack, wait, _report)
     removed = _prune(client, stack) if wait else []  # Until the stack is up, a rollback may need the old secrets.
     _print_states(states, json=json, more={"secrets_made": wanted.secrets, "removed": removed})
 
@@ -267,7 +271,10 @@ def update(
     command exits with code 1, and you can safely run it again."""
     client = _docker()
     values = _with_passwords(client, env, stack)
-    wanted = stacks.prepare(client, stack, read_stack(file, values), values, certs)
+    read = read_stack(file, values)
+    if read.is_replicated:
+        stacks.check_members(client, stack)
+    wanted = stacks.prepare(client, stack, read, values, certs)
     states = stacks.update(client, wanted, step, _report)
     removed = _prune(client, stack)
     _print_states(states, json=json, more={"secrets_made": wanted.secrets, "removed": removed})
@@ -285,6 +292,15 @@ def _check_nodes(client: Docker, read: Stack, stack: str) -> None:
         raise ConfigError(f"{errors[0]}{more}; use --no-doctor to deploy anyway")
     for each in findings:
         _report(f"{each.level}: {each.about} {each.text}")
+
+
+def _has_member(client: Docker, stack: str, states: list[ServiceState]) -> bool:
+    """Return whether Redis is replicated and has a member on this host, through which it can be queried."""
+    try:
+        container_of(client, stack, [each.name for each in states if each.name in MEMBERS])
+    except ConfigError:
+        return False
+    return True
 
 
 def _with_passwords(client: Docker, env: Path, stack: str) -> dict[str, str]:
@@ -336,12 +352,16 @@ def _print_states(states: list[ServiceState], *, json: bool, more: dict[str, obj
 def status(stack: StackName = "fog", json: Json = False) -> None:
     """Show the replica count, hosts and problems of each service in the stack.
 
-    Exits with code 1 unless all services are up."""
-    states = service_states(_docker(), stack)
+    Exits with code 1 unless all services are up, and a replicated Redis can afford to lose a member."""
+    client = _docker()
+    states = service_states(client, stack)
     if not states:
         raise ConfigError(f"stack {stack!r} does not exist; run `make up` to deploy it")
     _print_states(states, json=json)
-    raise typer.Exit(0 if all(state.is_converged for state in states) else 1)
+    problems = replication(client, stack).problems if _has_member(client, stack, states) else ()
+    for each in problems:
+        _report(f"redis: {each}")
+    raise typer.Exit(0 if not problems and all(state.is_converged for state in states) else 1)
 
 
 @swarm.command()
@@ -434,17 +454,21 @@ def rabbitmq(file: StackFile = STACK, stack: StackName = "fog", json: Json = Fal
 def redis(stack: StackName = "fog", json: Json = False) -> None:
     """Check that Redis responds, and show its memory usage and uptime.
 
-    Run this on the Redis host."""
+    Run this on a host that has Redis. For a replicated Redis, this also shows the role of each member, and exits with
+    code 1 unless Redis can afford to lose one."""
     client = _docker()
-    container = container_of(client, stack, ["redis"])
+    service, container = local_redis(client, stack)
     reply = in_redis(client, container, "PING")
     info = redis_info(client, container)
     found = {"ping": reply, **{key: info[key] for key in _REDIS_INFO_KEYS if key in info}}
+    group = None if service == SINGLE else replication(client, stack)
+    problems = group.problems if group else ()
     if json:
-        print_json(found)
+        print_json({**found, "replication": group} if group else found)
     else:
-        print("\n".join(f"{key:<22} {value}" for key, value in found.items()))
-    raise typer.Exit(0 if reply == "PONG" else 1)
+        rows = {**found, **(group.roles if group else {})}
+        print("\n".join([*(f"{key:<22} {value}" for key, value in rows.items()), *problems]))
+    raise typer.Exit(0 if reply == "PONG" and not problems else 1)
 
 
 # -- backups
@@ -461,11 +485,16 @@ def backup(
 ) -> None:
     """Back up the Redis data and the broker definitions.
 
-    Run this on the Redis host. All services keep running. The backup does not include messages, which are already
+    Run this on a host that has Redis. All services keep running. The backup does not include messages, which are
     replicated on three hosts, or .env, which you must back up separately."""
     client = _docker()
     folder = out or Path("backups") / datetime.now(UTC).strftime("%Y%m%dT%H%M%SZ")
-    redis = container_of(client, stack, ["redis"])
+    service, redis = local_redis(client, stack)
+    if service != SINGLE and service not in (group := replication(client, stack)).in_sync:
+        text = f"{service} may have outdated data: {'; '.join(group.problems)}"
+        if group.primary:
+            raise ConfigError(f"{text}; run this on the host of {group.primary}")
+        _report(f"warning: {text}")  # This may be the only copy that is left.
     broker = container_of(client, stack, read_stack(file, {}).brokers)
     copy = copies.save(client, stack, redis, broker, folder)
     sizes = {name: (folder / name).stat().st_size for name in copy.files}
@@ -495,10 +524,18 @@ def restore(
     client = _docker()
     done: list[str] = []
     if only != "rabbitmq":
-        redis = container_of(client, stack, ["redis"])
+        service, redis = local_redis(client, stack)
+        services = [SINGLE] if service == SINGLE else MEMBERS
+        if service != SINGLE and "unreachable" in (group := replication(client, stack)).roles.values():
+            raise ConfigError(
+                f"a restore needs all Redis members: {'; '.join(group.problems)}; restore the missing host, or assign "
+                "its placement to another host with `make label`"
+            )
         _report(f"restarting Redis with the backup from {copy.made}")
-        copies.restore_redis(client, f"{stack}_redis", redis, folder)
-        wait_converged(client, stack, ["redis"], _REDIS_UP_S, _report)
+        copies.restore_redis(client, [f"{stack}_{each}" for each in services], redis, folder)
+        wait_converged(client, stack, services, _REDIS_UP_S, _report)
+        if service != SINGLE:
+            stacks.wait_replication(client, stack, _REDIS_UP_S, _report)
         done.append("redis")
     if only != "redis":
         broker = container_of(client, stack, read_stack(file, {}).brokers)

@@ -7,11 +7,12 @@ import tempfile
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
 from fogactors.errors import ConfigError
+from swarm.certs import require_names
 from swarm.docker import (
     NAMESPACE,
     Docker,
@@ -21,14 +22,26 @@ from swarm.docker import (
     service_names,
     service_states,
     wait_converged,
+    wait_stopped,
 )
 from swarm.env import LOGINS, PASSWORDS, PREFIX
-from swarm.inside import BrokerView, broker_view, container_of
-from swarm.secrets import CERTIFICATES, cookie_in_use, create, of_certs, of_hashes, of_values, variable
-from swarm.stack import Stack, switched_on
+from swarm.inside import BrokerView, Replication, broker_view, container_of, replication
+from swarm.secrets import (
+    CERTIFICATES,
+    PEER_ACCEPTED,
+    PEER_USED,
+    create,
+    in_use,
+    of_certs,
+    of_hashes,
+    of_values,
+    variable,
+)
+from swarm.stack import REPLICATED, SENTINEL_URL, SINGLE, Stack, switched_on
 
 _DEPLOY_S: Final = 300.0
 """The timeout for a deployment. It is long because Docker queries the registry for the digest of each image."""
+_STOP_S: Final = 120.0
 _NO_HOST: Final = "no suitable node"
 """Docker's error for a task that it cannot schedule, because the host is down or no host has the required label."""
 
@@ -56,25 +69,29 @@ def prepare(docker: Docker, name: str, stack: Stack, values: Mapping[str, str], 
     """Create any missing secrets, and return the deployment.
 
     Raises:
-        ConfigError: A password or certificate is missing, or the cookie differs from that of the running brokers, which
-            would split the cluster.
+        ConfigError: A password or certificate is missing, the cookie differs from that of the running brokers, which
+            would split the cluster, or a single Redis would replace a replicated one.
         DockerFailed: A Docker command failed.
     """
     wanted = of_values(name, values) + of_hashes(name, values)
     if set(stack.secrets) & CERTIFICATES.keys():
         wanted += of_certs(name, certs, values)
+        if stack.is_replicated:
+            require_names(certs, stack.stores)
     wanted = [secret for secret in wanted if secret.key in stack.secrets]
     unknown = [key for key in stack.secrets if key not in {secret.key for secret in wanted}]
     if unknown:
         raise ConfigError(f"{stack.files[0]}: unknown secret {unknown[0]}; no password or certificate provides it")
     existing = docker.inspect("service", *service_names(docker, name))
     names = {secret.key: secret.name for secret in wanted}
-    cookie = cookie_in_use(existing)
+    cookie = next(in_use(existing, "erlang_cookie"), None)
     if cookie not in (None, names.get("erlang_cookie")):
         raise ConfigError(
             f"the running brokers use a different Erlang cookie ({cookie}); use the .env file that it was created "
             f"from, or stop the stack first with `make down`"
         )
+    if not stack.is_replicated:
+        _reject_former_replication(docker, name)
     created = create(docker, wanted)
     passed = {key: value for key, value in values.items() if key in LOGINS or key.startswith(PREFIX)}
     variables = {key: value for key, value in passed.items() if key not in PASSWORDS}
@@ -82,9 +99,61 @@ def prepare(docker: Docker, name: str, stack: Stack, values: Mapping[str, str], 
     variables |= stack.config_hashes()
     if switched_on(values, "FOG_TLS"):
         variables.setdefault("FOG_MANAGEMENT_PORT", "15671")
+    if stack.is_replicated:
+        variables["FOG_STORE_URL"] = SENTINEL_URL
     replicas = {service["Spec"]["Name"].removeprefix(f"{name}_"): replicas_of(service) for service in existing}
     scaled = {service: count for service, count in replicas.items() if service in stack.scalable and count != 1}
     return Deployment(name, stack, variables, tuple(created), scaled)
+
+
+def _reject_former_replication(docker: Docker, name: str) -> None:
+    """Raise `ConfigError` if Redis is or was replicated, because the volume of the single Redis may then be outdated.
+
+    The members' secret is the evidence, because it outlives `make down`.
+    """
+    if found := sorted(each for each in docker.names("secret") if each.startswith(f"{name}_{PEER_USED}_")):
+        raise ConfigError(
+            f"{REPLICATED} is off, but this stack's Redis is replicated, and a single Redis could start with outdated "
+            f"data; set {REPLICATED}=on, or switch with `make backup`, `make down`, "
+            f"`docker secret rm {' '.join(found)}`, `make up` and `make restore`"
+        )
+
+
+def remove_single_redis(docker: Docker, name: str, report: Reporter) -> None:
+    """Remove the single Redis if it exists, and wait until it has released its volume. Raises `DockerFailed`."""
+    service = f"{name}_{SINGLE}"
+    if service in service_names(docker, name):
+        report("stopping the single Redis; the replicated Redis takes over its data")
+        docker.run("service", "scale", "--detach", f"{service}=0")
+        wait_stopped(docker, [service], _STOP_S)
+        docker.run("service", "rm", service)
+
+
+def wait_replication(
+    docker: Docker, name: str, timeout: float, report: Reporter, *, may_be_down: Collection[str] = ()
+) -> Replication:
+    """Wait until the replicated Redis is healthy, or until it lacks only one member, which is in `may_be_down`.
+
+    Raises:
+        DockerFailed: Redis still has problems after `timeout` seconds.
+    """
+    deadline, reported = time.monotonic() + timeout, ""
+    while True:
+        try:
+            found = replication(docker, name)
+        except (DockerFailed, ConfigError) as error:  # The member on this host may be the one that is restarting.
+            problems = str(error)
+        else:
+            down = [member for member in found.roles if member not in found.in_sync]
+            if not found.problems or (len(down) == 1 and down[0] in may_be_down):
+                return found
+            problems = "; ".join(found.problems)
+        if time.monotonic() >= deadline:
+            raise DockerFailed(f"Redis is still degraded after {timeout:g} s: {problems}; see `make logs`")
+        if problems != reported:
+            report(f"waiting for Redis: {problems}")
+            reported = problems
+        time.sleep(2 * docker.poll_s)
 
 
 def deploy(docker: Docker, wanted: Deployment, services: Collection[str] | None = None) -> str:
@@ -95,6 +164,8 @@ def deploy(docker: Docker, wanted: Deployment, services: Collection[str] | None 
     """
     with tempfile.TemporaryDirectory(prefix="fog-stack-") as temp_dir:
         folder, stack = Path(temp_dir), wanted.stack
+        if services is None and stack.is_replicated:
+            services = stack.services
         files = list(stack.files) if services is None else stack.only(services, folder)
         replicas = {
             name: {"deploy": {"replicas": count}}
@@ -186,10 +257,13 @@ def update(docker: Docker, wanted: Deployment, step_s: float, report: Reporter =
     stack = wanted.stack
     before = service_states(docker, wanted.name)
     brokers = _order(docker, wanted, before, report)
-    steps = [*brokers, *stack.stores]
+    steps = [*brokers, SINGLE] if stack.is_replicated else [*brokers, *stack.stores]
     for number, service in enumerate(steps, 1):
         report(f"{service} ({number} of {len(brokers)})" if service in brokers else service)
         try:
+            if service not in stack.services:
+                _update_members(docker, wanted, step_s, report)
+                continue
             deploy(docker, wanted, [service])
             wait_converged(docker, wanted.name, [service], step_s, report)
             if service in brokers:
@@ -198,6 +272,47 @@ def update(docker: Docker, wanted: Deployment, step_s: float, report: Reporter =
             left = ", ".join(steps[number:] or stack.scalable)
             raise DockerFailed(f"{service}: {error}; {left} and the remaining services were not updated") from error
     return _update_roles(docker, wanted, step_s, {each.name for each in before if each.running < each.wanted}, report)
+
+
+def check_members(docker: Docker, name: str) -> None:
+    """Raise `ConfigError` unless the replicated Redis is deployed and has enough members for a rolling update."""
+    if f"{name}_{SINGLE}" in service_names(docker, name):
+        raise ConfigError(
+            f"a rolling update cannot apply {REPLICATED}=on, because it affects all services; use `make up`"
+        )
+    found = replication(docker, name)
+    if len(found.in_sync) < len(found.roles) - 1:
+        raise ConfigError(
+            f"cannot stop a Redis member while Redis is degraded: {'; '.join(found.problems)}; use `make up` to update "
+            "all members anyway"
+        )
+
+
+def _update_members(docker: Docker, wanted: Deployment, step_s: float, report: Reporter) -> None:
+    """Update the members of the replicated Redis one at a time. The primary is last, so that it changes only once."""
+    for each_round in _password_rounds(docker, wanted):
+        left = wanted.stack.stores
+        while left:
+            found = wait_replication(docker, wanted.name, step_s, report, may_be_down=left)
+            _, _, member = min((name in found.in_sync, name == found.primary, name) for name in left)
+            left.remove(member)
+            report(f"{member} ({found.roles[member]})")
+            deploy(docker, each_round, [member])
+            wait_converged(docker, wanted.name, [member], step_s, report)
+    wait_replication(docker, wanted.name, step_s, report)
+
+
+def _password_rounds(docker: Docker, wanted: Deployment) -> list[Deployment]:
+    """Return the deployments that lead to `wanted` without ever making one Redis member reject another.
+
+    To change their password, the members first accept the new one, then use it, and finally stop accepting the old one.
+    """
+    used, accepted = variable(PEER_USED), variable(PEER_ACCEPTED)
+    members = docker.inspect("service", *(f"{wanted.name}_{name}" for name in wanted.stack.stores))
+    old = next((name for name in in_use(members, PEER_USED) if name != wanted.variables[used]), None)
+    if old is None:
+        return [wanted]
+    return [*(replace(wanted, variables={**wanted.variables, key: old}) for key in (used, accepted)), wanted]
 
 
 def _order(docker: Docker, wanted: Deployment, before: Sequence[ServiceState], report: Reporter) -> list[str]:

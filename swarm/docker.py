@@ -291,3 +291,20 @@ def wait_converged(
             report(f"waiting for {text}")
             reported = text
         time.sleep(docker.poll_s)
+
+
+def wait_stopped(docker: Docker, services: Collection[str], timeout: float) -> None:
+    """Wait until services that were scaled to zero have no containers on any host. Raises `DockerFailed`.
+
+    Args:
+        services: The service names, including the stack prefix.
+    """
+    deadline = time.monotonic() + timeout
+    while True:
+        tasks = docker.run("service", "ps", "--format", "{{.CurrentState}}: {{.Name}} on {{.Node}}", *services)
+        running = [line.partition(": ")[2] for line in tasks.splitlines() if line.startswith(("Starting", "Running"))]
+        if not running:
+            return
+        if time.monotonic() >= deadline:
+            raise DockerFailed(f"{', '.join(running)} did not stop within {timeout:g} s; check that its host is up")
+        time.sleep(docker.poll_s)

@@ -17,6 +17,7 @@ from fogactors.errors import ConfigError
 from swarm.dotenv import Assignment, parse
 
 COOKIE: Final = "RABBITMQ_ERLANG_COOKIE"
+PEER_PASSWORD: Final = "FOG_REDIS_PEER_PASS"  # noqa: S105 - the name of a variable
 PREFIX: Final = "FOG_"
 
 PASSWORDS: Final[Mapping[str, str]] = {
@@ -32,6 +33,7 @@ PASSWORDS: Final[Mapping[str, str]] = {
     "FOG_METRICS_PASS": "metrics_password",
     "FOG_SUBMITTER_PASS": "submitter_password",
     "FOG_CONSOLE_TOKEN": "console_token",
+    PEER_PASSWORD: "redis_peer_password",
 }
 """The secret key for each password variable. The key is also the secret's filename in containers. The `FOG_` variables
 did not exist in the older scheduler; they give each role a separate user."""
@@ -44,7 +46,10 @@ LOGINS: Final[Mapping[str, str]] = {
 }
 """The default for each username variable."""
 
-_OTHERS: Final[tuple[str, ...]] = ("operator", "sentinel", "reaper", "metrics", "submitter", "redis")
+_OTHERS: Final[tuple[str, ...]] = (
+    *("operator", "sentinel", "reaper", "metrics", "submitter", "redis"),
+    *("redis-replica", "redis-sentinel", "redis-member", "redis-supervisor"),
+)
 _LOGIN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
 _SHORTEST: Final = 12
 _PLACEHOLDER: Final = re.compile(

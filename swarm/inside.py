@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from typing import IO, Any, Final
 
 from fogactors.errors import ConfigError
 from swarm.docker import Docker, DockerFailed
+from swarm.stack import MEMBERS, SINGLE
 
 _BROKER: Final = 'HOME="${FOGACTORS_CLUSTER__DATA_DIR:-$HOME}" exec "$@"'
 """Runs a RabbitMQ tool with `HOME` set to the directory where the sentinel saved the Erlang cookie."""
@@ -54,8 +55,36 @@ class BrokerView:
         return found
 
 
+@dataclass(frozen=True, slots=True)
+class Replication:
+    """The state of the replicated Redis as one member reports it.
+
+    Args:
+        member: The member that reported the state.
+        primary: The member that accepts writes, or an empty string.
+        in_sync: The primary and the replicas that are connected to it.
+        problems: The reasons why Redis cannot afford to lose a member.
+    """
+
+    member: str
+    primary: str
+    roles: Mapping[str, str]
+    in_sync: Sequence[str]
+    problems: Sequence[str]
+
+
 def container_of(docker: Docker, stack: str, services: Iterable[str]) -> str:
-    """Return the container ID for the first of `services` that is running on this host.
+    """Return the container ID for the first of `services` that is running on this host. Raises like `local_service`."""
+    return local_service(docker, stack, services)[1]
+
+
+def local_redis(docker: Docker, stack: str) -> tuple[str, str]:
+    """Return the service and container ID of the single or replicated Redis on this host."""
+    return local_service(docker, stack, (SINGLE, *MEMBERS))
+
+
+def local_service(docker: Docker, stack: str, services: Iterable[str]) -> tuple[str, str]:
+    """Return the first of `services` that is running on this host, and its container ID.
 
     Raises:
         ConfigError: None of the services has a container on this host.
@@ -66,7 +95,7 @@ def container_of(docker: Docker, stack: str, services: Iterable[str]) -> str:
         label = f"label=com.docker.swarm.service.name={stack}_{service}"
         ids = docker.run("ps", "--quiet", "--no-trunc", "--filter", label, "--filter", "status=running").split()
         if ids:
-            return ids[0]
+            return service, ids[0]
     raise ConfigError(f"no container for {', '.join(services)} is running here; run this on a host that has one")
 
 
@@ -90,6 +119,12 @@ def redis_info(docker: Docker, container: str) -> dict[str, str]:
     """Return the fields of the Redis `INFO` reply. Raises `DockerFailed`."""
     lines = in_redis(docker, container, "INFO").splitlines()
     return dict(line.strip().split(":", 1) for line in lines if ":" in line)
+
+
+def replication(docker: Docker, stack: str) -> Replication:
+    """Query the replicated Redis through the member on this host. Raises `ConfigError` or `DockerFailed`."""
+    found = read_json(docker.run("exec", container_of(docker, stack, MEMBERS), "member.py", "status"))
+    return Replication(**{each.name: found[each.name] for each in fields(Replication)})
 
 
 def broker_view(docker: Docker, container: str, size: int, *, node: str | None = None) -> BrokerView:

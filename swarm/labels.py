@@ -157,7 +157,7 @@ def _of_move(place: str, old: SwarmNode, new: SwarmNode, found: Sequence[SwarmNo
         f"its volume on {_called(old, found)} is now outdated, so run `docker volume rm {stack}_{broker}-data` there "
         f"before you move {place} back"
     )
-    redis = "; Redis also moves, and has no data until you run `make restore`"
+    redis = "; unless it is replicated, Redis also moves, and has no data until you run `make restore`"
     return text + (redis if place == MASTER else "")
 
 

@@ -16,10 +16,14 @@ from typing import Any, Final
 
 from fogactors.errors import ConfigError
 from swarm.docker import NAMESPACE, Docker, DockerFailed
-from swarm.env import COOKIE, PASSWORDS, generated
+from swarm.env import COOKIE, PASSWORDS, PEER_PASSWORD, generated
 
 CERTIFICATES: Final[Mapping[str, str]] = {"tls_ca": "ca.crt", "tls_cert": "server.crt", "tls_key": "server.key"}
 """The file in `certs/` for each secret key."""
+PEER_USED: Final = PASSWORDS[PEER_PASSWORD]
+PEER_ACCEPTED: Final = "redis_peer_accepted"
+"""The members of a replicated Redis log in to each other with the secret `PEER_USED`, and also accept this one. Both
+have the same content, except while an update replaces the password."""
 _VERSIONED: Final = re.compile(r"(.+)_[0-9a-f]{8}")
 _KINDS: Final = {"secret": "Secrets", "config": "Configs"}
 
@@ -43,7 +47,8 @@ def of_values(stack: str, values: Mapping[str, str]) -> list[Secret]:
     lacking = [name for name in PASSWORDS if not values.get(name)]
     if lacking:
         raise ConfigError(f"missing passwords: {', '.join(lacking)}; run `make secrets` to add them to .env")
-    return [_secret(stack, key, values[name].encode(), values) for name, key in PASSWORDS.items()]
+    keys = (*PASSWORDS.items(), (PEER_PASSWORD, PEER_ACCEPTED))
+    return [_secret(stack, key, values[name].encode(), values) for name, key in keys]
 
 
 def of_hashes(stack: str, values: Mapping[str, str]) -> list[Secret]:
@@ -112,14 +117,13 @@ def missing(
     return generated([name for name in PASSWORDS if name in renew or name in lacking])
 
 
-def cookie_in_use(services: Iterable[Mapping[str, Any]]) -> str | None:
-    """Return the name of the secret that the running brokers use as their cookie, from the inspected services."""
+def in_use(services: Iterable[Mapping[str, Any]], key: str) -> Iterator[str]:
+    """Yield the name of the secret that each of the inspected services uses for `key`."""
     for service in services:
         for each in service["Spec"]["TaskTemplate"]["ContainerSpec"].get("Secrets") or ():
             file: dict[str, Any] = each.get("File") or {}
-            if file.get("Name") == "erlang_cookie":
-                return each["SecretName"]
-    return None
+            if file.get("Name") == key:
+                yield each["SecretName"]
 
 
 # -- old versions

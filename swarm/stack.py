@@ -20,6 +20,12 @@ from fogactors.errors import ConfigError
 
 OVERRIDES: Final[Mapping[str, str]] = {"FOG_TLS": "tls.yml", "FOG_NETWORK_ENCRYPTED": "encrypted.yml"}
 """The override file that each variable enables."""
+REPLICATED: Final = "FOG_REDIS_REPLICATED"
+"""The variable that replaces the service `redis` with the services in `replicated.yml`."""
+SINGLE: Final = "redis"
+MEMBERS: Final = ("redis1", "redis2", "redis3")
+"""The services of the replicated Redis."""
+SENTINEL_URL: Final = f"redis+sentinel://{','.join(f'{name}:26379' for name in MEMBERS)}/fog/0"
 _ON: Final = {"on": True, "true": True, "yes": True, "1": True, "off": False, "false": False, "no": False, "0": False}
 _SLOT: Final = ".Task.Slot"
 _UNITS: Final = {"": 1, "b": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
@@ -51,6 +57,11 @@ class Stack:
     def stores(self) -> list[str]:
         """Return the store services, which are identified by their use of the Redis administrator's password."""
         return [name for name in self.services if "redis_password" in self._secrets_of(name)]
+
+    @property
+    def is_replicated(self) -> bool:
+        """Return whether Redis is replicated, in which case the documents differ from the files."""
+        return len(self.stores) > 1
 
     @property
     def secrets(self) -> list[str]:
@@ -145,16 +156,45 @@ def switched_on(values: Mapping[str, str], name: str) -> bool:
 def read_stack(file: Path, values: Mapping[str, str]) -> Stack:
     """Read `file` and the override files in its directory that `values` enables. Raises `ConfigError`."""
     files = (file, *(file.parent / name for variable, name in OVERRIDES.items() if switched_on(values, variable)))
-    documents: list[dict[str, Any]] = []
-    for path in files:
-        try:
-            found: Any = yaml.safe_load(path.read_text())
-        except OSError as error:
-            reason = error.strerror or error
-            raise ConfigError(f"{path}: {reason}; run this in a clone of the repository, or use --file") from None
-        except (yaml.YAMLError, UnicodeDecodeError) as error:
-            raise ConfigError(f"{path}: not valid YAML: {' '.join(str(error).split())[:200]}") from None
-        if not isinstance(found, dict):
-            raise ConfigError(f"{path}: not a stack file: expected a YAML mapping with services")
-        documents.append(found)  # pyright: ignore[reportUnknownArgumentType] - checked to be a dict
+    documents = [_read(path) for path in files]
+    if switched_on(values, REPLICATED):
+        replicated = _read(file.parent / "replicated.yml")
+        members = _table(replicated, "services")
+        first = _merged(documents[0], {key: _table(replicated, key) for key in ("volumes", "secrets")})
+        # Docker merges the override files last, so they must not undo the members' variables.
+        variables = {name: {"environment": each["environment"]} for name, each in members.items()}
+        documents = [_with_members(first, members), *(_with_members(each, variables) for each in documents[1:])]
     return Stack(files, tuple(documents))
+
+
+def _read(path: Path) -> dict[str, Any]:
+    try:
+        found: Any = yaml.safe_load(path.read_text())
+    except OSError as error:
+        reason = error.strerror or error
+        raise ConfigError(f"{path}: {reason}; run this in a clone of the repository, or use --file") from None
+    except (yaml.YAMLError, UnicodeDecodeError) as error:
+        raise ConfigError(f"{path}: not valid YAML: {' '.join(str(error).split())[:200]}") from None
+    if not isinstance(found, dict):
+        raise ConfigError(f"{path}: not a stack file: expected a YAML mapping with services")
+    return found  # pyright: ignore[reportUnknownVariableType] - checked to be a dict
+
+
+def _with_members(document: dict[str, Any], members: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the document with `members` in place of the single Redis, whose definition they inherit."""
+    services: dict[str, Any] = {}
+    for name, service in _table(document, "services").items():
+        services |= (
+            {key: _merged(service, each) for key, each in members.items()} if name == SINGLE else {name: service}
+        )
+    return document | {"services": services}
+
+
+def _merged(base: Any, changes: Mapping[str, Any]) -> dict[str, Any]:
+    merged = dict(base)
+    for key, value in changes.items():
+        if isinstance(merged.get(key), dict):
+            merged[key] = _merged(merged[key], value)
+        else:
+            merged[key] = [*merged.get(key, ()), *value] if key == "secrets" else value
+    return merged

@@ -1,7 +1,8 @@
 # The fogactors stack: a self-healing cluster of three brokers, Redis, three executor tiers, the dead-letter reaper, the
 # metrics sink and the console. Deploy it with `make up`. See docs/swarm.md for the host requirements and the variables.
 #
-# `make up` adds the override files tls.yml if FOG_TLS=on, and encrypted.yml if FOG_NETWORK_ENCRYPTED=on.
+# `make up` adds the override files tls.yml if FOG_TLS=on, and encrypted.yml if FOG_NETWORK_ENCRYPTED=on. If
+# FOG_REDIS_REPLICATED=on, it replaces the service `redis` with those in replicated.yml, and sets FOG_STORE_URL.
 version: "3.9"
 
 x-roles: &roles
@@ -17,7 +18,7 @@ x-roles: &roles
 x-where: &where
   FOGACTORS_BUS__URL: amqp://rabbitmq1,rabbitmq2,rabbitmq3/%2Ffog
   # This is the old name for [store] url. Older images reject the new name, and existing override files use the old one.
-  FOGACTORS_COORD__URL: redis://redis:6379/0
+  FOGACTORS_COORD__URL: ${FOG_STORE_URL:-redis://redis:6379/0}
 
 x-logins: &logins
   FOGACTORS_USERS__ADMIN__LOGIN: ${MQ_ADMIN_USER:-admin}

@@ -19,7 +19,7 @@ RUN set -eu; \
     install -d -o redis -g redis -m 0750 /data
 
 COPY redis/redis.conf /etc/redis/redis.conf
-COPY redis/start redis/repair redis/healthy /usr/local/bin/
+COPY redis/start redis/repair redis/healthy redis/member.py /usr/local/bin/
 
 ENV PATH=/opt/fogactors/bin:${PATH} \
     PYTHONDONTWRITEBYTECODE=1 \
@@ -31,7 +31,7 @@ LABEL org.opencontainers.image.title="fogactors-redis" \
 
 WORKDIR /srv/fogactors
 VOLUME /data
-EXPOSE 6379
+EXPOSE 6379 26379
 USER redis
 STOPSIGNAL SIGTERM
 # Check frequently, because Swarm publishes the DNS name only once the task is healthy, so the interval delays every

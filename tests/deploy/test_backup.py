@@ -252,6 +252,7 @@ async def test_real_redis_loads_backup_and_rejects_corrupt_one():
             assert 0 < await client.ttl("kept") <= 1000
             assert await client.smembers("members") == {b"a", b"b"}
             assert await client.get("later") is None
+            assert int(await client.get("fog:loss:restored")) <= (await client.time())[0]
             await client.set("after", "1")  # The restored file must accept further writes.
         await server.kill9()
         await server.start()

@@ -49,6 +49,7 @@ def test_deploy_creates_secrets_without_exposing_passwords(fog, client, env):
     (call,) = client.calls("stack deploy")
     assert call.words == ["stack", "deploy", "--with-registry-auth", "-c", STACK, "fog"]
     made = {call.words[-2]: call.stdin for call in client.calls("secret create")}
+    del env["FOG_REDIS_PEER_PASS"]  # Only a replicated Redis needs it.
     of_users = env.keys() - {"REDIS_PASS", COOKIE, "FOG_CONSOLE_TOKEN"}
     hashes = {hashlib.sha256(env[name].encode()).hexdigest() for name in of_users}
     assert sorted(made.values()) == sorted([*env.values(), *hashes])
@@ -88,7 +89,7 @@ def test_deploy_generates_missing_passwords(fog, client):
     Path(".env").write_text("REDIS_PASS=kX9-w2-0123456789\n")
     code, _, err = fog("deploy", "--file", STACK)
     assert code == 0
-    assert err == Mentions(".env", 11, "RABBITMQ_ERLANG_COOKIE")
+    assert err == Mentions(".env", 12, "RABBITMQ_ERLANG_COOKIE")
     assert set(read_env(Path(".env"))) == set(PASSWORDS)
 
 

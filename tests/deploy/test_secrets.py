@@ -8,7 +8,7 @@ from pathlib import Path
 from fogactors.errors import ConfigError
 from swarm.docker import Docker
 from swarm.env import PASSWORDS, generated, read_env, values_of
-from swarm.secrets import cookie_in_use, create, missing, of_certs, of_values, variable
+from swarm.secrets import create, in_use, missing, of_certs, of_values, variable
 from tests.support.errors import Mentions, raises
 
 GUESSED = "changeme"
@@ -22,7 +22,8 @@ def test_secret_names_depend_on_content_without_revealing_it():
     assert [each.key for each, other in zip(first, changed, strict=True) if each.name != other.name] == [
         "redis_password"
     ]
-    assert len({each.name for each in of_values("fog", dict.fromkeys(PASSWORDS, "same"))}) == len(PASSWORDS)
+    same = of_values("fog", dict.fromkeys(PASSWORDS, "same"))
+    assert len({each.name for each in same}) == len(same)
     for each in first:
         assert each.name.startswith(f"fog_{each.key}_")
         assert len(each.name) <= 64  # docker's limit
@@ -77,8 +78,8 @@ def test_current_cookie_is_read_from_running_broker():
         {"File": {"Name": "erlang_cookie"}, "SecretName": "fog_erlang_cookie_1"},
     ]
     service = {"Spec": {"TaskTemplate": {"ContainerSpec": {"Secrets": mounted}}}}
-    assert cookie_in_use([{"Spec": {"TaskTemplate": {"ContainerSpec": {}}}}, service]) == "fog_erlang_cookie_1"
-    assert cookie_in_use([]) is None
+    other = {"Spec": {"TaskTemplate": {"ContainerSpec": {}}}}
+    assert list(in_use([other, service], "erlang_cookie")) == ["fog_erlang_cookie_1"]
 
 
 def test_command_fills_env_file_without_printing_values(fog, client):
@@ -89,7 +90,7 @@ def test_command_fills_env_file_without_printing_values(fog, client):
     values = read_env(Path(".env"))
     assert set(values) == set(PASSWORDS)
     assert values["MQ_ADMIN_PASS"] == GUESSED
-    assert out.startswith(".env: 11 generated, 1 kept (REDIS_PASS, RABBITMQ_ERLANG_COOKIE, ")
+    assert out.startswith(".env: 12 generated, 1 kept (REDIS_PASS, RABBITMQ_ERLANG_COOKIE, ")
     assert out == Mentions("MQ_ADMIN_PASS", "placeholder")
     code, out, _ = fog("secrets", "--json", "--renew", "MQ_ADMIN_PASS")
     assert code == 0
@@ -106,7 +107,7 @@ def test_command_works_without_swarm(fog, client):
     client.on("secret ls", err="This node is not a swarm manager.", code=1)
     code, out, err = fog("secrets")
     assert code == 0
-    assert "12 generated, 0 kept" in out
+    assert "13 generated, 0 kept" in out
     assert err == Mentions("docker secret ls", "This node is")
 
 
@@ -122,6 +123,6 @@ def test_command_cannot_renew_password_set_in_environment(fog, client, monkeypat
 
 
 def test_stack_file_references_each_secret_variable():
-    stack = (Path(__file__).parents[2] / "swarm" / "stack.yml").read_text()
+    stack = "".join(path.read_text() for path in (Path(__file__).parents[2] / "swarm").glob("*.yml"))
     for each in of_values("fog", VALUES):
         assert f"${{{variable(each.key)}:-" in stack

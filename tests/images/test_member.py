@@ -1,0 +1,239 @@
+"""Tests of images/redis/member.py: its decisions, and real servers that restart in the ways that can lose data."""
+
+from __future__ import annotations
+
+import itertools
+import shutil
+import signal
+import subprocess
+import tempfile
+from pathlib import Path
+
+import anyio
+import pytest
+import redis
+
+from images.redis.member import GROUP, POSITION_DB, POSITION_KEY, SENTINEL_PORT, Position, State, Wait, decide
+from swarm.backup import PUT
+from tests.images.members import Members
+from tests.services import ServiceUnavailable, skip_or_fail
+from tests.services.releases import REDIS
+from tests.services.roots import ensure_root
+
+GRACE_S = 30
+EMPTY = Position()
+SINGLE = Position.parse(None, has_data=True)
+BACKUP = Position.parse("restored", has_data=True)
+
+
+def at(term: int, tick: int, writer: str = "a") -> Position:
+    return Position.parse(f"{term} {tick} {writer}", has_data=True)
+
+
+def decisions(*states: State | Position | None, unchanged_s: float = 1) -> dict[str, str]:
+    """Return the primary that each waiting member chooses, omitting those that keep waiting."""
+    found = {
+        name: State("waiting", each) if isinstance(each, Position) else each
+        for name, each in zip("abc", states, strict=True)
+    }
+    waiting = [name for name, state in found.items() if state and state.role == "waiting"]
+    chosen = {name: decide(name, found, unchanged_s=unchanged_s, grace_s=GRACE_S) for name in waiting}
+    return {name: each for name, each in chosen.items() if not isinstance(each, Wait)}
+
+
+@pytest.mark.parametrize(
+    ("newest", "others"),
+    [
+        pytest.param(SINGLE, (EMPTY, EMPTY), id="data of a single Redis"),
+        pytest.param(at(1, 9), (at(1, 8), EMPTY), id="later tick"),
+        pytest.param(at(2, 0, "b"), (at(1, 9), at(1, 8)), id="later term"),
+        pytest.param(at(1, 0), (SINGLE, EMPTY), id="volume from before replication"),
+        pytest.param(BACKUP, (at(7, 9), at(7, 9)), id="restored backup"),
+    ],
+)
+def test_cold_start_chooses_newest_data_on_any_member(newest, others):
+    for order in itertools.permutations((newest, *others)):
+        name = "abc"[order.index(newest)]
+        assert decisions(*order) == {name: name}
+
+
+def test_cold_start_prefers_former_primary_among_equal_positions():
+    assert decisions(at(3, 5, "b"), at(3, 5, "b"), at(3, 5, "b")) == {"b": "b"}
+
+
+def test_new_group_has_exactly_one_primary():
+    assert decisions(EMPTY, EMPTY, EMPTY) == {"a": "a"}
+
+
+def test_member_looks_twice_before_becoming_primary():
+    assert decisions(at(1, 1), EMPTY, EMPTY, unchanged_s=0) == {}
+
+
+def test_two_members_with_data_continue_after_grace_period():
+    assert decisions(None, at(1, 4), at(1, 5), unchanged_s=GRACE_S - 1) == {}
+    assert decisions(None, at(1, 4), at(1, 5), unchanged_s=GRACE_S) == {"c": "c"}
+
+
+@pytest.mark.parametrize("other", [None, EMPTY, SINGLE, State("loading")])
+def test_one_member_with_data_waits_for_unreachable_member(other):
+    assert decisions(at(1, 5), other, None, unchanged_s=3600) == {}
+
+
+def test_cold_start_waits_for_member_that_is_loading():
+    assert decisions(at(1, 5), at(1, 5), State("loading"), unchanged_s=3600) == {}
+
+
+@pytest.mark.parametrize("own", [EMPTY, at(1, 2), at(1, 5)])
+def test_restarted_primary_waits_for_failover(own):
+    replica = State("replica", at(1, 5))
+    assert decisions(own, replica, replica, unchanged_s=3600) == {}
+
+
+def test_member_follows_primary_that_has_a_replica():
+    assert decisions(at(1, 9), State("primary", at(1, 5), linked=True), State("replica", at(1, 5))) == {"a": "b"}
+
+
+def test_member_follows_lone_primary_only_if_it_has_newest_data():
+    lone = State("primary", at(1, 5))
+    assert decisions(lone, EMPTY, at(1, 5)) == {"b": "a", "c": "a"}
+    assert decisions(lone, EMPTY, at(2, 0, "c")) == {}
+    assert decisions(lone, EMPTY, State("loading")) == {}
+
+
+def test_member_ignores_replaced_primary():
+    assert decisions(State("primary", at(1, 9)), State("primary", at(2, 0, "b")), EMPTY) == {"c": "b"}
+
+
+# -- real servers
+
+
+@pytest.fixture
+def members():
+    try:
+        root = anyio.run(ensure_root, REDIS.suite)
+    except ServiceUnavailable as error:
+        skip_or_fail(error)
+    with tempfile.TemporaryDirectory() as folder:  # The paths of pytest are too long for a Unix socket.
+        members = Members(Path(folder), root)
+        try:
+            yield members
+        finally:
+            members.close()
+
+
+@pytest.fixture
+def primary(members):
+    """Start a healthy group in which `key` is `old`, and return its primary."""
+    members.start(*members.names)
+    members.write("key", "old")
+    return members.wait_healthy()
+
+
+def values(members: Members) -> list[str | None]:
+    members.wait_healthy()
+    return [members.read(name, "key") for name in members.names]
+
+
+def wait_next_position(members: Members, name: str) -> None:
+    with members.client(name) as client:
+        client.select(POSITION_DB)
+        before = client.get(POSITION_KEY)
+        members.wait("the next position", lambda: client.get(POSITION_KEY) != before)
+
+
+@pytest.mark.services
+@pytest.mark.system
+def test_primary_that_restarts_empty_does_not_overwrite_replicas(members, primary):
+    members.kill(primary)
+    members.wipe(primary)
+    members.start(primary)
+    assert values(members) == ["old"] * 3
+    for name in members.names:  # The restarted Redis Sentinel is not counted as an additional voter.
+        with members.client(name, SENTINEL_PORT) as client:
+            assert client.sentinel_master(GROUP, return_responses=True)["num-other-sentinels"] == 2
+
+
+@pytest.mark.services
+@pytest.mark.system
+def test_cold_start_ignores_former_primary_with_old_data(members, primary):
+    shutil.copytree(members.data(primary), members.folder / "old")
+    members.write("key", "new")
+    wait_next_position(members, members.names[-1])
+    members.kill(*members.names)
+    shutil.rmtree(members.data(primary))
+    shutil.copytree(members.folder / "old", members.data(primary))
+    members.start(primary)
+    members.wait("the first member", lambda: members.status()["roles"][primary] == "waiting")
+    members.start(*(name for name in members.names if name != primary))
+    assert values(members) == ["new"] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.services
+@pytest.mark.system
+def test_data_of_single_redis_is_replicated(members):
+    name = members.names[-1]
+    members.start(name, single=True)
+    with members.client(name) as client:
+        members.wait("the single Redis", lambda: client.set("key", "single"))
+    members.stop(name)
+    members.start(*members.names)
+    assert values(members) == ["single"] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.services
+@pytest.mark.system
+def test_restored_backup_replaces_data_of_all_members(members, primary):
+    with members.client(primary) as client:
+        client.save()
+    members.write("key", "new")
+    wait_next_position(members, primary)
+    members.kill(*members.names)
+    with (members.data(primary) / "dump.rdb").open("rb") as backup:
+        command = ("sh", "-c", PUT, "sh", members.data(members.names[-1]))
+        subprocess.run(command, stdin=backup, env={"PATH": members.path}, check=True, timeout=60)
+    members.start(*members.names)
+    assert values(members) == ["old"] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.services
+@pytest.mark.system
+def test_isolated_primary_rejects_writes_and_group_recovers(members, primary):
+    replicas = [name for name in members.names if name != primary]
+    members.signal(signal.SIGSTOP, *replicas)
+    members.wait("a primary without replicas", lambda: not members.status()["primary"])
+    with members.client(primary) as client, pytest.raises(redis.ResponseError, match="NOREPLICAS"):
+        client.set("key", "lost")
+    members.wait("the restart of the primary", lambda: members.status()["roles"][primary] == "waiting")
+    members.kill(*replicas)
+    members.start(*replicas)
+    assert values(members) == ["old"] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.services
+@pytest.mark.system
+def test_two_members_start_without_third_after_failover(members, primary):
+    others = [name for name in members.names if name != primary]
+    members.kill(primary)
+    members.write("key", "new", on=others)
+    wait_next_position(members, others[0])
+    members.kill(*others)
+    members.start(primary, others[0])
+    assert members.wait("a primary", lambda: members.status()["primary"]) == others[0]
+    members.start(others[1])
+    assert values(members) == ["new"] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.services
+@pytest.mark.system
+def test_members_stay_in_sync_while_password_is_replaced(members, primary):
+    for passwords in (("first", "second"), ("second", "first"), ("second", "second")):
+        for name in members.names:
+            assert members.stop(name) == 0
+            members.set_passwords(name, *passwords)
+            members.start(name)
+            assert values(members) == ["old"] * 3
