@@ -50,6 +50,7 @@ NEWEST_PYTHON := 3.14
 VERSION ?= $(NEWEST_PYTHON)
 
 SCENARIOS := $(PY) -m pytest tests/swarm/test_scenarios.py
+STORE_SCENARIOS := $(PY) -m pytest tests/swarm/test_store_scenarios.py
 
 help: ## List the available targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-18s  %s\n", $$1, $$2 }' Makefile
@@ -122,7 +123,7 @@ test-compatibility: $(DEV) ## Test the servers in docs/compatibility.md, e.g. ma
 test-full: check ## Run the checks and all tests, including the slow ones, on both RabbitMQ versions
 	@$(PY) -m tests.services run -- $(PY) -m pytest -m "not swarm" $(ARGS)
 	@$(PY) -m tests.services run --rabbitmq 4.0 --redis -- $(PY) -m pytest -m services $(ARGS)
-	@$(PY) -m pytest --ignore tests/swarm/test_scenarios.py -m swarm $(ARGS)
+	@$(PY) -m pytest --ignore-glob 'tests/swarm/*_scenarios.py' -m swarm $(ARGS)
 	@$(MAKE) failover
 
 failover: $(DEV) ## Inject faults into a local five-host Swarm and write docs/failover.md (requires root on Linux)
@@ -131,6 +132,7 @@ failover: $(DEV) ## Inject faults into a local five-host Swarm and write docs/fa
 	FOG_SWARM_RATE=500 $(SCENARIOS) -m overload $(ARGS) || failed=1; \
 	FOG_SWARM_RABBITMQ=4.0 $(SCENARIOS) -m versions $(ARGS) || failed=1; \
 	FOG_SWARM_TLS=on $(SCENARIOS) -m "not slow" $(ARGS) || failed=1; \
+	$(STORE_SCENARIOS) $(ARGS) || failed=1; \
 	$(PY) -m tests.swarm.failover docs/failover.json; exit $$failed
 
 screenshots: $(DEV) ## Regenerate the console screenshots in docs/console
@@ -196,7 +198,7 @@ status: $(RUNTIME) ## Show the stack's running containers and their hosts
 rabbitmq: $(RUNTIME) ## Show the health of the RabbitMQ cluster
 	@$(PY) -m swarm rabbitmq $(ARGS)
 
-redis: $(RUNTIME) ## Check that Redis is responding
+redis: $(RUNTIME) ## Check that Redis is responding, and show the members of a replicated Redis
 	@$(PY) -m swarm redis $(ARGS)
 
 scale: $(RUNTIME) ## Set the number of executors for a tier, e.g. make scale ARGS="fog-node-1=3"

@@ -1,23 +1,25 @@
 """Clients that run in containers on the stack's network and log in as the submitter."""
 
 import json
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from swarm.stack import SENTINEL_URL
 from tests.swarm.hosts import REGISTRY
-from tests.swarm.images import LOAD_IMAGE
+from tests.swarm.images import LOAD_IMAGE, LOAD_MODULES
 from tests.swarm.shell import DOCKER, SwarmFailed, run, wait_for
 from tests.swarm.stack import Stack
 
 
-def client_options(stack: Stack) -> list[str]:
+def client_options(stack: Stack, user: str = "submitter") -> list[str]:
     """Return the `docker run` options that provide the server addresses and credentials."""
     environment = {
         "FOGACTORS_BUS__URL": "amqp://rabbitmq1,rabbitmq2,rabbitmq3/%2Ffog",
-        "FOGACTORS_STORE__URL": "redis://redis:6379/0",
-        "FOGACTORS_NODE__USER": "submitter",
-        "FOGACTORS_USERS__SUBMITTER__PASSWORD": stack.passwords["submitter"],
+        "FOGACTORS_STORE__URL": SENTINEL_URL if stack.replicated else "redis://redis:6379/0",
+        "FOGACTORS_NODE__USER": user,
+        f"FOGACTORS_USERS__{user.upper()}__PASSWORD": stack.passwords[user],
     }
     words = ["--network", "fog-network"]
     if stack.tls:
@@ -26,22 +28,51 @@ def client_options(stack: Stack) -> list[str]:
     return [*words, *(word for name, value in environment.items() for word in ("--env", f"{name}={value}"))]
 
 
-def run_client(stack: Stack, *command: str, host: str = "worker1", timeout: float) -> str:
-    """Run a fogactors command in a temporary container and return its output. Raise `SwarmFailed` if it fails."""
+def run_client(stack: Stack, *command: str, user: str = "submitter", check: bool = True, timeout: float) -> str:
+    """Run a fogactors command in a temporary container and return its output.
+
+    If `check` is true, raise `SwarmFailed` if the command fails.
+    """
     image = f"{REGISTRY}/{LOAD_IMAGE}:{stack.tag}"
-    options = ("--rm", "--init", "--no-healthcheck", *client_options(stack))
-    return stack.bed.hosts[host].docker("run", *options, image, *command, timeout=timeout)
+    options = ("--rm", "--init", "--no-healthcheck", *client_options(stack, user))
+    program = (image,) if check else ("--entrypoint", "sh", image, "-c", 'fogactors "$@" || true', "sh")
+    return stack.bed.hosts["worker1"].docker("run", *options, *program, *command, timeout=timeout)
+
+
+@contextmanager
+def service_worker(stack: Stack, host: str) -> Iterator[None]:
+    """Run a worker of the service in work.py during the block. This requires `Stack.allow_service`."""
+    engine, image = stack.bed.hosts[host], f"{REGISTRY}/{LOAD_IMAGE}:{stack.tag}"
+    options = ("--detach", "--init", "--no-healthcheck", "--hostname", f"mixed-{host}", *client_options(stack))
+    command = ("worker", f"{LOAD_MODULES}:mixed", "--concurrency", "50")
+    container = engine.docker("run", *options, image, *command, timeout=120).strip()
+    try:
+        yield
+    finally:
+        engine.docker("stop", container)
 
 
 class LoadRun:
-    """A load generator in a container on the stack's network: `with LoadRun(stack, folder, rate=500) as load`."""
+    """A load generator in a container on the stack's network: `with LoadRun(stack, folder, rate=500) as load`.
 
-    def __init__(self, stack: Stack, folder: Path, *, rate: float, again: bool = False, host: str = "worker1") -> None:
+    `module` selects the generator. `rate` and `again` are options of the default one.
+    """
+
+    def __init__(
+        self,
+        stack: Stack,
+        folder: Path,
+        *,
+        module: str = "load",
+        rate: float = 0,
+        again: bool = False,
+        host: str = "worker1",
+    ) -> None:
         self._stack = stack
         self._engine = stack.bed.hosts[host]
         self.folder = folder
-        self._rate = rate
-        self._again = ("--again",) if again else ()
+        self._module = f"tests.swarm.{module}"
+        self._options = (*(("--rate", str(rate)) if rate else ()), *(("--again",) if again else ()))
         self._id = ""
 
     def __enter__(self) -> "LoadRun":
@@ -49,7 +80,7 @@ class LoadRun:
         self.folder.chmod(0o777)
         inside = f"/loads/{self.folder.name}"
         place = ("--volume", f"{self.folder}:{inside}", "--entrypoint", "python")
-        command = ("-m", "tests.swarm.load", inside, "--rate", str(self._rate), *self._again)
+        command = ("-m", self._module, inside, *self._options)
         options = ("--detach", "--init", "--no-healthcheck", *place, *client_options(self._stack))
         image = f"{REGISTRY}/{LOAD_IMAGE}:{self._stack.tag}"
         self._id = self._engine.docker("run", *options, image, *command, timeout=120).strip()

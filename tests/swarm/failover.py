@@ -60,7 +60,17 @@ The tables below have one row per run. A value in parentheses is the target for 
 | Lost | Confirmed tasks that have neither a result nor a dead letter. |
 | Duplicate runs | The number of tasks that ran more than once, out of the total number of task runs. |
 | Publish errors | Publishes that raised an exception in the application. |
-| Publish retries | Failed publishes that were retried with the same task ID. Only the update scenarios retry. |
+| Publish retries | Failed publishes that were retried with the same task ID. Only the update and replicated Redis scenarios retry. |
+
+The scenarios for the [replicated Redis](swarm.md#replicate-redis) add two flows and four idempotency keys per second, and
+a schedule that is due every two seconds. Their tables have these additional columns:
+
+| Column | Meaning |
+|---|---|
+| Store write pause | The longest period in which the store confirmed no write to a client. |
+| Writes lost | Confirmed idempotency keys that were missing afterward. |
+| Flows lost | Confirmed flows that did not finish with the correct result. |
+| Due times missed or repeated | Due times that did not have exactly one task ID and one recorded outcome. |
 """  # noqa: E501
 MASTER = "rabbitmq:cluster:master"
 FIRST_CONFIRM = "first confirm again on every task queue, s"
@@ -108,6 +118,20 @@ _SECTIONS = {
     "rolling update": ("Rolling update", "`make update` rolls out new images to every service."),
     "all services changed": ("Simultaneous update", "A single `docker stack deploy` updates every service at once."),
     "new passwords": ("Password rotation", "A rolling update replaces the passwords of five users."),
+    "Redis primary destroyed": (
+        "Replicated Redis: primary destroyed",
+        "The host of the Redis primary is powered off for 25 seconds, and its Redis volume is deleted. The host also "
+        "runs a broker.",
+    ),
+    "Redis primary partitioned": (
+        "Replicated Redis: primary partitioned",
+        "The host of the Redis primary, which also runs a broker, is cut off from the overlay network for 25 seconds.",
+    ),
+    "Redis members updated": (
+        "Replicated Redis: rolling update",
+        "`make update` replaces the password that the members use among themselves, which restarts each of them three "
+        "times.",
+    ),
 }
 """The heading and description of each section, by the prefix of its scenario names in failover.json."""
 
@@ -135,6 +159,7 @@ _LABELS = {
     FIRST_CONFIRM: "Publish pause (s)",
     "no task ran for, s": "Processing pause (s)",
     "high priority, p99 of waits, s": "p99 wait (s)",
+    "store write pause, s": "Store write pause (s)",
     "publishes repeated": "Publish retries",
 }
 """Column headings for the keys in failover.json. Any other key is shown capitalized."""

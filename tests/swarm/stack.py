@@ -9,6 +9,7 @@ import json
 import os
 import re
 import secrets
+import shutil
 import ssl
 import sys
 from collections.abc import Iterator
@@ -20,7 +21,8 @@ from urllib.parse import quote, urlencode
 
 from fogactors.config.tables import CONSOLE_PORT
 from swarm.env import PASSWORDS
-from tests.swarm.hosts import REGISTRY, Engine
+from swarm.stack import MEMBERS
+from tests.swarm.hosts import MANAGERS, REGISTRY, Engine
 from tests.swarm.images import LOAD_IMAGE, LOAD_MODULES, ROOT
 from tests.swarm.shell import DOCKER, SwarmFailed, run, wait_for
 from tests.swarm.testbed import Testbed
@@ -47,13 +49,16 @@ _ENDED = ("Failed", "Shutdown", "Complete", "Rejected", "Orphaned", "Remove")
 class Stack:
     """The deployed stack, observed through the management API and Docker instead of fogactors itself.
 
-    `tag` is the image tag. `tls` enables TLS for clients, the management API and Redis.
+    `tag` is the image tag. `tls` enables TLS for clients, the management API and Redis. `replicated` selects the
+    replicated Redis.
     """
 
-    def __init__(self, bed: Testbed, tag: str, *, tls: bool = False) -> None:
+    def __init__(self, bed: Testbed, tag: str, *, tls: bool = False, replicated: bool = False) -> None:
         self.bed = bed
         self.tag = tag
         self.tls = tls
+        self.replicated = replicated
+        self._clone = ROOT
         self.certs = bed.folder / "certs"
         self.cold_start_s = 0.0
         self._env = bed.folder / "stack.env"
@@ -80,9 +85,19 @@ class Stack:
             "FOG_TASKS_IMAGE": LOAD_IMAGE,
             "FOG_TASKS_MODULES": _TASKS,
             "FOG_TLS": "on" if self.tls else "off",
+            "FOG_REDIS_REPLICATED": "on" if self.replicated else "off",
         }
-        words = ("env", "-C", str(ROOT), sys.executable, "-m", "swarm", target, *options)
+        words = ("env", "-C", str(self._clone), sys.executable, "-m", "swarm", target, *options)
         return run(words, timeout=timeout, env=environment)
+
+    def allow_service(self) -> None:
+        """Deploy from a copy of the repository in which the submitter may also submit and run a service's tasks."""
+        self._clone = self.bed.folder / "clone"
+        for name in ("images", "swarm"):
+            shutil.copytree(ROOT / name, self._clone / name)
+        roles = '\nroles = ["submitter", "task-submitter", "task-worker"]'
+        settings = (ROOT / "actors.toml").read_text().replace('\nroles = ["submitter"]', roles)
+        (self._clone / "actors.toml").write_text(settings)
 
     def prepare(self) -> None:
         """Create the labels, the passwords and, if TLS is enabled, the certificates."""
@@ -109,10 +124,10 @@ class Stack:
         with ThreadPoolExecutor(2) as pool:
             list(pool.map(pull, self.bed.hosts.engines.values()))
 
-    def deploy(self, tag: str = "") -> None:
-        """Deploy the stack without waiting for it to start. Pass `tag` to switch to different images."""
+    def deploy(self, tag: str = "", wait_s: float = 0) -> None:
+        """Deploy the stack, by default without waiting for it to start. Pass `tag` to switch to different images."""
         self.tag = tag or self.tag
-        self.make("deploy", "--env", str(self._env), "--certs", str(self.certs), "--wait", "0")
+        self.make("deploy", "--env", str(self._env), "--certs", str(self.certs), "--wait", str(wait_s))
 
     def update(self, tag: str) -> str:
         """Update all services to the images with another tag, and return the command's output."""
@@ -284,7 +299,7 @@ class Stack:
     def _evidence(self) -> str:
         """Return task states and recent logs to help diagnose a failed test."""
         parts = [self.services()]
-        for service in (*BROKERS, "redis", "fog-node-1", "dlq-reaper"):
+        for service in (*BROKERS, "redis", *MEMBERS, "fog-node-1", "dlq-reaper"):
             with suppress(SwarmFailed):
                 parts.append(f"== {service}\n{self.logs(service, 20)}")
         return "\n".join(parts)
@@ -311,16 +326,29 @@ class Stack:
         for folder in (data, data / "mnesia"):
             os.chown(folder, 999, 999)
 
+    def wipe_redis(self, member: str) -> None:
+        """Empty the volume of a Redis member whose host is off."""
+        name = "redis" if member == MEMBERS[0] else member
+        data = self.bed.hosts[MANAGERS[MEMBERS.index(member)]].volume(f"{NAME}_{name}-data")
+        shutil.rmtree(data / "appendonlydir")
+        for entry in data.iterdir():
+            shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
+
     def scale(self, replicas: int, *services: str) -> None:
         counts = (f"{NAME}_{service}={replicas}" for service in services)
         self.manager.docker("service", "scale", "--detach", *counts)
 
-    def redis(self, *command: str) -> str:
-        """Run a Redis command as the administrator. Raise `SwarmFailed` on failure, even for a reply like LOADING."""
-        engine = self.bed.hosts["manager1"]
+    def redis(self, *command: str, service: str = "") -> str:
+        """Run a Redis command as the administrator. Raise `SwarmFailed` on failure, even for a reply like LOADING.
+
+        `service` selects a member of the replicated Redis. The default is the Redis on the first manager.
+        """
+        service = service or (MEMBERS[0] if self.replicated else "redis")
+        host = MANAGERS[MEMBERS.index(service) if service in MEMBERS else 0]
+        engine = self.bed.hosts[host]
         login = ("--user", "redis", "--pass", self.passwords["redis"], "--no-auth-warning")
         program = ("sh", "-c", 'exec redis-cli -e ${REDIS_CLI_OPTIONS:-} "$@"', "sh", *login, *command)
-        return engine.docker("exec", self.container("redis", "manager1"), *program, timeout=15).strip()
+        return engine.docker("exec", self.container(service, host), *program, timeout=15).strip()
 
     def in_broker(self, *command: str) -> str:
         """Run a program in the rabbitmq1 container. Raise `SwarmFailed` if it fails."""
@@ -364,12 +392,18 @@ class Stack:
 
     def traces(self, load: str) -> Iterator[tuple[int, float]]:
         """Yield the task number and time of each run in this load, read from the executors' container logs."""
-        start = f'{{"log":"{TRACE} {load} '
+        return ((int(number), at) for (number,), at in self.printed(f"{TRACE} {load}"))
+
+    def printed(self, prefix: str) -> Iterator[tuple[list[str], float]]:
+        """Yield the remaining words and the time of each line that starts with `prefix` in any container's log."""
+        start = f'{{"log":"{prefix} '
         for engine in self.bed.hosts.engines.values():
             for path in engine.logs():
                 with path.open(encoding="utf-8", errors="replace") as lines:
                     for line in lines:
                         if line.startswith(start) and line.endswith("}\n"):
                             said = json.loads(line)
-                            number = int(said["log"].split()[2])
-                            yield number, datetime.fromisoformat(said["time"]).timestamp()
+                            yield (
+                                said["log"].removeprefix(prefix).split(),
+                                datetime.fromisoformat(said["time"]).timestamp(),
+                            )

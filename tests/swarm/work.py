@@ -1,4 +1,4 @@
-"""The tasks that run on the stack: one for the load generator, and one that allocates memory."""
+"""The tasks that run on the stack: those of the load generators, and one that allocates memory."""
 
 from __future__ import annotations
 
@@ -6,7 +6,9 @@ import os
 import time
 from pathlib import Path
 
-from fogactors import task
+import anyio
+
+from fogactors import Context, Service, task
 
 TRACE = "ran"
 """The prefix of a trace line, which is followed by the load's name and the task's number."""
@@ -31,3 +33,24 @@ def fill(mb: int, folder: Path, together: int) -> int:
     while len(list(folder.iterdir())) < together:
         time.sleep(0.1)
     return len(held) >> 20
+
+
+mixed = Service("mixed")
+
+
+@mixed.task
+async def increment(number: int) -> int:
+    await anyio.sleep(1)  # Several flows are therefore running at any moment.
+    return number + 1
+
+
+@mixed.task
+async def total(numbers: list[int]) -> int:
+    return sum(numbers)
+
+
+@mixed.task
+async def tick(load: str, ctx: Context = Context()) -> None:
+    """Write the due time and the task ID of a scheduled run to standard output."""
+    assert ctx.due is not None
+    os.write(1, f"due {load} {ctx.due.timestamp():.0f} {ctx.id}\n".encode("ascii"))
