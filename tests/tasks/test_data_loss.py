@@ -238,6 +238,27 @@ async def test_worker_writes_back_erased_schedule_unless_it_was_removed(is_remov
         assert [each.is_paused for each in await service.schedules.list()] == ([] if is_removed else [True])
 
 
+@pytest.mark.parametrize("method", ["get", "swap"])
+async def test_schedule_erased_during_a_tick_is_written_back(method, monkeypatch):
+    service, add = ticker()
+    async with service.testing(roles=()) as fog:
+        await add()
+        worker = worker_at(fog, offset_s := [0.0])
+        await worker.store.loss.mark()
+        await worker.tick()
+
+        async def erase_first(*args):
+            monkeypatch.undo()
+            fog.store.delete("*")
+            return await getattr(worker.store.schedules, method)(*args)
+
+        monkeypatch.setattr(worker.store.schedules, method, erase_first)
+        offset_s[0] += 10
+        for _ in range(2):
+            await worker.tick()
+        assert len(await service.schedules.list()) == 1
+
+
 # -- corrupt records
 
 

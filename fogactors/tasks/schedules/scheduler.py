@@ -183,7 +183,7 @@ class Scheduler:
             known = self._copies.get(schedule_id)
             if schedule_id not in self._lost and (known is None or known.revision != revision):
                 with suppress(WireError):
-                    self._keep_copy(schedule_id, await self.store.schedules.get(schedule_id))
+                    self._keep_copy(schedule_id, await self.store.schedules.get(schedule_id) or known)
 
     def _keep_copy(self, schedule_id: str, schedule: Schedule | None) -> None:
         if schedule is None:
@@ -218,13 +218,16 @@ class Scheduler:
             The schedule if this worker can submit its future runs, otherwise `None`.
         """
         events: list[ScheduleEvent] = []
-        must_publish = False
+        must_publish, handled = False, self._loss
 
         async def change(schedule: Schedule | None, now: datetime) -> Schedule | None:
-            nonlocal must_publish
+            nonlocal must_publish, handled
             must_publish = False
             events.clear()
-            schedule = self._recover(schedule_id, schedule, events)
+            known = self._copies.get(schedule_id)
+            if known is not None and (schedule is None or schedule.next_due < known.next_due):
+                await self._check_loss()  # The store may have lost data since the start of this tick.
+            schedule, handled = self._recover(schedule_id, schedule, events), self._loss
             if not self.is_draining():
                 schedule = self._reconcile(schedule_id, schedule, now, since, events)
             if schedule is None:
@@ -240,13 +243,16 @@ class Scheduler:
 
         schedule = await self.client.update(schedule_id, change)
         self._unstored.discard(schedule_id)
-        self._lost.discard(schedule_id)
+        if handled == self._loss:
+            self._lost.discard(schedule_id)
+            self._keep_copy(schedule_id, schedule)
         (self._unusable.add if schedule is None else self._unusable.discard)(schedule_id)
         for event in events:
             self.emit(event)
         if schedule is not None and must_publish:
             schedule = await self._publish(schedule)
-        self._keep_copy(schedule_id, schedule)
+            if schedule is not None and schedule_id not in self._lost:
+                self._keep_copy(schedule_id, schedule)
         return schedule if schedule is not None and self._is_mine(schedule) else None
 
     def _is_mine(self, schedule: Schedule) -> bool:
