@@ -174,7 +174,7 @@ class States:
             # Shield the write so that the task's thread can still close its database connections after a cancellation.
             # The store's own timeout still applies.
             with CancelScope(shield=True):
-                await self._store.record(record, ttl_s=keep_s)
+                await self._store.record(record, ttl_s=keep_s, is_provisional=state.status in ("READY", "RUNNING"))
         except StoreError as error:
             _log.warning("cannot save the state of task %s, so get_result() may be out of date: %s", id, error)
 

@@ -65,6 +65,7 @@ local function is_attainable(limit) return limit >= 2^20 end
 BUDGET: Final = f"""{MEMORY}
 local USAGE, BUCKETS = 'fog:budget:usage', 'fog:budget:buckets'
 local RECENT, EVICTABLE = 'fog:budget:recent', 'fog:budget:evictable'
+local TOLERANCE = 1000 -- The maximum difference between a key's expiry time and that in its index entry.
 local KINDS = {{'results', {", ".join(map(repr, LIVE_KINDS))}}}
 
 local function now_ms()
@@ -105,10 +106,12 @@ local function measure()
     budget[KINDS[i]] = math.max(0, tonumber(bytes) or 0)
     counted = counted + budget[KINDS[i]]
   end
+  budget.history = tonumber(redis.pcall('HGET', 'fog:history:index:state', 'bytes')) or 0
+  local own = counted + budget.history
   local used, limit = server_memory()
-  if not used then used, limit = counted, budget.is_full and counted or {ASSUMED_LIMIT} end
+  if not used then used, limit = own, budget.is_full and own or {ASSUMED_LIMIT} end
   budget.used, budget.limit, budget.free = used, limit, limit - used
-  budget.available = math.max(0, budget.free + math.min(counted, used))
+  budget.available = math.max(0, budget.free + math.min(own, used))
   budget.spare = {LIVE_SHARE} * budget.available - (counted - budget.results)
   return budget
 end
@@ -140,7 +143,7 @@ end
 """Lua code for every script that adds or frees counted data."""
 
 EVICTION: Final = f"""
-local MIN_RETENTION, TOLERANCE = {MIN_RETENTION_S * 1000:.0f}, 1000
+local MIN_RETENTION = {MIN_RETENTION_S * 1000:.0f}
 
 local function parse(entry)
   local created, expires, bytes = string.match(entry, '^(%d+) (%d+) (%d+)\\n')
@@ -217,9 +220,8 @@ measure()
 budget.dead_letters = count_dead_letters()
 local now, last = now_ms(), redis.call('HMGET', USAGE, 'evicted_at', 'evicted_age', 'waited_at')
 local function is_recent(time) return now - (tonumber(time) or 0) < 60000 end
-local history = tonumber(redis.call('HGET', 'fog:history:index:state', 'bytes')) or 0
 local age = is_recent(last[1]) and tonumber(last[2]) or 0
-local reply = {{budget.used, budget.limit, budget.available, age, is_recent(last[3]) and 1 or 0, history}}
+local reply = {{budget.used, budget.limit, budget.available, age, is_recent(last[3]) and 1 or 0, budget.history}}
 for _, kind in ipairs(KINDS) do reply[#reply + 1] = budget[kind] end
 return reply
 """)

@@ -94,7 +94,9 @@ class Storeless(Store):
         self.statuses = _NoStatuses(self.transport)
         self._name = name
 
-    async def record(self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S, can_wait: bool = False) -> Recorded:
+    async def record(
+        self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S, can_wait: bool = False, is_provisional: bool = False
+    ) -> Recorded:
         return "recorded"
 
     async def record_new(

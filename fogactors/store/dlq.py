@@ -158,12 +158,24 @@ local function add(id, generation, revision, offset, body, age)
 end
 local at = position()
 if at ~= tonumber(ARGV[1]) then return at end
-measure()
-local bytes = count_dead_letters()
-budget.spare, budget.dead_letters = budget.spare + budget.dead_letters - bytes, bytes
-redis.call('HSET', USAGE, 'dead_letters', bytes)
-for i = 6, #ARGV, 6 do
-  local rejected = ARGV[i] ~= '' and rejection('dead_letters')
+local function check_share()
+  measure()
+  local bytes = count_dead_letters()
+  budget.spare, budget.dead_letters = budget.spare + budget.dead_letters - bytes, bytes
+  redis.call('HSET', USAGE, 'dead_letters', bytes)
+  return rejection('dead_letters')
+end
+local has_entries = false
+for i = 6, #ARGV, 6 do has_entries = has_entries or ARGV[i] ~= '' end
+if check_share() and has_entries then
+  -- Free the markers of purged entries. They are the newest items, because no entries have been added since.
+  for _, id in ipairs(budget.is_full and {{}} or redis.call('ZRANGE', AGES, -{LARGEST_PAGE}, -1)) do
+    if redis.call('HEXISTS', ENTRIES, id) == 0 and (known(UPDATES, id) or {{}}).state == 'purged' then
+      redis.call('HDEL', UPDATES, id)
+      redis.call('ZREM', AGES, id)
+    end
+  end
+  local rejected = check_share()
   if rejected then return rejected end
 end
 for i = 4, #ARGV, 6 do

@@ -14,6 +14,7 @@ from fogactors.messages import TaskResult
 from fogactors.store.client import Store
 from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.store.groups import PLACEMENTS
+from fogactors.store.holds import holder_key
 from fogactors.store.results import CANCELLED
 from fogactors.store.schedules import Schedule
 from fogactors.wire.codec import decode
@@ -37,7 +38,8 @@ def copy_plan(source: Keyspace, target: Store) -> dict[str, tuple[Callable[[byte
             await write("SET", key, value, "NX", "PX", ttl_ms)
         else:
             for field, content in list(value.fields.items()):
-                await write("HSETNX", key, field, content)
+                if field:  # The unnamed field is the size that the source's memory budget has counted.
+                    await write("HSETNX", key, field, content)
             await write("PEXPIRE", key, ttl_ms, "NX")
 
     async def copy_cancellation(member: bytes) -> None:
@@ -49,6 +51,10 @@ def copy_plan(source: Keyspace, target: Store) -> dict[str, tuple[Callable[[byte
         if body := read("GET", key):
             await target.record(decode(body, TaskResult), ttl_s=read("PTTL", key) / 1000)
 
+    async def copy_holds(key: bytes) -> None:
+        task_ids = [each.decode() for each in read("LRANGE", key, 0, -1)]
+        await target.holds.hold(key.decode().removeprefix(holder_key("")), task_ids, read("PTTL", key) / 1000)
+
     async def copy_schedule(key: bytes) -> None:
         """Copy a schedule with `swap`, because the schedule and its two indexes must change together."""
         if body := read("HGET", key, "body"):
@@ -59,6 +65,7 @@ def copy_plan(source: Keyspace, target: Store) -> dict[str, tuple[Callable[[byte
         await write("SADD", key, *read("SMEMBERS", key))
 
     return {
+        "tasks that hold results": (copy_holds, read("KEYS", holder_key("*"))),
         "results": (copy_result, read("KEYS", "fog:result:*")),
         "cancellations": (copy_cancellation, read("ZRANGE", CANCELLED, source.database.now * 1000, "inf", "BYSCORE")),
         "idempotency keys": (copy_key, read("KEYS", "fog:once:*")),

@@ -27,9 +27,9 @@ local function hold_key(id) return 'fog:hold:on:' .. id end
 local function retain(id, keys, bytes, ttl)
   local held = redis.call('PTTL', hold_key(id))
   if held > 0 and measure().held_results < 2 * budget.spare then
-    ttl = math.max(ttl, held)
+    ttl = math.max(ttl + 2 * TOLERANCE, held) -- The new expiry time also protects the keys from an earlier index entry.
     if redis.call('SADD', hold_key(id), ' ' .. bytes .. ' ' .. keys[1]) == 1 then
-      charge('held_results', bytes, held)
+      charge('held_results', bytes, ttl)
       budget.held_results, budget.spare = budget.held_results + bytes, budget.spare - bytes
     end
   else
@@ -85,13 +85,15 @@ for _ = 1, {BATCH} do
   local key = hold_key(id)
   local held = redis.call('PTTL', key)
   if redis.call('SREM', key, holder) == 1 then
-    local bytes, is_shared = 0, false
-    for _, member in ipairs(redis.call('SMEMBERS', key)) do
-      local charged = string.match(member, '^ (%d+) ')
-      bytes, is_shared = bytes + (charged or 0), is_shared or not charged
-    end
-    charge('held_results', 0 - {_HOLD_BYTES} - (is_shared and 0 or bytes), held)
+    charge('held_results', 0 - {_HOLD_BYTES}, held)
+    local members, is_shared = redis.call('SMEMBERS', key), false
+    for _, member in ipairs(members) do is_shared = is_shared or string.sub(member, 1, 1) ~= ' ' end
     if not is_shared then
+      for _, member in ipairs(members) do
+        local bytes, name = string.match(member, '^ (%d+) (.*)$')
+        local rest = redis.call('PTTL', name)
+        if rest > 0 then charge('held_results', 0 - bytes, rest) end
+      end
       redis.call('UNLINK', key)
       retain_existing(id, ttl_of)
     end

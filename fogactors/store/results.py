@@ -45,7 +45,7 @@ end
 """
 
 _RECORD: Final = LuaScript(f"""{_RECORDING}
--- KEYS: result, attempt, starts. ARGV: body, generation, ttl in ms, channel, id, whether the writer can wait.
+-- KEYS: result, attempt, starts. ARGV: body, generation, ttl in ms, channel, id, `can_wait`, `is_provisional`.
 -- Returns 1 (recorded) or 0 (there is another). The attempt expires with the result. If it were kept for longer, the
 -- same task, submitted again, would look like a second copy.
 local known = redis.pcall('GET', KEYS[1])
@@ -66,7 +66,9 @@ else
 end
 redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[3])
 redis.call('UNLINK', KEYS[3])
-retain(ARGV[5], {{KEYS[1], redis.call('PTTL', KEYS[2]) > 0 and KEYS[2] or nil}}, #ARGV[1], ARGV[3])
+if ARGV[7] == '0' then
+  retain(ARGV[5], {{KEYS[1], redis.call('PTTL', KEYS[2]) > 0 and KEYS[2] or nil}}, #ARGV[1], ARGV[3])
+end
 flow_on_recorded(KEYS[1], ARGV[1])
 redis.call('PUBLISH', ARGV[4], ARGV[5])
 return 1
@@ -170,7 +172,9 @@ for i = 2, #ARGV do redis.call('ZADD', KEYS[1], 'NX', expires, ARGV[i]) end
 class ResultOperations(Operations):
     """The `Store` methods for results and cancellations. Recording the result of a flow step also advances its flow."""
 
-    async def record(self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S, can_wait: bool = False) -> Recorded:
+    async def record(
+        self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S, can_wait: bool = False, is_provisional: bool = False
+    ) -> Recorded:
         """Store a result and publish a notification on the task's `done_channel`.
 
         Nothing is stored if a result already exists for the same generation of the task or a newer one.
@@ -179,6 +183,7 @@ class ResultOperations(Operations):
             result: The result to store.
             ttl_s: How long to keep the result, in seconds, unless it has a `result_ttl`.
             can_wait: Whether the caller handles `Backpressure`. Such a caller also evicts older results.
+            is_provisional: Whether the record describes an unfinished task. Such a record is never evicted.
 
         Returns:
             `duplicate` if a different result was kept, otherwise `recorded`. Storing an identical result also returns
@@ -190,7 +195,15 @@ class ResultOperations(Operations):
         task_id = result.task_id
         keys = [result_key(task_id), *_attempt_keys(result)]
         ttl = ttl_ms(result.result_ttl or ttl_s)
-        args = [encode(result), result.generation, ttl, done_channel(task_id), task_id, int(can_wait)]
+        args = [
+            encode(result),
+            result.generation,
+            ttl,
+            done_channel(task_id),
+            task_id,
+            int(can_wait),
+            int(is_provisional),
+        ]
         reply = await self.transport.run("record a result", _RECORD, keys, args)
         if reply == _BACKPRESSURE:
             raise Backpressure

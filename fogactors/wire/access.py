@@ -119,6 +119,7 @@ _BUDGET: Final = (
     "~fog:budget:usage +hdel +hget +hincrby +hmget +hset",
     "~fog:budget:buckets +zadd +zrange +zrem",
     "~fog:budget:probe +set",
+    "~fog:history:index:state +hget",
 )
 _EVICT: Final = (
     "~fog:budget:recent +lindex +lpop",

@@ -115,7 +115,6 @@ def test_every_report_value_is_exported_as_series(reports, scrape):
         ("fogactors_store_used_bytes",): 5,
         ("fogactors_store_limit_bytes",): 10,
         ("fogactors_store_pressure",): 0.5,
-        ("fogactors_store_backpressure",): 0,
         ("fogactors_store_retention_seconds",): float("inf"),
         ("fogactors_store_data_bytes", "flows"): 1,
         ("fogactors_store_data_limit_bytes", "flows"): 4,

@@ -1,6 +1,6 @@
 """The memory budget and holds, in virtual time. `test_equivalence.py` compares the scripts on Redis."""
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from itertools import count
 
 import pytest
@@ -71,8 +71,9 @@ def claim(store: Store, number: int):
     return store.claim(f"{number} {'k' * 2000}", "a-1", ttl_s=DAY)
 
 
-def dead_letter(number: int) -> DeadLetterEntry:
-    return DeadLetterEntry(id=f"a-{number}", offset=number, reason="failed", first=AT, last=AT)
+def index(store: Store, offset: int):
+    entry = DeadLetterEntry(id=f"a-{offset}", offset=offset, reason="failed", first=AT, last=AT)
+    return store.dlq.apply(offset - 1 if offset else None, [entry], offset)
 
 
 # -- Results
@@ -261,14 +262,44 @@ async def test_steps_of_one_task_are_limited(store):
 
 
 async def test_dead_letter_index_pauses_until_entries_are_purged(store):
-    accepted = await fill(lambda n: store.dlq.apply(n - 1 if n else None, [dead_letter(n)], n))
+    accepted = await fill(lambda offset: index(store, offset))
     assert await store.dlq.position() == accepted - 1
     for number in range(10):
         await store.dlq.mark(DeadLetterUpdate(id=f"a-{number}", state="purged", at=AT))
-    assert await store.dlq.apply(accepted - 1, [dead_letter(accepted)], accepted) == accepted
+    assert await index(store, accepted) == accepted
+
+
+async def test_purged_dead_letters_do_not_use_up_the_share(store, keyspace):
+    keyspace.max_memory, rounds = LIMIT // 8, []
+    for _ in range(4):
+        start = sum(rounds)
+        rounds.append(await fill(lambda number, start=start: index(store, start + number)))
+        for number in range(start, sum(rounds)):
+            await store.dlq.mark(DeadLetterUpdate(id=f"a-{number}", state="purged", at=AT + timedelta(days=1)))
+    assert min(rounds) > 0.8 * max(rounds)
+
+
+async def test_history_does_not_reduce_the_share_of_live_data(store):
+    before = (await store.budget.usage()).limits["flows"]
+    for _ in range(5):
+        await store.history.append(b"x" * 200_000)
+    assert (await store.budget.usage()).limits["flows"] == pytest.approx(before, rel=0.05)
+
+
+async def test_provisional_record_is_not_evicted(store, keyspace):
+    await store.record(result("b-1"), is_provisional=True)
+    await overflow(store, keyspace)
+    assert await store.finished(["b-1"]) == ["b-1"]
 
 
 # -- Holds
+
+
+async def test_hold_shorter_than_the_ttl_prevents_eviction(store, keyspace):
+    await store.record(result("b-1"))
+    await store.holds.hold("parent", ["b-1"], 400)
+    await overflow(store, keyspace)
+    assert await store.finished(["b-1"]) == ["b-1"]
 
 
 @pytest.mark.parametrize("order", ["hold first", "record first", "hold, then batch"])

@@ -68,6 +68,7 @@ ALLOWED = {
     },
     "fog:history:log": {RECORDERS: "xadd xtrim", "operator": "xrange"},
     "fog:history:index:sizes": {RECORDERS: "hdel hget hincrby hset lindex lpop rpush"},
+    "fog:history:index:state": {RECORDERS: "hdel hget hincrby hset lindex lpop rpush", "event-subscriber": "hget"},
     "fog:history:limits": {RECORDERS: "hmget", "dlq-reaper": "hset"},
     "fog:paused": {EXECUTORS: "smembers", "operator": "sadd smembers srem"},
     "fog:placements:a": {"task-worker operator": "sadd smembers", "task-submitter": "sadd"},

@@ -6,7 +6,7 @@ import pytest
 
 from fogactors import Context, Retry, Service, gather
 from fogactors.errors import StoreFull, TaskDefinitionError, TaskFailed, TaskResultError
-from fogactors.tasks.events import ResultStoreUnavailable, TaskStarted
+from fogactors.tasks.events import ResultStoreUnavailable, TaskRetried, TaskStarted
 from fogactors.testing import eventually
 from tests.support.timings import fast
 
@@ -84,6 +84,26 @@ async def test_child_result_is_kept_until_its_parent_succeeds():
         child_id = await (await parent.submit()).result(timeout=30)
         assert min(seen) > 24 * HOUR
         await eventually(lambda: 0 < ttl_s(fog, child_id) <= 900, "the release", 30)
+
+
+async def test_cancelling_between_attempts_releases_steps_and_holds():
+    service = Service("other")
+
+    @service.task
+    async def child() -> None: ...
+
+    @service.task(retry=1)
+    async def parent(ctx: Context = Context()) -> None:
+        await ctx.step("child", child.submit)
+        raise Retry(delay=60)
+
+    async with service.testing(skip_delays=False) as fog:
+        handle = await parent.submit()
+        await eventually(lambda: fog.recorder.of(TaskRetried), "the retry", 30)
+        await handle.cancel()
+        fog.advance(60)
+        await eventually(lambda: not fog.store.keys("fog:hold:*"), "the release", 30)
+        assert fog.store.execute("TTL", f"fog:steps:{handle}") <= 900
 
 
 async def test_result_is_kept_while_running_task_has_an_unread_handle():

@@ -551,10 +551,14 @@ class TierExecutor(Actor[Any]):
         if held.needs_preparation or held.subscription.is_lost or self._crashes.is_registered(held):
             (self._detach if held.subscription.is_lost else self._crashes.forget)(held)
             self._limiter.forget(held)
-        if held.task.id in self._steps.users:
+        if has_steps := held.task.id in self._steps.users:
             self._steps.users.remove(held.task.id)
-            if held.result is not None or isinstance(held.outcome, Cancelled):
-                self._jobs.start(self._steps.expire(held.task.id, self._config.result_ttl_s))
+        if held.result is not None:
+            must_expire = has_steps
+        else:  # A cancelled task may have run steps in an earlier attempt.
+            must_expire = isinstance(held.outcome, Cancelled) and (has_steps or held.may_have_run)
+        if must_expire:
+            self._jobs.start(self._steps.expire(held.task.id, self._config.result_ttl_s))
         if held.has_holds:
             self._jobs.start(self._holds.release(held))
 

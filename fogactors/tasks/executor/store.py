@@ -24,7 +24,7 @@ _PROBE: Final = AttemptStart("", 0, 0, "", 0)
 
 BACKPRESSURE_POLL_S: Final = 0.1
 BACKPRESSURE_S: Final = MIN_RETENTION_S + 10
-"""How long a result waits for memory, in seconds, before it is treated as if the store were unavailable.
+"""How long after its task has finished a result waits for memory, in seconds. It then goes to `results.pending`.
 
 The wait must fit in the margin between a task's time limit and the broker's consumer timeout.
 """
@@ -73,23 +73,23 @@ class GuardedStore:
 
     async def record(self, result: TaskResult) -> Recorded | None:
         """Store a result. Return `None` if the store is unavailable."""
-        return await self._write(lambda: self._store.record(result, ttl_s=self._result_ttl_s, can_wait=True))
+        return await self._write(result, lambda: self._store.record(result, ttl_s=self._result_ttl_s, can_wait=True))
 
     async def record_new(self, results: Sequence[TaskResult], registered: Sequence[TaskResult]) -> list[int]:
         """Store a batch of results with `Store.record_new`. Return the indexes of the results that were not stored."""
         others = await self._write(
-            lambda: self._store.record_new(results, registered=registered, ttl_s=self._result_ttl_s)
+            results[0], lambda: self._store.record_new(results, registered=registered, ttl_s=self._result_ttl_s)
         )
         return list(range(len(results))) if others is None else others
 
-    async def _write(self, write: Callable[[], Awaitable[T]]) -> T | None:
+    async def _write(self, oldest: TaskResult, write: Callable[[], Awaitable[T]]) -> T | None:
         """Record results, waiting while the store applies backpressure.
 
         The deliveries stay unacknowledged during the wait, so the broker stops sending tasks to this executor.
         """
         with suppress(Backpressure):
             return await self._breaker.try_call(write)
-        with anyio.move_on_after(BACKPRESSURE_S):
+        with anyio.move_on_after(BACKPRESSURE_S - max(0.0, (self._now() - oldest.finished).total_seconds())):
             async with self._waiting_line:  # Only the first writer polls.
                 while not self.is_draining:
                     with suppress(Backpressure):
