@@ -182,7 +182,10 @@ def _check_store_memory(snapshot: SystemStatus) -> Iterator[Problem]:
 def _more_memory(store: StoreStatus) -> str:
     if store.kind == UP:
         return "raise [store] memory_mb and restart `fogactors up`"
-    return "raise maxmemory in the Redis configuration (on Swarm, set REDIS_MEMORY_MB in .env and run `make update`)"
+    return (
+        "raise maxmemory in redis.conf and restart Redis "
+        "(on Swarm, edit images/redis/redis.conf and the memory limit of the Redis service, then run `make update`)"
+    )
 
 
 def _check_replication(snapshot: SystemStatus) -> Iterator[Problem]:
