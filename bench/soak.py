@@ -19,7 +19,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -38,6 +38,9 @@ STALL_S = 10.0
 REFERENCE_MINUTE = 5
 MAX_GROWTH = 1.15
 MAX_UP_MIB = 300
+
+ReadMemory = Callable[[], int]
+"""A function that returns the resident memory of a process, in bytes."""
 
 soak = Service("soak")
 
@@ -71,7 +74,7 @@ class Minute:
 
 
 @contextmanager
-def running(log: Path, *words: str) -> Iterator[psutil.Process]:
+def running(log: Path, *words: str) -> Iterator[ReadMemory]:
     """Run a fogactors command, and wait until it is ready."""
     with log.open("w") as output:
         command = [sys.executable, "-m", "fogactors", *words]
@@ -81,13 +84,13 @@ def running(log: Path, *words: str) -> Iterator[psutil.Process]:
             if process.poll() is not None:
                 raise SystemExit(log.read_text())
             time.sleep(0.1)
-        yield psutil.Process(process.pid)
+        yield lambda: psutil.Process(process.pid).memory_info().rss
     finally:
         process.terminate()
         process.wait(60)
 
 
-async def measure(count: int, processes: dict[str, psutil.Process], ticks: Path) -> list[Minute]:
+async def measure(count: int, processes: dict[str, ReadMemory], ticks: Path) -> list[Minute]:
     minutes, last_finished = [Minute()], time.monotonic()
 
     async def run_tasks() -> None:
@@ -120,8 +123,8 @@ async def measure(count: int, processes: dict[str, psutil.Process], ticks: Path)
             minute = minutes[-1]
             while anyio.current_time() < started + 60 * number:
                 await anyio.sleep_until(min(anyio.current_time() + 1, started + 60 * number))
-                for name, process in processes.items():
-                    minute.memory_mib[name] = max(minute.memory_mib.get(name, 0), process.memory_info().rss >> 20)
+                for name, read in processes.items():
+                    minute.memory_mib[name] = max(minute.memory_mib.get(name, 0), read() >> 20)
             minute.ticks = (await anyio.Path(ticks).stat()).st_size - sum(each.ticks for each in minutes)
             minute.gap_s = max(minute.gap_s, time.monotonic() - last_finished)
             memory = "  ".join(f"{mib:>{len(name) + 5}}" for name, mib in minute.memory_mib.items())
@@ -148,21 +151,20 @@ def violations(minutes: list[Minute]) -> Iterator[str]:
             yield f"{name} grew from {earlier} to {mib} MiB"
 
 
-def start_on_redis(stack: ExitStack, folder: Path) -> dict[str, psutil.Process]:
+def start_on_redis(stack: ExitStack, folder: Path) -> dict[str, ReadMemory]:
     for setting, service in (("BUS__URL", "AMQP"), ("BUS__MANAGEMENT_URL", "MANAGEMENT"), ("STORE__URL", "REDIS")):
         os.environ[f"FOGACTORS_{setting}"] = os.environ[f"FOGACTORS_TEST_{service}_URL"]
-    with redis.Redis.from_url(os.environ["FOGACTORS_STORE__URL"]) as server:
-        server.config_set("maxmemory", "128mb")
-        pid = server.info("server")["process_id"]
+    server = stack.enter_context(redis.Redis.from_url(os.environ["FOGACTORS_STORE__URL"]))
+    server.config_set("maxmemory", "128mb")
     subprocess.run([sys.executable, "-m", "fogactors", "topology", "apply"], check=True, capture_output=True)
     return {
-        "redis": psutil.Process(pid),
+        "redis": lambda: server.info("memory")["used_memory_rss"],
         "reaper": stack.enter_context(running(folder / "reaper.log", "run", "dlq-reaper")),
         "worker": stack.enter_context(running(folder / "worker.log", "worker", "soak:soak", "--concurrency", "100")),
     }
 
 
-def start_on_up(stack: ExitStack, folder: Path) -> dict[str, psutil.Process]:
+def start_on_up(stack: ExitStack, folder: Path) -> dict[str, ReadMemory]:
     os.environ.update(FOGACTORS_RUNTIME_DIR=str(folder), FOGACTORS_CONSOLE__PORT="0")
     return {"up": stack.enter_context(running(folder / "up.log", "up", "soak:soak", "--data", str(folder / "data")))}
 
@@ -177,7 +179,7 @@ def main() -> int:
         (ticks := folder / "ticks").touch()
         os.environ["SOAK_TICKS"] = str(ticks)
         processes = (start_on_redis if options.store == "redis" else start_on_up)(stack, folder)
-        processes["client"] = psutil.Process()
+        processes["client"] = lambda: psutil.Process().memory_info().rss
         minutes = anyio.run(measure, options.minutes, processes, ticks, backend_options={"use_uvloop": True})
         status = subprocess.run([sys.executable, "-m", "fogactors", "status"], capture_output=True, text=True)
     print(*(line for line in status.stdout.splitlines() if line.startswith("memory")))
