@@ -238,4 +238,11 @@ def missing_from(existing: str, copy: str) -> bytes:
             for each in kept.get(part, ())
             if identity(each) not in have and not (part == "policies" and each["name"].startswith(_OURS))
         ]
+    # The export omits the exclusive queues of running processes, but not their bindings, which cannot be imported.
+    queues = {(each.get("vhost"), each["name"]) for each in kept.get("queues", ())}
+    missing["bindings"] = [
+        each
+        for each in missing["bindings"]
+        if each.get("destination_type") != "queue" or (each["vhost"], each["destination"]) in queues
+    ]
     return json.dumps({part: found for part, found in missing.items() if found}).encode()

@@ -199,6 +199,14 @@ def test_restore_keeps_existing_definitions():
     assert json.loads(missing_from("{}", json.dumps(copy))).keys() == copy.keys() - {"users"}
 
 
+def test_restore_skips_bindings_of_exclusive_queues():
+    kept, exclusive = (
+        {"vhost": "/fog", "source": "a", "destination_type": "queue", "destination": name} for name in ("mine", "ctl.x")
+    )
+    copy = {"queues": [{"vhost": "/fog", "name": "mine"}], "bindings": [kept, exclusive]}
+    assert json.loads(missing_from("{}", json.dumps(copy)))["bindings"] == [kept]
+
+
 @pytest.mark.parametrize("file", ["redis.rdb", "definitions.json", "manifest.json"])
 def test_modified_backup_is_rejected(fog, inside, copy, file):
     (copy / file).write_text("other")
