@@ -18,6 +18,7 @@ x-environment: &environment
   REDIS_PEER_PASSWORD_FILE: /run/secrets/redis_peer_password
   REDIS_PEER_ACCEPTED_FILE: /run/secrets/redis_peer_accepted
   REDIS_DNS_ADDRESS: 127.0.0.1
+  RES_OPTIONS: timeout:1 attempts:1 # This bounds a lookup even if Docker Engine is too busy to reply.
   # The health check must pass before the usual port is open, because members find each other only while they are healthy.
   REDIS_CLI_OPTIONS: -s /run/redis/redis.sock
 

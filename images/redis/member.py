@@ -77,7 +77,7 @@ _REDIS_RULES: Final = {
 }
 _SENTINEL_RULES: Final = {
     _SENTINEL: "&__sentinel__:hello +publish +ping +client|setname +sentinel|is-master-down-by-addr",
-    _MEMBER: _DISCOVER,
+    _MEMBER: f"{_DISCOVER} +info",
 }
 _LOCAL_RULES: Final = f"~{POSITION_KEY} +get +set +eval +select +info +replicaof +config|set"
 
@@ -272,6 +272,8 @@ class Group:
         """Return the reason why a member's Redis Sentinel is not ready to replace `primary`, or an empty string."""
         try:
             with self.connect(name, SENTINEL_PORT) as client:
+                if client.info("sentinel")["sentinel_tilt"]:
+                    return f"the Redis Sentinel of {name} stalled, and performs no failover for 30 s (TILT mode)"
                 monitored = client.sentinel_master(GROUP, return_responses=True)
                 known = [monitored, *client.sentinel_slaves(GROUP)]
                 known += client.sentinel_sentinels(GROUP, return_responses=True)

@@ -7,6 +7,7 @@ import shutil
 import signal
 import subprocess
 import tempfile
+import time
 from pathlib import Path
 
 import anyio
@@ -166,6 +167,17 @@ def test_cold_start_ignores_former_primary_with_old_data(members, primary):
     members.wait("the first member", lambda: members.status()["roles"][primary] == "waiting")
     members.start(*(name for name in members.names if name != primary))
     assert values(members) == ["new"] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.services
+@pytest.mark.system
+def test_stalled_redis_sentinel_is_reported(members, primary):
+    replica = next(name for name in members.names if name != primary)
+    members.signal(signal.SIGSTOP, replica)
+    time.sleep(3)  # The duration of the fault. Redis Sentinel enters TILT mode after a stall of two seconds.
+    members.signal(signal.SIGCONT, replica)
+    members.wait("the report", lambda: any("TILT" in problem for problem in members.status()["problems"]))
 
 
 @pytest.mark.slow

@@ -109,13 +109,14 @@ def store_scenario(stack: Stack, name: str, must: dict[str, float]) -> Iterator[
         }
     assert (report["lost_writes"], lost, wrong) == ([], [], [])
     assert data_loss(stack) == loss_before
-    assert [line for member in MEMBERS for line in stack.said(member, it.at) if "+tilt" in line] == []
 
 
 def hold_fault(it: Scenario, load: LoadRun) -> None:
     """Keep the fault in place until clients can write again, so that its removal cannot be what helps them."""
     time.sleep(max(0.0, it.at + FAULT_S - time.time()))  # The duration of the fault.
     wait_for("a confirmed write", lambda: load.status()["wrote"] > it.at + FAULT_S - 1, timeout=60)
+    # Names that no longer resolve must not stall a Redis Sentinel.
+    assert [line for member in MEMBERS for line in it.stack.said(member, it.at) if "+tilt" in line] == []
 
 
 @pytest.mark.parametrize("time_of_five", range(1, 6))
