@@ -160,11 +160,12 @@ def test_rolling_update_replaces_password_of_members_without_losing_writes(stack
 
 
 def test_flows_and_schedule_continue_after_restore(stack: Stack) -> None:
-    replica = next(name for name in MEMBERS if name != wait_primary(stack))
+    primary = wait_primary(stack)
+    replica = next(name for name in MEMBERS if name != primary)
     folder, report = stack.bed.folder / "backup-under-load", dict[str, Any]()
     with mixed_load(stack, "restore", report) as load:
-        began = time.time()
         stack.make("backup", "--out", str(folder), host=HOSTS[replica])
+        saved = time.time()
         load.wait_confirmed(10, timeout=60)  # The flows that are running in the backup finish meanwhile.
         stack.redis("set", "fog:after-the-backup", "1", service=wait_primary(stack))
         stack.make("restore", str(folder), "--yes", host=HOSTS[replica])
@@ -172,15 +173,15 @@ def test_flows_and_schedule_continue_after_restore(stack: Stack) -> None:
         loss = wait_for("the report of the restore", lambda: data_loss(stack), timeout=60)
         load.wait_confirmed(30, timeout=90)
     assert [stack.redis("exists", "fog:after-the-backup", service=name) for name in MEMBERS] == ["0"] * 3
-    assert datetime.fromisoformat(loss["detected"]).timestamp() > began
-    # The outcome of a flow that was submitted between the backup and the restore is unknown.
-    assert {flow["outcome"] for flow in report["flows"] if flow["confirmed"] < began} <= {"succeeded", "TaskFailed"}
+    assert datetime.fromisoformat(loss["detected"]).timestamp() > saved
+    # A flow that was submitted between the backup and the restore fails, because the restore erased it.
+    assert {flow["outcome"] for flow in report["flows"]} == {"succeeded", "TaskFailed"}
     assert {flow["outcome"] for flow in report["flows"] if flow["confirmed"] > restored} == {"succeeded"}
     later = [run for run in report["runs"] if run["due"] > restored + 5]
     assert later
     assert [run for run in later if not is_single_run(run)] == []
     # Due times that ran between the backup and the restore are not repeated.
-    assert [run for run in report["runs"] if len(run["ids"]) > 1 and run["due"] > began + 5] == []
+    assert [run for run in report["runs"] if len(run["ids"]) > 1 and run["due"] > saved] == []
 
 
 def test_switching_between_single_and_replicated_redis_keeps_data(stack: Stack) -> None:
