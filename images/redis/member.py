@@ -153,6 +153,8 @@ def decide(me: str, states: Mapping[str, State | None], *, unchanged_s: float, g
     loading = [name for name, state in seen.items() if state.role == "loading"]
     newest = max(state.position for state in seen.values())
     primaries = {name: state for name, state in seen.items() if state.role == "primary"}
+    if primaries and seen[me].position.restored:
+        return Wait("the other members started first and would overwrite the restored data; run `make restore` again")
     if primaries:
         name = max(primaries, key=lambda name: (primaries[name].linked, primaries[name].position))
         # A primary without replicas may have been replaced. Joining it would make it writable again.
@@ -391,13 +393,14 @@ class Member:
         with group.connect(me, SENTINEL_PORT) as sentinel:
             while (now := time.monotonic()) - connected_at < group.disconnected_s:
                 self._pause(_POLL_S)
-                with suppress(redis.RedisError):  # For example, a primary without replicas rejects the write.
+                with suppress(redis.RedisError):
                     state = group.read_state(me, local)
                     if state.role == "syncing" and local.info("replication")["master_link_status"] == "up":
                         self._open(local)
                     if state.role == "primary" and (state.position.writer != me or now - written_at >= _TICK_S):
-                        local.eval(_SET_POSITION, 1, POSITION_KEY, state.position.next(me))
-                        written_at = now
+                        with suppress(redis.ResponseError):  # Writes are rejected until a replica has synchronized.
+                            local.eval(_SET_POSITION, 1, POSITION_KEY, state.position.next(me))
+                            written_at = now
                     monitored, _ = sentinel.execute_command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", GROUP)
                     if state.role == "syncing" and monitored not in (state.primary, me):
                         local.replicaof(monitored, PORT)  # The Redis Sentinels cannot reconfigure this member yet.
@@ -471,6 +474,9 @@ class Member:
     def _sentinel_conf(self, primary: str) -> list[str]:
         group = self._group
         ids = {name: hashlib.sha256(name.encode()).hexdigest()[:40] for name in group.names}
+        # Without state on disk, the epoch would restart at 0. A former primary that was frozen in the meantime would
+        # then have a higher one, and its Redis Sentinel would make it the primary again.
+        epoch = int(time.time()) if primary == group.me else 0
         clients = re.findall(r"^(user \S+ on #\w+)", self._client_acl(), re.MULTILINE)
         users = ["user default off", *(f"{each} {_DISCOVER}" for each in clients), *group.acl(_SENTINEL_RULES)]
         return [
@@ -486,6 +492,8 @@ class Member:
             f"sentinel sentinel-user {_SENTINEL}",
             f"sentinel sentinel-pass {group.password(_SENTINEL)}",
             f"sentinel monitor {GROUP} {primary} {PORT} {len(group.names) // 2 + 1}",
+            f"sentinel current-epoch {epoch}",
+            f"sentinel config-epoch {GROUP} {epoch}",
             f"sentinel auth-user {GROUP} {_SENTINEL}",
             f"sentinel auth-pass {GROUP} {group.password(_SENTINEL)}",
             f"sentinel down-after-milliseconds {GROUP} {group.down_after_s * 1000}",

@@ -101,6 +101,10 @@ def test_member_follows_lone_primary_only_if_it_has_newest_data():
     assert decisions(lone, EMPTY, State("loading")) == {}
 
 
+def test_restored_member_does_not_follow_primary_that_started_without_it():
+    assert decisions(BACKUP, State("primary", at(1, 5), linked=True), State("replica", at(1, 5))) == {}
+
+
 def test_member_ignores_replaced_primary():
     assert decisions(State("primary", at(1, 9)), State("primary", at(2, 0, "b")), EMPTY) == {"c": "b"}
 
@@ -237,6 +241,37 @@ def test_two_members_start_without_third_after_failover(members, primary):
     assert members.wait("a primary", lambda: members.status()["primary"]) == others[0]
     members.start(others[1])
     assert values(members) == ["new"] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.services
+@pytest.mark.system
+def test_epoch_increases_across_cold_start(members, primary):
+    def epoch() -> int:
+        with members.client(members.wait_healthy(), SENTINEL_PORT) as client:
+            return client.sentinel_master(GROUP, return_responses=True)["config-epoch"]
+
+    before = epoch()
+    wait_next_position(members, primary)
+    members.kill(*members.names)
+    members.start(*members.names)
+    assert epoch() > before  # Otherwise, a member that was frozen meanwhile could override the new primary.
+
+
+@pytest.mark.slow
+@pytest.mark.services
+@pytest.mark.system
+def test_primary_keeps_running_during_slow_first_sync(members):
+    name = members.names[-1]
+    members.start(name, single=True)
+    with members.client(name) as client:
+        members.wait("the single Redis", lambda: client.set("key", "single"))
+    members.stop(name)
+    with (members.folder / name / "stack.conf").open("a") as conf:
+        conf.write("rdb-key-save-delay 15000000\n")  # A disconnected member restarts after 10 seconds.
+    members.start(*members.names)
+    assert values(members) == ["single"] * 3
+    assert "restarting" not in members.log(name)
 
 
 @pytest.mark.slow
