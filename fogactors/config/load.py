@@ -27,6 +27,7 @@ from msgspec import inspect
 
 from fogactors.config.obsolete import OBSOLETE, REMOVED, RENAMED
 from fogactors.errors import ConfigError
+from fogactors.wire.url import PARAMETER_VALUE
 
 _PREFIX: Final = "FOGACTORS_"
 _IGNORED: Final = "FOGACTORS_TEST_"
@@ -388,13 +389,13 @@ def _hint(name: str, here: Iterable[str], elsewhere: Iterable[str] = ()) -> str:
 
 # Match up to the last @, because the password itself may contain an @. It is safer to hide too much than too little.
 _PASSWORD = re.compile(r"((?:://|^)[^:@/\s]*:(?!//)).*(@)", re.DOTALL)
-_PARAMETER = re.compile(r"([?&]\w*(?:password|passwd|secret|token)=)[^&#\s]*", re.IGNORECASE)
+_PARAMETER = re.compile(rf"([?&]\w*(?:password|passwd|secret|token)=){PARAMETER_VALUE}", re.IGNORECASE)
 
 
 def masked(value: object) -> str:
     """Format a value for display. Passwords in URLs become `***`, and values other than strings use TOML syntax."""
     if isinstance(value, str):
-        return _PARAMETER.sub(r"\1***", _PASSWORD.sub(r"\1***\2", value))
+        return _PASSWORD.sub(r"\1***\2", _PARAMETER.sub(r"\1***", value))
     if isinstance(value, tuple | list):
         return f"[{', '.join(_quoted(masked(each)) for each in cast('tuple[object, ...]', value))}]"
     return str(value).lower() if isinstance(value, bool) else str(value)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
@@ -12,14 +13,20 @@ from fogactors.errors import ConfigError
 MEMORY: Final = "memory://"
 """The URL of the in-process broker or store."""
 
+PARAMETER_VALUE: Final = r"(?s:.*?)(?=&\w+=|\Z)"
+"""The pattern of a query parameter's value that may contain any character. It ends where the next parameter starts."""
+_LOGIN_PARAMETER: Final = re.compile(rf"([?&]\w*(?:username|password)=)({PARAMETER_VALUE})")
+
 
 def with_quoted_login(url: str) -> str:
     """Percent-encode the user and password of a URL, so that URL parsers identify the host correctly.
 
     The login ends at the last `@` in the URL, so a password may contain any character. Characters that are already
     encoded are left unchanged. Users must escape only two things: a literal `%` before two hex digits as `%25`, and an
-    `@` after the host as `%40`.
+    `@` after the host as `%40`. Query parameters such as `sentinel_password` are encoded in the same way as the login,
+    so they may contain an `@`.
     """
+    url = _LOGIN_PARAMETER.sub(lambda found: found[1] + _quoted(found[2]), url)
     scheme, separator, rest = url.partition("://")
     login, at, location = rest.rpartition("@")
     user, colon, password = login.partition(":")

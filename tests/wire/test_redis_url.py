@@ -1,5 +1,7 @@
 """The forms of a Redis URL, and the settings that rewrite or display one."""
 
+from urllib.parse import quote
+
 import pytest
 
 from fogactors.config.load import masked
@@ -51,6 +53,16 @@ def test_tls_settings_leave_a_unix_socket_unchanged():
 def test_passwords_are_not_displayed():
     url = "redis+sentinel://fog:secret1@one,two/main?sentinel_password=secret2"
     assert "secret" not in f"{masked(url)} {parse_redis_url(url)} {parse_redis_url(url)!r}"
+
+
+@pytest.mark.parametrize("password", ["se@cret", "se+c#ret", "se&c ret", "s/e?c:r=et"])
+@pytest.mark.parametrize("rest", ["", "&min_replicas=2"])
+def test_sentinel_password_may_contain_special_characters(password, rest):
+    url = "redis+sentinel://fog:{}@one/main?sentinel_password={}" + rest
+    parsed = parse_redis_url(store_url(url.format("p@ss", password)))
+    assert (parsed.login, parsed.sentinel_login) == ("fog:p%40ss@", f":{quote(password, safe='')}@")
+    assert parsed.min_replicas == (2 if rest else None)
+    assert masked(url.format("p@ss", password)) == url.format("***", "***")
 
 
 @pytest.mark.parametrize(
