@@ -33,6 +33,10 @@ PROBES: Final = (
 )
 """The commands whose replies `check_replies` accepts. None of them writes."""
 
+REPLICATION_CHANNEL: Final = "fog:replication"
+REPLICATION_PROBES: Final = (("PUBLISH", REPLICATION_CHANNEL, ""), ("WAIT", 0, 1))
+"""The commands whose replies `check_replication` accepts. Waiting for no replicas returns immediately."""
+
 _NO_CLUSTER: Final = (
     "runs in cluster mode, which is not supported because scripts use keys in several hash slots; "
     "use a server with cluster-enabled no"
@@ -108,6 +112,30 @@ def check_replies(replies: Sequence[Any], *, runs_scripts: bool, is_discovered: 
     if is_discovered and fields.get("role") == "slave":
         raise StoreUnavailable("the primary that Redis Sentinel reports is a replica; a failover may be in progress")
     _check_safety(server, fields)
+
+
+def check_replication(replies: Sequence[Any]) -> None:
+    """Check the replies to `REPLICATION_PROBES`. Without these commands, each write would be applied and then fail.
+
+    Raises:
+        StoreUnsupported: The server denies or lacks a command.
+        ResponseError: The server is busy, or has just become a replica.
+    """
+    for (command, *_), reply in zip(REPLICATION_PROBES, replies, strict=True):
+        if not isinstance(reply, ResponseError):
+            continue
+        if str(reply).startswith(("BUSY", "WAIT cannot be used with replica")):
+            raise reply
+        fix = (
+            f"add &{REPLICATION_CHANNEL} +publish +wait to the user's ACL"
+            if isinstance(reply, NoPermissionError)
+            else "enable the command"
+        )
+        raise StoreUnsupported(
+            f"the server at [store] url rejects {command}, which is required to wait for a replica "
+            f"({str(reply).partition(', with args')[0]}); {fix}, or set min_replicas=0 in the URL and accept that "
+            "a failover can lose writes"
+        )
 
 
 def _check_safety(server: str, fields: Mapping[str, Any]) -> None:

@@ -30,6 +30,9 @@ from fogactors.errors import StoreFull, StoreRejected, StoreUnavailable, StoreUn
 from fogactors.store.capabilities import (
     DESCRIBE,
     PROBES,
+    REPLICATION_CHANNEL,
+    REPLICATION_PROBES,
+    check_replication,
     check_replies,
     fields_of,
     is_denied,
@@ -73,7 +76,6 @@ error that redis-py raises when its pool reaches 100 connections.
 
 REPLICA_TIMEOUT_S: Final = 0.8
 """How long a durable request waits for a replica, in seconds. This is less than `Timings.store_timeout_s`."""
-REPLICATION_CHANNEL: Final = "fog:replication"
 
 SERVED_WHILE_LOADING: Final = frozenset(("CONFIG", "INFO", "PUBLISH", "SUBSCRIBE", "TIME"))
 """The commands that Redis accepts while it loads its data after a restart. Their replies do not end an outage."""
@@ -193,9 +195,13 @@ class RedisTransport(Transport):
     async def check(self, operation: str, *, runs_scripts: bool) -> Any:
         if runs_scripts in self._passed:
             return await self.command(operation, "TIME", durable=False)
+        is_discovered, required = self._discovery is not None, self._url.min_replicas
         async with self._request(operation, "TIME"):
             replies = await self._probe(PROBES)
-            check_replies(replies, runs_scripts=runs_scripts, is_discovered=self._discovery is not None)
+            check_replies(replies, runs_scripts=runs_scripts, is_discovered=is_discovered)
+            # With Redis Sentinel, requests start to wait as soon as there is a replica.
+            if required or (is_discovered and required is None):
+                check_replication(await self._probe(REPLICATION_PROBES))
         self._passed.update({runs_scripts, False})
         return replies[0]
 
@@ -271,7 +277,7 @@ class RedisTransport(Transport):
         if confirmed < required:
             raise StoreUnavailable(
                 f"{operation}: {confirmed} of {required} required replicas confirmed the request within "
-                f"{REPLICA_TIMEOUT_S:g} s; it is safe to retry, and `fogactors status` shows the replicas"
+                f"{REPLICA_TIMEOUT_S:g} s; it may still take effect, and `fogactors status` shows the replicas"
             )
         return reply
 

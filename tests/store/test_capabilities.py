@@ -67,6 +67,17 @@ async def test_missing_required_command_is_named(how, command):
             await store.check(runs_scripts=True)
 
 
+@pytest.mark.parametrize("how", ["renamed", "denied"])
+@pytest.mark.parametrize("command", ["WAIT", "PUBLISH"])
+async def test_replication_commands_are_required_only_with_min_replicas(how, command):
+    async with started(RestrictedRedis(**{how: (command,)})) as server:
+        async with client(server.user_url) as store:
+            await store.check()
+        async with client(f"{server.user_url}?min_replicas=1") as store:
+            with raises(StoreUnsupported, f"rejects {command}", "ACL" if how == "denied" else "enable"):
+                await store.check()
+
+
 async def test_role_without_scripts_needs_no_script_permission():
     async with store_with(denied=("@scripting",)) as store:
         await store.check()
@@ -153,7 +164,7 @@ async def test_failover_after_the_check_is_an_outage():
 
 @pytest.mark.parametrize("role", ACCESS_ROLES)
 async def test_every_role_passes_the_check_under_its_acl(walled, role):
-    async with client(walled.url_of(role)) as store:
+    async with client(f"{walled.url_of(role)}?min_replicas=1") as store:
         await store.check(runs_scripts=role in ("tier-executor", "task-worker", "dlq-reaper"))
 
 
