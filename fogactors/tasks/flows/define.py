@@ -59,7 +59,7 @@ class Flow(Generic[R]):
 
         This method returns once the whole flow is in the store, and does not wait for the steps to finish. Large flows
         are stored in batches, so the first steps may start before the method returns. If an error occurs after the
-        first batch has been stored, the flow fails.
+        first batch has been stored, but before the last, the flow fails.
 
         Returns:
             A handle for getting the flow's result, checking its status or cancelling it.
@@ -67,7 +67,8 @@ class Flow(Generic[R]):
         Raises:
             FlowDefinitionError: A step's parameters do not match its inputs, or the tasks do not all belong to the
                 same service.
-            StoreUnavailable: The store is unreachable.
+            StoreUnavailable: The store is unavailable. If it failed while the flow was being stored, and did not
+                recover within 20 seconds, the flow may still run. The message then contains the flow's ID.
             MessageTooLarge: The encoded message of a step, including its arguments, exceeds 512 KiB.
             Exception: Any exception that a generator of `gather` members raises is propagated.
         """

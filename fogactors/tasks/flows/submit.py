@@ -12,7 +12,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from fogactors.calls import error_info
-from fogactors.errors import MessageTooLarge, StoreError
+from fogactors.errors import MessageTooLarge, StoreError, StoreFull, StoreUnavailable
 from fogactors.messages import TaskMessage
 from fogactors.store.flows import PAGE, PAGE_BYTES, FlowHead, FlowNode
 from fogactors.tasks.flows.advance import Advancer, as_task, failure_of
@@ -102,15 +102,39 @@ class Submission(Generic[R]):
         while self._new_placements:  # Prepare placements now, as any worker or the reaper may publish the steps.
             await self._prepare(self._new_placements.pop())
         is_first, self._has_started = not self._has_started, True
-        self._is_finished = not await advancer.store.flows.add(head, batch, advancer.timings.flow_abandoned_s)
+        self._is_finished = not await self._store(batch)
         if is_first and advancer.history is not None:
             advancer.history.add(as_task(head), None, "running", head.created, head.created)
         await advancer.advance(head.id)
 
+    async def _store(self, batch: list[FlowNode]) -> bool:
+        """Call `FlowStore.add`, and retry while it is unknown whether the store has the batch.
+
+        The caller cannot retry safely, because a new submission has a new ID. If the store was already unavailable
+        before the submission, writing the mark for the ID has failed, so this method is not reached.
+        """
+        head, timings = self._head, self._advancer.timings
+        deadline, is_in_doubt = anyio.current_time() + timings.flow_submit_s, False
+        while True:
+            try:
+                return await self._advancer.store.flows.add(head, batch, timings.flow_abandoned_s)
+            except StoreError as error:
+                is_rejected = isinstance(error, StoreFull) or not isinstance(error, StoreUnavailable)
+                if is_rejected and not is_in_doubt:
+                    raise
+                if is_rejected or anyio.current_time() >= deadline:
+                    raise StoreUnavailable(
+                        f"the store did not confirm flow {head.id}, but the flow may run; "
+                        f"check its status or cancel it before you submit it again ({error})"
+                    ) from error
+            is_in_doubt = True
+            await anyio.sleep(timings.retry_s)
+
     async def abort(self, error: BaseException) -> None:
         """Mark the flow as failed.
 
-        If the store is unavailable, the flow fails later, when it is detected as abandoned.
+        If the store is unavailable, an incomplete flow fails later, when it is detected as abandoned. A complete flow
+        runs.
         """
         advancer = self._advancer
         if self._has_started:

@@ -49,7 +49,7 @@ SCENES = {
 }
 
 
-TIMINGS = Timings(flow_batch_s=1e9, flow_abandoned_s=20.0)
+TIMINGS = Timings(flow_batch_s=1e9, flow_submit_s=0.0, flow_abandoned_s=20.0)
 """Batches are flushed by size only, because their age is measured in real time."""
 
 

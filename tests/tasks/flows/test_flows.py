@@ -10,11 +10,11 @@ import anyio.to_thread
 import pytest
 
 from fogactors import Outcome, Results, chain, gather, traced
-from fogactors.errors import MessageTooLarge, ResultTimeout, StoreUnavailable, TaskCancelled, TaskFailed
+from fogactors.errors import MessageTooLarge, ResultTimeout, StoreFull, StoreUnavailable, TaskCancelled, TaskFailed
 from fogactors.messages import TaskMessage, TaskResult
 from fogactors.ops.dlq import edited
 from fogactors.store import local_store
-from fogactors.store.flows import PAGE
+from fogactors.store.flows import PAGE, FlowStore
 from fogactors.tasks.deadletter import replay_of
 from fogactors.tasks.events import FlowDelayed, TaskFinished, TaskRequeued
 from fogactors.tasks.flows import advance
@@ -394,6 +394,48 @@ async def test_flow_fails_when_submitter_stops_midway():
         await submission.add(next(submission.batches()))
         with raises(TaskFailed, "submitter"):
             await submission.handle(shop).result(30)
+
+
+def lose_replies(monkeypatch, errors) -> list[str]:
+    """Make `FlowStore.add` raise each of `errors` after it has taken effect. Return the flow ID of each call."""
+    add, errors, flow_ids = FlowStore.add, iter(errors), []
+
+    async def add_and_fail(self, head, *args):
+        flow_ids.append(head.id)
+        reply = await add(self, head, *args)
+        if error := next(errors, None):
+            raise error
+        return reply
+
+    monkeypatch.setattr(FlowStore, "add", add_and_fail)
+    return flow_ids
+
+
+async def test_unconfirmed_flow_is_retried_with_the_same_id(monkeypatch):
+    flow_ids = lose_replies(monkeypatch, [StoreUnavailable] * 2)
+    async with shop.testing(timings=Timings(retry_s=0.01)):
+        handle = await chain(note.call("once")).submit()
+        await handle.result(30)
+    assert (flow_ids, seen.count("once")) == ([handle.id] * 3, 1)
+
+
+@pytest.mark.parametrize(("later", "submit_s"), [(StoreUnavailable, 0.05), (StoreFull, 600)])
+async def test_error_names_the_flow_that_may_run(monkeypatch, later, submit_s):
+    flow_ids = lose_replies(monkeypatch, itertools.chain([StoreUnavailable], itertools.repeat(later)))
+    async with shop.testing(roles=(), timings=Timings(retry_s=0.01, flow_submit_s=submit_s)):
+        with raises(StoreUnavailable, "may run") as caught:
+            await chain(times.call(1)).submit()
+    assert flow_ids[0] in str(caught.value)
+
+
+@pytest.mark.parametrize(("fault", "error"), [("full", StoreFull), ("unavailable", StoreUnavailable)])
+async def test_flow_that_was_not_stored_is_not_retried(fault, error):
+    async with shop.testing(roles=(), timings=Timings(flow_submit_s=600)) as fog:
+        setattr(fog.store, fault, True)
+        with anyio.fail_after(30), pytest.raises(error) as caught:
+            await chain(times.call(1)).submit()
+        setattr(fog.store, fault, False)
+    assert "may run" not in str(caught.value)
 
 
 async def test_store_outage_or_oversized_step_publishes_nothing():
