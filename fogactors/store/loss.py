@@ -8,6 +8,7 @@ use here: they change in a harmless restart or failover, and stay the same when 
 A flow's ID contains the mark that was written when the flow was submitted. This distinguishes a flow that was erased,
 whose mark is in a lost period, from one that has finished and expired. The ID also reveals a loss that no process
 witnessed: a client's first mark records the *gap* since the previous mark, and an intact store issued no mark in a gap.
+Only the ID in a step's message is evidence of a loss, because a handle can be given a mistyped or foreign ID.
 
 | Key | Type | Content |
 |---|---|---|
@@ -17,7 +18,7 @@ witnessed: a client's first mark records the *gap* since the previous mark, and 
 | `fog:loss:survivors` | set | The flows that were found in the store although their marks are in a lost period |
 | `fog:loss:restored` | string | The Unix time of a restore, written by whoever restored the data |
 
-Marks are in microseconds.
+Marks are in microseconds. They never decrease, so they are ahead of the clock after the clock has been set back.
 """
 
 from __future__ import annotations
@@ -56,10 +57,12 @@ class DataLoss(Struct, frozen=True):
     Attributes:
         detected: When the loss was detected, on the store's clock.
         since: The time that the store went back to, or `None` if it was erased. The data may be slightly newer.
+        until: The end of the lost period, which can be long before the detection. Like `since`, it is a mark's time.
     """
 
     detected: datetime
     since: datetime | None
+    until: datetime
 
     @property
     def summary(self) -> str:
@@ -96,13 +99,14 @@ local now = time[1] * 1000000 + time[2]
 
 local function text(number) return string.format('%.0f', number) end
 local function score(key, rank) return tonumber(redis.call('ZRANGE', key, rank, rank, 'WITHSCORES')[2]) or 0 end
+local function latest() return redis.call('ZRANGE', EVENTS, -1, -1)[1] or '' end
 
--- Runs `write` with a new mark that is higher than `above`, and returns the mark.
-local function mark(above, write)
+-- Runs `write` with a new mark, and returns the mark.
+local function mark(write)
   -- A script that starts with a deletion can write to a full store. The size of these keys is limited.
   redis.call('ZREMRANGEBYRANK', MARKS, 0, -{MAX_MARKS} - 1)
   local newest = score(MARKS, -1)
-  local new = math.max(now, newest + 1, above + 1)
+  local new = math.max(now, newest + 1, last + 1)
   write(new, newest)
   redis.call('ZADD', MARKS, text(new), client)
   for _, key in ipairs({{MARKS, GAPS, EVENTS, SURVIVORS}}) do redis.call('PEXPIRE', key, '{KEEP_MS}') end
@@ -119,7 +123,7 @@ local function lose(at)
   local since, upto = gap_around(at)
   local older = redis.call('ZCOUNT', MARKS, '-inf', '(' .. text(at))
   since = since or older > 0 and score(MARKS, older - 1) or 0
-  mark(at, function(new)
+  mark(function(new)
     redis.call('ZADD', EVENTS, text(new), text(since) .. ' ' .. text(upto or new) .. ' ' .. text(now))
     redis.call('ZREMRANGEBYRANK', EVENTS, 0, -{MAX_EVENTS} - 1)
   end)
@@ -132,22 +136,34 @@ if stored < last and not is_trimmed and score(EVENTS, -1) < last then lose(last)
 local restored = redis.call('GET', RESTORED)
 if restored then
   redis.call('DEL', RESTORED)
-  -- The time is rounded up, so that it is after the last mark in the backup.
-  local at = math.min(now, ((tonumber(string.match(restored, '^%d+')) or math.huge) + 1) * 1000000)
-  if score(EVENTS, -1) < at - 1000000 then lose(at) end
+  -- A running client may have detected this restore already.
+  local at = math.min(now - 1000000, (tonumber(string.match(restored, '^%d+')) or math.huge) * 1000000)
+  local detected = tonumber(string.match(latest(), '%d+$')) or 0
+  if detected < at or detected > now then lose(score(MARKS, -1) + 1) end
 end
 
-local function reply(value) return {{value, redis.call('ZRANGE', EVENTS, -1, -1)[1] or ''}} end
+local function reply(value) return {{value, latest()}} end
 """
 
 _CHECK: Final = LuaScript(f"{_PRELUDE} return reply(0)", wall_clock=True)
 
 _MARK: Final = LuaScript(
     f"""{_PRELUDE}
-return reply(text(mark(last, function(new, newest)
+-- Removes the shorter half of the older gaps. Short-lived clients add many short gaps, and a restore leaves a long one.
+local function trim_gaps()
+  local older, lengths = redis.call('ZRANGE', GAPS, 0, {MAX_GAPS // 2 - 1}, 'WITHSCORES'), {{}}
+  local function length(rank) return older[2 * rank + 2] - (tonumber(older[2 * rank + 1]) or math.huge) end
+  for rank = 0, {MAX_GAPS // 2 - 1} do lengths[rank + 1] = length(rank) end
+  table.sort(lengths)
+  for rank = {MAX_GAPS // 2 - 1}, 0, -1 do
+    if length(rank) <= lengths[{MAX_GAPS // 4}] then redis.call('ZREMRANGEBYRANK', GAPS, rank, rank) end
+  end
+end
+
+return reply(text(mark(function(new, newest)
   if last > 0 then return end
   redis.call('ZADD', GAPS, text(new), text(newest))
-  redis.call('ZREMRANGEBYRANK', GAPS, 1, -{MAX_GAPS}) -- The first gap is the time before the store had any data.
+  if redis.call('ZCARD', GAPS) > {MAX_GAPS} then trim_gaps() end
 end)))
 """,
     wall_clock=True,
@@ -155,19 +171,26 @@ end)))
 
 _FIND_FLOW: Final = LuaScript(
     f"""{_PRELUDE}
--- ARGV: id, the flow's mark. Returns 0 if the flow was not erased, 1 if it was, and 2 if it is also cancelled.
+-- ARGV: id, the flow's mark, and 1 if the caller has a step of the flow.
+-- Returns 0 if the flow was not erased, 1 if it was, and 2 if it is also cancelled.
 local id, at = ARGV[3], tonumber(ARGV[4])
-if redis.call('EXISTS', 'fog:flow:' .. id) == 1 or redis.call('PTTL', '{RESULT_PREFIX}' .. id) ~= -2
-  or redis.call('SISMEMBER', SURVIVORS, id) == 1 then return reply(0) end
-local erased = type(redis.pcall('ZSCORE', '{CANCELLED}', '0:' .. id)) == 'string' and 2 or 1
-for _, event in ipairs(redis.call('ZRANGE', EVENTS, 0, -1)) do
-  -- The period includes its start, because a flow is stored shortly after its mark.
-  local since, upto = string.match(event, '^(%d+) (%d+)')
-  if since and tonumber(since) <= at and at < tonumber(upto) then return reply(erased) end
+
+local function is_lost()
+  for _, event in ipairs(redis.call('ZRANGE', EVENTS, 0, -1)) do
+    -- The period includes its start, because a flow is stored shortly after its mark.
+    local since, upto = string.match(event, '^(%d+) (%d+)')
+    if since and tonumber(since) <= at and at < tonumber(upto) then return true end
+  end
+  -- This store cannot have issued a mark that is in the future.
+  local is_forgotten = gap_around(at) or score(MARKS, -1) < at and at < now
+  if is_forgotten and ARGV[5] == '1' then lose(at) end
+  return is_forgotten
 end
-if at <= score(MARKS, -1) and not gap_around(at) then return reply(0) end
-lose(at)
-return reply(erased)
+
+-- The result is checked last, so that a step reveals the loss even if a handle has already failed the flow.
+if redis.call('EXISTS', 'fog:flow:' .. id) == 1 or redis.call('SISMEMBER', SURVIVORS, id) == 1 or not is_lost()
+  or redis.call('PTTL', '{RESULT_PREFIX}' .. id) ~= -2 then return reply(0) end
+return reply(type(redis.pcall('ZSCORE', '{CANCELLED}', '0:' .. id)) == 'string' and 2 or 1)
 """,
     wall_clock=True,
 )
@@ -200,11 +223,14 @@ class LossDetector(Operations):
             self._last = max(self._last, mark)
         return mark or None
 
-    async def erased(self, flow_id: str) -> Literal["lost", "cancelled"] | None:
-        """Return the outcome of a flow that the store has lost, or `None` if it exists or has merely expired."""
+    async def erased(self, flow_id: str, *, has_step: bool = False) -> Literal["lost", "cancelled"] | None:
+        """Return the outcome of a flow that the store has lost, or `None` if it exists or has merely expired.
+
+        `has_step` specifies that the ID is from a step's message. Only then can it reveal a loss to other clients.
+        """
         if (mark := mark_of(flow_id)) is None:
             return None
-        found = await self._run("look for a lost flow", _FIND_FLOW, flow_id, mark, durable=False)
+        found = await self._run("look for a lost flow", _FIND_FLOW, flow_id, mark, int(has_step), durable=False)
         return None if not found else "lost" if found == 1 else "cancelled"
 
     async def keep_survivor(self, flow_id: str) -> None:
@@ -231,6 +257,8 @@ class LossDetector(Operations):
                     "data loss cannot be detected: %s; update the ACL with `fogactors access redis-acl`", error
                 )
             return 0
-        found = re.fullmatch(rb"(\d{1,16}) \d+ (\d{1,16})", event)
-        self.latest = found and DataLoss(time_of(int(found[2])), time_of(int(found[1])) if int(found[1]) else None)
+        self.latest = None
+        if found := re.fullmatch(rb"(\d{1,16}) (\d{1,16}) (\d{1,16})", event):
+            since, until, detected = map(int, found.groups())
+            self.latest = DataLoss(time_of(detected), time_of(since) if since else None, time_of(until))
         return int(value)

@@ -91,12 +91,14 @@ async def finish_if_lost(
     emit: Callable[[FlowLost], None],
     *,
     is_cancelled: bool = False,
+    has_step: bool = False,
 ) -> bool:
     """Record an outcome for a flow if the store has lost the flow, and return whether it has. Raises `StoreError`.
 
     `is_cancelled` specifies that the caller remembers a cancellation of the flow, which the store may have lost too.
+    See `LossDetector.erased` for `has_step`.
     """
-    if (outcome := await store.loss.erased(flow_id)) is None:
+    if (outcome := await store.loss.erased(flow_id, has_step=has_step)) is None:
         return False
     if is_cancelled or outcome == "cancelled":
         await store.record(TaskResult(task_id=flow_id, name="", state="cancelled", finished=now), ttl_s=ttl_s)

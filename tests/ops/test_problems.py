@@ -91,7 +91,7 @@ def test_status_shows_the_members_of_a_replicated_store(capsys):
 
 @pytest.mark.parametrize(("hours", "codes"), [(23, ["store_data_lost"]), (25, [])])
 def test_data_loss_is_a_problem_for_one_day(hours, codes):
-    store = replace(WELL.store, data_loss=DataLoss(NOW - timedelta(hours=hours), None))
+    store = replace(WELL.store, data_loss=DataLoss(NOW - timedelta(hours=hours), None, NOW))
     assert [line.split()[0] for line in told(store=store)] == codes
 
 

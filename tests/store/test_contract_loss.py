@@ -5,10 +5,16 @@ import time
 import pytest
 
 from fogactors.messages import TaskResult
-from fogactors.store.loss import marked_flow_id
+from fogactors.store.loss import MAX_GAPS, LossDetector, marked_flow_id
 from tests.store.conftest import MemoryHarness
 
 pytestmark = pytest.mark.asyncio
+
+HOUR = 3600 * 10**6
+
+
+def mark_in(hours: int) -> int:
+    return time.time_ns() // 1000 + hours * HOUR
 
 
 async def new_flow(client) -> str:
@@ -79,9 +85,49 @@ async def test_flow_id_reveals_loss_that_no_client_witnessed(harness, store, oth
     flow_id = await new_flow(store)
     restore()
     await other.loss.mark()
-    assert other.loss.latest is None
     assert await other.loss.erased(flow_id) == "lost"
+    assert other.loss.latest is None
+    await other.record(TaskResult(task_id=flow_id, name="", state="failed", finished=other.clock.now()))
+    await other.loss.erased(flow_id, has_step=True)
     assert other.loss.latest is not None
+
+
+@pytest.mark.parametrize("hours", [-3, -1, 1])
+async def test_lookup_of_foreign_id_is_not_a_store_wide_loss(harness, store, hours):
+    harness.execute("ZADD", "fog:loss:marks", first := mark_in(-2), "earlier")
+    harness.execute("ZADD", "fog:loss:gaps", first, 0)
+    await store.loss.mark()
+    await store.loss.erased(marked_flow_id("a-1", mark_in(hours)))
+    assert await store.loss.check() is None
+
+
+async def test_id_from_the_future_does_not_advance_the_marks(store):
+    assert await store.loss.erased("x_fffffffffffff.flow", has_step=True) is None
+    assert await store.loss.mark() < mark_in(1)
+    assert store.loss.latest is None
+
+
+@pytest.mark.parametrize("detected_hours", [-1, 1])
+async def test_restore_marker_is_reported_while_marks_are_ahead(harness, store, detected_hours):
+    harness.execute("ZADD", "fog:loss:marks", ahead := mark_in(2), "earlier")
+    harness.execute("ZADD", "fog:loss:events", ahead, f"0 1 {mark_in(detected_hours)}")
+    flow_id, earlier = await new_flow(store), store.loss.latest
+    await store.loss.mark()
+    harness.execute("SET", "fog:loss:restored", int(time.time()))
+    assert await store.loss.check() != earlier
+    assert await store.loss.erased(flow_id) is None
+
+
+async def test_short_lived_clients_do_not_displace_a_long_gap(harness, store):
+    harness.execute("ZADD", "fog:loss:marks", first := mark_in(-2), "earlier")
+    harness.execute("ZADD", "fog:loss:gaps", first, 0)
+    mark = await store.loss.mark()
+    short_gaps = [each for start in range(mark, mark + MAX_GAPS) for each in (start + 1, start)]
+    harness.execute("ZADD", "fog:loss:gaps", *short_gaps)
+    harness.execute("ZADD", "fog:loss:marks", mark + MAX_GAPS, "short-lived")
+    await LossDetector(store.transport).mark()
+    assert await store.loss.erased(marked_flow_id("a-1", mark_in(-1))) == "lost"
+    assert await store.transport.command("count the gaps", "ZCARD", "fog:loss:gaps") <= MAX_GAPS
 
 
 async def test_survivor_is_not_lost_after_it_expires(harness, store):

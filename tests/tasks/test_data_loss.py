@@ -11,6 +11,9 @@ from fogactors.errors import ResultTimeout, TaskCancelled, TaskFailed
 from fogactors.messages import TaskMessage, TaskResult
 from fogactors.store import local_store
 from fogactors.store.connect import create_store
+from fogactors.store.flows import END, FlowHead, FlowNode
+from fogactors.store.loss import marked_flow_id
+from fogactors.tasks.client import submitter
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.events import FlowLost, ResultStoreUnavailable, StoreDataLost
 from fogactors.tasks.schedules import scheduler
@@ -62,6 +65,17 @@ async def test_step_of_erased_flow_fails_the_flow(is_running):
         fog.advance(16)
         await fog.recorder.wait_for(FlowLost, flow_id=handle.id)
         assert fog.store.result(handle.id).error.type == "FlowLost"
+
+
+async def test_step_reveals_loss_that_no_process_witnessed(monkeypatch):
+    async with shop.testing(roles=("tier-executor",), timings=FAST) as fog:
+        # No client remembers this mark, which is from before the store's first one.
+        monkeypatch.setattr(submitter, "marked_flow_id", lambda unique, _: marked_flow_id(unique, 1))
+        handle = await chain(hold.call("a"), times).submit()
+        await reach("a")
+        fog.store.delete(f"fog:flow:{handle}*")
+        seen.append("open a")
+        await fog.recorder.wait_for(StoreDataLost)
 
 
 async def test_waiting_handle_reports_erased_flow():
@@ -123,6 +137,28 @@ async def test_restored_flow_repeats_the_steps_that_finished_after_the_backup():
         await fog.scheduler.store.loss.mark()
         restore()
         assert await handle.result(30) == 2
+
+
+@pytest.mark.parametrize("has_marks", [False, True])
+@pytest.mark.parametrize(
+    ("until_hours", "detected_hours"), [(-2, -2), (-2, 0), (2, -2)], ids=["prompt", "late", "ahead"]
+)
+async def test_reaper_reopens_only_flows_from_before_the_loss(has_marks, until_hours, detected_hours):
+    async with shop.testing(roles=("dlq-reaper",), timings=FAST) as fog:
+        store, now, hour = local_store(fog.store), datetime.now(UTC), 3600 * 10**6
+        until, detected = (int(now.timestamp() * 10**6) + hours * hour for hours in (until_hours, detected_hours))
+        keys = []
+        for name, mark, hours in (("after", until, -1), ("before", until - 1, -3)):
+            flow_id = marked_flow_id(name, mark if has_marks else None)
+            head = FlowHead(id=flow_id, name="flow", created=now + timedelta(hours=hours), correlation_id="c")
+            await store.flows.add(head, [FlowNode(number=1, slot=END, after=2)], 600)  # The step is never ready.
+            keys.append(f"fog:flow:{flow_id}")
+        # The second loss is handled only after the reaper has visited every flow for the first.
+        for number in range(2):
+            fog.store.execute("HDEL", keys[1], "reopened")
+            fog.store.execute("ZADD", "fog:loss:events", until + number, f"1 {until} {detected + number}")
+            await eventually(lambda: fog.store.execute("HGET", keys[1], "reopened"), "the reopened flow")
+        assert not fog.store.execute("HGET", keys[0], "reopened")
 
 
 @pytest.mark.parametrize("last", [total, paged_total])

@@ -10,7 +10,7 @@ import anyio
 from fogactors.bus.base import Bus
 from fogactors.core import Actor
 from fogactors.core.scopes import move_on_when
-from fogactors.errors import StoreError
+from fogactors.errors import StoreError, WireError
 from fogactors.roles.base import RoleContext
 from fogactors.store.breaker import is_corrupt, within
 from fogactors.store.loss import DataLoss, mark_of, time_of
@@ -69,21 +69,30 @@ class FlowRepairer(Actor[None]):
 
         Those steps may have run since the backup was made, in which case no message is left to finish them.
         """
-        store, loss = self._store, await within(self._timings.store_timeout_s, self._watcher.check())
+        loss = await within(self._timings.store_timeout_s, self._watcher.check())
         if loss is None or loss == self._handled:
             return
-        async for flow_id in store.flows.unclosed():
-            submitted = time_of(mark_of(flow_id) or 0)
-            if submitted >= loss.detected:
-                continue
-            if loss.since is None or submitted >= loss.since:
-                await store.loss.keep_survivor(flow_id)
+        async for flow_id in self._store.flows.unclosed():
             try:
-                await store.flows.reopen(flow_id, loss.detected.isoformat())
-            except StoreError as error:
-                if not is_corrupt(error):
+                await self._reopen(flow_id, loss)
+            except (StoreError, WireError) as error:
+                if isinstance(error, StoreError) and not is_corrupt(error):
                     raise
         self._handled = loss
+
+    async def _reopen(self, flow_id: str, loss: DataLoss) -> None:
+        """Reopen a flow, unless it was submitted after the loss."""
+        store = self._store
+        if (mark := mark_of(flow_id)) is None:
+            state = await store.flows.state(flow_id)
+            # `until` is ahead of the clock if the marks are, and `detected` may be long after the loss.
+            if state is None or state.head.created >= min(loss.until, loss.detected):
+                return
+        elif time_of(mark) >= loss.until:
+            return
+        elif loss.since is None or time_of(mark) >= loss.since:
+            await store.loss.keep_survivor(flow_id)
+        await store.flows.reopen(flow_id, loss.detected.isoformat())
 
     async def _due(self) -> list[str]:
         if not self._bus.is_open:

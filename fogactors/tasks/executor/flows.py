@@ -92,7 +92,8 @@ class FlowSteps:
     async def _advance(self, flow_id: str) -> None:
         while self._advancing[flow_id]:
             self._advancing[flow_id] = False
-            in_flight = await self._advancer.advance(flow_id, is_cancelled=self._is_cancelled(flow_id)) or 0
+            is_cancelled = self._is_cancelled(flow_id)
+            in_flight = await self._advancer.advance(flow_id, is_cancelled=is_cancelled, has_step=True) or 0
             await asyncio.sleep(COLLECT_S * in_flight / WINDOW)
         del self._advancing[flow_id]
 

@@ -78,12 +78,13 @@ class Advancer:
     history: HistoryWriter | None
     timings: Timings
 
-    async def advance(self, flow_id: str, *, is_cancelled: bool = False) -> int | None:
+    async def advance(self, flow_id: str, *, is_cancelled: bool = False, has_step: bool = False) -> int | None:
         """Perform a flow's pending work, and return the number of its steps that are in flight.
 
         If an error occurs, log it and return `None`. The flow will become due again later.
 
         A flow that the store has lost fails, unless `is_cancelled` specifies that the caller knows of its cancellation.
+        `has_step` specifies that the caller has received one of the flow's steps, which proves that the flow existed.
         """
         try:
             if not self.store.clock.is_shared:
@@ -97,7 +98,9 @@ class Advancer:
                     await self._publish_all(flow_id, taken.steps)
                 elif not taken.in_flight:
                     store, now, ttl_s = self.store, self.now(), self.result_ttl_s
-                    await finish_if_lost(store, flow_id, now, ttl_s, self.worker, self.emit, is_cancelled=is_cancelled)
+                    await finish_if_lost(
+                        store, flow_id, now, ttl_s, self.worker, self.emit, is_cancelled=is_cancelled, has_step=has_step
+                    )
                 published += len(taken.steps)
                 # Stop after publishing `WINDOW` steps, because no more can be published until they finish. The
                 # executors that run those steps will continue to advance the flow.
