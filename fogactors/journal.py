@@ -136,7 +136,7 @@ class Journal:
         entries: The key-value entries found at startup, keyed by kind and key. Each one is a pair containing the
             expiration time as a Unix timestamp and the value.
         large_strings: The expiration time and the size of each `string` entry that has at least `LARGE_BYTES` bytes.
-            These are left out of `entries`, and must be read with `read_string`.
+            They are omitted from `entries` and must be read with `read_string`.
         set_aside: The new path of a corrupt database that was renamed at startup, if any.
         last_error: The error message from the last transaction, or an empty string if it succeeded. A failed
             transaction is retried until it succeeds.

@@ -368,7 +368,7 @@ class StoreMemory(Struct, kw_only=True, frozen=True):
     Attributes:
         used: The memory in use.
         limit: The memory limit.
-        pressure: The share of the memory available to fogactors that is in use. Results are evicted above 0.75.
+        pressure: The used fraction of the memory that is available to fogactors. Results are evicted above 0.75.
         kinds: The size of each kind of data.
         limits: The size at which new data of each kind is rejected, if the other kinds keep their current sizes.
         retention_s: The age at which results were evicted in the last minute, or `None` if none were evicted.

@@ -155,7 +155,7 @@ class BrokerAdmin:
                     source = await channel.declare_queue(name, durable=True, arguments=arguments)
                     entrance = await channel.declare_exchange(f"{name}.in", "fanout", auto_delete=True)
                     await source.bind(entrance)
-                    # The first routable message arrives with any setting. The second needs a 33rd delivery in flight.
+                    # The first routable message always arrives. The second arrives only if the prefetch exceeds 32.
                     for key in ["unroutable"] * (DEFAULT_DEAD_LETTER_PREFETCH - 1) + ["routable"]:
                         await entrance.publish(aio_pika.Message(b""), key)
                     await arrivals.acquire()

@@ -79,7 +79,7 @@ class StoreStatus(Struct, kw_only=True):
         eviction: The Redis `maxmemory-policy` setting.
         append_only: The Redis `appendonly` setting, which determines whether data is written to disk.
         sync: The Redis `appendfsync` setting.
-        data_loss: The most recent loss of data, however long ago.
+        data_loss: The most recent data loss, regardless of its age.
     """
 
     address: str = field(name="place")

@@ -246,7 +246,7 @@ async def wait_for_store(settings: Settings, store: Store, *, runs_scripts: bool
     """Wait until the store is reachable, and check it. This completes the check that `wait_for_servers` may skip.
 
     Raises:
-        StoreRejected: The store has rejected the login, or has been unsupported, for `[bus] setup_wait_s`.
+        StoreRejected: The store still rejects the login, or is still unsupported, after `[bus] setup_wait_s`.
     """
     deadline = math.inf
     for attempt in count():

@@ -19,7 +19,7 @@ _CORRUPT: Final = re.compile(r"WRONGTYPE|script:\d+: (attempt to|bad argument|Ex
 def is_corrupt(error: Exception) -> bool:
     """Return whether a request failed because one of its keys has the wrong type or content.
 
-    Such an error recurs for that record, and says nothing about the store or about other records.
+    Such an error recurs for that record, but does not indicate a problem with the store or with other records.
     """
     return isinstance(error, StoreError) and _CORRUPT.search(str(error)) is not None
 
@@ -37,7 +37,7 @@ class CircuitBreaker:
 
     A failure opens the breaker. Calls then fail immediately, except for one trial call after `retry_s`. The breaker
     closes when a call succeeds or raises an error that is not an instance of `opens_on`.
-    A corrupt record never opens it.
+    An error caused by a corrupt record never opens the breaker.
 
     Attributes:
         timeout_s: The timeout for each call, in seconds.

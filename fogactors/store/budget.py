@@ -4,16 +4,20 @@ Redis cannot choose what to evict, because it does not know which keys are still
 data counts its bytes by kind, and the rules below apply. *Available* memory is the free memory plus the counted bytes,
 so the server's overhead and other applications' data reduce it.
 
-- **Results** are indexed when they are recorded. When less than `HEADROOM` of the available memory is free, they are
-  evicted in order of expiry, but never before `MIN_RETENTION_S`. If that does not free enough, executors wait.
-- **Live data** is never evicted, and may use `LIVE_SHARE` of the available memory. New data of one kind is rejected
-  once that kind uses twice as much as the share has left, so no kind can lock out the others. This is the dynamic
-  threshold of Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches" (1998).
+- **Results** are added to an eviction index when they are recorded. When less than `HEADROOM` of the available memory
+  is free, they are evicted in order of expiry, but only once they are `MIN_RETENTION_S` old. If that does not free
+  enough memory, executors wait before they record more results (backpressure).
+- **Live data**, such as flows and schedules (see `LIVE_KINDS`), is never evicted, and may use `LIVE_SHARE` of the
+  available memory. The unused part of that share is the *spare* memory. New data of one kind is rejected once that
+  kind uses twice the spare memory, so no kind can starve the others. This is the dynamic threshold of Choudhury and
+  Hahne, "Dynamic queue length thresholds for shared-memory packet switches" (1998).
+
+A *bucket* counts the live data of one kind that expires at about the same time. Its bytes are subtracted at that time.
 
 | Key | Type | Content |
 |---|---|---|
 | `fog:budget:usage` | hash | The bytes of each kind and each bucket, and the times of the last eviction and wait |
-| `fog:budget:buckets` | sorted set | `<kind> <time>`: the live data that expires at about that time |
+| `fog:budget:buckets` | sorted set | The buckets, named `<kind> <time>` and scored by that time |
 | `fog:budget:recent` | list | The index entries that are younger than `MIN_RETENTION_S` |
 | `fog:budget:evictable` | sorted set | The older index entries, scored by expiry time |
 
@@ -73,10 +77,11 @@ local function now_ms()
   return time[1] * 1000 + math.floor(time[2] / 1000)
 end
 
--- A full Redis checks only a script's first write, and always accepts a deletion. This one changes nothing.
+-- Redis applies its memory limit only to a script's first write, and always accepts a deletion. This no-op deletion
+-- therefore lets the rest of the script write to a full store.
 local function ignore_memory_limit() redis.call('HDEL', USAGE, '') end
 
--- Adds bytes to a kind, or subtracts them. With a time to live, the change is undone when that time has passed.
+-- Adds `bytes`, which may be negative, to the usage of a kind. If `ttl` is given, the change is undone after that time.
 local function charge(kind, bytes, ttl)
   redis.call('HINCRBY', USAGE, kind, bytes)
   if not ttl then return end
@@ -163,7 +168,7 @@ local function promote(now)
   end
 end
 
--- Drops expired entries, and evicts results while memory is short. Returns true if it stopped before it was done.
+-- Drops expired entries, and evicts results while memory is low. Returns true if it reached its work limit.
 local function evict(now)
   local work = 0
   while work < 2000 do
@@ -198,7 +203,7 @@ local function needs_backpressure()
   if evict(now) or not age or not is_attainable(budget.limit) then return false end
   local results = math.min(budget.results, budget.used)
   if budget.free + results <= 0 then return false end -- Waiting would not help.
-  -- The reserve shrinks until the oldest result can be evicted, so a burst slows down instead of stopping.
+  -- The required free memory decreases as the oldest result ages, so a burst is throttled instead of blocked.
   if budget.free >= results * (0.3 - 0.15 * age / MIN_RETENTION) then return false end
   redis.call('HSET', USAGE, 'waited_at', now)
   return true
@@ -227,7 +232,7 @@ return reply
 """)
 
 _TRIM: Final = LuaScript(f"""{BUDGET}{EVICTION}{COUNT_DEAD_LETTERS}
--- Returns 1 if there is more to do.
+-- Returns 1 if work remains and the script must be called again.
 measure()
 local now = now_ms()
 local expired = redis.pcall('ZRANGE', 'fog:cancelled', '-inf', now, 'BYSCORE', 'LIMIT', 0, 1000)
@@ -269,9 +274,9 @@ class BudgetStore(Operations):
         )
 
     async def trim(self) -> None:
-        """Remove expired bookkeeping and cancellations, and evict results if memory is short.
+        """Remove expired bookkeeping and cancellations, and evict results if memory is low.
 
-        Executors also evict whenever they record results. This method covers the times when no task finishes.
+        Executors also evict whenever they record results. This method is needed while no tasks are finishing.
         """
         while await self.transport.run("free memory", _TRIM, [], [], durable=False):
             pass

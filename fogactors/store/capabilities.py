@@ -45,7 +45,7 @@ _NO_CLUSTER: Final = (
 
 @cache
 def passed_checks(url: str) -> set[bool]:
-    """Return the `runs_scripts` values with which a server has passed. All clients in this process share this set."""
+    """Return the `runs_scripts` values for which a server has passed the check. The set is shared process-wide."""
     return set()
 
 
@@ -72,7 +72,7 @@ def check_replies(replies: Sequence[Any], *, runs_scripts: bool, is_discovered: 
 
     Args:
         runs_scripts: Whether the user needs permission to run scripts. Some roles, such as `heartbeat`, do not.
-        is_discovered: Whether Redis Sentinel chose the server, in which case a replica only indicates a failover.
+        is_discovered: Whether Redis Sentinel chose the server, in which case a replica indicates a failover.
 
     Raises:
         StoreUnsupported: The server does not meet a requirement.

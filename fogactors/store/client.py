@@ -68,7 +68,7 @@ class Store(
     async def check(self, timeout: float = 10.0, *, runs_scripts: bool = False) -> None:
         """Check that the server is supported and read its clock, in one round trip.
 
-        Once a server has passed, later calls in this process only read the clock.
+        Once a server has passed the check, later calls in this process only read the clock.
 
         Args:
             timeout: The timeout in seconds.

@@ -245,7 +245,7 @@ class DeadLetterIndex(Operations):
         return await self._run("read the dead-letter index position", _POSITION)
 
     async def checksum(self, offset: int) -> str:
-        """Return the checksum of the last record that was applied if it had this offset, otherwise an empty string."""
+        """Return the checksum of the last applied record, or an empty string if that record is not at `offset`."""
         last = await self._run("read the last indexed record", _LAST) or b""
         at, _, checksum = last.decode(errors="replace").partition(" ")
         return checksum if at == str(offset) else ""

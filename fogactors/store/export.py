@@ -38,7 +38,7 @@ def copy_plan(source: Keyspace, target: Store) -> dict[str, tuple[Callable[[byte
             await write("SET", key, value, "NX", "PX", ttl_ms)
         else:
             for field, content in list(value.fields.items()):
-                if field:  # The unnamed field is the size that the source's memory budget has counted.
+                if field:  # Skip the unnamed field, which holds the size counted by the source's memory budget.
                     await write("HSETNX", key, field, content)
             await write("PEXPIRE", key, ttl_ms, "NX")
 

@@ -246,7 +246,7 @@ local function flow_on_recorded(key, result)
   local flow = 'fog:flow:' .. id
   if tonumber(number) > tonumber(redis.call('HGET', flow, 'steps') or -1) then return end
   if redis.call('HEXISTS', flow, 'result:' .. number) == 1 then return end
-  -- A step's result replaces its message. A slightly larger result fits in the allowance for the step.
+  -- A step's result replaces its message. STEP_BYTES already covers a slightly larger result.
   local growth = number == 0 and 0 or #result - #(redis.call('HGET', flow, 'task:' .. number) or '')
   if growth > {STEP_BYTES // 2} then
     local is_running = redis.call('HEXISTS', flow, END) == 0
@@ -386,7 +386,8 @@ return due
 _UNCLOSED: Final = _script("return redis.call('ZSCAN', DUE, ARGV[2], 'COUNT', PAGE)")
 
 _REOPEN: Final = _script("""
--- ARGV: the loss. An attempt record would make the executor reject the new copy of its step as a duplicate.
+-- ARGV: an identifier of the data loss.
+-- Attempt records are deleted, because the executor would otherwise reject the republished steps as duplicates.
 if not redis.call('ZSCORE', DUE, id) or redis.call('HGET', flow, 'reopened') == ARGV[2] then return end
 ignore_memory_limit()
 redis.call('HSET', flow, 'reopened', ARGV[2])
@@ -443,7 +444,7 @@ class FlowStore(Operations):
         call is late, the `START` node finishes the flow without a result.
 
         Raises:
-            StoreFull: Flows have reached their share of the memory, or this flow has.
+            StoreFull: Flows have reached their share of the memory, or this flow is too large.
         """
         pairs = [
             (encode(msgspec.structs.replace(node, task=_NO_TASK)).decode(), bytes(node.task).decode()) for node in nodes
@@ -475,7 +476,8 @@ class FlowStore(Operations):
     async def due(self, limit: int, lease_s: float = 0.0) -> list[str]:
         """Return the IDs of up to `limit` flows that may have pending work for `take`, most overdue first.
 
-        Unless `take` succeeds, they are next due in `lease_s` seconds, so flows that keep failing do not hide others.
+        The returned flows are not due again for `lease_s` seconds unless `take` succeeds. This prevents flows that
+        fail repeatedly from starving the others.
         """
         found = await self._run("find due flows", _DUE, "due", limit, round(lease_s * 1000), durable=False)
         return [each.decode(errors="replace") for each in found]

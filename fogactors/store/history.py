@@ -24,7 +24,7 @@ KEEP_S: Final = 7 * 24 * 3600.0
 MAX_MB: Final = 64
 """The default size limit for the history, in MiB. `KEEP_S` is the default age limit."""
 MIN_SHARE: Final = 0.05
-"""The share of the store's memory limit that the history keeps when memory is short."""
+"""The fraction of the store's memory limit that the history may still use when memory is low."""
 CHUNK_BYTES: Final = 256 * 1024
 """The maximum size of a chunk in bytes. The same limit applies to pages, so that each page fits in one message."""
 OVERHEAD_BYTES: Final = 200
@@ -62,7 +62,7 @@ local function trim(keep_s, max_bytes)
     local entry = redis.call('LINDEX', sizes, 0)
     if not entry then return bytes ~= 0 and redis.call('HDEL', state, 'bytes') end
     local position, size = string.match(entry, '^(%d+) (%d+)$')
-    if not position then position, size = '0', '0' end -- A corrupt entry must not keep the later chunks forever.
+    if not position then position, size = '0', '0' end -- A corrupt entry must not block the trimming of later chunks.
     if bytes <= tonumber(max_bytes) and tonumber(position) > now - keep_s * 1000000 then return end
     redis.call('LPOP', sizes)
     redis.call('XTRIM', log, 'MINID', position .. '-1')
@@ -75,7 +75,7 @@ _APPEND: Final = LuaScript(
     f"""{_COMMON}
 local set = redis.call('HMGET', limits, 'keep_s', 'max_bytes')
 local keep_s, max_bytes = set[1] or {KEEP_S}, set[2] or {MAX_MB << 20}
-trim(keep_s, max_bytes) -- first, because a full Redis rejects a script that begins with a write that needs memory
+trim(keep_s, max_bytes) -- Trim first, because a full Redis rejects a script whose first write needs memory.
 local position = string.format('%.0f', math.max(now, (tonumber(redis.call('HGET', state, 'last')) or 0) + 1))
 local size = #ARGV[1] + {OVERHEAD_BYTES}
 redis.call('XADD', log, position .. '-0', 'chunk', ARGV[1])
@@ -89,7 +89,7 @@ trim(keep_s, max_bytes)
 
 _LIMIT: Final = LuaScript(
     f"""{_COMMON}
-trim(ARGV[1], ARGV[2]) -- first, because a full Redis rejects a script that begins with a write that needs memory
+trim(ARGV[1], ARGV[2]) -- Trim first, because a full Redis rejects a script whose first write needs memory.
 redis.call('HSET', limits, 'keep_s', ARGV[1], 'max_bytes', ARGV[2])
 """,
     wall_clock=True,

@@ -1,6 +1,7 @@
 """Holds, which keep a result from expiring or being evicted while another task still needs it.
 
-A hold can be placed before the result exists. Holds expire, so the crash of a holder cannot leak memory.
+The task that needs the result is the *holder*. A hold can be placed before the result exists. Holds expire, so a holder
+that crashes cannot leak memory.
 
 | Key | Type | Content |
 |---|---|---|
@@ -23,7 +24,7 @@ _HOLD_BYTES: Final = 3 * KEY_BYTES
 RETAIN: Final = """
 local function hold_key(id) return 'fog:hold:on:' .. id end
 
--- Sets the retention of a finished task's keys: `ttl`, unless the task's result is held.
+-- Makes a finished task's keys expire after `ttl`, or later if the task's result is held.
 local function retain(id, keys, bytes, ttl)
   local held = redis.call('PTTL', hold_key(id))
   if held > 0 and measure().held_results < 2 * budget.spare then
@@ -41,7 +42,7 @@ end
 """Lua code for the scripts that store results. It requires `BUDGET`."""
 
 _PRELUDE: Final = f"""{BUDGET}{RETAIN}
--- KEYS: the holder's list. ARGV: holder, ttl in ms, and then the script's own.
+-- KEYS: the holder's list. ARGV: holder, ttl in ms, and then the script's own arguments.
 local holder, ttl = ARGV[1], tonumber(ARGV[2])
 
 -- Applies `retain` to a task's result and, for a finished flow, to the flow.
@@ -119,7 +120,7 @@ class HoldStore(Operations):
     async def release(self, holder: str, result_ttl_s: float) -> None:
         """Remove all of a holder's holds.
 
-        A result that has no other holder then expires after its own time to live, or else after `result_ttl_s` seconds.
+        A result that has no other holder then expires after its `result_ttl`, which defaults to `result_ttl_s` seconds.
         """
         while await self.transport.run(
             "release results", _RELEASE, [holder_key(holder)], [holder, ttl_ms(result_ttl_s)]

@@ -1,14 +1,18 @@
-"""Detection of data loss: a store that was erased, or that went back in time because a backup was restored.
+"""Detection of data loss: a store that was erased, or that was rolled back by restoring a backup.
 
 A client writes a *mark*, which is a timestamp that is higher than every earlier one, and remembers it once the store
 has confirmed the write. If the store later has an older mark for that client, or none, it has lost a confirmed write.
-Each client has its own mark, because other clients would advance a shared one and hide the loss. Server IDs are of no
-use here: they change in a harmless restart or failover, and stay the same when keys are restored into a running server.
+Each client has its own mark, because other clients would advance a shared one and hide the loss. Server IDs cannot
+detect a loss: they change in a harmless restart or failover, but not when keys are restored into a running server.
 
-A flow's ID contains the mark that was written when the flow was submitted. This distinguishes a flow that was erased,
-whose mark is in a lost period, from one that has finished and expired. The ID also reveals a loss that no process
-witnessed: a client's first mark records the *gap* since the previous mark, and an intact store issued no mark in a gap.
-Only the ID in a step's message is evidence of a loss, because a handle can be given a mistyped or foreign ID.
+Each loss is recorded with its *lost period*, the time range whose writes are missing. A flow's ID contains the mark
+that was written when the flow was submitted. If a missing flow's mark is in a lost period, the flow was erased.
+Otherwise, it has finished and expired.
+
+A flow's ID can also reveal a loss that no running client detected. When a client writes its first mark, the store
+records a *gap*: the interval between the store's newest mark and the new one. An intact store has issued no mark within
+a gap, so a flow whose mark is in a gap was lost. Such a loss is recorded only if the ID comes from a step's message,
+because a handle can be created with an ID that is mistyped or belongs to another store.
 
 | Key | Type | Content |
 |---|---|---|
@@ -16,7 +20,7 @@ Only the ID in a step's message is evidence of a loss, because a handle can be g
 | `fog:loss:gaps` | sorted set | The mark before each gap, scored by the mark after it |
 | `fog:loss:events` | sorted set | `<since> <until> <detected>` for each loss, scored by the mark that recorded it |
 | `fog:loss:survivors` | set | The flows that were found in the store although their marks are in a lost period |
-| `fog:loss:restored` | string | The Unix time of a restore, written by whoever restored the data |
+| `fog:loss:restored` | string | The Unix time of a restore, written by the tool or operator that performed it |
 
 Marks are in microseconds. They never decrease, so they are ahead of the clock after the clock has been set back.
 """
@@ -42,7 +46,7 @@ MAX_EVENTS: Final = 100
 KEEP_MS: Final = 400 * 24 * 3600 * 1000
 """How long the keys outlive the last mark. This is longer than the longest delay of a task."""
 WARN_FOR: Final = timedelta(days=1)
-"""How long a loss is reported as a problem. The idempotency keys that were lost have expired by then, by default."""
+"""How long a loss is reported as a problem. By default, the lost idempotency keys would have expired by then."""
 
 _GAPS: Final = "fog:loss:gaps"
 _SURVIVORS: Final = "fog:loss:survivors"
@@ -56,8 +60,8 @@ class DataLoss(Struct, frozen=True):
 
     Attributes:
         detected: When the loss was detected, on the store's clock.
-        since: The time that the store went back to, or `None` if it was erased. The data may be slightly newer.
-        until: The end of the lost period, which can be long before the detection. Like `since`, it is a mark's time.
+        since: The time that the store was rolled back to, or `None` if it was erased. The data may be slightly newer.
+        until: The end of the lost period, which can be long before `detected`. Like `since`, it comes from a mark.
     """
 
     detected: datetime
@@ -86,7 +90,7 @@ def time_of(mark: int) -> datetime:
 
 
 _PRELUDE: Final = f"""
--- ARGV: the client, its last confirmed mark or 0, and then the script's own.
+-- ARGV: the client, its last confirmed mark or 0, and then the script's own arguments.
 local MARKS, GAPS, EVENTS = 'fog:loss:marks', '{_GAPS}', 'fog:loss:events'
 local SURVIVORS, RESTORED = '{_SURVIVORS}', 'fog:loss:restored'
 local kinds = {{[MARKS] = 'zset', [GAPS] = 'zset', [EVENTS] = 'zset', [SURVIVORS] = 'set', [RESTORED] = 'string'}}
@@ -171,8 +175,8 @@ end)))
 
 _FIND_FLOW: Final = LuaScript(
     f"""{_PRELUDE}
--- ARGV: id, the flow's mark, and 1 if the caller has a step of the flow.
--- Returns 0 if the flow was not erased, 1 if it was, and 2 if it is also cancelled.
+-- ARGV: id, the flow's mark, and 1 if the ID comes from a step's message.
+-- Returns 0 if the flow was not erased, 1 if it was erased, and 2 if it was both erased and cancelled.
 local id, at = ARGV[3], tonumber(ARGV[4])
 
 local function is_lost()
@@ -213,7 +217,7 @@ class LossDetector(Operations):
         self._has_warned = False
 
     async def check(self) -> DataLoss | None:
-        """Return the most recent loss, whichever client detected it. Nothing is written unless a loss is new."""
+        """Return the most recent loss that any client has detected. Write to the store only to record a new loss."""
         await self._run("check for data loss", _CHECK, durable=False)
         return self.latest
 
@@ -226,7 +230,8 @@ class LossDetector(Operations):
     async def erased(self, flow_id: str, *, has_step: bool = False) -> Literal["lost", "cancelled"] | None:
         """Return the outcome of a flow that the store has lost, or `None` if it exists or has merely expired.
 
-        `has_step` specifies that the ID is from a step's message. Only then can it reveal a loss to other clients.
+        Pass `has_step=True` if the ID comes from a step's message. A loss that the ID reveals is then recorded, so that
+        other clients see it.
         """
         if (mark := mark_of(flow_id)) is None:
             return None
@@ -239,7 +244,7 @@ class LossDetector(Operations):
         await self.transport.command("record a restored flow", "PEXPIRE", _SURVIVORS, KEEP_MS)
 
     async def adopt_flows(self) -> None:
-        """Treat the flows that another store has run until now as expired instead of lost."""
+        """Treat missing flows that were submitted to a previous store as expired instead of lost."""
         if await self.mark():
             await self.transport.command("adopt earlier flows", "DEL", _GAPS)
 

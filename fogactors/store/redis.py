@@ -199,7 +199,7 @@ class RedisTransport(Transport):
         async with self._request(operation, "TIME"):
             replies = await self._probe(PROBES)
             check_replies(replies, runs_scripts=runs_scripts, is_discovered=is_discovered)
-            # With Redis Sentinel, requests start to wait as soon as there is a replica.
+            # With Redis Sentinel, durable requests wait for a replica as soon as one exists.
             if required or (is_discovered and required is None):
                 check_replication(await self._probe(REPLICATION_PROBES))
         self._passed.update({runs_scripts, False})
@@ -246,7 +246,7 @@ class RedisTransport(Transport):
         return self._clients[address]
 
     async def _follow_primary(self, discovery: Discovery) -> None:
-        """Send further requests to the current primary."""
+        """Send subsequent requests to the current primary."""
         self._client = self._client_at(await discovery.primary())
 
     async def _check_primary(self, client: Any) -> None:

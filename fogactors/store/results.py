@@ -37,7 +37,7 @@ Recorded = Literal["recorded", "duplicate"]
 
 _BACKPRESSURE: Final = -1
 _RECORDING: Final = f"""{BUDGET}{EVICTION}{RETAIN}{ON_RECORDED}
--- Returns the reply with which to reject or defer new results, if any. Only a writer that can wait also evicts.
+-- Returns an error or backpressure reply if new results cannot be stored. Evicts results only if `can_wait` is set.
 local function refusal(can_wait)
   if can_wait == '1' and needs_backpressure() then return {_BACKPRESSURE} end
   if measure().is_full and budget.free <= 0 then return out_of_memory() end
@@ -46,8 +46,8 @@ end
 
 _RECORD: Final = LuaScript(f"""{_RECORDING}
 -- KEYS: result, attempt, starts. ARGV: body, generation, ttl in ms, channel, id, `can_wait`, `is_provisional`.
--- Returns 1 (recorded) or 0 (there is another). The attempt expires with the result. If it were kept for longer, the
--- same task, submitted again, would look like a second copy.
+-- Returns 1 (recorded) or 0 (duplicate). The attempt record expires with the result. If it were kept for longer, a
+-- resubmission of the same task would be treated as a duplicate.
 local known = redis.pcall('GET', KEYS[1])
 if type(known) == 'string' then -- Anything that is not a result is replaced.
   local readable, old = pcall(cjson.decode, known)
@@ -190,7 +190,7 @@ class ResultOperations(Operations):
             `recorded`, so that a client can retry after a lost reply.
 
         Raises:
-            Backpressure: Memory is short, and `can_wait` is true. Nothing was stored.
+            Backpressure: The store is low on memory, and `can_wait` is true. Nothing was stored.
         """
         task_id = result.task_id
         keys = [result_key(task_id), *_attempt_keys(result)]
@@ -225,7 +225,7 @@ class ResultOperations(Operations):
             The indexes of the results that were not stored. Pass each of those results to `record`.
 
         Raises:
-            Backpressure: Memory is short. Nothing was stored.
+            Backpressure: The store is low on memory. Nothing was stored.
         """
         finished: dict[str, list[str]] = {}
         for each in results:

@@ -137,7 +137,7 @@ _UPCOMING: Final = LuaScript(
 _PAGE: Final = LuaScript("return redis.call('ZRANGE', KEYS[1], '(' .. ARGV[1], '+', 'BYLEX', 'LIMIT', 0, ARGV[2])")
 
 _REVISIONS: Final = LuaScript(f"""
--- KEYS: ids. ARGV: service, limit. In ASCII, the slash that follows the service's name precedes the zero.
+-- KEYS: ids. ARGV: service, limit. The range covers the prefix `<service>/`, because `0` follows `/` in ASCII.
 local found = {{}}
 local ids = redis.call('ZRANGE', KEYS[1], '[' .. ARGV[1] .. '/', '(' .. ARGV[1] .. '0', 'BYLEX', 'LIMIT', 0, ARGV[2])
 for _, id in ipairs(ids) do

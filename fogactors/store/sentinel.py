@@ -1,9 +1,9 @@
 """Find the primary of a replicated store through Redis Sentinel.
 
-redis-py has its own `Sentinel` client, but it asks one Sentinel after another whenever it opens a connection, and
+redis-py has its own `Sentinel` client, but it queries the Sentinels sequentially whenever it opens a connection, and
 accepts the first reply. An unreachable Sentinel can therefore use up every request's timeout, a partitioned Sentinel
-can name a former primary, and open connections never move. This module instead asks all Sentinels concurrently, outside
-of any request, and uses the reply with the highest configuration epoch, as the Sentinels themselves do.
+can report a former primary, and open connections never switch to a new one. This module instead queries all Sentinels
+concurrently in the background, and uses the reply with the highest configuration epoch, as the Sentinels themselves do.
 
 The queries run in threads, because the heartbeat thread has no event loop, and because the lookup of a failed host's
 name can hang (see `isolate_lookups`).
@@ -109,7 +109,7 @@ class Discovery:
         return primary
 
     async def survey(self) -> Replication:
-        """Ask every Sentinel for the members of the store, and return the view with the highest epoch."""
+        """Query every Sentinel for the members of the store, and return the view with the highest epoch."""
         views: dict[str, tuple[int, Replication]] = {}
 
         async def ask(sentinel: _Sentinel) -> None:
@@ -126,7 +126,7 @@ class Discovery:
 
     @contextmanager
     def watch(self) -> Generator[None]:
-        """Watch a request. If it fails or its caller stops waiting, the next request asks the Sentinels first."""
+        """Watch a request. If it fails or is cancelled, query the Sentinels again after at most `RETRY_S`."""
         try:
             yield
         except BaseException:

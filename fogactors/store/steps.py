@@ -24,7 +24,7 @@ TASK_SHARE: Final = 0.1
 """The share of the store's memory limit that the steps of one task may use."""
 
 _PRELUDE: Final = f"""{BUDGET}
--- KEYS: steps. Each write changes the expiry time of all the steps, so their bytes move to another bucket.
+-- KEYS: steps. Each write changes the expiry time of all the steps, so the budget counts them in a different bucket.
 local size = tonumber(redis.call('HGET', KEYS[1], '')) or 0
 local function refund()
   if size > 0 then charge('steps', 0 - size, redis.call('PTTL', KEYS[1])) end
@@ -32,7 +32,7 @@ end
 """
 
 _GET: Final = LuaScript(f"""{BUDGET}
--- KEYS: steps. ARGV: name. A task is rejected here, before its first step has had any effect.
+-- KEYS: steps. ARGV: name. The memory budget is checked here, before the task's first step has any side effects.
 return redis.call('EXISTS', KEYS[1]) == 0 and rejection('steps') or redis.call('HGET', KEYS[1], ARGV[1])
 """)
 
@@ -90,7 +90,11 @@ class StepStore(Operations):
         return stored.decode()
 
     async def expire(self, task_id: str, ttl_s: float) -> bool:
-        """Treat a finished task's steps as results that expire in `ttl_s` seconds. Return whether it holds results."""
+        """Make a finished task's steps evictable, like results, and expire them in `ttl_s` seconds.
+
+        Returns:
+            Whether the task holds any results. See `fogactors.store.holds`.
+        """
         keys = [*_keys(task_id), holder_key(task_id)]
         return bool(await self.transport.run("expire steps", _EXPIRE, keys, [math.ceil(ttl_s * 1000)]))
 

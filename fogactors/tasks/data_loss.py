@@ -20,8 +20,9 @@ from fogactors.timings import Timings
 IDLE_MARK_S: Final = 60.0
 """The interval in seconds between the marks of an idle process.
 
-The reaper polls all the time, so it detects any loss that covers this long. A shorter loss is detected by the workers
-that were busy during it, which keep polling for this long after their last task.
+A mark is a timestamp that a process writes to the store in order to detect data loss. The reaper polls continuously, so
+it detects any loss that spans at least this interval. A shorter loss is detected by the workers that were busy at the
+time, which continue to poll for this interval after their last task.
 """
 
 LOST: Final = ErrorInfo(
@@ -62,7 +63,7 @@ class LossWatcher:
         return loss
 
     async def run(self, on_loss: Callable[[], None], is_urgent: Callable[[], bool]) -> None:
-        """Call `on_loss` after each loss, until cancelled. An idle process polls only if `is_urgent` is true."""
+        """Call `on_loss` after each loss, until cancelled. An idle process polls less often, unless `is_urgent()`."""
         timings, busy_until = self._timings, -math.inf
         while True:
             known, is_touched = self._known, self._touched.is_set()
@@ -93,9 +94,9 @@ async def finish_if_lost(
     is_cancelled: bool = False,
     has_step: bool = False,
 ) -> bool:
-    """Record an outcome for a flow if the store has lost the flow, and return whether it has. Raises `StoreError`.
+    """Record an outcome for a flow that the store has lost. Return whether the flow was lost. Raises `StoreError`.
 
-    `is_cancelled` specifies that the caller remembers a cancellation of the flow, which the store may have lost too.
+    Pass `is_cancelled=True` if the flow is known to be cancelled, because the store may have lost the cancellation too.
     See `LossDetector.erased` for `has_step`.
     """
     if (outcome := await store.loss.erased(flow_id, has_step=has_step)) is None:

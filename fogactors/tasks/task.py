@@ -477,7 +477,7 @@ class TaskDef(Generic[P, R]):
                 takes precedence.
             unique_s: How long the idempotency key is remembered, in seconds. Defaults to `[store] idempotency_ttl_s`.
             result_ttl: How long the result is kept after the task finishes, in seconds. Defaults to
-                `[store] result_ttl_s`. The result may be evicted earlier if the store is short of memory.
+                `[store] result_ttl_s`. The result may be evicted earlier if the store is low on memory.
 
         Returns:
             A new task object with the same function and name.
@@ -774,7 +774,7 @@ class TaskDecorator:
             unique_s: How long duplicates are prevented after the first submission, in seconds. Defaults to
                 `[store] idempotency_ttl_s`.
             result_ttl: How long the result is kept after the task finishes, in seconds. Defaults to
-                `[store] result_ttl_s`. The result may be evicted earlier if the store is short of memory.
+                `[store] result_ttl_s`. The result may be evicted earlier if the store is low on memory.
             registry: The registry to add the task to. Defaults to the decorator's registry.
 
         Returns:

@@ -5,7 +5,7 @@ Redis replicates the data, and the Redis Sentinels replace a failed primary. Nei
 that restarts without its data makes the replicas copy its empty dataset, and after a restart of all members, nothing
 records which one has the newest data. This program adds three rules:
 
-1. Redis starts on a separate port, where clients, replicas and Redis Sentinels do not find it. It moves to the usual
+1. Redis starts on a separate port, which clients, replicas and Redis Sentinels do not use. It moves to the usual
    port only after it has copied the primary's data, or after `decide` has chosen it as the primary.
 2. The primary writes a `Position` into the dataset every second, so every copy of the data shows how recent it is.
 3. A member that stays disconnected from the others restarts its servers, and rule 1 applies again.
@@ -166,14 +166,14 @@ def decide(me: str, states: Mapping[str, State | None], *, unchanged_s: float, g
     if loading:
         return Wait(f"{', '.join(loading)} has not loaded its data yet")
     if missing := ", ".join(name for name in states if name not in seen):
-        # A confirmed write is on two members, so any two that kept their data include one that has the write.
+        # A confirmed write is on two members, so at least one of any two members with intact data has it.
         if 2 * sum(state.position.term > 0 for state in seen.values()) <= len(states):
             return Wait(f"the newest data may be on {missing}, which cannot be reached")
         if unchanged_s < grace_s:
             return Wait(f"{missing} cannot be reached; continuing without it after {grace_s:g} s")
     # Among equal positions, the former primary also has all writes that followed its last position.
     best = max(seen, key=lambda name: (seen[name].position, seen[name].position.writer == name))
-    if best == me and unchanged_s > 0:  # Look twice, in case another member was just becoming the primary.
+    if best == me and unchanged_s > 0:  # Poll twice, in case another member is becoming the primary.
         return me
     return Wait(f"{best} has the newest data and is about to become the primary")
 
@@ -186,10 +186,10 @@ class Group:
     """The three members, as seen from the member `me`.
 
     Args:
-        passwords: The secret that this member logs in to the others with, followed by one that it also accepts. They
+        passwords: The secret that this member uses to log in to the others, and a second secret that it accepts. They
             differ while `make update` replaces the secret.
         folder: A directory in memory for the Unix socket and the files that contain passwords.
-        down_after_s: How long the primary must be unreachable before it is replaced. The other timeouts follow from it.
+        down_after_s: How long the primary must be unreachable before it is replaced. Other timeouts derive from it.
     """
 
     me: str
@@ -287,7 +287,7 @@ class Group:
         return f"the Redis Sentinel of {name} cannot reach {', '.join(down)}" if down else ""
 
     def status(self) -> dict[str, Any]:
-        """Return the primary, each member's role, and the reasons why the group cannot afford to lose a member."""
+        """Return the primary, each member's role, and the reasons why the group cannot tolerate a member failure."""
         states = self.states()
         roles = {name: state.role if state else "unreachable" for name, state in states.items()}
         linked = {name: state for name, state in states.items() if state and state.linked}
@@ -330,7 +330,7 @@ class Member:
 
     Args:
         conf: The path of redis.conf.
-        options: Further directives for Redis. `aclfile` lists the clients' users.
+        options: Additional directives for Redis. `aclfile` lists the clients' users.
     """
 
     def __init__(self, group: Group, conf: str, options: Mapping[str, str]) -> None:
@@ -440,7 +440,7 @@ class Member:
         return Path(self._options["aclfile"]).read_text()
 
     def _listen(self, port: int) -> list[str]:
-        """Return the directives that make a server listen on `port`, and use TLS in both directions if it is on."""
+        """Return the directives that make a server listen on `port`, with TLS in both directions if enabled."""
         lines = [
             f"{name} {value}" for name, value in self._options.items() if name.startswith(("tls-", "port", "bind"))
         ]
@@ -464,7 +464,8 @@ class Member:
             f"min-replicas-max-lag {group.down_after_s - 1}",
             "repl-ping-replica-period 1",
             "repl-diskless-sync-delay 0",
-            # This second connection does not announce the member's name, and makes the replica buffer the stream too.
+            # The RDB channel is a second replication connection. It does not announce the member's name, and it makes
+            # the replica buffer the replication stream too.
             "repl-rdb-channel no",
             # The container's memory limit in swarm/replicated.yml includes these two buffers.
             "repl-backlog-size 16mb",
@@ -513,8 +514,8 @@ def reject_dns_queries(listener: socket.socket) -> None:
 
     Swarm removes the name of a container that is down, and forwards queries for unknown names to an external server.
     Redis and Redis Sentinel block while they resolve a name, so a slow external server would stall them during a
-    failure. Redis Sentinel then enters TILT mode and performs no failover. The stack therefore names this function as
-    the container's external server. A closed port is not enough, because Docker 20.10 then sends no reply at all.
+    failure. Redis Sentinel then enters TILT mode and performs no failover. The stack therefore configures this
+    listener as the external server. A closed port is not enough, because Docker 20.10 then sends no reply at all.
     """
     while True:
         query, sender = listener.recvfrom(512)

@@ -23,7 +23,7 @@ class StoreMemoryMeasured(Struct, frozen=True):
 
 
 class ResultEvictionStarted(Struct, frozen=True, kw_only=True):
-    """The store is short of memory, and evicts results after `retention_s` seconds, before they expire."""
+    """The store is low on memory, so it evicts unexpired results once they are `retention_s` seconds old."""
 
     retention_s: float
     limit_mb: int
@@ -32,7 +32,7 @@ class ResultEvictionStarted(Struct, frozen=True, kw_only=True):
 
 
 class ResultEvictionStopped(Struct, frozen=True):
-    """Results are kept until they expire again."""
+    """The store has stopped evicting results, so they are kept until they expire."""
 
 
 class BudgetKeeper(Actor[None]):

@@ -65,9 +65,9 @@ class FlowRepairer(Actor[None]):
         self.ctx.send_after(0.0 if len(due) == CONCURRENCY else self._timings.flow_repair_s, None)
 
     async def _reopen_restored(self) -> None:
-        """After a data loss, have the steps of the remaining flows published again. Raises `StoreError`.
+        """Reopen the flows that survived a data loss, so that their steps are republished. Raises `StoreError`.
 
-        Those steps may have run since the backup was made, in which case no message is left to finish them.
+        Those steps may have run since the backup was made, in which case the broker no longer has their messages.
         """
         loss = await within(self._timings.store_timeout_s, self._watcher.check())
         if loss is None or loss == self._handled:
@@ -85,7 +85,8 @@ class FlowRepairer(Actor[None]):
         store = self._store
         if (mark := mark_of(flow_id)) is None:
             state = await store.flows.state(flow_id)
-            # `until` is ahead of the clock if the marks are, and `detected` may be long after the loss.
+            # Use the earlier time: `until` comes from a mark, which can be ahead of the clock, and `detected` may be
+            # long after the loss.
             if state is None or state.head.created >= min(loss.until, loss.detected):
                 return
         elif time_of(mark) >= loss.until:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 MEMORY_MB: Final = 160
 """The default memory limit in MiB."""
 DISK_RATIO: Final = 10
-"""How many times the memory limit the values that are kept only on disk may use."""
+"""The size limit for values that are stored only on disk, as a multiple of the memory limit."""
 
 Subscriber = Callable[[str, str], None]
 """A callback that receives the channel and the payload of a notification."""
@@ -178,7 +178,10 @@ class Keyspace:
         raise NotImplementedError(f"the embedded store does not support the command {name.decode('latin-1')}")
 
     def memory(self) -> tuple[int, int]:
-        """Return the used memory and the limit, in bytes. If the disk is nearer to its limit, report that instead."""
+        """Return the used memory and the limit, in bytes.
+
+        If the disk usage divided by `DISK_RATIO` exceeds the memory usage, it is reported as the used memory.
+        """
         database = self.database
         used = max(1, database.memory_bytes, database.disk_bytes // DISK_RATIO)
         return used, 1 if self.full else self.max_memory

@@ -121,7 +121,7 @@ class Tracker:
         await self._commands.close()
 
     async def result(self, task_id: str) -> TaskResult | None:
-        """Return a task's result, or `None` if there is none. A flow that the store has lost gets its result here."""
+        """Return a task's result, or `None` if there is none. If a flow was lost, record its outcome first."""
         result = await self._store.result(task_id)
         if not task_id.endswith(FLOW):
             return result

@@ -93,7 +93,7 @@ KILL_S = 3.0
 RESULT_BATCH: Final = 200
 """The maximum number of results per store request, so that no request blocks the store for long."""
 RESULT_BATCH_BYTES: Final = 256 * 1024
-"""The size of the return values at which a batch is full. A request counts toward the store's memory limit."""
+"""The total size of return values that fills a batch. It is limited because requests also use the store's memory."""
 COLLECT_S: Final = 0.005
 BUSY_PER_S: Final = 2000
 """The throughput, in tasks per second, above which results are batched for `COLLECT_S` before they are stored.

@@ -111,7 +111,7 @@ class Cancellations(Loader):
         began = anyio.current_time()
         recorded = await self._store.cancelled()
         self._load_s = anyio.current_time() - began
-        # Forget nothing until it is certain that the missing cancellations have expired, and were not lost.
+        # Keep the cancellations that are missing from the store until a check confirms that no data was lost.
         had_any, self._recorded = bool(self), self._recorded | recorded
         self._changed()
         if not had_any:
@@ -120,7 +120,7 @@ class Cancellations(Loader):
             self._recorded = recorded
 
     async def _write_back(self) -> bool:
-        """Write all cancellations to the store if it has lost data since the last call, and return whether it has."""
+        """Write all cancellations to the store if it has lost data since the last call. Return whether it had."""
         if (loss := await self._store.loss.check()) == self._loss:
             return False
         await self._store.restore_cancelled(self._notified | self._recorded)

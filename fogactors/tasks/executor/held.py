@@ -45,7 +45,7 @@ class HeldTask(Entry, kw_only=True):
         resumed: The event that a suspended function is waiting for.
         stuck_threads: The number of the attempt's threads that are still running although they were interrupted.
         is_in_history: Whether the history shows the task as running.
-        handles: The function's handles whose results are not held yet, with their creation times.
+        handles: The handles that the task has created and whose results have no hold yet, with their creation times.
         has_holds: Whether the attempt holds any results in the store.
     """
 

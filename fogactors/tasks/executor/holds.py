@@ -1,4 +1,4 @@
-"""Keep the results that a running task is still going to read.
+"""Hold the results that a running task has not read yet, so that they do not expire. See `fogactors.store.holds`.
 
 A task that has an unread handle may read its result much later, for example after it has waited for other tasks. Most
 handles are read or dropped quickly, so a result is held only once the handle has existed for a while.

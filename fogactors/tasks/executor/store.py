@@ -24,7 +24,7 @@ _PROBE: Final = AttemptStart("", 0, 0, "", 0)
 
 BACKPRESSURE_POLL_S: Final = 0.1
 BACKPRESSURE_S: Final = MIN_RETENTION_S + 10
-"""How long after its task has finished a result waits for memory, in seconds. It then goes to `results.pending`.
+"""The timeout for backpressure, in seconds since the task finished. The result is then published to `results.pending`.
 
 The wait must fit in the margin between a task's time limit and the broker's consumer timeout.
 """

@@ -83,8 +83,8 @@ class Advancer:
 
         If an error occurs, log it and return `None`. The flow will become due again later.
 
-        A flow that the store has lost fails, unless `is_cancelled` specifies that the caller knows of its cancellation.
-        `has_step` specifies that the caller has received one of the flow's steps, which proves that the flow existed.
+        If the store has lost the flow, it is recorded as failed, or as cancelled if `is_cancelled` is true. Pass
+        `has_step=True` if the caller has received one of the flow's steps, which proves that the flow existed.
         """
         try:
             if not self.store.clock.is_shared:
@@ -106,7 +106,7 @@ class Advancer:
                 # executors that run those steps will continue to advance the flow.
                 if not taken.has_more or published >= WINDOW:
                     return taken.in_flight
-        except Exception as error:  # Whatever a corrupt flow raises must not affect the other flows.
+        except Exception as error:  # A corrupt flow can raise any exception, which must not affect other flows.
             if is_corrupt(error):
                 await self._fail_corrupt(flow_id, error)
             else:

@@ -110,8 +110,8 @@ class Submission(Generic[R]):
     async def _store(self, batch: list[FlowNode]) -> bool:
         """Call `FlowStore.add`, and retry while it is unknown whether the store has the batch.
 
-        The caller cannot retry safely, because a new submission has a new ID. If the store was already unavailable
-        before the submission, writing the mark for the ID has failed, so this method is not reached.
+        The caller cannot retry safely, because a new submission has a new ID. An outage that started before the
+        submission causes no retries here, because creating the flow's ID requires the store and fails first.
         """
         head, timings = self._head, self._advancer.timings
         deadline, is_in_doubt = anyio.current_time() + timings.flow_submit_s, False

@@ -31,7 +31,7 @@ CHECK_RESULT: Final = timedelta(seconds=10)
 DECLARATION: Final = timedelta(seconds=60)
 """The time until a schedule that is defined in code or settings expires, unless a worker confirms that it is in use."""
 REPORT_AFTER_LOSS: Final = timedelta(seconds=10)
-"""How long after a data loss the worker that holds a run has to report it, before the run is presumed finished."""
+"""The grace period after a data loss. A run that no worker reports within this period is presumed finished."""
 QUEUED_S: Final = 3600
 """How long a run may spend in queues before it is presumed lost, in seconds."""
 
@@ -147,7 +147,7 @@ def confirm(schedule: Schedule, published: Collection[datetime]) -> None:
 
 
 def skip_until(schedule: Schedule, until: datetime, events: list[ScheduleEvent]) -> None:
-    """Drop the due times up to `until`, when a data loss was detected. They may have run without a trace."""
+    """Skip the due times up to `until`, the time a data loss was detected, because they may already have run."""
     claimed = (*schedule.outbox, *schedule.waiting, *filter(None, [schedule.requested]))
     lost = [due for due in claimed if due <= until]
     count = len(lost)

@@ -154,7 +154,7 @@ class Scheduler:
                     if schedule := await self._advance(schedule_id, since):
                         wakes.append(schedule.wake.timestamp())
                     self._report(schedule_id, None)
-                except Exception as error:  # Whatever a corrupt schedule raises must not affect the others.
+                except Exception as error:  # No exception from a corrupt schedule may affect the other schedules.
                     self._unusable.add(schedule_id)
                     self._report(schedule_id, error)
 
@@ -162,7 +162,7 @@ class Scheduler:
             for _ in range(min(CONCURRENCY, len(todo))):
                 group.start_soon(work)
         if woken - self._unusable:
-            with suppress(StoreError):  # With this mark, a restore cannot undo the claims unnoticed.
+            with suppress(StoreError):  # Write a mark, so that a restore that undoes these claims is detected.
                 await self.store.loss.mark()
         await self.submitter.write_history()
         after = (await self.client.now()).timestamp()
@@ -202,7 +202,7 @@ class Scheduler:
         return stored
 
     def _lost_until(self, now: datetime) -> datetime | None:
-        """Return when the last data loss was detected, unless a wrong clock has dated it in the future."""
+        """Return when the last data loss was detected, or `None` if there is none or its time is in the future."""
         loss = self._loss
         return loss.detected if loss is not None and loss.detected < now + timedelta(seconds=ON_TIME_S) else None
 
