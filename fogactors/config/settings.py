@@ -265,7 +265,8 @@ def _url_conflicts(settings: Settings) -> Iterator[Conflict]:
         scheme, separator, _ = url.partition("://")
         if not separator:
             # Do not show the value, because it could be a password read from the wrong secret file.
-            yield (f"{table}.url",), "expected a URL such as memory://"
+            scheme = "amqp" if table == "bus" else "redis"
+            yield (f"{table}.url",), f"expected a URL such as {scheme}://user:password@host or memory://"
         elif scheme not in schemes:
             yield (f"{table}.url",), f'scheme "{scheme}" is not supported; supported: {", ".join(schemes)}'
         elif problem := _url_problem(url):

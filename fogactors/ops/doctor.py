@@ -95,14 +95,6 @@ def findings_of(setup: Installation) -> list[Problem]:
 
 def _check_redis(setup: Installation) -> Iterator[Problem]:
     store = setup.snapshot.store
-    if store.eviction not in (None, "noeviction"):
-        yield Problem(
-            "store_eviction",
-            f"Redis may evict data when its memory is full: maxmemory-policy is {store.eviction}",
-            "Results and leases could be lost, and tasks could run twice.",
-            "redis-cli CONFIG SET maxmemory-policy noeviction    (and in redis.conf)",
-        )
-
     if store.append_only is False:
         yield Problem(
             "store_not_persistent",

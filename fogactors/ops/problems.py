@@ -143,6 +143,14 @@ def _check_store(snapshot: SystemStatus) -> Iterator[Problem]:
 
 def _check_store_memory(snapshot: SystemStatus) -> Iterator[Problem]:
     store, memory = snapshot.store, snapshot.store.memory
+    if store.eviction not in (None, "noeviction"):
+        yield Problem(
+            "store_eviction",
+            f"Redis may evict data when its memory is full: maxmemory-policy is {store.eviction}",
+            "Results and leases could be lost, and tasks could run twice.",
+            "redis-cli CONFIG SET maxmemory-policy noeviction    (and in redis.conf)",
+        )
+
     if memory is None or store.write_error:
         return
     usage = f"{size_text(memory.used)} of {size_text(memory.limit)} used"
@@ -182,8 +190,10 @@ def _check_store_memory(snapshot: SystemStatus) -> Iterator[Problem]:
 def _more_memory(store: StoreStatus) -> str:
     if store.kind == UP:
         return "raise [store] memory_mb and restart `fogactors up`"
+    if store.sync is not None:  # This user could read the settings, so the server allows CONFIG.
+        return "raise maxmemory with `redis-cli CONFIG SET maxmemory SIZE`, and in redis.conf"
     return (
-        "raise maxmemory in redis.conf and restart Redis "
+        "raise maxmemory in the server's configuration "
         "(on Swarm, edit images/redis/redis.conf and the memory limit of the Redis service, then run `make update`)"
     )
 
@@ -489,8 +499,13 @@ def memory_text(memory: StoreMemory) -> str:
     """List the kinds of data in the store, largest first."""
     kinds = sorted(((size, kind) for kind, size in memory.kinds.items() if size >= 1 << 16), reverse=True)
     parts = [f"{kind.replace('_', ' ')} {size_text(size)}" for size, kind in kinds]
-    retention = "" if memory.retention_s is None else f"; results are kept for {memory.retention_s:.0f} s"
-    return f"{size_text(memory.used)} of {size_text(memory.limit)}{': ' if parts else ''}{', '.join(parts)}{retention}"
+    other = memory.used - sum(memory.kinds.values())
+    if parts and other >= 1 << 16:
+        parts.append(f"other {size_text(other)}")
+    text = f"{size_text(memory.used)} of {size_text(memory.limit)}{': ' if parts else ''}{', '.join(parts)}"
+    if other < -memory.used / 4:  # This is more than the error of the estimates.
+        text += " (partly on disk)"
+    return text if memory.retention_s is None else f"{text}; results are kept for {memory.retention_s:.0f} s"
 
 
 def count_of(number: int, what: str) -> str:

@@ -224,7 +224,8 @@ _USAGE: Final = LuaScript(f"""{BUDGET}{COUNT_DEAD_LETTERS}
 measure()
 budget.dead_letters = count_dead_letters()
 local now, last = now_ms(), redis.call('HMGET', USAGE, 'evicted_at', 'evicted_age', 'waited_at')
-local function is_recent(time) return now - (tonumber(time) or 0) < 60000 end
+local is_short = budget.free < 2 * {HEADROOM} * budget.available -- The limit may have been raised in the meantime.
+local function is_recent(time) return is_short and now - (tonumber(time) or 0) < 60000 end
 local age = is_recent(last[1]) and tonumber(last[2]) or 0
 local reply = {{budget.used, budget.limit, budget.available, age, is_recent(last[3]) and 1 or 0, budget.history}}
 for _, kind in ipairs(KINDS) do reply[#reply + 1] = budget[kind] end

@@ -225,13 +225,15 @@ end
 local function size_error(flow, bytes)
   local size = (tonumber(redis.call('HGET', flow, 'bytes')) or 0) + bytes
   if size <= measure().spare - bytes then return end
-  return string.format("the flow needs %s, more than its share of the store's %s", mib(size), mib(budget.limit))
+  local text = "the flow needs at least %s, but may use only %s of the store's %s; "
+    .. 'pass references to large values, or split the flow'
+  return string.format(text, mib(size), mib(math.max(0, (budget.spare + size - bytes) / 2)), mib(budget.limit))
 end
 """
 
 _STUB: Final = '{"schema":"result/1","task_id":"","name":"","state":"%s","error":%s,"finished":"1970-01-01T00:00:00Z"}'
 """The template of a `TaskResult` that the store writes itself, with only a state and an error."""
-_TOO_LARGE: Final = '{"type":"StoreFull","message":"%s; return references to large values, or split the flow"}'
+_TOO_LARGE: Final = '{"type":"StoreFull","message":"%s"}'
 
 ON_RECORDED: Final = f"""
 local function is_open_flow(id) return string.find(id, '%.flow$') and redis.call('ZSCORE', 'fog:flow:due', id) end

@@ -26,7 +26,7 @@ from redis.exceptions import (
 )
 from redis.retry import Retry
 
-from fogactors.errors import StoreFull, StoreRejected, StoreUnavailable, StoreUnreachable, StoreUnsupported
+from fogactors.errors import ConfigError, StoreFull, StoreRejected, StoreUnavailable, StoreUnreachable, StoreUnsupported
 from fogactors.store.capabilities import (
     DESCRIBE,
     PROBES,
@@ -45,7 +45,7 @@ from fogactors.store.outage import monitor_of
 from fogactors.store.replication import Replication
 from fogactors.store.sentinel import Discovery, isolate_lookups
 from fogactors.store.transport import Argument, BlockingTransport, LuaScript, Notifications, Transport
-from fogactors.wire.url import parse_redis_url
+from fogactors.wire.url import RedisUrl, parse_redis_url
 
 CONNECT_TIMEOUT_S: Final = 1.0
 REPLY_TIMEOUT_S: Final = 2.0
@@ -100,6 +100,8 @@ class RedisTransport(Transport):
     def __init__(self, url: str, name: str) -> None:
         super().__init__(clock_of(url))
         self._url = parse_redis_url(url)
+        if self._url.options:
+            _check_options(self._url)
         self._monitor = monitor_of(url)
         self._passed = passed_checks(url)
         self._name = name
@@ -342,6 +344,15 @@ def _options(name: str, retry: type[AsyncRetry | Retry]) -> dict[str, Any]:
     }
 
 
+def _check_options(url: RedisUrl) -> None:
+    """Raise `ConfigError` if redis-py does not accept a URL's query parameters."""
+    try:
+        redis.asyncio.ConnectionPool.from_url(url.of_server(url.addresses[0])).make_connection()  # pyright: ignore[reportUnknownMemberType]
+    except TypeError as error:
+        name = str(error).rpartition(" ")[2]
+        raise ConfigError(f"the store URL has the unknown query parameter {name}") from None
+
+
 @contextmanager
 def _translated(operation: str) -> Generator[None]:
     """Convert redis-py errors to `StoreRejected` or `StoreUnavailable`, prefixing the message with `operation`."""
@@ -350,7 +361,8 @@ def _translated(operation: str) -> Generator[None]:
     except (AuthenticationError, NoPermissionError) as error:
         raise StoreRejected(f"{operation}: Redis refused access: {error}") from error
     except OutOfMemoryError as error:
-        raise StoreFull(f"{operation}: {error}") from error
+        text = "the store is full (it has reached maxmemory)" if "'maxmemory'" in str(error) else error
+        raise StoreFull(f"{operation}: {text}") from error
     except (RedisError, OSError) as error:
         if reason := unsupported_reason(error):
             raise StoreUnsupported(reason) from None

@@ -249,6 +249,12 @@ class StoreDataLost(WorkerEvent, frozen=True, kw_only=True):
     level = "warning"
 
 
+class ResultsDelayed(WorkerEvent, frozen=True, kw_only=True):
+    """The store is short of memory, so this worker waits before it records results. This is logged once a minute."""
+
+    level = "warning"
+
+
 class ResultStoreUnavailable(WorkerEvent, frozen=True, kw_only=True):
     """The store is unavailable, so results are being sent to the `results.pending` queue.
 

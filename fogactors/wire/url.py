@@ -127,6 +127,8 @@ def parse_redis_url(url: str) -> RedisUrl:
             raise ConfigError(f"the database must be a number; expected a URL such as {_SENTINEL_FORM}")
     elif "," in hosts:
         raise ConfigError(f"only a Redis Sentinel URL can list several hosts, as in {_SENTINEL_FORM}")
+    elif path and not path.isdecimal():
+        raise ConfigError("the database must be a number; expected a URL such as redis://user:password@host:6379/0")
     else:
         addresses = [_address(hosts or "localhost", 6379, "redis://user:password@host:6379/0")]
 

@@ -143,6 +143,10 @@ def test_eviction_is_reported_with_effective_retention():
     assert with_memory(pressure=0.75, retention_s=52.0) == [Mentions("store_evicting", "52 s", "result_ttl")]
 
 
+def test_eviction_policy_is_reported():
+    assert told(store=replace(WELL.store, eviction="allkeys-lru")) == [Mentions("store_eviction", "noeviction")]
+
+
 def test_backpressure_is_reported():
     assert with_memory(retention_s=31.0, has_backpressure=True) == [Mentions("store_backpressure")]
 
@@ -156,7 +160,7 @@ def test_kind_near_its_share_is_reported(kind, size, code):
 
 
 def test_memory_usage_is_listed_by_kind():
-    assert memory_text(MEMORY) == "100.0 MiB of 512.0 MiB: results 60.0 MiB, flows 30.0 MiB"
+    assert memory_text(MEMORY) == "100.0 MiB of 512.0 MiB: results 60.0 MiB, flows 30.0 MiB, other 10.0 MiB"
 
 
 def test_broker_without_topology_is_reported():

@@ -6,7 +6,7 @@ import pytest
 
 from fogactors import Context, Retry, Service, gather
 from fogactors.errors import StoreFull, TaskDefinitionError, TaskFailed, TaskResultError
-from fogactors.tasks.events import ResultStoreUnavailable, TaskRetried, TaskStarted
+from fogactors.tasks.events import ResultsDelayed, ResultStoreUnavailable, TaskRetried, TaskStarted
 from fogactors.testing import eventually
 from tests.support.timings import fast
 
@@ -190,6 +190,7 @@ async def test_worker_stops_taking_tasks_until_the_store_has_memory():
         for handle in handles:
             await handle.result(timeout=30)
         assert not fog.recorder.of(ResultStoreUnavailable)
+        assert fog.recorder.of(ResultsDelayed)
 
 
 async def test_flow_with_too_many_results_fails_with_clear_error():

@@ -8,6 +8,7 @@ from fogactors.config.load import masked
 from fogactors.config.settings import load, with_tls
 from fogactors.config.tables import TlsSettings
 from fogactors.errors import ConfigError
+from fogactors.store.connect import create_store
 from fogactors.wire.url import parse_redis_url
 
 
@@ -84,3 +85,13 @@ def test_invalid_url_is_explained_without_its_password(url, hint):
         store_url(url)
     assert hint in str(caught.value)
     assert "secret" not in str(caught.value)
+
+
+def test_database_must_be_a_number():
+    with pytest.raises(ConfigError, match="database"):
+        parse_redis_url("redis://host/abc")
+
+
+def test_misspelled_parameter_is_rejected_by_name():
+    with pytest.raises(ConfigError, match="'min_replica'"):
+        create_store("redis://:secret@host/0?min_replica=1", "test")

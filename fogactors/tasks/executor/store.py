@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final, TypeVar
@@ -15,13 +16,14 @@ from fogactors.store.attempts import Starts
 from fogactors.store.breaker import CircuitBreaker
 from fogactors.store.budget import MIN_RETENTION_S, Backpressure
 from fogactors.store.clock import Clock
-from fogactors.tasks.events import ResultStoreRecovered, ResultStoreUnavailable
+from fogactors.tasks.events import ResultsDelayed, ResultStoreRecovered, ResultStoreUnavailable
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.outcomes import Cancelled, Duplicate
 
 _PROBE: Final = AttemptStart("", 0, 0, "", 0)
 """A dummy attempt that is written to test whether the store accepts writes."""
 
+WARN_EVERY_S: Final = 60.0
 BACKPRESSURE_POLL_S: Final = 0.1
 BACKPRESSURE_S: Final = MIN_RETENTION_S + 10
 """The timeout for backpressure, in seconds since the task finished. The result is then published to `results.pending`.
@@ -50,6 +52,7 @@ class GuardedStore:
         self._result_ttl_s = config.result_ttl_s
         self._breaker = CircuitBreaker(config.timings.store_timeout_s, config.timings.retry_s, self._report)
         self._waiting_line = anyio.Lock()
+        self._warn_at = -math.inf
         self.unrecorded = 0
         self.is_draining = False
 
@@ -89,6 +92,9 @@ class GuardedStore:
         """
         with suppress(Backpressure):
             return await self._breaker.try_call(write)
+        if anyio.current_time() >= self._warn_at:
+            self._warn_at = anyio.current_time() + WARN_EVERY_S
+            self._emit(ResultsDelayed(at=self._now(), worker=self._worker))
         with anyio.move_on_after(BACKPRESSURE_S - max(0.0, (self._now() - oldest.finished).total_seconds())):
             async with self._waiting_line:  # Only the first writer polls.
                 while not self.is_draining:
