@@ -37,7 +37,7 @@ _LIVE_DATA: Final[dict[LiveKind, tuple[str, str]]] = {
     ),
     "steps": ("tasks wait before their first step", "replay the failed tasks, lower [store] step_ttl_s"),
     "held_results": (
-        "the results that tasks are waiting to read get their normal retention",
+        "unread results may expire before tasks read them",
         "read results sooner, use a flow to collect many results",
     ),
     "schedules": ("new schedules are rejected", "remove unused schedules"),
@@ -213,7 +213,7 @@ def _check_replication(snapshot: SystemStatus) -> Iterator[Problem]:
     elif replication.primary and not left:
         yield Problem(
             "store_no_replica",
-            f"Redis Sentinel knows no replica of the primary at {replication.primary.address}",
+            f"Redis Sentinel reports no replicas for the primary at {replication.primary.address}",
             "The store cannot fail over, and its data exists on only one machine.",
             "redis-cli REPLICAOF HOST PORT    (on another Redis server, and in its redis.conf)",
         )
@@ -244,7 +244,7 @@ def _check_data_loss(snapshot: SystemStatus) -> Iterator[Problem]:
             loss.summary,
             "Cancellations and idempotency keys may be lost, so cancelled tasks may run and submissions may be "
             "duplicated. Restored flows repeat steps, erased flows fail with FlowLost, and schedules skip their "
-            f"earlier due times. This warning ends at {loss.detected + WARN_FOR:%Y-%m-%d %H:%M} UTC.",
+            f"earlier due times. This warning expires at {loss.detected + WARN_FOR:%Y-%m-%d %H:%M} UTC.",
             "repeat recent cancellations and pauses, check `fogactors schedule list`, and search the logs for FlowLost",
         )
 

@@ -70,7 +70,7 @@ class DataLoss(Struct, frozen=True):
 
     @property
     def summary(self) -> str:
-        what = "was erased" if self.since is None else f"went back to its state of {self.since:%Y-%m-%d %H:%M:%S} UTC"
+        what = "was erased" if self.since is None else f"was rolled back to {self.since:%Y-%m-%d %H:%M:%S} UTC"
         return f"the store lost data: it {what} (detected at {self.detected:%Y-%m-%d %H:%M:%S} UTC)"
 
 
