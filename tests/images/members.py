@@ -72,7 +72,7 @@ class Members:
         for name in names:
             with (self.folder / name / "log").open("wb") as log:
                 self._processes[name] = subprocess.Popen(
-                    ("start", "--bind", name),
+                    ("setpriv", "--pdeathsig", "TERM", "start", "--bind", name),  # Stop even if pytest is killed.
                     env=self._environment(name) | ({"REDIS_MEMBER": ""} if single else {}),
                     cwd=self.folder,
                     stdout=log,
