@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import asynccontextmanager, nullcontext
 from datetime import UTC, datetime
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -16,6 +17,12 @@ from fogactors.runtime.boot import EXIT_STUCK
 from fogactors.tasks.events import WorkerStuck
 
 pytestmark = pytest.mark.asyncio
+
+
+@pytest.fixture(autouse=True)
+def skip_store_check(monkeypatch):
+    """Skip the startup check, because the fake programs have no store."""
+    monkeypatch.setattr(serve, "_check_store", AsyncMock())
 
 
 @pytest.mark.parametrize(("roles", "ends"), [(("heartbeat", "dlq-reaper"), True), (("node-sentinel",), False)])
