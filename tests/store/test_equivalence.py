@@ -226,8 +226,14 @@ async def perform(store: Store, calls) -> None:
                 await returned
 
 
-def test_operations_match_redis_and_exercise_every_script(mirror):
-    for feature in FEATURES:
+@pytest.fixture(scope="module")
+def succeeded() -> dict[int, set[bytes]]:
+    """The commands and scripts that have succeeded so far, keyed by the index of their feature."""
+    return {}
+
+
+def compare_features(mirror: Mirror, features) -> None:
+    for feature in features:
 
         @search
         @given(sequences([strategy for _, strategy in feature + FAULTS]))
@@ -236,12 +242,24 @@ def test_operations_match_redis_and_exercise_every_script(mirror):
                 asyncio.run(perform(Store(mirror), calls))
 
         compare()
+
+
+@pytest.mark.parametrize("index", range(len(FEATURES)), ids=lambda index: f"{index}-{FEATURES[index][0][0]}")
+def test_operations_match_redis(mirror, succeeded, index):
+    compare_features(mirror, [FEATURES[index]])
+    succeeded[index] = mirror.succeeded
+
+
+def test_operations_exercise_every_script(mirror, succeeded):
+    # Run the features that were deselected or assigned to another worker.
+    compare_features(mirror, [feature for index, feature in enumerate(FEATURES) if index not in succeeded])
+    exercised = mirror.succeeded.union(*succeeded.values())
     unexercised = [
         f"{path}.{name}"
         for path, module in list(sys.modules.items())
         if path.startswith("fogactors.")
         for name, script in vars(module).items()
-        if isinstance(script, LuaScript) and script.sha.encode() not in mirror.succeeded
+        if isinstance(script, LuaScript) and script.sha.encode() not in exercised
     ]
     assert unexercised == []
 
