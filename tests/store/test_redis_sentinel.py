@@ -30,6 +30,7 @@ from tests.store.heartbeats import write_beat
 from tests.store.test_contract import AT, result
 from tests.support.errors import raises
 from tests.support.polling import TIMEOUT_S as DEADLINE_S
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
@@ -278,6 +279,11 @@ async def test_unix_socket_and_valkey_urls_reach_the_server():
 @pytest.mark.system
 async def test_clients_fail_over_when_the_primary_host_goes_silent():
     async with replicated_redis(down_after_s=1.5) as redis, client(redis.url) as store:
+
+        async def lists_former_primary() -> bool:
+            found = await store.transport.replication()
+            return found is not None and Member(address(redis.servers[0]), is_up=False) in found.replicas
+
         writer = store.heartbeat_writer()
         await anyio.to_thread.run_sync(writer.read_clock)
         await retried(lambda: store.record(result("before-1")))
@@ -285,10 +291,9 @@ async def test_clients_fail_over_when_the_primary_host_goes_silent():
             await retried(lambda: within(1, store.record(result("after-1"))))
             await retried(lambda: anyio.to_thread.run_sync(writer.read_clock))
             assert await retried(lambda: store.result("before-1")) == result("before-1")
-            found = await store.transport.replication()
+            # The Sentinel that leads the failover lists the old members until it has reconfigured every replica.
+            await eventually(lists_former_primary, "the former primary as a replica that is down")
         writer.close()
-    assert found is not None
-    assert Member(address(redis.servers[0]), is_up=False) in found.replicas
 
 
 @pytest.mark.system

@@ -60,6 +60,8 @@ async def test_step_of_erased_flow_fails_the_flow(is_running):
         handle = await chain(hold.options(delay_s=None if is_running else 16).call("a"), times).submit()
         if is_running:
             await reach("a")
+        else:
+            await eventually(lambda: fog.ready("retry.4") + fog.ready("retry.16") == 1, "the delay")
         fog.store.delete("*")
         seen.append("open a")
         fog.advance(16)

@@ -8,6 +8,7 @@ from fogactors import Context, Retry, Service, gather
 from fogactors.errors import StoreFull, TaskDefinitionError, TaskFailed, TaskResultError
 from fogactors.tasks.events import ResultsDelayed, ResultStoreUnavailable, TaskRetried, TaskStarted
 from fogactors.testing import eventually
+from fogactors.timings import Timings
 from tests.support.timings import fast
 
 pytestmark = pytest.mark.asyncio
@@ -180,7 +181,8 @@ async def test_worker_stops_taking_tasks_until_the_store_has_memory():
     def has_waited_again(before: bytes | None) -> bool:
         return waited_at() != before
 
-    async with shop.testing() as fog:
+    # With this many tasks, a slow event loop could exceed the default timeout, which counts as an outage.
+    async with shop.testing(timings=Timings(store_timeout_s=30)) as fog:
         fog.store.max_memory = 1 << 20
         handles = await shop.submit_many([page.call(5000)] * 1500)
         for _ in range(3):  # Each poll updates the time of the last wait.
