@@ -366,6 +366,10 @@ class Member:
                 roles, since = current, now
             if (own := states[me]) is None or own.role == "loading":
                 continue
+            if now - since > 2 * group.grace_s and sum(state is not None for state in states.values()) == 1:
+                # After a host restarts, Docker sometimes fails to announce a container's address on the overlay
+                # network. A new container gets a new address.
+                sys.exit(f"redis/member: no other member has been reachable for {2 * group.grace_s:g} s")
             decision = decide(me, states, unchanged_s=now - since, grace_s=group.grace_s)
             if isinstance(decision, str):
                 break

@@ -246,6 +246,14 @@ def test_two_members_start_without_third_after_failover(members, primary):
 @pytest.mark.slow
 @pytest.mark.services
 @pytest.mark.system
+def test_member_that_reaches_no_other_member_exits(members):
+    members.start(members.names[0])
+    members.wait("the exit", lambda: "no other member" in members.log(members.names[0]))
+
+
+@pytest.mark.slow
+@pytest.mark.services
+@pytest.mark.system
 def test_epoch_increases_across_cold_start(members, primary):
     def epoch() -> int:
         with members.client(members.wait_healthy(), SENTINEL_PORT) as client:
