@@ -21,6 +21,7 @@ from fogactors.journal import Journal
 from fogactors.messages import TaskResult
 from fogactors.store.client import Store
 from fogactors.store.connect import local_store
+from fogactors.store.embedded.data import Collection
 from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.store.flows import END, START, FlowHead, FlowNode
 from fogactors.store.history import OVERHEAD_BYTES
@@ -151,7 +152,7 @@ def _copy_keys(source: Keyspace, target: Keyspace) -> None:
     for key, value in source.database.values.items():
         if isinstance(value, bytes):
             target.database.set_string(key, value, None)
-        else:
+        elif isinstance(value, Collection):
             for field, content in value.fields.items():
                 target.database.put(value.kind, key, field, content)
     for key, expires in source.database.expiries.items():
