@@ -31,6 +31,7 @@ The following figures were measured at a load of 100 tasks per second.
 | A broker loses its volume | Up to 3 s | Delayed; a few publishes may raise `BusUnavailable` |
 | The host that runs a broker and Redis fails | Less than 1 s | Delayed by up to 3 s |
 | Redis fails | Less than 1 s | Continues |
+| The host of a [replicated Redis](swarm.md#replicate-redis) primary fails or is partitioned | Up to about 5 s, although some tasks can wait for 45 s; the store accepts writes again within 7 s | Delayed by up to 8 s; some publishes need a retry |
 | `make update` performs a rolling update | About 1 s | Delayed; a few publishes may need a retry |
 | `make up` changes all services at once | About 17 s | Continues on existing connections; new connections may fail |
 
