@@ -305,5 +305,6 @@ async def submit(monitor: Monitor, user: str, form: Query) -> str:
             max_attempts=task.max_attempts,
             time_limit=task.time_limit,
             deadline_s=task.deadline_s,
+            result_ttl=task.result_ttl,
         )
         return handle.id

@@ -237,6 +237,7 @@ class Signature(Struct, frozen=True, kw_only=True):
     max_attempts: AttemptCount
     time_limit: Seconds | None
     deadline_s: Seconds | None
+    result_ttl: Seconds | None = None
 
 
 def signature_of(task: TaskDef[..., Any], service: str) -> Signature:
