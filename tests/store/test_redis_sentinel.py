@@ -117,7 +117,7 @@ async def test_reconstructible_data_does_not_wait_for_a_replica(shared):
     async with client(shared.url) as store, frozen(*shared.servers[1:]):
         await anyio.to_thread.run_sync(write_beat, store, Heartbeat(node="edge1", role="heartbeat", at=AT), 60)
         assert [beat.node for beat in await store.heartbeats()] == ["edge1"]
-        await store.history.limit(60, 1 << 20)
+        await store.history.append(b"chunk")
         await store.history.read(0)
         await store.dlq.apply(None, [], 1)
         await store.statuses.get("a")
