@@ -182,7 +182,8 @@ async def test_worker_stops_taking_tasks_until_the_store_has_memory():
         return waited_at() != before
 
     # With this many tasks, a slow event loop could exceed the default timeout, which counts as an outage.
-    async with shop.testing(timings=Timings(store_timeout_s=30)) as fog:
+    # Without a reaper, a result that was sent to `results.pending` would never arrive.
+    async with shop.testing(timings=Timings(store_timeout_s=30), roles=("tier-executor",)) as fog:
         fog.store.max_memory = 1 << 20
         handles = await shop.submit_many([page.call(5000)] * 1500)
         for _ in range(3):  # Each poll updates the time of the last wait.
