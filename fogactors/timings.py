@@ -61,7 +61,7 @@ class Timings:
     Without this limit, a flow whose steps are generated slowly could be mistaken for an abandoned flow.
     """
     flow_submit_s: float = 20.0
-    """How long a submitter retries an unconfirmed batch of steps, in seconds. This is long enough for a failover."""
+    """Timeout in seconds for retrying an unconfirmed batch of steps. It is long enough for a failover."""
     flow_abandoned_s: float = 300.0
     """Timeout for the next batch of steps of a partially submitted flow, in seconds. The flow then fails."""
     flow_lease_s: float = 10.0

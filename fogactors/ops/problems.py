@@ -47,7 +47,7 @@ _LIVE_DATA: Final[dict[LiveKind, tuple[str, str]]] = {
         "run `fogactors dlq purge`, lower [dlq] retention_s",
     ),
 }
-"""What happens when each kind of live data reaches its share of the store's memory, and how to reduce it."""
+"""The consequence and the advice for each kind of live data that reaches its share of the store's memory."""
 
 
 class Problem(Struct, frozen=True):

@@ -44,9 +44,9 @@ MAX_MARKS: Final = 5000
 MAX_GAPS: Final = 1000
 MAX_EVENTS: Final = 100
 KEEP_MS: Final = 400 * 24 * 3600 * 1000
-"""How long the keys outlive the last mark. This is longer than the longest delay of a task."""
+"""The time to live of the keys after the last mark, in milliseconds. It exceeds the maximum delay of a task."""
 WARN_FOR: Final = timedelta(days=1)
-"""How long a loss is reported as a problem. By default, the lost idempotency keys would have expired by then."""
+"""The period in which a loss is reported as a problem. It matches the default lifetime of an idempotency key."""
 
 _GAPS: Final = "fog:loss:gaps"
 _SURVIVORS: Final = "fog:loss:survivors"

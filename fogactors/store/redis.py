@@ -75,7 +75,7 @@ error that redis-py raises when its pool reaches 100 connections.
 """
 
 REPLICA_TIMEOUT_S: Final = 0.8
-"""How long a durable request waits for a replica, in seconds. This is less than `Timings.store_timeout_s`."""
+"""The timeout in seconds for a replica to confirm a durable request. It is less than `Timings.store_timeout_s`."""
 
 SERVED_WHILE_LOADING: Final = frozenset(("CONFIG", "INFO", "PUBLISH", "SUBSCRIBE", "TIME"))
 """The commands that Redis accepts while it loads its data after a restart. Their replies do not end an outage."""
@@ -261,7 +261,7 @@ class RedisTransport(Transport):
     async def _replicated(self, operation: str, command: Sequence[Argument]) -> Any:
         """Run a command, and return its reply once the replicas have everything that the command wrote or read.
 
-        `WAIT` covers only the writes of its own connection. That is not enough for a command that finds an unreplicated
+        `WAIT` covers only writes sent on the same connection. That is too weak for a command that finds an unreplicated
         write and therefore changes nothing, such as a retry or a duplicate. Publishing a message moves the connection
         to the end of the replication stream. Unlike a write, it needs no disk access and works on a full store.
         """

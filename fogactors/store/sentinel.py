@@ -42,13 +42,13 @@ REFRESH_S: Final = 2.0
 RETRY_S: Final = 0.25
 """The interval between queries while requests to the primary fail, in seconds."""
 MAJORITY_WAIT_S: Final = 0.25
-"""How long a request waits for a majority of the Sentinels if the known primary may be out of date, in seconds."""
+"""The timeout in seconds for a majority of the Sentinels to reply if the known primary may be out of date."""
 _POLL_S: Final = 0.005
 
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """One Sentinel's view of the primary.
+    """The primary as reported by one Sentinel.
 
     Attributes:
         primary: The primary's `host:port`.
@@ -80,7 +80,7 @@ class Discovery:
 
     @property
     def may_fail_over(self) -> bool:
-        """Whether a replica could replace the primary.
+        """Return whether a replica could replace the primary.
 
         This is false only if a majority of the Sentinels have replied and none has ever reported a replica. A Sentinel
         that has just restarted may not know the replicas yet.

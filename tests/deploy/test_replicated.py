@@ -119,7 +119,7 @@ def test_update_restarts_primary_last_and_waits_for_each_member(fog, client):
     assert err.index("redis1 is waiting") < err.index("redis3 (replica)")
 
 
-def test_update_starts_with_member_that_is_down_and_stops_if_it_stays_down(fog, client):
+def test_update_aborts_if_failed_member_does_not_recover(fog, client):
     client.on("exec", status("redis3"), has="member.py")
     code, _, err = fog("update", "--file", STACK, "--step", "1")
     assert (code, err) == (1, Mentions("redis3 is waiting"))

@@ -80,7 +80,7 @@ def test_one_member_with_data_waits_for_unreachable_member(other):
     assert decisions(at(1, 5), other, None, unchanged_s=3600) == {}
 
 
-def test_cold_start_waits_for_member_that_is_loading():
+def test_cold_start_waits_for_loading_member():
     assert decisions(at(1, 5), at(1, 5), State("loading"), unchanged_s=3600) == {}
 
 

@@ -1,4 +1,4 @@
-"""How long results are kept, and how tasks behave when the store is short of memory."""
+"""Test result retention, and the behavior of tasks when the store is short of memory."""
 
 from functools import partial
 
