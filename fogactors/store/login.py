@@ -1,33 +1,43 @@
-"""The handshake of a Redis connection, for the `redis_connect_func` option of redis-py.
+"""The handshake of a Redis connection.
 
-The connection's name only helps with debugging, but the `client_name` option fails the connection if the server has
-renamed or denied `CLIENT`. These functions ignore that error.
+The connection's name only helps with debugging, but the `client_name` option of redis-py fails the connection if the
+server has renamed or denied `CLIENT`. The handshakes in this module ignore that error.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from redis.asyncio import ConnectionPool
 from redis.exceptions import ResponseError
 
 
-def async_login(name: str) -> Callable[[Any], Awaitable[None]]:
-    """Return the handshake for an asynchronous connection. `CLIENT LIST` shows `name`."""
+class NamedPool(ConnectionPool):
+    """A pool of asynchronous connections that `CLIENT LIST` shows under `name`.
 
-    async def log_in(connection: Any) -> None:
+    The pool does not use the `redis_connect_func` option, which emits a `DeprecationWarning` on Python 3.14.
+    """
+
+    def __init__(self, *, name: str, **options: Any) -> None:
+        super().__init__(**options)  # pyright: ignore[reportUnknownMemberType]
+        self._name = name
+
+    def make_connection(self) -> Any:
+        connection: Any = super().make_connection()
         _set_default_user(connection)
-        await connection.on_connect()
-        await connection.send_command("CLIENT", "SETNAME", name)
+        connection.register_connect_callback(self._set_name)
+        return connection
+
+    async def _set_name(self, connection: Any) -> None:
+        await connection.send_command("CLIENT", "SETNAME", self._name)
         with suppress(ResponseError):
             await connection.read_response()
 
-    return log_in
-
 
 def blocking_login(name: str) -> Callable[[Any], None]:
-    """Return the handshake for a blocking connection. `CLIENT LIST` shows `name`."""
+    """Return the `redis_connect_func` for a blocking connection. `CLIENT LIST` shows `name`."""
 
     def log_in(connection: Any) -> None:
         _set_default_user(connection)

@@ -40,7 +40,7 @@ from fogactors.store.capabilities import (
     unsupported_reason,
 )
 from fogactors.store.clock import clock_of
-from fogactors.store.login import async_login, blocking_login
+from fogactors.store.login import NamedPool, blocking_login
 from fogactors.store.outage import monitor_of
 from fogactors.store.replication import Replication
 from fogactors.store.sentinel import Discovery, isolate_lookups
@@ -162,7 +162,7 @@ class RedisTransport(Transport):
         def client() -> Any:
             address = discovery.primary_blocking(CALL_TIMEOUT_S) if discovery else self._url.addresses[0]
             if address not in clients:
-                options = _options(f"{self._name}-beat", Retry)
+                options = _options(Retry) | {"redis_connect_func": blocking_login(f"{self._name}-beat")}
                 clients[address] = redis.Redis.from_url(self._url.of_server(address), **options)  # pyright: ignore[reportUnknownMemberType]
             return clients[address]
 
@@ -241,10 +241,10 @@ class RedisTransport(Transport):
     def _client_at(self, address: str) -> Any:
         """Return the client for a server, as `Any` because redis-py's type hints mix synchronous and async replies."""
         if address not in self._clients:
-            url, options = self._url.of_server(address), _options(self._name, AsyncRetry)
-            self._clients[address] = redis.asyncio.Redis.from_url(url, **options)  # pyright: ignore[reportUnknownMemberType]
+            pool = NamedPool.from_url(self._url.of_server(address), name=self._name, **_options(AsyncRetry))  # pyright: ignore[reportUnknownMemberType]
             if self._discovery:
-                isolate_lookups(self._clients[address].connection_pool)
+                isolate_lookups(pool)
+            self._clients[address] = redis.asyncio.Redis.from_pool(pool)
         return self._clients[address]
 
     async def _follow_primary(self, discovery: Discovery) -> None:
@@ -333,10 +333,9 @@ async def _wait_subscribed(pubsub: PubSub) -> None:
                 return
 
 
-def _options(name: str, retry: type[AsyncRetry | Retry]) -> dict[str, Any]:
+def _options(retry: type[AsyncRetry | Retry]) -> dict[str, Any]:
     return {
         "protocol": 2,  # RESP3 requires HELLO, which some servers and proxies lack.
-        "redis_connect_func": async_login(name) if retry is AsyncRetry else blocking_login(name),
         "driver_info": None,  # Skip CLIENT SETINFO. Redis 7.0 lacks this command and rejects an ACL that lists it.
         "socket_connect_timeout": CONNECT_TIMEOUT_S,
         "socket_timeout": REPLY_TIMEOUT_S,
