@@ -5,7 +5,7 @@ import fcntl
 import os
 import signal
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -39,18 +39,9 @@ class ProcessId:
 
     def signal(self, number: signal.Signals) -> None:
         """Send a signal, or do nothing if the process has exited."""
-        try:
-            handle = os.pidfd_open(self.pid)
-        except ProcessLookupError:
-            return
-        try:
-            # Check while the pidfd is open, so that the signal cannot reach another process that reuses the PID.
-            if self.alive():
-                signal.pidfd_send_signal(handle, number)
-        except ProcessLookupError:
-            pass
-        finally:
-            os.close(handle)
+        if self.alive():  # Some Python builds, such as conda-forge's, lack `os.pidfd_open`.
+            with suppress(ProcessLookupError):
+                os.kill(self.pid, number)
 
 
 def _started(pid: int) -> str | None:
