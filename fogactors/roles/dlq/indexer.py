@@ -3,6 +3,10 @@
 The index saves its stream position atomically with the records, so the indexer is stateless. The indexer resumes from
 the saved position, or from the beginning if the index was wiped. If two reapers read the same records, the second
 reaper detects that they have already been applied.
+
+When the index reaches its share of the store's memory, indexing pauses. The rest of the stream may contain updates that
+the index has lost, so a second consumer reads ahead for them. Otherwise, a rebuilt index would list dead letters that
+have already been replayed or purged.
 """
 
 from __future__ import annotations
@@ -11,7 +15,9 @@ import zlib
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Final, TypeVar
 
 import anyio
@@ -19,7 +25,7 @@ from msgspec import Struct
 
 from fogactors.bus.base import Bus, Consumer, Delivery
 from fogactors.core import Actor, Exit
-from fogactors.errors import ActorError, BusError, StoreError
+from fogactors.errors import ActorError, BusError, StoreError, StoreFull, WireError
 from fogactors.messages import DeadLetter, DeadLetterUpdate
 from fogactors.roles.base import RoleContext
 from fogactors.store.breaker import within
@@ -89,6 +95,29 @@ class DeadLetterRecordSkipped(Struct, frozen=True, kw_only=True):
     level = "warning"
 
 
+@dataclass(slots=True)
+class _Lookahead:
+    """A consumer that reads the updates beyond the position of a full index.
+
+    Attributes:
+        offset: The offset up to which the records have been read.
+        updates: The latest update for each ID and generation. These are kept here because the store has no memory left.
+    """
+
+    offset: int
+    consumer: Consumer | None = None
+    waiting: deque[Delivery] = field(default_factory=deque[Delivery])
+    updates: dict[tuple[str, int], DeadLetterUpdate] = field(default_factory=dict[tuple[str, int], DeadLetterUpdate])
+
+    def remember(self, update: DeadLetterUpdate) -> None:
+        key = update.id, update.generation
+        if key not in self.updates or self.updates[key].state != "purged":
+            self.updates[key] = update
+
+    def updates_for(self, records: list[DeadLetterEntry | DeadLetterUpdate]) -> list[DeadLetterUpdate]:
+        return [update for each in records if (update := self.updates.get((each.id, each.generation)))]
+
+
 class DLQIndexer(Actor[Step]):
     """The actor that applies stream records to the index in batches.
 
@@ -115,6 +144,7 @@ class DLQIndexer(Actor[Step]):
 
         In that case, incoming offsets may be lower than `_position`.
         """
+        self._lookahead: _Lookahead | None = None
         self._unavailable = False
         self._skipped = 0
 
@@ -152,6 +182,8 @@ class DLQIndexer(Actor[Step]):
         if self._consumer is None:
             await self._open(position)
         elif self._waiting:
+            with suppress(StoreFull):  # `_work` reports a full store.
+                await self._read_ahead()
             await self._work()
         elif self._is_behind(position):
             await self._reread(position)
@@ -194,8 +226,17 @@ class DLQIndexer(Actor[Step]):
     async def _apply(self, fresh: list[Delivery]) -> bool:
         """Apply records to the index. Return false if the index was not at the expected stream position."""
         records = [record for record in map(self._read, fresh) if record is not None]
-        upto = stream_offset(fresh[-1])
-        position = await self._call_store(self._store.dlq.apply(self._position, records, upto, _checksum(fresh[-1])))
+        if self._lookahead is not None:  # Add each dead letter and its latest state in the same request.
+            records += self._lookahead.updates_for(records)
+        upto, checksum = stream_offset(fresh[-1]), _checksum(fresh[-1])
+        try:
+            position = await self._call_store(self._store.dlq.apply(self._position, records, upto, checksum))
+        except StoreFull:
+            if self._lookahead is None:
+                await self._open_lookahead(stream_offset(fresh[0]))
+            raise
+        if position is not None and self._lookahead is not None and position >= self._lookahead.offset:
+            await self._close_lookahead(self._lookahead)
         if position == upto:
             if self._rewound and self._position is not None and stream_offset(fresh[0]) <= self._position:
                 self._emit_reset(None)
@@ -265,6 +306,52 @@ class DLQIndexer(Actor[Step]):
         self._waiting = deque()
         if consumer is not None:
             await consumer.close()
+        if self._lookahead is not None:
+            await self._close_lookahead(self._lookahead)
+
+    # -- reading ahead
+
+    async def _open_lookahead(self, offset: int) -> None:
+        lookahead = self._lookahead = _Lookahead(offset)
+
+        def take(delivery: Delivery) -> None:
+            lookahead.waiting.append(delivery)
+            if len(lookahead.waiting) == 1:
+                self._post(self._read_ahead)
+
+        lookahead.consumer = await self._bus.consume(
+            DLQ_STREAM,
+            take,
+            prefetch=PREFETCH,
+            on_lost=lambda _: self._post(partial(self._close_lookahead, lookahead)),
+            offset=offset,
+        )
+
+    async def _read_ahead(self) -> None:
+        """Apply the lookahead's buffered updates to the indexed dead letters, and remember them for the others.
+
+        Raises `BusError` or `StoreError`. After a `StoreError`, the remaining records stay in the buffer.
+        """
+        if (lookahead := self._lookahead) is None:
+            return
+        # Limit the work per step, so that a long stream does not delay the other steps.
+        for delivery in list(lookahead.waiting):
+            if delivery.type == UPDATE_TYPE:
+                with suppress(WireError):  # `_read` reports the record later.
+                    update = decode(delivery.body, DeadLetterUpdate, delivery.content_type)
+                    lookahead.remember(update)
+                    if await self._call_store(self._store.dlq.get(update.id)) is not None:
+                        await self._call_store(self._store.dlq.mark(update))
+            lookahead.offset = stream_offset(lookahead.waiting.popleft())
+            await delivery.ack()
+        if lookahead.waiting:
+            self._post(self._read_ahead)
+
+    async def _close_lookahead(self, lookahead: _Lookahead) -> None:
+        if lookahead is self._lookahead:
+            self._lookahead = None
+            if lookahead.consumer is not None:
+                await lookahead.consumer.close()
 
     # -- expiry
 
@@ -287,14 +374,14 @@ class DLQIndexer(Actor[Step]):
             ]
             for update in updates:
                 await publish_update(self._bus, update, timeout=self._publish_s)
-                await self._call_store(index.mark(update))  # The stream is not read while the index is full.
+                await self._call_store(index.mark(update))  # The indexer may be far behind in the stream.
 
     # -- the store and events
 
     async def _call_store(self, call: Awaitable[T]) -> T:
         """Run an index operation with a timeout. Raises `StoreError`."""
         result = await within(self._timings.index_timeout_s, call)
-        if self._unavailable:
+        if self._unavailable and self._lookahead is None:  # A full index still accepts reads and updates.
             self._unavailable = False
             self.ctx.emit(DeadLetterIndexRecovered(at=self._now(), worker=self._worker))
         return result

@@ -231,6 +231,42 @@ async def test_unreadable_record_is_skipped_and_counted(kind):
         assert not system.recorder.of(ActorExited)
 
 
+# -- a full index
+
+
+async def rebuild_beyond_share(system, state, handled):
+    """Rebuild an index that has memory for only some of 200 dead letters. The first `handled` have this state."""
+    updates = [DeadLetterUpdate(id=f"a-{n}", state=state, at=NOW) for n in range(handled)]
+    await park(system, *(letter(f"a-{n}") for n in range(200)), *updates)
+    await indexed(system, 199 + handled)
+    system.store.max_memory = 256 << 10
+    system.store.delete("fog:dlq:*")
+    await system.recorder.wait_for(DeadLetterIndexUnavailable)
+
+
+async def test_purged_dead_letters_do_not_fill_a_rebuilt_index():
+    async with reaper() as system:
+        await rebuild_beyond_share(system, "purged", 198)
+        await index_holds(system, "a-198", "a-199")
+
+
+async def test_replayed_dead_letters_stay_replayed_in_a_full_rebuilt_index():
+    async with reaper() as system:
+        await rebuild_beyond_share(system, "replayed", 200)
+
+        async def are_all_replayed():
+            return {entry.state for entry in (await table(system)).values()} == {"replayed"}
+
+        await eventually(are_all_replayed, "the replays")
+        await eventually(lambda: system.broker.depths()[DLQ_STREAM].unsettled == PREFETCH, "the end of the stream")
+        assert not system.recorder.of(DeadLetterIndexRecovered)
+        # The dead letters that fit after a purge are never listed as parked.
+        for id_ in await table(system):
+            await local_store(system.store).dlq.mark(DeadLetterUpdate(id=id_, state="purged", at=NOW))
+        await eventually(partial(table, system), "more dead letters")
+        assert await are_all_replayed()
+
+
 # -- retention
 
 
