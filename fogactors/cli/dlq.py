@@ -310,7 +310,8 @@ async def _operator(
     """Connect to the broker and Redis, and yield an `Operator` created with `options`."""
     async with connect(settings, "dlq") as clients:
         store, bus = await clients.open_store(), await clients.open_bus()
-        yield Operator(bus, store, publish_timeout_s=settings.bus.publish_timeout_s, report=report, **options)
+        timeout_s, ttl_s = settings.bus.publish_timeout_s, settings.store.result_ttl_s
+        yield Operator(bus, store, publish_timeout_s=timeout_s, result_ttl_s=ttl_s, report=report, **options)
 
 
 async def _warn_of_lag(operator: Operator) -> None:

@@ -40,13 +40,14 @@ from fogactors.errors import (
     WireError,
 )
 from fogactors.messages import DeadLetter, DeadLetterState, DeadLetterUpdate, Reason, TaskMessage
-from fogactors.store import Store
+from fogactors.store import RESULT_TTL_S, Store
 from fogactors.store.dlq import DeadLetterEntry
 from fogactors.tasks.deadletter import (
     DEAD_LETTER_KEY,
     DEAD_LETTER_TYPE,
     UPDATE_TYPE,
     Replay,
+    mark_purged,
     publish_update,
     replay_of,
     stream_offset,
@@ -365,6 +366,7 @@ class Operator:
     Args:
         bus: An open broker client. The caller closes it.
         store: An open store client. The caller closes it.
+        result_ttl_s: How long to keep the steps of a purged task, in seconds.
         stop: An event that stops the operation after the current dead letter.
         report: Called with a message for each dead letter that is skipped or fails, and for each long wait.
         by: The name to record in the history of each changed dead letter.
@@ -378,6 +380,7 @@ class Operator:
         *,
         publish_timeout_s: float = PUBLISH_TIMEOUT_S,
         full_wait_s: float = FULL_WAIT_S,
+        result_ttl_s: float = RESULT_TTL_S,
         stop: anyio.Event | None = None,
         report: Callable[[str], None] = lambda _: None,
         on_progress: Callable[[Tally], None] = lambda _: None,
@@ -389,6 +392,7 @@ class Operator:
         self.store = store
         self._timeout_s = publish_timeout_s
         self._full_wait_s = full_wait_s
+        self._result_ttl_s = result_ttl_s
         self._stop = stop or anyio.Event()
         self._report = report
         self._by = by
@@ -451,7 +455,7 @@ class Operator:
     async def purge(self, selection: Selection) -> Tally:
         """Mark each selected dead letter as purged, which removes it from the index.
 
-        The body remains in the stream until the retention period expires.
+        The body remains in the stream until the retention period expires. The task's steps expire like a result.
         """
         for error in (await missing(self.store, selection)).values():
             self._report(error)
@@ -573,7 +577,10 @@ class Operator:
             # Abort the command. Otherwise, the remaining dead letters would also be replayed without their state being
             # updated.
             raise BusUnavailable(f"cannot mark {entry.id!r} as {state} in the stream {DLQ_STREAM}: {error}") from error
-        await self.store.dlq.mark(update)
+        if state == "purged":
+            await mark_purged(self.store, update, self._result_ttl_s)
+        else:
+            await self.store.dlq.mark(update)
 
     async def _publish(self, replay: Replay) -> None:
         if replay.exchange != TASKS:

@@ -1,8 +1,8 @@
 """The dead-letter index, which holds the records of the `dlq.parked` stream without their message bodies.
 
 Reading the index puts no load on the broker. The index is derived entirely from the stream: it is updated by applying
-the records after its current position, and it is rebuilt from the start of the stream if it is lost. Updates may also be
-applied ahead of that position, so that a replay or a purge takes effect immediately.
+the records after its current position, and it is rebuilt from the start of the stream if it is lost. Updates may also
+be applied ahead of that position, so that a replay or a purge takes effect immediately.
 
 Every script takes all of `KEYS`, in this order:
 

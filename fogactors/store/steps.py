@@ -11,7 +11,7 @@ from typing import Final
 
 from fogactors.errors import TaskResultError
 from fogactors.store.budget import BUDGET, KEY_BYTES
-from fogactors.store.holds import holder_key
+from fogactors.store.holds import HoldStore, holder_key
 from fogactors.store.transport import LuaScript, Operations
 
 STEP_TTL_S: Final = 7 * 24 * 3600.0
@@ -89,14 +89,14 @@ class StepStore(Operations):
             )
         return stored.decode()
 
-    async def expire(self, task_id: str, ttl_s: float) -> bool:
+    async def expire(self, task_id: str, ttl_s: float) -> None:
         """Make a finished task's steps evictable, like results, and expire them in `ttl_s` seconds.
 
-        Returns:
-            Whether the task holds any results. See `fogactors.store.holds`.
+        This also releases the results that the steps hold. See `fogactors.store.holds`.
         """
         keys = [*_keys(task_id), holder_key(task_id)]
-        return bool(await self.transport.run("expire steps", _EXPIRE, keys, [math.ceil(ttl_s * 1000)]))
+        if await self.transport.run("expire steps", _EXPIRE, keys, [math.ceil(ttl_s * 1000)]):
+            await HoldStore(self.transport).release(task_id, ttl_s)
 
 
 def _keys(task_id: str) -> list[str]:

@@ -8,6 +8,7 @@ replaying them requires no additional permissions.
 from __future__ import annotations
 
 import hashlib
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Annotated, Any, Final, get_args
@@ -17,9 +18,10 @@ from msgspec.structs import replace
 
 from fogactors.bus.base import Bus, Delivery, Message
 from fogactors.calls import brief, error_info
-from fogactors.errors import BusUnavailable, FogError, MessageTooLarge, WireError
+from fogactors.errors import BusUnavailable, FogError, MessageTooLarge, StoreRejected, WireError
 from fogactors.messages import DeadLetter, DeadLetterUpdate, ErrorInfo, Reason, TaskMessage, TaskResult, TaskState
 from fogactors.ranges import YEAR_S, Delay
+from fogactors.store import Store
 from fogactors.store.dlq import DeadLetterEntry
 from fogactors.tasks.retry import step_for
 from fogactors.wire.codec import amend, decode, encode
@@ -77,6 +79,16 @@ async def publish_dead_letter(bus: Bus, exchange: str, dead_letter: DeadLetter, 
 async def publish_update(bus: Bus, update: DeadLetterUpdate, *, timeout: float) -> None:
     """Publish a state change for a dead letter to the dead-letter stream. Raises `BusError`."""
     await bus.publish(DLQ_STREAM, DEAD_LETTER_KEY, Message(encode(update), type=UPDATE_TYPE), timeout=timeout)
+
+
+async def mark_purged(store: Store, update: DeadLetterUpdate, result_ttl_s: float) -> None:
+    """Remove a dead letter from the index, and expire the steps that were kept for its replay. Raises `StoreError`."""
+    entry = await store.dlq.get(update.id)
+    await store.dlq.mark(update)
+    # A task that has been replayed may be running, in which case it still needs its steps.
+    if entry is not None and entry.task_id and (entry.state, entry.generation) == ("parked", update.generation):
+        with suppress(StoreRejected):  # With the ACL of an earlier version, the steps expire at their original time.
+            await store.steps.expire(entry.task_id, result_ttl_s)
 
 
 def _as_message(dead_letter: DeadLetter) -> Message:

@@ -105,8 +105,7 @@ class StepClient:
     async def expire(self, task_id: str, ttl_s: float) -> None:
         """Make a finished task's steps, and the results that they refer to, expire in `ttl_s` seconds."""
         with suppress(StoreError):  # If this fails, the steps expire at their original time.
-            if await self._store.steps.expire(task_id, ttl_s):
-                await self._store.holds.release(task_id, ttl_s)
+            await self._store.steps.expire(task_id, ttl_s)
 
     def from_thread(self, method: Callable[..., Awaitable[T]], *args: str) -> T:
         """Run an async method of this client in the executor's event loop, and wait for its result."""

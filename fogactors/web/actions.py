@@ -119,7 +119,8 @@ async def _cancel(monitor: Monitor, job: BulkJob, ids: Sequence[str]) -> None:
 
 
 def _operator(monitor: Monitor, user: str, **options: Any) -> Operator:
-    return Operator(monitor.bus, monitor.store, by=f"{user} (console)", history=monitor.history, **options)
+    by, ttl_s = f"{user} (console)", monitor.settings.store.result_ttl_s
+    return Operator(monitor.bus, monitor.store, result_ttl_s=ttl_s, by=by, history=monitor.history, **options)
 
 
 async def _on_dead_letters(

@@ -166,7 +166,14 @@ _EXECUTE: Final = (
 _AWAIT_RESULTS: Final = ("&fog:done:* +subscribe", "~fog:result:* +mget")
 _CLAIM: Final = "~fog:once:* +get +type +set"
 _GET_DEAD_LETTER: Final = "~fog:dlq:* +hget +type +zscore"
-_MANAGE_DEAD_LETTERS: Final = (_GET_DEAD_LETTER, "~fog:dlq:* +get +hlen +hmget +zrange +del +hdel +hset +zadd +zrem")
+_MANAGE_DEAD_LETTERS: Final = (
+    _GET_DEAD_LETTER,
+    "~fog:dlq:* +get +hlen +hmget +zrange +del +hdel +hset +zadd +zrem",
+    # Purging a dead letter expires its task's steps, and releases the results that they hold.
+    "~fog:steps:* +hget +pttl +hdel +pexpire",
+    "~fog:hold:* +exists +smembers +lpop +srem +unlink",
+    "~fog:flow:* +pttl",
+)
 _SCHEDULES: Final = "~fog:schedule:* +hget +zrange +del +hset +zadd +zrem"
 _PLACEMENTS: Final = "~fog:placements:* +smembers +sadd"
 _ADMINISTER: Final = (

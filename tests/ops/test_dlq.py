@@ -324,6 +324,22 @@ async def test_purge_removes_dead_letters_permanently():
         assert sorted(here.fates()) == sorted((each, "purged") for each in ids(120))
 
 
+@pytest.mark.parametrize("is_replayed", [False, True])
+async def test_purge_frees_steps_and_held_results_unless_the_task_was_replayed(is_replayed):
+    async with desk() as here:
+        store = here.store_client
+        await store.steps.put("a", "child", '"b"', 3600)
+        await store.holds.hold("a", ["b"], 3600)
+        await store.record(TaskResult(task_id="b", name="t", state="succeeded", finished=NOW))
+        await here.park(letter_of("a"))
+        if is_replayed:
+            await here.operator().replay(EVERYTHING)
+        await here.operator(result_ttl_s=60).purge(Selection(ids=("a",)))
+        kinds = (await store.budget.usage()).kinds
+        assert [kinds[kind] > 0 for kind in ("steps", "held_results")] == [is_replayed] * 2
+        assert [here.store.execute("TTL", key) > 60 for key in ("fog:steps:a", "fog:result:b")] == [is_replayed] * 2
+
+
 async def test_export_returns_complete_dead_letters_in_stream_order():
     async with desk() as here:
         letters = [letter_of(each, worker="edge1/light") for each in ids(3)]

@@ -83,6 +83,7 @@ for operation, roles in {
     "history_append": (*WORKERS, *READERS, "dlq-reaper", "submitter", "task-submitter"),
     "history_limit": ("dlq-reaper", "admin", "redis-admin"),
     "history_read": READERS,
+    "expire_steps": (*WORKERS, *READERS, "dlq-reaper"),
     "swap_schedule": (*READERS, "task-submitter", "task-worker"),
 }.items():
     MAY |= {role: MAY[role] | {operation} for role in roles}
@@ -134,6 +135,7 @@ def operations(store: Store) -> dict[str, Callable[[], Awaitable[object]]]:
         "release_permit": lambda: store.limits.release(PERMIT, 0.0),
         "listen_limits": lambda: listen(PERMIT.channel),
         "put_step": lambda: store.steps.put("me-1", "charge", "1", 60),
+        "expire_steps": lambda: store.steps.expire("parent", 60),
         "vouch": lambda: store.quarantine.vouch("n1", [("work.shop", "t")], 60),
         "withdraw": lambda: store.quarantine.withdraw_and_read("n1", "work.shop", ["t"]),
         "history_append": lambda: store.history.append(b"chunk"),
@@ -172,6 +174,8 @@ async def test_each_role_has_exactly_the_permissions_that_it_needs(walled: AclRe
         await raw.delete("none", *await raw.keys())
         await admin.acquire(CLUSTER_MASTER, NODE, 600)
         await admin.cancel(CANCELLED)
+        await admin.steps.put("parent", "child", "1", 600)
+        await admin.holds.hold("parent", [CANCELLED.task_id], 600)
     async with client(walled.url_of(role)) as store:
         await store.open()
         allowed: set[str] = set()

@@ -18,6 +18,8 @@ EXECUTORS = "tier-executor task-worker"
 SUBMITTERS = "submitter task-submitter operator"
 RECORDERS = f"{EXECUTORS} {SUBMITTERS} dlq-reaper"
 EVICTORS = f"{EXECUTORS} dlq-reaper"
+PURGERS = "operator dlq-reaper"
+RELEASE = "exists lpop smembers srem unlink"
 PROCESSES = f"{EXECUTORS} dlq-reaper metrics-sink node-sentinel heartbeat operator"
 FLOW = "exists hdel hexists hget hincrby hmget hset hsetnx pexpire zadd zrem zscore"
 LOSS = "del get pexpire sismember type zadd zcard zcount zrange zremrangebyrank zscore"
@@ -45,16 +47,20 @@ ALLOWED = {
     "fog:budget:probe": {f"{RECORDERS} event-subscriber": "set", "dlq-reaper": "pexpire pttl"},
     "fog:budget:recent": {RECORDERS: "rpush", EVICTORS: "lindex lpop", "dlq-reaper": "pexpire pttl"},
     "fog:budget:evictable": {EVICTORS: "zadd zrange zrem", "dlq-reaper": "pexpire pttl"},
-    "fog:hold:on:a": {RECORDERS: "pttl sadd", EXECUTORS: "exists lpop pexpire rpush smembers srem unlink"},
-    "fog:hold:by:a": {EXECUTORS: "exists lpop pexpire rpush smembers srem unlink"},
+    "fog:hold:on:a": {RECORDERS: "pttl sadd", EXECUTORS: f"{RELEASE} pexpire rpush", PURGERS: RELEASE},
+    "fog:hold:by:a": {EXECUTORS: f"{RELEASE} pexpire rpush", PURGERS: RELEASE},
     "fog:once:a": {f"{SUBMITTERS} event-subscriber": "get set type"},
-    "fog:flow:a.flow": {RECORDERS: FLOW, EVICTORS: "pttl unlink"},
+    "fog:flow:a.flow": {RECORDERS: FLOW, EVICTORS: "pttl unlink", PURGERS: "pttl"},
     "fog:flow:a.flow:ready": {
         RECORDERS: f"{FLOW} unlink zcard zcount zpopmin zrange zremrangebyscore",
-        EVICTORS: "pttl",
+        f"{EVICTORS} {PURGERS}": "pttl",
     },
-    "fog:flow:due": {RECORDERS: FLOW, EVICTORS: "pttl unlink", "dlq-reaper": "zrange zscan"},
-    "fog:steps:a": {EXECUTORS: "exists hdel hget hset hsetnx pexpire", EVICTORS: "pttl unlink"},
+    "fog:flow:due": {RECORDERS: FLOW, EVICTORS: "pttl unlink", PURGERS: "pttl", "dlq-reaper": "zrange zscan"},
+    "fog:steps:a": {
+        EXECUTORS: "exists hdel hget hset hsetnx pexpire",
+        EVICTORS: "pttl unlink",
+        PURGERS: "hdel hget pexpire pttl",
+    },
     "fog:healthy:a:b": {EXECUTORS: "del get set"},
     "fog:limit:state:a": {
         EXECUTORS: "exists hmget hset pexpire publish subscribe "
@@ -63,7 +69,7 @@ ALLOWED = {
     "fog:schedule:ids": {"task-submitter task-worker operator": "del hget hset zadd zrange zrem"},
     "fog:dlq:letters": {
         f"{SUBMITTERS} dlq-reaper": "hget type zscore",
-        "operator dlq-reaper": "del get hdel hlen hmget hset zadd zrange zrem",
+        PURGERS: "del get hdel hlen hmget hset zadd zrange zrem",
         "dlq-reaper": "hexists set",
     },
     "fog:history:log": {RECORDERS: "xadd xtrim", "operator": "xrange"},

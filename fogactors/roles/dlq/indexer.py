@@ -30,7 +30,7 @@ from fogactors.messages import DeadLetter, DeadLetterUpdate
 from fogactors.roles.base import RoleContext
 from fogactors.store.breaker import within
 from fogactors.store.dlq import DeadLetterEntry
-from fogactors.tasks.deadletter import UPDATE_TYPE, entry_of, publish_update, stream_offset
+from fogactors.tasks.deadletter import UPDATE_TYPE, entry_of, mark_purged, publish_update, stream_offset
 from fogactors.wire.codec import decode
 from fogactors.wire.topology import DLQ_STREAM
 
@@ -131,7 +131,8 @@ class DLQIndexer(Actor[Step]):
         self._timings = context.timings
         self._worker = f"{context.node}/dlq-reaper"
         self._dlq = context.dlq
-        self._publish_s = context.executor(context.tiers.lightest.name).publish_timeout_s
+        config = context.executor(context.tiers.lightest.name)
+        self._publish_s, self._result_ttl_s = config.publish_timeout_s, config.result_ttl_s
         self._now = context.now
         self._consumer: Consumer | None = None
         self._waiting: deque[Delivery] = deque()
@@ -374,7 +375,7 @@ class DLQIndexer(Actor[Step]):
             ]
             for update in updates:
                 await publish_update(self._bus, update, timeout=self._publish_s)
-                await self._call_store(index.mark(update))  # The indexer may be far behind in the stream.
+                await self._call_store(mark_purged(self._store, update, self._result_ttl_s))
 
     # -- the store and events
 

@@ -15,7 +15,7 @@ from fogactors.roles.dlq.indexer import (
     DeadLetterIndexUnavailable,
     DeadLetterRecordSkipped,
 )
-from fogactors.store import local_store
+from fogactors.store import RESULT_TTL_S, local_store
 from fogactors.tasks.deadletter import (
     DEAD_LETTER_KEY,
     DlqConfig,
@@ -297,6 +297,14 @@ async def test_dead_letters_are_purged_after_per_reason_retention():
         await index_holds(system, "kept")
         system.store.delete("fog:dlq:*")
         await index_holds(system, "kept")  # The rebuilt index matches.
+
+
+async def test_purge_by_policy_frees_the_steps_of_the_task():
+    config = DlqConfig(failed=DlqPolicy(retention_s=60))
+    async with reaper(dlq=config, timings=timings(index_sweep_s=0.02)) as system:
+        await local_store(system.store).steps.put("a-1", "charge", "1", 86_400)
+        await park(system, letter(task_id="a-1", last=system.now() - timedelta(seconds=61)))
+        await eventually(lambda: system.store.execute("TTL", "fog:steps:a-1") <= RESULT_TTL_S, "the shorter TTL")
 
 
 async def test_dead_letters_expired_from_stream_are_removed_from_index():
