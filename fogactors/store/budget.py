@@ -161,10 +161,14 @@ local function promote(now)
     local entry = redis.call('LINDEX', RECENT, 0)
     if not entry then return end
     local created, expires = parse(entry)
-    local age = math.abs(now - created) -- The clock may have been set back.
-    if age < MIN_RETENTION + TOLERANCE then return age end
+    local age = now - created
+    if age > -TOLERANCE and age < MIN_RETENTION + TOLERANCE then return math.max(0, age) end
     redis.call('LPOP', RECENT)
-    redis.call('ZADD', EVICTABLE, expires, entry)
+    if age > 0 then
+      redis.call('ZADD', EVICTABLE, expires, entry)
+    else -- The clock was set back, so the entry's age is unknown. Count it from now.
+      redis.call('RPUSH', RECENT, string.format('%.0f', now) .. string.match(entry, ' .*'))
+    end
   end
 end
 

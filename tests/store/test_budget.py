@@ -99,6 +99,18 @@ async def test_young_results_cause_backpressure_instead_of_being_evicted(store, 
     assert await store.record_new([result("b-1")]) == []
 
 
+async def test_minimum_retention_restarts_when_the_clock_is_set_back(store, keyspace):
+    accepted = await fill(lambda number: store.record_new([result(f"a-{number}")]))
+    task_ids = [f"a-{number}" for number in range(accepted)]
+    keyspace.now -= 3600
+    await fill(lambda number: store.record_new([result(f"b-{number}")]))
+    keyspace.now += MIN_RETENTION_S - 1
+    await fill(lambda number: store.record_new([result(f"c-{number}")]))
+    assert await store.finished(task_ids) == task_ids
+    keyspace.now += 3
+    assert await store.record_new([result("d-1")]) == []
+
+
 async def test_backpressure_admits_results_gradually(store, keyspace):
     ids = (f"a-{number}" for number in count())
     for _ in range(5):
