@@ -49,6 +49,7 @@ WARN_FOR: Final = timedelta(days=1)
 """The period in which a loss is reported as a problem. It matches the default lifetime of an idempotency key."""
 
 _GAPS: Final = "fog:loss:gaps"
+_EVENTS: Final = "fog:loss:events"
 _SURVIVORS: Final = "fog:loss:survivors"
 _MARKED: Final = re.compile(r".+_([0-9a-f]{13})\.flow")
 _DENIED: Final = re.compile("NOPERM|permission|ACL failure|user executing the script")
@@ -91,7 +92,7 @@ def time_of(mark: int) -> datetime:
 
 _PRELUDE: Final = f"""
 -- ARGV: the client, its last confirmed mark or 0, and then the script's own arguments.
-local MARKS, GAPS, EVENTS = 'fog:loss:marks', '{_GAPS}', 'fog:loss:events'
+local MARKS, GAPS, EVENTS = 'fog:loss:marks', '{_GAPS}', '{_EVENTS}'
 local SURVIVORS, RESTORED = '{_SURVIVORS}', 'fog:loss:restored'
 local kinds = {{[MARKS] = 'zset', [GAPS] = 'zset', [EVENTS] = 'zset', [SURVIVORS] = 'set', [RESTORED] = 'string'}}
 for key, kind in pairs(kinds) do
@@ -133,9 +134,16 @@ local function lose(at)
   end)
 end
 
+-- Returns whether another client has recorded the loss of the mark `at`. A recent event may describe an older loss.
+local function is_recorded(at)
+  for _, event in ipairs(redis.call('ZRANGE', EVENTS, text(at), '+inf', 'BYSCORE')) do
+    if (tonumber(string.match(event, '^%d+ (%d+)')) or 0) > at then return true end
+  end
+end
+
 local stored = tonumber(redis.call('ZSCORE', MARKS, client)) or 0
 local is_trimmed = redis.call('ZCARD', MARKS) >= {MAX_MARKS} and score(MARKS, 0) > last
-if stored < last and not is_trimmed and score(EVENTS, -1) < last then lose(last) end
+if stored < last and not is_trimmed and not is_recorded(last) then lose(last) end
 
 local restored = redis.call('GET', RESTORED)
 if restored then
@@ -221,6 +229,11 @@ class LossDetector(Operations):
         await self._run("check for data loss", _CHECK, durable=False)
         return self.latest
 
+    async def recorded(self) -> list[DataLoss]:
+        """Return every loss that the store remembers, in the order of detection."""
+        events = await self.transport.command("read the data losses", "ZRANGE", _EVENTS, 0, -1, durable=False)
+        return [loss for event in events if (loss := _decode_loss(event))]
+
     async def mark(self) -> int | None:
         """Write a mark and return it. From now on, this client detects the loss of any earlier write."""
         if mark := await self._run("write a mark", _MARK, durable=True):
@@ -262,8 +275,12 @@ class LossDetector(Operations):
                     "data loss cannot be detected: %s; update the ACL with `fogactors access redis-acl`", error
                 )
             return 0
-        self.latest = None
-        if found := re.fullmatch(rb"(\d{1,16}) (\d{1,16}) (\d{1,16})", event):
-            since, until, detected = map(int, found.groups())
-            self.latest = DataLoss(time_of(detected), time_of(since) if since else None, time_of(until))
+        self.latest = _decode_loss(event)
         return int(value)
+
+
+def _decode_loss(event: bytes) -> DataLoss | None:
+    if not (found := re.fullmatch(rb"(\d{1,16}) (\d{1,16}) (\d{1,16})", event)):
+        return None
+    since, until, detected = map(int, found.groups())
+    return DataLoss(time_of(detected), time_of(since) if since else None, time_of(until))

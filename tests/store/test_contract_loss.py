@@ -59,6 +59,18 @@ async def test_second_restore_of_the_same_backup_is_detected(harness, store):
     assert len(losses - {None}) == 2
 
 
+async def test_late_report_of_an_older_loss_does_not_hide_a_restore(harness, store, other):
+    await store.loss.mark()
+    restore = harness.backup()
+    flow_id = await new_flow(store)
+    restore()
+    await other.loss.erased(marked_flow_id("a-1", mark_in(-1)), has_step=True)
+    await store.loss.check()
+    older, newer = await store.loss.recorded()
+    assert older.until < newer.until
+    assert await store.loss.erased(flow_id) == "lost"
+
+
 async def test_restore_marker_is_reported_once_by_new_client(harness, store, other):
     await store.loss.mark()
     harness.execute("SET", "fog:loss:restored", int(time.time()))

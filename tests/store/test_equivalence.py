@@ -182,6 +182,7 @@ FEATURES = [
     [
         call("loss.check"),
         call("loss.mark"),
+        call("loss.recorded"),
         call("loss.erased", marked_flow, has_step=one(False, True)),
         call("loss.keep_survivor", marked_flow),
         call("loss.adopt_flows"),

@@ -163,6 +163,18 @@ async def test_reaper_reopens_only_flows_from_before_the_loss(has_marks, until_h
         assert not fog.store.execute("HGET", keys[0], "reopened")
 
 
+@pytest.mark.parametrize("latest_period", ["1 50", "300 400"], ids=["earlier", "later"])
+async def test_reaper_handles_a_loss_that_is_not_the_latest(latest_period):
+    async with shop.testing(roles=("dlq-reaper",), timings=FAST) as fog:
+        store, flow_id = local_store(fog.store), marked_flow_id("a-1", 100)
+        head = FlowHead(id=flow_id, name="flow", created=fog.now(), correlation_id="c")
+        await store.flows.add(head, [FlowNode(number=1, slot=END, after=2)], 600)  # The step is never ready.
+        fog.store.execute("ZADD", "fog:loss:events", 500, "100 200 500", 600, f"{latest_period} 600")
+        await eventually(lambda: fog.store.execute("HGET", f"fog:flow:{flow_id}", "reopened"), "the reopened flow")
+        fog.store.delete("fog:flow:*")  # The flow has finished and expired.
+        assert await store.loss.erased(flow_id) is None
+
+
 @pytest.mark.parametrize("last", [total, paged_total])
 async def test_step_ahead_of_restored_flow_waits_for_its_input(last):
     async with shop.testing(skip_delays=False, timings=FAST) as fog:

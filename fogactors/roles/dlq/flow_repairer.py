@@ -72,28 +72,30 @@ class FlowRepairer(Actor[None]):
         loss = await within(self._timings.store_timeout_s, self._watcher.check())
         if loss is None or loss == self._handled:
             return
+        # Several losses may have been recorded since the last check, and the latest need not cover the others.
+        losses = await within(self._timings.store_timeout_s, self._store.loss.recorded())
         async for flow_id in self._store.flows.unclosed():
             try:
-                await self._reopen(flow_id, loss)
+                await self._reopen(flow_id, losses)
             except (StoreError, WireError) as error:
                 if isinstance(error, StoreError) and not is_corrupt(error):
                     raise
         self._handled = loss
 
-    async def _reopen(self, flow_id: str, loss: DataLoss) -> None:
-        """Reopen a flow, unless it was submitted after the loss."""
+    async def _reopen(self, flow_id: str, losses: list[DataLoss]) -> None:
+        """Reopen a flow, unless it was submitted after all the losses."""
         store = self._store
         if (mark := mark_of(flow_id)) is None:
             state = await store.flows.state(flow_id)
             # Use the earlier time: `until` comes from a mark, which can be ahead of the clock, and `detected` may be
             # long after the loss.
-            if state is None or state.head.created >= min(loss.until, loss.detected):
-                return
-        elif time_of(mark) >= loss.until:
-            return
-        elif loss.since is None or time_of(mark) >= loss.since:
-            await store.loss.keep_survivor(flow_id)
-        await store.flows.reopen(flow_id, loss.detected.isoformat())
+            survived = [loss for loss in losses if state and state.head.created < min(loss.until, loss.detected)]
+        else:
+            survived = [loss for loss in losses if time_of(mark) < loss.until]
+            if any(loss.since is None or time_of(mark) >= loss.since for loss in survived):
+                await store.loss.keep_survivor(flow_id)
+        if survived:
+            await store.flows.reopen(flow_id, survived[-1].detected.isoformat())
 
     async def _due(self) -> list[str]:
         if not self._bus.is_open:
