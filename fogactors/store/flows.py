@@ -226,7 +226,8 @@ local function size_error(flow, bytes)
   local size = (tonumber(redis.call('HGET', flow, 'bytes')) or 0) + bytes
   if size <= measure().spare - bytes then return end
   local text = "the flow needs at least %s, but may use only %s of the store's %s; "
-    .. 'pass references to large values, or split the flow'
+    .. 'pass references to large values, split the flow, '
+    .. 'or raise the limit (maxmemory on Redis, [store] memory_mb on `fogactors up`)'
   return string.format(text, mib(size), mib(math.max(0, (budget.spare + size - bytes) / 2)), mib(budget.limit))
 end
 """

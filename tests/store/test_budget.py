@@ -237,8 +237,9 @@ async def test_flow_that_outgrows_its_share_fails(store, keyspace):
 
 
 async def test_oversized_flow_is_rejected_when_it_is_submitted(store):
-    with pytest.raises(StoreFull, match="the flow needs"):
+    with pytest.raises(StoreFull) as rejection:
         await store.flows.add(flows.HEAD, flows.joined(3000), 60)
+    assert str(rejection.value) == Mentions("the flow needs", "maxmemory", "[store] memory_mb")
 
 
 async def test_full_store_can_cancel_finish_and_close_a_flow(store, keyspace):
