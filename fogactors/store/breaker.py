@@ -10,10 +10,13 @@ from typing import Final, TypeVar
 import anyio
 
 from fogactors.errors import StoreError, StoreUnavailable, WireError
+from fogactors.store.budget import Backpressure
 
 T = TypeVar("T")
 
-_CORRUPT: Final = re.compile(r"WRONGTYPE|script:\d+: (attempt to|bad argument|Expected)|cannot decode JSON|is not an? ")
+_CORRUPT: Final = re.compile(
+    r"WRONGTYPE|script:\d+: (attempt to|bad argument|Expected)|cannot decode JSON|value is not an? (integer|valid)"
+)
 
 
 def is_corrupt(error: Exception) -> bool:
@@ -66,6 +69,7 @@ class CircuitBreaker:
         Raises:
             StoreError: The breaker is open, or the call failed or timed out.
             WireError: The reply is malformed.
+            Backpressure: The store replied that it is low on memory.
         """
         if self.is_open:
             now = anyio.current_time()
@@ -74,7 +78,7 @@ class CircuitBreaker:
             self._retry_at = now + self.timeout_s + self.retry_s  # Allow one trial call at a time.
         try:
             reply = await within(self.timeout_s, function(*args))
-        except (StoreError, WireError) as error:
+        except (StoreError, WireError, Backpressure) as error:
             if isinstance(error, self.opens_on) and not is_corrupt(error):
                 self._retry_at = anyio.current_time() + self.retry_s
                 self._set_error(str(error) or type(error).__name__)

@@ -7,6 +7,7 @@ import pytest
 
 from fogactors.errors import StoreError, StoreUnavailable, WireError
 from fogactors.store.breaker import CircuitBreaker
+from fogactors.store.budget import Backpressure
 
 pytestmark = pytest.mark.asyncio
 
@@ -48,9 +49,10 @@ async def test_read_that_succeeds_after_a_failure_does_not_close_the_breaker():
     assert breaker.is_open
 
 
-@pytest.mark.parametrize("error", [StoreError(), WireError()])
+@pytest.mark.parametrize("error", [StoreError(), WireError(), Backpressure()])
 async def test_breaker_closes_when_trial_call_raises_non_outage_error(error: Exception):
     breaker = CircuitBreaker(60, 0, opens_on=StoreUnavailable)
     await breaker.try_call(fail, StoreUnavailable())
-    await breaker.try_call(fail, error)
+    with pytest.raises(type(error)):
+        await breaker.call(fail, error)
     assert not breaker.is_open
