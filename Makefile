@@ -33,9 +33,9 @@ BY_FILE := --dist loadfile --no-loadscope-reorder
 
 # Run pytest with a dedicated RabbitMQ and Redis per worker. Argument: options for `tests.services run`.
 with-services = $(PY) -m pytest $(BY_FILE) --tx '$(WORKERS)*popen//python=$(PY) -m tests.services run $(1) -- $(PY)'
-# Run the tests that need no services. Argument: the Python version.
+# Run the tests that need no services, except the long crash sweeps. Argument: the Python version.
 on-python = $(PY) -m tests.pythons $(1) $(BY_FILE) -n $(WORKERS) --ignore tests/clients \
-	-m "not services and not swarm and not slow"
+	--ignore-glob '*/test_crash_points.py' -m "not services and not swarm and not slow"
 
 # Run a command with each of the given stores. Arguments: names from tests/services/releases.py, and the command.
 on-stores = for store in $(1); do echo "== $$store"; FOGACTORS_TEST_STORE=$$store $(2) || exit 1; done
@@ -90,7 +90,7 @@ test: servers check ## Run the checks and the fast tests (about 5 minutes), e.g.
 
 # Fewer workers, because each of these tests starts several processes.
 test-system: WORKERS = 3
-test-system: $(DEV) ## Build the docs and run the integration, cluster, Swarm and browser tests (about 25 minutes)
+test-system: $(DEV) ## Build the docs and run the integration, cluster, Swarm and browser tests (about 30 minutes)
 	@echo "== system tests"
 	@$(call with-services) --durations=10 -m "system and not slow and not alone and not swarm" $(ARGS)
 ifeq ($(strip $(ARGS)),)
