@@ -29,6 +29,8 @@ PROBES: Final = (
     ("SCRIPT LOAD", _SCRIPT),
     # The keys belong to different hash slots, so a cluster rejects the call even if a proxy hides the cluster mode.
     ("EVALSHA", _SHA, 2, "fog:probe:a", "fog:probe:b"),
+    # Redis 7 denies a new user all channels by default. Recording a result would then fail after it has written.
+    ("PUBLISH", "fog:done:probe", ""),
     *DESCRIBE[:2],
 )
 """The commands whose replies `check_replies` accepts. None of them writes."""
@@ -71,7 +73,8 @@ def check_replies(replies: Sequence[Any], *, runs_scripts: bool, is_discovered: 
     """Check the replies to `PROBES`. The reply to a failed command is its exception.
 
     Args:
-        runs_scripts: Whether the user needs permission to run scripts. Some roles, such as `heartbeat`, do not.
+        runs_scripts: Whether the user must be able to run scripts and announce results. Some roles, such as
+            `heartbeat`, do neither.
         is_discovered: Whether Redis Sentinel chose the server, in which case a replica indicates a failover.
 
     Raises:
@@ -79,7 +82,7 @@ def check_replies(replies: Sequence[Any], *, runs_scripts: bool, is_discovered: 
         StoreUnavailable: A failover is in progress.
         ResponseError: A probe failed for another reason, such as a busy server.
     """
-    time, load, call, *described = replies
+    time, load, call, publish, *described = replies
     fields = fields_of(*described)
     version = str(fields.get("valkey_version") or fields.get("redis_version") or "")
     server = f"{'Valkey' if 'valkey_version' in fields else 'Redis'} {version}".strip() + " at [store] url"
@@ -95,13 +98,14 @@ def check_replies(replies: Sequence[Any], *, runs_scripts: bool, is_discovered: 
         raise StoreUnsupported(f"{server} {_NO_CLUSTER}")
     if int(major) < OLDEST if major.isdecimal() else call is None:
         raise StoreUnsupported(f"{server} is too old; upgrade to Redis {OLDEST}.0 or later, or to Valkey")
-    required = {"TIME": time, "SCRIPT|LOAD": load, "EVALSHA": call}
+    required = {"TIME": time, "SCRIPT|LOAD": load, "EVALSHA": call} | ({"PUBLISH": publish} if runs_scripts else {})
     for command, reply in required.items():
         if isinstance(reply, NoPermissionError):
             if command != "TIME" and not runs_scripts:
                 break
+            rule = f"+{command.lower()}" + (" &fog:*" if command == "PUBLISH" else "")
             raise StoreUnsupported(
-                f"{server} denies the required command {command} ({reply}); add +{command.lower()} to the user's ACL"
+                f"{server} denies the required command {command} ({reply}); add {rule} to the user's ACL"
             )
         if _is_unknown_command(reply):
             raise StoreUnsupported(

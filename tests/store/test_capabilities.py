@@ -14,7 +14,9 @@ import redis.asyncio
 from fogactors.errors import StoreUnavailable, StoreUnsupported
 from fogactors.messages import Heartbeat, TaskResult
 from fogactors.store import Store, done_channel
+from fogactors.store.breaker import is_corrupt
 from fogactors.wire.access import ACCESS_ROLES
+from tests.services import RedisServer
 from tests.services.releases import OLD_REDIS
 from tests.store.far import client
 from tests.store.heartbeats import write_beat
@@ -60,7 +62,7 @@ async def test_version_and_role_are_described_without_info():
 
 
 @pytest.mark.parametrize("how", ["renamed", "denied"])
-@pytest.mark.parametrize("command", ["TIME", "SCRIPT", "EVALSHA"])
+@pytest.mark.parametrize("command", ["TIME", "SCRIPT", "EVALSHA", "PUBLISH"])
 async def test_missing_required_command_is_named(how, command):
     async with store_with(**{how: (command,)}) as store:
         with raises(StoreUnsupported, command):
@@ -76,6 +78,20 @@ async def test_replication_commands_are_required_only_with_min_replicas(how, com
         async with client(f"{server.user_url}?min_replicas=1") as store:
             with raises(StoreUnsupported, f"rejects {command}", "ACL" if how == "denied" else "enable"):
                 await store.check()
+
+
+async def test_worker_without_channel_permissions_is_rejected():
+    server = RedisServer(users={"app": "on >secret ~* +@all"})
+    async with started(server), client(server.url_for("app", "secret")) as store:
+        with raises(StoreUnsupported, "PUBLISH", "&fog:*"):
+            await store.check(runs_scripts=True)
+
+
+async def test_missing_command_is_not_mistaken_for_a_corrupt_record():
+    async with store_with(renamed=("GET",)) as store:
+        with raises(StoreUnsupported, "lacks a required command") as caught:
+            await store.result("me-1")
+    assert not is_corrupt(caught.value)
 
 
 async def test_role_without_scripts_needs_no_script_permission():
