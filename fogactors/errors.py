@@ -274,6 +274,10 @@ class ResultTimeout(TaskError):
     """Timed out waiting for the result; the task may still run."""
 
 
+class ResultExpired(ResultTimeout):
+    """The task has finished, but its result has expired or was evicted; set a longer result_ttl on the task."""
+
+
 class PartiallySubmitted(TaskError):
     """Only some of the tasks in a batch were submitted.
 

@@ -12,7 +12,7 @@ import anyio
 import typer
 
 from fogactors.cli.common import Json, in_loop, print_json, print_result, print_stderr, remote_settings
-from fogactors.errors import BusError, ConfigError, StoreError
+from fogactors.errors import BusError, ConfigError, StoreError, TaskResultError
 from fogactors.messages import Command, ControlReply
 from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.runtime.connect import connect
@@ -157,7 +157,7 @@ async def cancel(
         async with limit:
             try:
                 found[id_] = await tracker.cancel(id_)
-            except (BusError, StoreError) as error:  # Continue with the remaining tasks.
+            except (BusError, StoreError, TaskResultError) as error:  # Continue with the remaining tasks.
                 errors.append(error)
 
     async with _tracker() as tracker, anyio.create_task_group() as tasks:

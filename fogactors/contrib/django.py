@@ -52,6 +52,8 @@ from fogactors.messages import Priority
 from fogactors.roundtrip import check_unchanged
 from fogactors.runtime.connect import connect
 from fogactors.store import Store
+from fogactors.store.results import DJANGO_STATE
+from fogactors.tasks.client.tracker import has_expired
 from fogactors.tasks.task import TaskDef
 
 QUEUED_TTL_S: Final = 7 * 24 * 3600.0
@@ -162,7 +164,7 @@ class States:
         if state.run_after is not None and state.status == "READY":
             keep_s += max(0.0, (_aware(state.run_after) - datetime.now(UTC)).total_seconds())
         record = messages.TaskResult(
-            task_id=f"{id}.django",
+            task_id=id + DJANGO_STATE,
             name=task.module_path,
             state="succeeded",
             # The store uses the generation to ignore stale writes.
@@ -180,10 +182,14 @@ class States:
 
     async def find(self, id: str) -> tuple[str, State, messages.TaskResult | None] | None:  # noqa: A002
         """Return a task's import path, state and result, or `None` if the task is unknown. Raises `StoreError`."""
-        record = await self._store.result(f"{id}.django")
+        record = await self._store.result(id + DJANGO_STATE)
         if record is None or record.value is None:
             return None
         return record.name, from_json(record.value, State), await self._store.result(id)
+
+    async def has_expired(self, id: str) -> bool:  # noqa: A002
+        """Return whether a task's result has expired. The state outlives the result if it was saved afterward."""
+        return await has_expired(self._store, id)
 
 
 class Site(Facade[States]):
@@ -382,13 +388,15 @@ class FogactorsBackend(BaseTaskBackend):
             The task's result object, with its current status.
 
         Raises:
-            TaskResultDoesNotExist: The task does not exist, or it finished more than `[store] result_ttl_s` ago.
+            TaskResultDoesNotExist: The task does not exist, or its result has expired or was evicted.
             StoreUnavailable: The store is unavailable.
         """
         found = self.site.ask(lambda states: states.find(result_id))
         if found is None:
             raise TaskResultDoesNotExist(result_id)
         path, state, outcome = found
+        if outcome is None and self.site.ask(lambda states: states.has_expired(result_id)):
+            raise TaskResultDoesNotExist(result_id)
         if outcome is None and state.status in ("SUCCESSFUL", "FAILED"):
             state.status = "RUNNING"  # The worker has not recorded the result yet.
         return state.result(import_string(path), result_id, outcome)

@@ -3,6 +3,7 @@
 | Key | Type | Content |
 |---|---|---|
 | `fog:result:<task id>` | string | The JSON of a `TaskResult` |
+| `fog:result:<task id>.django` | string | The Django backend's state of the task, as a `TaskResult` |
 | `fog:cancelled` | sorted set | `<generation>:<task id>`, scored by expiry time |
 """
 
@@ -14,6 +15,7 @@ from typing import Final, Literal
 from fogactors.errors import MessageTooLarge
 from fogactors.messages import TaskResult
 from fogactors.store.budget import BUDGET, CANCELLATION_BYTES, CANCELLATION_SHARE, EVICTION, Backpressure
+from fogactors.store.finished import FINISHED, chunks_of
 from fogactors.store.flows import ON_RECORDED
 from fogactors.store.holds import RETAIN
 from fogactors.store.transport import LuaScript, Operations, ttl_ms
@@ -27,16 +29,28 @@ CANCEL_KEEP_S: Final = 7 * 24 * 3600.0
 The lifetime is long because a task can be delayed for days.
 """
 RESULT_PREFIX: Final = "fog:result:"
+DJANGO_STATE: Final = ".django"
+"""The suffix of the ID under which the Django backend stores a task's state."""
 CANCELLED: Final = "fog:cancelled"
 CANCELLED_BATCH: Final = 2000
 """The number of cancellations to read per request, so that no request blocks the store for long."""
 FINISHED_BATCH: Final = 200
-"""The number of tasks that `finished` looks up per request."""
+"""The number of tasks that `finished` and `expired` look up per request."""
 
 Recorded = Literal["recorded", "duplicate"]
 
 _BACKPRESSURE: Final = -1
-_RECORDING: Final = f"""{BUDGET}{EVICTION}{RETAIN}{ON_RECORDED}
+_STORING: Final = f"""{BUDGET}{RETAIN}{ON_RECORDED}{FINISHED}
+-- Returns the keys that expire, and are evicted, together with a result.
+local function keys_of(result, attempt)
+  local keys = {{result}}
+  for _, key in ipairs({{attempt, result .. '{DJANGO_STATE}'}}) do
+    if redis.call('PTTL', key) > 0 then keys[#keys + 1] = key end
+  end
+  return keys
+end
+"""
+_RECORDING: Final = f"""{_STORING}{EVICTION}
 -- Returns an error or backpressure reply if new results cannot be stored. Evicts results only if `can_wait` is set.
 local function refusal(can_wait)
   if can_wait == '1' and needs_backpressure() then return {_BACKPRESSURE} end
@@ -45,7 +59,7 @@ end
 """
 
 _RECORD: Final = LuaScript(f"""{_RECORDING}
--- KEYS: result, attempt, starts. ARGV: body, generation, ttl in ms, channel, id, `can_wait`, `is_provisional`.
+-- KEYS: result, attempt, starts. ARGV: body, generation, ttl in ms, channel, id, `can_wait`, `is_provisional`, chunk.
 -- Returns 1 (recorded) or 0 (duplicate). The attempt record expires with the result. If it were kept for longer, a
 -- resubmission of the same task would be treated as a duplicate.
 local known = redis.pcall('GET', KEYS[1])
@@ -55,6 +69,7 @@ if type(known) == 'string' then -- Anything that is not a result is replaced.
   if known == ARGV[1] or (generation and generation >= tonumber(ARGV[2])) then
     local rest = redis.call('PTTL', KEYS[1])
     if rest > 0 then redis.call('PEXPIRE', KEYS[2], rest) end
+    add_finished(8, #ARGV)
     return known == ARGV[1] and 1 or 0
   end
 end
@@ -66,9 +81,8 @@ else
 end
 redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[3])
 redis.call('UNLINK', KEYS[3])
-if ARGV[7] == '0' then
-  retain(ARGV[5], {{KEYS[1], redis.call('PTTL', KEYS[2]) > 0 and KEYS[2] or nil}}, #ARGV[1], ARGV[3])
-end
+if ARGV[7] == '0' then retain(ARGV[5], keys_of(KEYS[1], KEYS[2]), #ARGV[1], ARGV[3]) end
+add_finished(8, #ARGV)
 flow_on_recorded(KEYS[1], ARGV[1])
 redis.call('PUBLISH', ARGV[4], ARGV[5])
 return 1
@@ -76,7 +90,7 @@ return 1
 
 _RECORD_NEW: Final = LuaScript(f"""{_RECORDING}
 -- KEYS: results, and then pairs of an attempt and its starts, as in RECORD. ARGV: ttl in ms, the number of results, a
--- body for each result, and then pairs of a channel and the ids to publish there.
+-- body for each result, the number of channels, pairs of a channel and the ids to publish there, and then the chunks.
 -- Writes each result where there is none. Returns the positions of the others, which need RECORD.
 local refused = refusal('1')
 if refused then return refused end
@@ -103,17 +117,21 @@ for i = count + 1, #KEYS, 2 do
   redis.call('UNLINK', KEYS[i + 1])
 end
 if #keys > 0 then index_results(keys, bytes, ttl) end
+local first_chunk = count + 4 + 2 * ARGV[count + 3]
+add_finished(first_chunk, #ARGV)
 if #others < count then
-  for i = count + 3, #ARGV, 2 do redis.call('PUBLISH', ARGV[i], ARGV[i + 1]) end
+  for i = count + 4, first_chunk - 1, 2 do redis.call('PUBLISH', ARGV[i], ARGV[i + 1]) end
 end
 return others
 """)
 
-_CANCEL: Final = LuaScript(f"""{BUDGET}{RETAIN}{ON_RECORDED}
--- KEYS: result, cancelled, attempt. ARGV: body, generation, ttl in ms, channel, task id, how long to keep in ms.
--- Returns the stored result; the attempt expires with it, as in RECORD. Expiry times of cancellations are by this
--- server's clock: a client whose clock is wrong by days would delete those of the others.
+_CANCEL: Final = LuaScript(f"""{_STORING}
+-- KEYS: result, cancelled, attempt. ARGV: body, generation, ttl in ms, channel, task id, how long to keep in ms, chunk.
+-- Returns the stored result, or nil if it has expired. The attempt expires with it, as in RECORD. Expiry times of
+-- cancellations are by this server's clock: a client whose clock is wrong by days would delete those of the others.
+-- The task is not added to the finished tasks, because it may stay in the broker and need to be cancelled again.
 local stored = redis.pcall('GET', KEYS[1])
+if not stored and has_finished(ARGV[7], ARGV[8]) then return false end
 if type(stored) ~= 'string' then stored = nil end
 local keep = stored == ARGV[1]
 if stored and not keep then
@@ -135,7 +153,7 @@ if not keep then
   end
   stored = ARGV[1]
   redis.call('SET', KEYS[1], stored, 'PX', ARGV[3])
-  retain(ARGV[5], {{KEYS[1], redis.call('PTTL', KEYS[3]) > 0 and KEYS[3] or nil}}, #stored, ARGV[3])
+  retain(ARGV[5], keys_of(KEYS[1], KEYS[3]), #stored, ARGV[3])
   flow_on_recorded(KEYS[1], stored)
   redis.call('PUBLISH', ARGV[4], ARGV[5])
 end
@@ -147,6 +165,15 @@ local gone = redis.call('ZRANGE', KEYS[2], '-inf', now, 'BYSCORE', 'LIMIT', 0, 1
 if #gone > 0 then redis.call('ZREM', KEYS[2], unpack(gone)) end
 redis.call('HSET', USAGE, 'cancellations', {CANCELLATION_BYTES} * redis.call('ZCARD', KEYS[2]))
 return stored
+""")
+
+_EXPIRED: Final = LuaScript(f"""{BUDGET}{FINISHED}
+-- KEYS: results. ARGV: a chunk for each result. Returns the positions of the finished tasks that have no result.
+local expired = {{}}
+for i, key in ipairs(KEYS) do
+  if has_finished(ARGV[2 * i - 1], ARGV[2 * i]) and redis.call('PTTL', key) == -2 then expired[#expired + 1] = i end
+end
+return expired
 """)
 
 _CANCELLED: Final = LuaScript("""
@@ -193,6 +220,7 @@ class ResultOperations(Operations):
             Backpressure: The store is low on memory, and `can_wait` is true. Nothing was stored.
         """
         task_id = result.task_id
+        is_outcome = not (is_provisional or task_id.endswith(DJANGO_STATE))
         keys = [result_key(task_id), *_attempt_keys(result)]
         ttl = ttl_ms(result.result_ttl or ttl_s)
         args = [
@@ -203,6 +231,7 @@ class ResultOperations(Operations):
             task_id,
             int(can_wait),
             int(is_provisional),
+            *chunks_of([(task_id, result.generation)] if is_outcome else []),
         ]
         reply = await self.transport.run("record a result", _RECORD, keys, args)
         if reply == _BACKPRESSURE:
@@ -234,7 +263,8 @@ class ResultOperations(Operations):
         keys = [result_key(each.task_id) for each in results]
         keys += (key for each in registered for key in _attempt_keys(each))
         ttl = ttl_ms((results[0].result_ttl if results else None) or ttl_s)
-        args = [ttl, len(results), *map(encode, results), *notifications]
+        chunks = chunks_of([(each.task_id, each.generation) for each in results])
+        args = [ttl, len(results), *map(encode, results), len(finished), *notifications, *chunks]
         try:
             reply = await self.transport.run("record results", _RECORD_NEW, keys, args)
         except MessageTooLarge:
@@ -257,23 +287,34 @@ class ResultOperations(Operations):
             found += (id_ for id_, body in zip(batch, bodies, strict=True) if body is not None)
         return found
 
+    async def expired(self, task_ids: Sequence[str], generation: int = 0) -> list[str]:
+        """Return the IDs in `task_ids` whose given generation is known to have finished, but has no result."""
+        found: list[str] = []
+        for start in range(0, len(task_ids), FINISHED_BATCH):
+            batch = task_ids[start : start + FINISHED_BATCH]
+            chunks = [argument for each in batch for argument in chunks_of([(each, generation)])]
+            found_at = await self.transport.run("look for expired results", _EXPIRED, [*map(result_key, batch)], chunks)
+            found += (batch[at - 1] for at in found_at)
+        return found
+
     async def cancel(
         self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S, keep_s: float = CANCEL_KEEP_S
-    ) -> TaskResult:
+    ) -> TaskResult | None:
         """Record a result with the state `cancelled`, and remember the cancellation for `keep_s` seconds.
 
         Returns:
-            The stored result. If the task had already finished, this is its earlier result, and no cancellation is
-            kept.
+            The stored result. If the task had already finished, this is its earlier result, or `None` if that
+            result has expired, and no cancellation is kept.
         """
         task_id = result.task_id
+        chunk = chunks_of([(task_id, result.generation)])
         stored = await self.transport.run(
             "cancel a task",
             _CANCEL,
             [result_key(task_id), CANCELLED, attempt_key(result.generation, task_id)],
-            [encode(result), result.generation, ttl_ms(ttl_s), done_channel(task_id), task_id, ttl_ms(keep_s)],
+            [encode(result), result.generation, ttl_ms(ttl_s), done_channel(task_id), task_id, ttl_ms(keep_s), *chunk],
         )
-        return decode(stored, TaskResult)
+        return None if stored is None else decode(stored, TaskResult)
 
     async def cancelled(self) -> dict[str, int]:
         """Map the ID of each cancelled task to its most recently cancelled generation."""

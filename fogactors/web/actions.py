@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Raw
 
 from fogactors.calls import BAD_VALUE, reason
-from fogactors.errors import ConfigError, FogError, ScheduleError, leaves
+from fogactors.errors import ConfigError, FogError, ScheduleError, TaskResultError, leaves
 from fogactors.messages import PRIORITIES, Command
 from fogactors.ops.dlq import Operator, Selection, edited, find, task_of
 from fogactors.ops.queues import set_paused
@@ -105,12 +105,15 @@ async def _cancel(monitor: Monitor, job: BulkJob, ids: Sequence[str]) -> None:
     for id_ in ids:
         row, dead_letter = await monitor.index.task(id_), await monitor.store.dlq.get(id_)
         generation = dead_letter.latest_generation if dead_letter else 0
-        # Check the history first, because the store would accept a cancellation for a finished task whose result has
-        # expired.
+        # Check the history first, because it still has the outcome of a task whose result has expired.
         if row is not None and row["state"] in FINAL_STATES and row["generation"] >= generation:
             job.note(f"{id_} has already finished: {row['state']}")
             continue
-        found = await monitor.tracker.cancel(id_, name=row["name"] if row else "", wait_s=0)
+        try:
+            found = await monitor.tracker.cancel(id_, name=row["name"] if row else "", wait_s=0)
+        except TaskResultError as error:  # An unknown flow must not stop the job.
+            job.note(str(error))
+            continue
         if found.state == "cancelled":
             await monitor.index.mark_cancelled({id_: generation})
             job.done += 1

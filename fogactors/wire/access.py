@@ -129,6 +129,7 @@ _EVICT: Final = (
 _RECORD: Final = (
     # Recording a result also advances its flow and appends to the history.
     "~fog:result:* +get +pexpire +pttl +set",
+    "~fog:finished:* +hget +hmget +hset +pexpire +unlink",  # None of these commands can list task IDs.
     *_BUDGET,
     "%W~fog:budget:recent +rpush",
     "~fog:hold:on:* +pttl +sadd",

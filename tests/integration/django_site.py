@@ -23,6 +23,8 @@ from shop.tasks import charge
 
 from fogactors import PermanentError
 from fogactors.errors import TaskArgumentError
+from fogactors.messages import TaskResult
+from fogactors.store.results import result_key
 
 used = []
 signals = []
@@ -87,6 +89,10 @@ def end_of(result):
     return asyncio.run(finished(result))
 
 
+def on_store(request):
+    charge.get_backend().site.ask(lambda states: request(states._store))
+
+
 class Tasks(SimpleTestCase):
     def test_result_contains_return_value(self):
         result = end_of(charge.enqueue("order-7", cents=1250))
@@ -128,6 +134,20 @@ class Tasks(SimpleTestCase):
         result = charge.get_result(later.enqueue("order-8", cents=1).id)
         assert result.status == TaskResultStatus.READY
         assert result.task.run_after == later.run_after
+
+    def test_cancelled_task_has_no_result_after_expiry(self):
+        result = charge.using(run_after=timezone.now() + timedelta(hours=1)).enqueue("order-8", cents=1)
+        cancelled = TaskResult(task_id=result.id, name="", state="cancelled", finished=timezone.now())
+        on_store(lambda store: store.cancel(cancelled, ttl_s=0.001))
+        time.sleep(0.01)
+        with self.assertRaises(TaskResultDoesNotExist):
+            result.refresh()
+
+    def test_state_that_outlives_its_result_is_not_reported(self):
+        result = end_of(charge.enqueue("order-7", cents=1))
+        on_store(lambda store: store.transport.command("expire a result", "PEXPIRE", result_key(result.id), 0))
+        with self.assertRaises(TaskResultDoesNotExist):
+            result.refresh()
 
     def test_unknown_id_has_no_result(self):
         with self.assertRaises(TaskResultDoesNotExist):

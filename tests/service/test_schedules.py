@@ -12,6 +12,7 @@ import pytest
 from fogactors import Context, RetryPolicy, Service
 from fogactors.config.settings import load
 from fogactors.errors import ConfigError, ScheduleError
+from fogactors.messages import TaskResult
 from fogactors.ops.queues import set_paused
 from fogactors.roles.metrics.totals import Totals
 from fogactors.store.connect import create_store
@@ -19,7 +20,7 @@ from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.events import DuplicateResult
 from fogactors.tasks.schedules.manage import ScheduleClient
-from fogactors.tasks.schedules.rules import RunLost, RunsMissed, RunSubmitted, ScheduleFailed
+from fogactors.tasks.schedules.rules import RunLost, RunReplaced, RunsMissed, RunSubmitted, ScheduleFailed
 from fogactors.tasks.schedules.scheduler import Scheduler
 from fogactors.testing import Fog, eventually
 from tests.support.crash import Mortal, crash_at
@@ -176,6 +177,17 @@ async def test_run_with_expired_result_counts_as_finished():
         fog.store.expire_now("results")
         await live(fog, HOUR_S, fog.scheduler)
         assert submitted(fog) == ["01:00", "02:00"]
+
+
+async def test_run_that_expired_unseen_is_not_replaced():
+    shop = Shop(overlap="replace")
+    async with shop.testing(roles=("dlq-reaper",)) as fog:
+        await live(fog, 1800, fog.scheduler)
+        [run] = fog.recorder.of(RunSubmitted)
+        await fog.scheduler.store.record(TaskResult(task_id=run.task_id, name="", state="succeeded", finished=MIDNIGHT))
+        fog.store.expire_now("results")
+        await live(fog, HOUR_S, fog.scheduler)
+        assert (submitted(fog), fog.recorder.of(RunReplaced)) == (["01:00", "02:00"], [])
 
 
 async def test_run_without_result_does_not_block_schedule_forever():

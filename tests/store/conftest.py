@@ -153,7 +153,7 @@ async def other(harness) -> AsyncIterator[Store]:
 
 
 USERS = {
-    "results": "on >secret ~fog:result:* ~fog:attempt:* ~fog:budget:* ~fog:hold:* resetchannels +@all",
+    "results": "on >secret ~fog:result:* ~fog:attempt:* ~fog:budget:* ~fog:hold:* ~fog:finished:* resetchannels +@all",
     "other": "on >secret ~other:* &other:* +@all",
 }
 

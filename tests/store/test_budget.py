@@ -88,6 +88,24 @@ async def test_oldest_results_are_evicted_first(store, keyspace):
     assert usage.retention_s == pytest.approx(len(kept), abs=1)
 
 
+async def test_evicted_result_is_reported_as_expired(store, keyspace):
+    await overflow(store, keyspace)
+    assert await store.expired(["a-0", "a-299", "a-300"]) == ["a-0"]
+
+
+async def test_oldest_finished_tasks_are_forgotten_at_their_share(store, keyspace):
+    ids = [f"{submitter:016x}-1" for submitter in range(2000)]
+    for start in range(0, len(ids), 20):
+        await store.record_new([replace(result(each), value=None) for each in ids[start : start + 20]], ttl_s=1)
+        keyspace.now += 60
+    remembered = await store.expired(ids)
+    assert len(remembered) > 200
+    assert remembered == ids[-len(remembered) :]
+    used = keyspace.database.memory_bytes
+    keyspace.delete("fog:finished:*")
+    assert used - keyspace.database.memory_bytes < 0.05 * LIMIT
+
+
 async def test_young_results_cause_backpressure_instead_of_being_evicted(store, keyspace):
     accepted = await fill(lambda number: store.record_new([result(f"a-{number}")]))
     keyspace.now += MIN_RETENTION_S - 1
@@ -188,7 +206,7 @@ async def test_usage_returns_to_zero_when_everything_has_expired(store, keyspace
     keyspace.now += 2 * DAY
     await store.budget.trim()
     assert not any((await store.budget.usage()).kinds.values())
-    assert keyspace.keys("*") == ["fog:budget:usage"]
+    assert sorted(keyspace.keys("*")) == ["fog:budget:usage", "fog:finished:0"]
 
 
 # -- Live data

@@ -32,6 +32,7 @@ ALLOWED = {
         EXECUTORS: "type",
         f"{SUBMITTERS} task-worker": "mget",
     },
+    "fog:finished:0": {RECORDERS: "hget hmget hset pexpire unlink"},
     "fog:status:a": {EXECUTORS: "del get set", SUBMITTERS: "get"},
     "fog:attempt:0:a": {RECORDERS: "pexpire pttl unlink", EXECUTORS: "del get sadd scard set sismember srem type"},
     "fog:cancelled": {

@@ -263,6 +263,17 @@ async def test_queued_replay_is_not_reported_as_failed():
         assert (await it.tracker.where("a-1", wait_s=0.01)).state == "succeeded"
 
 
+async def test_expired_result_is_not_reported_while_a_replay_is_queued():
+    async with alone() as it:
+        await it.record("failed")
+        await it.replay()
+        it.store.expire_now("results")
+        assert (await it.tracker.where("a-1", wait_s=0.01)).state == "queued or unknown"
+        await it.record("succeeded", generation=1)
+        it.store.expire_now("results")
+        assert (await it.tracker.where("a-1", wait_s=0.01)).state == "result_expired"
+
+
 async def test_executors_provide_task_status_during_store_outage():
     async with listening() as system:
         handle = await system.submit(tasks.hold, "a")

@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 
 from fogactors import Context, Retry, Service, gather
-from fogactors.errors import StoreFull, TaskDefinitionError, TaskFailed, TaskResultError
+from fogactors.errors import ResultExpired, StoreFull, TaskDefinitionError, TaskFailed, TaskResultError
 from fogactors.tasks.events import ResultsDelayed, ResultStoreUnavailable, TaskRetried, TaskStarted
 from fogactors.testing import eventually
 from fogactors.timings import Timings
@@ -128,23 +128,43 @@ async def test_result_is_kept_while_running_task_has_an_unread_handle():
         await eventually(lambda: not fog.store.keys("fog:hold:*"), "the release", 30)
 
 
-async def test_cancel_does_not_replace_an_expired_success():
+async def expired_handle(fog, kind: str):
+    """Run a task or a flow, delete its result, and return a new handle for it."""
+    handle = await (gather([page.call(1)]).submit() if kind in ("flow", "step") else report.submit(kind == "failure"))
+    await handle.outcome(timeout=30)
+    await eventually(lambda: not fog.store.keys("fog:flow:due"), "the flow to be closed", 30)
+    fog.store.delete(f"*:{handle}*")
+    return shop.handle(f"{handle}.1" if kind == "step" else handle.id)
+
+
+@pytest.mark.parametrize("kind", ["success", "failure", "flow", "step"])
+async def test_cancel_does_not_replace_an_expired_result(kind):
     async with shop.testing() as fog:
-        handle = await page.submit(1)
-        await handle.result(timeout=30)
-        fog.store.expire_now("results")
-        assert (await handle.cancel()).state == "succeeded"
+        handle = await expired_handle(fog, kind)
+        assert (await handle.cancel()).state == "result_expired"
         assert fog.store.result(handle) is None
 
 
-async def test_expired_flow_cannot_be_cancelled():
+async def test_progress_stops_at_an_expired_result():
     async with shop.testing() as fog:
-        flow = await gather([page.call(1)]).submit()
-        await flow.result(timeout=30)
-        await eventually(lambda: not fog.store.keys("fog:flow:due"), "the flow to be closed", 30)
-        fog.store.delete(f"*:{flow}*")
+        statuses = (await expired_handle(fog, "success")).progress()
+        assert (await anext(statuses)).state == "result_expired"
+        assert await anext(statuses, None) is None
+
+
+async def test_waiting_for_an_expired_result_fails_before_the_timeout():
+    async with shop.testing(timings=fast(result_poll_s=0.02)) as fog:
+        handle = await expired_handle(fog, "success")
+        with pytest.raises(ResultExpired, match=handle.id):
+            await handle.result(timeout=30)
+
+
+async def test_forgotten_flow_cannot_be_cancelled():
+    async with shop.testing() as fog:
+        flow = await expired_handle(fog, "flow")
+        fog.store.delete("fog:finished:*")
         with pytest.raises(TaskResultError, match="expired"):
-            await shop.flow(flow.id).cancel()
+            await flow.cancel()
         assert fog.store.result(flow) is None
 
 

@@ -63,7 +63,6 @@ class Handle(str, Generic[R]):
     name: str
     _task: TaskDef[..., R] | None
     _submitter: TaskClient
-    _has_succeeded: bool = False
     _is_read: bool = False
     _returns: Any = Any
     """The type of the result, used when `_task` is `None`."""
@@ -113,11 +112,12 @@ class Handle(str, Generic[R]):
 
         Raises:
             ResultTimeout: The task did not finish within the timeout, or the store was unreachable.
+            ResultExpired: The task has finished, but its result has expired. This is a subclass of `ResultTimeout`.
             SubmitterClosed: The connection was closed during the wait.
             ConfigError: The task belongs to a task queue that has no store, and therefore keeps no results.
         """
         result = await self._submitter.wait(self.id, timeout)
-        self._is_read, self._has_succeeded = True, result.state == "succeeded"
+        self._is_read = True
         return result
 
     @overload
@@ -146,6 +146,7 @@ class Handle(str, Generic[R]):
             TaskResultError: The task succeeded, but its return value could not be stored.
             WireError: The value does not match the expected type.
             ResultTimeout: The task did not finish within the timeout, or the store was unreachable.
+            ResultExpired: The task has finished, but its result has expired. This is a subclass of `ResultTimeout`.
             SubmitterClosed: The connection was closed during the wait.
             ConfigError: The task belongs to a task queue that has no store, and therefore keeps no results.
         """
@@ -220,12 +221,8 @@ class Handle(str, Generic[R]):
         Raises:
             BusUnavailable: The cancellation is stored, but the workers could not be notified. Call `cancel` again.
             StoreUnavailable: The cancellation could not be stored. Call `cancel` again.
-            TaskResultError: This is the handle of a flow that has expired.
+            TaskResultError: This is the handle of a flow that the store has no record of.
         """
-        if self._has_succeeded:  # The result may have expired, and the store would then accept the cancellation.
-            from fogactors.tasks.client.tracker import Cancellation
-
-            return Cancellation(task_id=self.id, state="succeeded", found="not held", note="it had already succeeded")
         return await self._submitter.cancel(self.id, name=self.name)
 
 

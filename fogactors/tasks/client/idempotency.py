@@ -93,9 +93,9 @@ class IdempotencyKeys:
             self._has_unconfirmed.set()
 
     async def _is_finished(self, task_id: str) -> bool:
-        """Return whether a task has a result, which proves that it was published even if its submitter crashed."""
+        """Return whether a task has finished, which proves that it was published even if its submitter crashed."""
         try:
-            return await self._store.result(task_id) is not None
+            return await self._store.result(task_id) is not None or bool(await self._store.expired([task_id]))
         except WireError:  # The result exists, but was written by a newer version and cannot be decoded.
             return True
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 import secrets
 from collections.abc import Callable, Iterable
 from datetime import datetime, timedelta
@@ -21,6 +22,7 @@ from fogactors.core.owner import OwnedTaskGroup
 from fogactors.errors import (
     MessageTooLarge,
     PartiallySubmitted,
+    ResultExpired,
     ResultTimeout,
     StoreError,
     StoreUnavailable,
@@ -36,7 +38,7 @@ from fogactors.store.loss import marked_flow_id
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S, IdempotencyKeys
 from fogactors.tasks.client.placements import PlacementClient
-from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker
+from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker, has_expired
 from fogactors.tasks.context import step_decoder
 from fogactors.tasks.event_log import log_event
 from fogactors.tasks.flows.advance import Advancer
@@ -66,6 +68,9 @@ CLOCK_S: Final = 30.0
 """How often to read the store's clock, in seconds."""
 CLOCK_WAIT_S: Final = 1.0
 """The timeout in seconds for the initial read of the store's clock, which happens before any task is submitted."""
+MEMORY_S: Final = 10.0
+"""How often to check whether the store is full while callers are waiting for results, in seconds."""
+FULL: Final = "the store is low on memory, which delays results; run `fogactors status` for the memory usage"
 
 
 class Submitter:
@@ -130,6 +135,9 @@ class Submitter:
         self._ids = (f"{self.id}-{number:x}" for number in itertools.count(1))
         self._waiting: dict[str, dict[asyncio.Event, anyio.CancelScope]] = {}
         """The callers that are waiting for results, keyed by task ID. Each has a wakeup event and a cancel scope."""
+        self._unchecked: set[str] = set()
+        """The awaited tasks that `_poll` has not yet checked for an expired result."""
+        self._is_store_full = False
         self._store_error = ""
         """The store error from the most recent result lookup, or an empty string if the store replied."""
         self._unsupported: StoreUnsupported | None = None
@@ -438,6 +446,7 @@ class Submitter:
 
         Raises:
             ResultTimeout: No result was available within the timeout.
+            ResultExpired: The task has finished, but its result has expired. This is a subclass of `ResultTimeout`.
             SubmitterClosed: The submitter was closed.
             StoreUnsupported: The store's version, mode or configuration is not supported.
             TaskError: The caller is a worker process, which cannot wait for tasks.
@@ -445,7 +454,8 @@ class Submitter:
         return await waiting(lambda: self._wait(task_id, timeout))
 
     async def _wait(self, task_id: str, timeout: float) -> TaskResult:
-        event, unreadable = asyncio.Event(), ""
+        event, unreadable, is_woken = asyncio.Event(), "", False
+        self._unchecked.add(task_id)
         waits = self._waiting.setdefault(task_id, {})
         scope = waits[event] = anyio.move_on_after(0 if self._is_closed else timeout)
         try:
@@ -455,23 +465,31 @@ class Submitter:
                     try:
                         if (result := await self._tracker.result(task_id)) is not None:
                             return result
+                        if is_woken and await has_expired(self._store, task_id):
+                            raise ResultExpired(
+                                f"{task_id} has finished, but its result has expired or was evicted; read it sooner, "
+                                "increase the task's result_ttl, or run `fogactors status` to check the store's memory"
+                            )
                         self._store_error = unreadable = ""
                     except StoreError as error:
                         self._store_error = _explain(error)
                     except WireError as error:
                         unreadable = f"; its record cannot be read: {error}"
-                    await event.wait()
+                    is_woken = await event.wait()
                     event.clear()  # The notification may arrive before a replica of the store has the result.
             if self._is_closed:
                 text = "the task is unaffected and can be looked up by ID from another client"
                 raise SubmitterClosed(f"no result for {task_id}: the client was closed; {text}")
             why = f"; {self._store_error}" if self._store_error else unreadable
+            if not why and self._is_store_full:
+                why = f"; {FULL}"
             text = "it may still run, or its result may have expired"
             raise ResultTimeout(f"no result for {task_id} within {timeout:g} s; {text}{why}")
         finally:
             del waits[event]
             if not waits:
                 del self._waiting[task_id]
+                self._unchecked.discard(task_id)
 
     def _times(self, not_before: datetime | None, delay_s: float | None, deadline_s: float | None) -> dict[str, Any]:
         """Return the `TaskMessage` fields for the creation time, the earliest start time and the deadline."""
@@ -557,13 +575,24 @@ class Submitter:
             await anyio.sleep(self._timings.retry_s)
 
     async def _poll(self) -> None:
-        """Poll for all awaited results together, in case a notification was lost or went to another submitter."""
-        known = None
+        """Poll for all awaited results together, in case a notification was lost or went to another submitter.
+
+        Expired results are also detected here, so that a short wait needs no additional request.
+        """
+        known, measured = None, -math.inf
         while True:
             await anyio.sleep(self._timings.result_poll_s)
             task_ids = list(self._waiting)
             try:
                 self._wake(await self._store.finished(task_ids))
+                unchecked = list(self._unchecked)
+                self._wake(await self._store.expired(unchecked))
+                self._unchecked.difference_update(unchecked)
+                if anyio.current_time() >= measured + MEMORY_S:
+                    self._is_store_full = False
+                    if task_ids:
+                        measured, memory = anyio.current_time(), await self._store.budget.usage()
+                        self._is_store_full = memory.has_backpressure or memory.used >= memory.limit
                 flow_ids = [each for each in task_ids if each.endswith(FLOW)]
                 if flow_ids and (loss := await self._store.loss.check()) != known:
                     known = loss

@@ -1,8 +1,9 @@
 """Task status lookup and cancellation.
 
 The store holds the results of finished tasks, and the statuses that executors report for unfinished ones. A task that
-has neither is queued, delayed or nonexistent. The client asks the executors for a status in only two cases: the store
-cannot be read, or the store has no status for the task and is rejecting writes.
+has neither is queued, delayed or nonexistent, unless the store remembers that it has finished. The client asks the
+executors for a status in only two cases: the store cannot be read, or the store has no status for the task and is
+rejecting writes.
 
 A cancellation is sent to all executors, because any of them may receive the task later.
 """
@@ -44,7 +45,8 @@ class Cancellation(Struct, kw_only=True, frozen=True, omit_defaults=True):
 
     Attributes:
         task_id: The ID of the task.
-        state: The task's state after the request. This is `cancelled` unless the task had already finished.
+        state: The task's state after the request. This is `cancelled` unless the task had already finished. It is
+            `result_expired` if the task had finished and its outcome is no longer known.
         found: `running` or `waiting` if a worker held the task. `not held` means that the task was queued, delayed,
             already finished or unknown.
         worker: The worker that held the task, as `node/tier`, or `None`.
@@ -52,7 +54,7 @@ class Cancellation(Struct, kw_only=True, frozen=True, omit_defaults=True):
     """
 
     task_id: str
-    state: TaskState
+    state: TaskState | Literal["result_expired"]
     found: Literal["running", "waiting", "not held"]
     worker: str | None = None
     note: str = ""
@@ -65,6 +67,7 @@ class TaskStatus(Struct, kw_only=True, frozen=True, omit_defaults=True):
         task_id: The ID of the task.
         state: `queued or unknown`, `waiting`, `running`, or a final state: `succeeded`, `failed`, `cancelled`,
             `expired` or `worker_lost`. `waiting` means that a worker has received the task but has not started it.
+            The final state `result_expired` means that the task has finished and its outcome is no longer known.
         name: The name of the task, or an empty string if it is not known.
         worker: The worker that holds or last held the task, as `node/tier`, or `None`.
         attempts: The number of attempts so far.
@@ -74,7 +77,7 @@ class TaskStatus(Struct, kw_only=True, frozen=True, omit_defaults=True):
     """
 
     task_id: str
-    state: TaskState | Literal["running", "waiting", "queued or unknown"]
+    state: TaskState | Literal["running", "waiting", "queued or unknown", "result_expired"]
     name: str = ""
     worker: str | None = None
     attempts: int = 0
@@ -85,7 +88,7 @@ class TaskStatus(Struct, kw_only=True, frozen=True, omit_defaults=True):
     @property
     def is_finished(self) -> bool:
         """Whether the task has reached a final state."""
-        return self.state in get_args(TaskState)
+        return self.state in (*get_args(TaskState), "result_expired")
 
     has_ended = is_finished  # This alias is kept for backward compatibility.
 
@@ -150,7 +153,7 @@ class Tracker:
 
         Raises:
             StoreError: The cancellation could not be stored. The executors were still notified, if possible.
-            TaskResultError: The ID belongs to a flow that has expired.
+            TaskResultError: The ID belongs to a flow that the store has no record of.
             BusError: The cancellation is stored, but the executors could not be notified.
         """
         is_flow = task_id.endswith(FLOW)
@@ -165,6 +168,9 @@ class Tracker:
             # Keep the exception type, so that callers can distinguish an outage from a rejected request.
             text = f"{task_id} could not be marked as cancelled: {unavailable}; {notified}; cancel it again"
             raise type(unavailable)(text) from unavailable
+        if record is None:
+            note = "it had already finished, and its result has expired"
+            return Cancellation(task_id=task_id, state="result_expired", found="not held", note=note)
         if is_flow:
             self._remember(record)
         if record.state != "cancelled":
@@ -190,7 +196,7 @@ class Tracker:
         if held is None:
             note = (
                 "no executor has it: it is queued or delayed and will not run, "
-                "or it is unknown because it never existed or its result has expired"
+                "or it is unknown because it never existed or finished long ago"
             )
             return Cancellation(task_id=task_id, state="cancelled", found="not held", note=note)
         note = THREAD if (held.state, held.mode) == ("running", "thread") else ""
@@ -246,6 +252,8 @@ class Tracker:
                 )
             if (body := await self._store.statuses.get(task_id)) is not None:
                 return _unfinished(task_id, decode(body, HeldTaskStatus))
+            if record is None and await has_expired(self._store, task_id):
+                return TaskStatus(task_id=task_id, state="result_expired")
             if rest_s <= 0:
                 if (held := await self._unwritten_status(task_id, wait_s)) is not None:
                     return _unfinished(task_id, held)
@@ -261,20 +269,19 @@ class Tracker:
                 return await self._ask("where", task_id, wait_s)
         return None
 
-    async def _record(self, task_id: str, name: str) -> TaskResult:
-        """Record a task as cancelled unless it has already finished, and return its current result.
+    async def _record(self, task_id: str, name: str) -> TaskResult | None:
+        """Record a task as cancelled unless it has already finished. Return its result, or `None` if that has expired.
 
         The result's generation number is taken from the task's dead letter, if there is one. The previous result cannot
         be used for this, because it may expire while a replay is pending.
         """
-        if task_id.endswith(FLOW) and await self._is_expired_flow(task_id):
+        if task_id.endswith(FLOW) and await self._is_missing_flow(task_id) and not await self._store.expired([task_id]):
             raise TaskResultError(f"cannot cancel flow {task_id}: it has finished and expired, or it never existed")
-        dead_letter = await self._store.dlq.get(task_id)
-        generation = dead_letter.latest_generation if dead_letter is not None else 0
+        generation = await _latest_generation(self._store, task_id)
         result = TaskResult(task_id=task_id, name=name, state="cancelled", generation=generation, finished=self._now())
         return await self._store.cancel(result, ttl_s=self._result_ttl_s, keep_s=max(CANCEL_KEEP_S, self._result_ttl_s))
 
-    async def _is_expired_flow(self, flow_id: str) -> bool:
+    async def _is_missing_flow(self, flow_id: str) -> bool:
         try:
             return await self._store.flows.state(flow_id) is None and await self.result(flow_id) is None
         except (StoreError, WireError) as error:
@@ -284,8 +291,7 @@ class Tracker:
 
     async def _is_replayed(self, record: TaskResult) -> bool:
         """Return whether the task was replayed after this result was recorded. If so, it may be queued or running."""
-        dead_letter = await self._store.dlq.get(record.task_id)
-        return dead_letter is not None and dead_letter.latest_generation > record.generation
+        return await _latest_generation(self._store, record.task_id) > record.generation
 
     async def _ask(self, command: Command, task_id: str, wait_s: float) -> HeldTaskStatus | None:
         def enough(replies: list[ControlReply]) -> bool:
@@ -295,6 +301,19 @@ class Tracker:
             await self._open_bus()
         replies = await self._commands.ask(command, task_id=task_id, wait_s=wait_s, enough=enough)
         return next((held for held in map(_held, replies) if held is not None), None)
+
+
+async def has_expired(store: Store, task_id: str) -> bool:
+    """Return whether a task is known to have finished, no longer has a result, and has no replay pending."""
+    if not await store.expired([task_id]):
+        return False
+    generation = await _latest_generation(store, task_id)
+    return generation == 0 or bool(await store.expired([task_id], generation))
+
+
+async def _latest_generation(store: Store, task_id: str) -> int:
+    dead_letter = await store.dlq.get(task_id)
+    return 0 if dead_letter is None else dead_letter.latest_generation
 
 
 def _unfinished(task_id: str, held: HeldTaskStatus) -> TaskStatus:

@@ -294,6 +294,8 @@ class Scheduler:
             return
         if result is not None:
             rules.finish_run(schedule, run, result.state)
+        elif await self.store.expired([run.task_id]):
+            rules.finish_run(schedule, run, "unknown")
         elif await self._is_result_lost(run, now):
             rules.finish_run(schedule, run, "unknown")
             events.append(RunLost(schedule=schedule.id, task_id=run.task_id))
@@ -346,7 +348,8 @@ class Scheduler:
 
     async def _cancel(self, task_id: str, name: str) -> None:
         result = TaskResult(task_id=task_id, name=name, state="cancelled", finished=await self.client.now())
-        if (await self.store.cancel(result, ttl_s=self.result_ttl_s)).state == "cancelled":
+        stored = await self.store.cancel(result, ttl_s=self.result_ttl_s)
+        if stored is not None and stored.state == "cancelled":
             await broadcast(self.bus, "cancel", task_id=task_id)
 
     def _report(self, schedule_id: str, error: Exception | None) -> None:

@@ -192,7 +192,7 @@ async def test_key_confirmation_is_retried_until_store_accepts_it():
 
 
 @virtual
-async def test_task_with_unconfirmed_key_runs_again_after_its_result_expires():
+async def test_task_with_unconfirmed_key_runs_again_once_it_is_forgotten():
     """The next submit republishes the task, and the earlier attempts must not prevent it from running."""
     async with fog(timings=TIMINGS) as system:
         store = Hanging(local_store(system.store), "confirm")
@@ -203,8 +203,22 @@ async def test_task_with_unconfirmed_key_runs_again_after_its_result_expires():
                 await dying.submit(again, "a")
         await system.recorder.wait_for(TaskFinished, state="succeeded", attempt=2)
         system.store.expire_now("results")
+        system.store.delete("fog:finished:*")
         assert await (await system.submit(again, "a")).result(5) == "a"
         assert tasks.runs == {"a": 2}
+
+
+@virtual
+async def test_task_with_unconfirmed_key_is_not_republished_after_its_result_expires():
+    async with fog(timings=TIMINGS) as system:
+        async with Submitter(system.bus, Hanging(local_store(system.store), "confirm"), system.tiers) as dying:
+            with anyio.move_on_after(0.05):
+                await dying.submit(ORDER_7, "a")
+        await system.recorder.wait_for(TaskFinished, state="succeeded")
+        system.store.expire_now("results")
+        await system.submit(ORDER_7, "a")
+        await system.wait_idle()
+        assert tasks.runs == {"a": 1}
 
 
 @pytest.mark.parametrize("condition", ["unavailable", "full"])

@@ -270,6 +270,17 @@ async def test_closing_submitter_interrupts_all_waits(names):
     assert not it.submitter._waiting
 
 
+async def test_timeout_error_mentions_a_full_store():
+    async with fog(roles=(), timings=fast(result_poll_s=0.01)) as system:
+        system.store.full = True
+        with anyio.fail_after(30):  # The submitter checks the memory only while a caller is waiting.
+            while True:
+                with pytest.raises(ResultTimeout) as timeout:
+                    await system.submitter.wait("a-1", 0.05)
+                if "memory" in str(timeout.value):
+                    break
+
+
 async def test_hanging_store_does_not_extend_timeout():
     async with alone(lambda store: Hanging(store, "result")) as it:
         with pytest.raises(ResultTimeout):

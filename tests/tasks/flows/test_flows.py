@@ -209,6 +209,7 @@ async def test_dead_lettered_step_is_replayed_after_flow_expires(edit, value):
         letter = await fog.dead_letters.wait_for(task=total, timeout=30)
         await eventually(lambda: not fog.store.keys("fog:flow:due"), "the end of the flow", timeout=30)
         fog.store.delete("fog:flow:*")
+        fog.store.delete("fog:finished:*")  # This replay bypasses the dead-letter index.
         fog.store.expire_now("results")
         replay = replay_of(edited(letter, edit) if edit else letter)
         await fog.bus.publish(replay.exchange, replay.key, replay.message, timeout=5)

@@ -1,0 +1,99 @@
+"""A compact record of which tasks have finished. It distinguishes a task whose result has expired from a queued task.
+
+Task IDs and step IDs end with a counter, so the IDs that differ only in their last two characters share a *chunk*,
+which is a bitmap with one bit per ID. Any other ID, such as that of a flow or a scheduled run, needs a whole chunk.
+
+The record may use `SHARE` of the memory limit, and consists of two halves. Bits are set in the current half. When that
+half is full, the other one is deleted and becomes the current half. A set bit therefore proves that a task has
+finished, but a missing bit proves nothing. A Bloom filter would be smaller for arbitrary IDs, but a false positive
+would make a queued task impossible to cancel.
+
+| Key | Type | Content |
+|---|---|---|
+| `fog:finished:0`, `fog:finished:1` | hash | The bitmap of each chunk, by `<generation>:<start of the ID>` |
+
+The fields `finished_half` and `finished_bytes` of `fog:budget:usage` hold the number and the size of the current half.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+SHARE: Final = 0.04
+CHUNK_BYTES: Final = 140
+"""The approximate memory that a chunk needs, in addition to its name."""
+KEEP_MS: Final = 400 * 24 * 3600 * 1000
+"""The time to live of a half, in milliseconds. It removes the record from a database that is no longer used."""
+
+_DIGITS: Final = "0123456789abcdef"
+_ENDINGS: Final = [first + last for first in f"{_DIGITS}-." for last in _DIGITS]
+_BITS: Final = {ending: 2 << position for position, ending in enumerate(_ENDINGS)}
+"""The bit for each ending of an ID. The lowest bit is reserved for an ID that is the chunk's whole name."""
+_BITMAP_BYTES: Final = len(_ENDINGS) // 8 + 1
+
+
+def chunks_of(tasks: Iterable[tuple[str, int]]) -> list[str | bytes]:
+    """Convert pairs of a task ID and a generation to script arguments: the name and the bitmap of each chunk."""
+    chunks: dict[tuple[str, int], int] = {}
+    for task_id, generation in tasks:
+        bit = _BITS.get(task_id[-2:])
+        chunk = task_id[:-2] if bit else task_id, generation
+        chunks[chunk] = chunks.get(chunk, 0) | (bit or 1)
+    return [
+        argument
+        for (start, generation), bits in chunks.items()
+        for argument in (f"{generation}:{start}", bits.to_bytes(_BITMAP_BYTES))
+    ]
+
+
+FINISHED: Final = f"""
+-- Returns the bitwise OR of two bitmaps. The embedded store's Lua has no `bit` library.
+local function union(stored, added)
+  if type(stored) ~= 'string' or #stored ~= #added then return added end
+  local bytes = {{string.byte(stored, 1, -1)}}
+  for at in string.gmatch(added, '()%Z') do
+    local old, new, bit = bytes[at], string.byte(added, at), 128
+    while new > 0 do
+      if new >= bit then
+        new = new - bit
+        if old % (2 * bit) < bit then old = old + bit end
+      end
+      bit = bit / 2
+    end
+    bytes[at] = old
+  end
+  return string.char(unpack(bytes))
+end
+
+local function has_finished(name, bitmap)
+  for half = 0, 1 do
+    local stored = redis.pcall('HGET', 'fog:finished:' .. half, name)
+    if union(stored, bitmap) == stored then return true end
+  end
+end
+
+-- Adds the chunks in ARGV[first] to ARGV[last] to the record.
+local function add_finished(first, last)
+  if first > last then return end
+  ignore_memory_limit() -- The record has a fixed limit.
+  local half, names, fields, bytes = redis.call('HGET', USAGE, 'finished_half') == '1' and 1 or 0, {{}}, {{}}, 0
+  local key = 'fog:finished:' .. half
+  for i = first, last, 2 do names[#names + 1] = ARGV[i] end
+  local stored = redis.pcall('HMGET', key, unpack(names))
+  if stored.err then redis.call('UNLINK', key) end -- The key is corrupt.
+  for i, name in ipairs(names) do
+    fields[2 * i - 1], fields[2 * i] = name, union(stored[i], ARGV[first + 2 * i - 1])
+    if not stored[i] then bytes = bytes + #name + {CHUNK_BYTES} end
+  end
+  redis.call('HSET', key, unpack(fields))
+  if bytes == 0 then return end
+  redis.call('PEXPIRE', key, '{KEEP_MS}')
+  local size, limit = redis.call('HINCRBY', USAGE, 'finished_bytes', bytes), measure().limit
+  if size >= {SHARE / 2} * limit and is_attainable(limit) then
+    redis.call('UNLINK', 'fog:finished:' .. (1 - half))
+    redis.call('HSET', USAGE, 'finished_half', 1 - half, 'finished_bytes', 0)
+  end
+end
+"""
+"""Lua code for the scripts that read or write the record. It requires `BUDGET`."""
