@@ -9,6 +9,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Final, Literal
 
@@ -256,11 +257,12 @@ class ResultOperations(Operations):
         Raises:
             Backpressure: The store is low on memory. Nothing was stored.
         """
-        finished: dict[str, list[str]] = {}
+        # This is the hot path, so `done_channel` and `result_key` are not called for each result.
+        finished: defaultdict[str, list[str]] = defaultdict(list)
         for each in results:
-            finished.setdefault(done_channel(each.task_id), []).append(each.task_id)
-        notifications = [text for channel, ids in finished.items() for text in (channel, " ".join(ids))]
-        keys = [result_key(each.task_id) for each in results]
+            finished[each.task_id.rpartition("-")[0] or each.task_id].append(each.task_id)
+        notifications = [text for ids in finished.values() for text in (done_channel(ids[0]), " ".join(ids))]
+        keys = [RESULT_PREFIX + each.task_id for each in results]
         keys += (key for each in registered for key in _attempt_keys(each))
         ttl = ttl_ms((results[0].result_ttl if results else None) or ttl_s)
         chunks = chunks_of([(each.task_id, each.generation) for each in results])
@@ -294,7 +296,7 @@ class ResultOperations(Operations):
             batch = task_ids[start : start + FINISHED_BATCH]
             chunks = [argument for each in batch for argument in chunks_of([(each, generation)])]
             found_at = await self.transport.run("look for expired results", _EXPIRED, [*map(result_key, batch)], chunks)
-            found += (batch[at - 1] for at in found_at)
+            found += (batch[int(at) - 1] for at in found_at)
         return found
 
     async def cancel(
