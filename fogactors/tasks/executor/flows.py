@@ -69,13 +69,17 @@ class FlowSteps:
             elif self._store.is_unavailable:
                 raise StoreUnavailable
             else:
-                value = await read_value(partial(self._flows.results, flow_id), task.after)
+                read = partial(self._flows.results, flow_id)
+                try:
+                    value = await read_value(read, task.after)
+                except TaskResultError:
+                    if await self._is_ahead(task, flow_id, task.after):
+                        return Postponed(backoff_for_hops(task.hops))
+                    value = await read_value(read, task.after)  # The input may have arrived since the first read.
             return replace(task, args=Raw(to_json(args | {task.parameter: Raw(value)})))
         except StoreError as error:
             return NotRun(f"the previous step's result cannot be read: {error}")
         except (TaskResultError, WireError, *BAD_VALUE) as error:
-            if await self._is_ahead(task, flow_id, task.after):
-                return Postponed(backoff_for_hops(task.hops))
             return FailedPermanently("bad_arguments", error_info(error))
 
     def forget(self, flow_id: str) -> None:
