@@ -13,11 +13,14 @@ so the server's overhead and other applications' data reduce it.
   Hahne, "Dynamic queue length thresholds for shared-memory packet switches" (1998).
 
 A *bucket* counts the live data of one kind that expires at about the same time. Its bytes are subtracted at that time.
+Open flows and schedules have no expiry time, so the *ledger* lists their sizes instead. This lets the reaper subtract
+the bytes of keys that were removed by other means, for example by an older version during a deploy.
 
 | Key | Type | Content |
 |---|---|---|
-| `fog:budget:usage` | hash | The bytes of each kind and each bucket, and the times of the last eviction and wait |
+| `fog:budget:usage` | hash | The bytes of each kind and bucket, the last eviction and wait, and the next ledger page |
 | `fog:budget:buckets` | sorted set | The buckets, named `<kind> <time>` and scored by that time |
+| `fog:budget:ledger` | sorted set | The keys without an expiry time, named `<kind> <key>` and scored by size |
 | `fog:budget:recent` | list | The index entries that are younger than `MIN_RETENTION_S` |
 | `fog:budget:evictable` | sorted set | The older index entries, scored by expiry time |
 
@@ -40,6 +43,8 @@ CANCELLATION_SHARE: Final = 0.1
 CANCELLATION_BYTES: Final = 150
 KEY_BYTES: Final = 120
 """The approximate memory that Redis needs for a key with an expiry time, in addition to its name and value."""
+LEDGER_PAGE: Final = 500
+"""The number of ledger entries that the reaper checks at a time. It continues immediately if any of them are stale."""
 ASSUMED_LIMIT: Final = 512 << 20
 """The memory limit in bytes that is assumed if the server denies the `INFO` command."""
 
@@ -67,7 +72,7 @@ local function is_attainable(limit) return limit >= 2^20 end
 """
 
 BUDGET: Final = f"""{MEMORY}
-local USAGE, BUCKETS = 'fog:budget:usage', 'fog:budget:buckets'
+local USAGE, BUCKETS, LEDGER = 'fog:budget:usage', 'fog:budget:buckets', 'fog:budget:ledger'
 local RECENT, EVICTABLE = 'fog:budget:recent', 'fog:budget:evictable'
 local TOLERANCE = 1000 -- The maximum difference between a key's expiry time and that in its index entry.
 local KINDS = {{'results', {", ".join(map(repr, LIVE_KINDS))}}}
@@ -91,6 +96,14 @@ local function charge(kind, bytes, ttl)
   local bucket = kind .. ' ' .. due
   redis.call('HINCRBY', USAGE, bucket, bytes)
   redis.call('ZADD', BUCKETS, due, bucket)
+end
+
+-- Sets the counted size of a key that has no expiry time. A size of 0 removes the key from the ledger.
+local function set_size(kind, key, bytes)
+  local entry = kind .. ' ' .. key
+  local change = bytes - (tonumber(redis.call('ZSCORE', LEDGER, entry)) or 0)
+  if bytes == 0 then redis.call('ZREM', LEDGER, entry) else redis.call('ZADD', LEDGER, bytes, entry) end
+  if change ~= 0 then charge(kind, change) end
 end
 
 local budget
@@ -246,13 +259,25 @@ local cancellations = {CANCELLATION_BYTES} * (tonumber(redis.pcall('ZCARD', 'fog
 for kind, bytes in pairs({{cancellations = cancellations, dead_letters = count_dead_letters()}}) do
   if bytes ~= budget[kind] then redis.call('HSET', USAGE, kind, bytes) end
 end
+-- Check one page of the ledger. An entry that moves to an earlier page in the meantime is checked in the next pass.
+local start, stale = tonumber(redis.call('HGET', USAGE, 'ledger_rank')) or 0, 0
+local page = redis.call('ZRANGE', LEDGER, start, start + {LEDGER_PAGE - 1})
+for _, entry in ipairs(page) do
+  local kind, key = string.match(entry, '^(%S+) (.+)$')
+  if key and (tonumber(redis.pcall('PTTL', key)) or -1) ~= -1 then
+    set_size(kind, key, 0)
+    stale = stale + 1
+  end
+end
+local rank = #page == {LEDGER_PAGE} and start + #page - stale or 0
+if rank ~= start then redis.call('HSET', USAGE, 'ledger_rank', rank) end
 -- The bookkeeping expires if the database is no longer used.
-for _, key in ipairs({{USAGE, BUCKETS, RECENT, EVICTABLE}}) do
+for _, key in ipairs({{USAGE, BUCKETS, LEDGER, RECENT, EVICTABLE}}) do
   local ttl = redis.call('PTTL', key)
   if ttl ~= -2 and ttl < 364 * 86400000 then redis.call('PEXPIRE', key, 365 * 86400000) end
 end
 promote(now)
-return (evict(now) or #expired == 1000) and 1 or 0
+return (evict(now) or #expired == 1000 or stale > 0) and 1 or 0
 """)
 
 
@@ -279,7 +304,7 @@ class BudgetStore(Operations):
         )
 
     async def trim(self) -> None:
-        """Remove expired bookkeeping and cancellations, and evict results if memory is low.
+        """Remove stale bookkeeping and cancellations, and evict results if memory is low.
 
         Executors also evict whenever they record results. This method is needed while no tasks are finishing.
         """

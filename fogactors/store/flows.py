@@ -216,8 +216,7 @@ function succeed(flow, node)
 end
 
 local function grow(flow, bytes)
-  redis.call('HINCRBY', flow, 'bytes', bytes)
-  charge('flows', bytes)
+  set_size('flows', flow, redis.call('HINCRBY', flow, 'bytes', bytes))
   if budget then budget.spare = budget.spare - bytes end
 end
 
@@ -372,8 +371,7 @@ if redis.call('ZREM', DUE, id) == 0 then return end
 redis.call('UNLINK', flow .. ':open', flow .. ':pending', ready)
 redis.call('ZREMRANGEBYSCORE', taken, '-inf', '(inf')
 local bytes = tonumber(redis.pcall('HGET', flow, 'bytes')) or 0
--- Resetting the total corrects it for flows that an older version has closed.
-if redis.call('EXISTS', DUE) == 0 then redis.call('HDEL', USAGE, 'flows') else charge('flows', 0 - bytes) end
+set_size('flows', flow, 0)
 retain(id, {flow, redis.call('EXISTS', taken) == 1 and taken or nil}, bytes, ARGV[2])
 """)
 

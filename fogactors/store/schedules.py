@@ -5,7 +5,7 @@ schedule in the meantime (compare-and-swap). The scheduling rules are in `fogact
 
 | Key | Type | Content |
 |---|---|---|
-| `fog:schedule:state:<service>/<name>` | hash | `revision`, `bytes`, and the JSON of a `Schedule` in `body` |
+| `fog:schedule:state:<service>/<name>` | hash | `revision`, and the JSON of a `Schedule` in `body` |
 | `fog:schedule:wake:<service>` | sorted set | The IDs of the service's schedules, scored by `Schedule.wake` |
 | `fog:schedule:ids` | sorted set | All schedule IDs, in alphabetical order |
 | `fog:attempt:threads:<task id>` | set | The stuck threads of a run, which keep it unfinished even if it has a result |
@@ -152,18 +152,17 @@ _SWAP: Final = LuaScript(f"""{BUDGET}
 -- client's write. The new revision is accepted, too, because the script runs again when its reply was lost.
 local known = redis.call('HGET', KEYS[1], 'revision') or ''
 if known ~= ARGV[2] and known ~= ARGV[3] then return 0 end
-local old_size = tonumber(redis.call('HGET', KEYS[1], 'bytes')) or 0
 local size = ARGV[4] and #ARGV[4] + 4 * {KEY_BYTES} or 0
 local rejected = known == '' and size > 0 and rejection('schedules')
 if rejected then return rejected end
 ignore_memory_limit() -- Existing schedules keep running while the store is full.
-if size ~= old_size then charge('schedules', size - old_size) end
+set_size('schedules', KEYS[1], size)
 if ARGV[3] == '' then
   redis.call('DEL', KEYS[1])
   redis.call('ZREM', KEYS[2], ARGV[1])
   redis.call('ZREM', KEYS[3], ARGV[1])
 else
-  redis.call('HSET', KEYS[1], 'revision', ARGV[3], 'body', ARGV[4], 'bytes', size)
+  redis.call('HSET', KEYS[1], 'revision', ARGV[3], 'body', ARGV[4])
   redis.call('ZADD', KEYS[2], ARGV[5], ARGV[1])
   redis.call('ZADD', KEYS[3], 0, ARGV[1])
 end

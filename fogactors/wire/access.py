@@ -131,6 +131,7 @@ _RECORD: Final = (
     "~fog:result:* +get +pexpire +pttl +set",
     "~fog:finished:* +hget +hmget +hset +pexpire +unlink",  # None of these commands can list task IDs.
     *_BUDGET,
+    "~fog:budget:ledger +zadd +zrem +zscore",
     "%W~fog:budget:recent +rpush",
     "~fog:hold:on:* +pttl +sadd",
     _SCRIPTS,
@@ -213,6 +214,8 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
             *_MANAGE_DEAD_LETTERS,
             *_EVICT,
             "~fog:budget:* +pexpire +pttl",
+            "~fog:budget:ledger +zrange",
+            "~fog:schedule:state:* +pttl",
             "~fog:cancelled +zcard +zrange +zrem",
             "~fog:dlq:* +hexists +set",
             "~fog:flow:due +zrange +zscan",

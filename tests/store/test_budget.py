@@ -11,7 +11,7 @@ from fogactors.errors import StoreFull, TaskResultError
 from fogactors.journal import Journal
 from fogactors.messages import DeadLetterUpdate, TaskResult
 from fogactors.store import AttemptStart, DeadLetterEntry, Keyspace, Store, local_store
-from fogactors.store.budget import MIN_RETENTION_S, Backpressure
+from fogactors.store.budget import LEDGER_PAGE, MIN_RETENTION_S, Backpressure
 from fogactors.store.flows import START
 from fogactors.store.history import MIN_SHARE
 from fogactors.testing.store import KitKeyspace
@@ -241,6 +241,29 @@ async def test_new_flows_are_rejected_while_running_flows_finish(store):
     while numbers := await flows.take(store):
         await store.record_new([flows.result(number) for number in numbers])
     assert await flows.states(store) == ["succeeded"] * 3
+
+
+async def test_flows_closed_by_an_older_version_stop_counting(store):
+    await store.flows.add(flows.HEAD, flows.joined(), 60)
+    still_open = (await store.budget.usage()).kinds["flows"]
+    added = await fill(lambda number: store.flows.add(replace(flows.HEAD, id=f"b-{number}.flow"), flows.joined(), 60))
+    for number in range(added):
+        await store.transport.command("close", "ZREM", "fog:flow:due", f"b-{number}.flow")
+        await store.transport.command("close", "PEXPIRE", f"fog:flow:b-{number}.flow", 900_000)
+    await store.budget.trim()
+    assert (await store.budget.usage()).kinds["flows"] == still_open
+
+
+async def test_schedule_removed_by_an_older_version_stops_counting(store, keyspace):
+    keyspace.max_memory = 10 * LIMIT
+    for number in range(LEDGER_PAGE):
+        await store.schedules.swap(f"s/{number:03}", "", stored(f"s/{number:03}", "1"))
+    remaining = (await store.budget.usage()).kinds["schedules"]
+    await store.schedules.swap("s/last", "", stored("s/last", "1"))
+    await store.transport.command("remove", "DEL", "fog:schedule:state:s/last")
+    for _ in range(2):
+        await store.budget.trim()
+    assert (await store.budget.usage()).kinds["schedules"] == remaining
 
 
 async def test_flow_that_outgrows_its_share_fails(store, keyspace):

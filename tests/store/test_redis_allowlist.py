@@ -45,6 +45,7 @@ ALLOWED = {
     "fog:loss:survivors": {RECORDERS: LOSS, "dlq-reaper": "sadd"},
     "fog:budget:usage": {f"{RECORDERS} event-subscriber": "hdel hget hincrby hmget hset", "dlq-reaper": "pexpire pttl"},
     "fog:budget:buckets": {f"{RECORDERS} event-subscriber": "zadd zrange zrem", "dlq-reaper": "pexpire pttl"},
+    "fog:budget:ledger": {RECORDERS: "zadd zrem zscore", "dlq-reaper": "pexpire pttl zrange"},
     "fog:budget:probe": {f"{RECORDERS} event-subscriber": "set", "dlq-reaper": "pexpire pttl"},
     "fog:budget:recent": {RECORDERS: "rpush", EVICTORS: "lindex lpop", "dlq-reaper": "pexpire pttl"},
     "fog:budget:evictable": {EVICTORS: "zadd zrange zrem", "dlq-reaper": "pexpire pttl"},
@@ -68,6 +69,10 @@ ALLOWED = {
         "zadd zcard zrange zrank zrem zremrangebyrank zremrangebyscore zscore"
     },
     "fog:schedule:ids": {"task-submitter task-worker operator": "del hget hset zadd zrange zrem"},
+    "fog:schedule:state:a/b": {
+        "task-submitter task-worker operator": "del hget hset zadd zrange zrem",
+        "dlq-reaper": "pttl",
+    },
     "fog:dlq:letters": {
         f"{SUBMITTERS} dlq-reaper": "hget type zscore",
         PURGERS: "del get hdel hlen hmget hset zadd zrange zrem",
