@@ -39,6 +39,10 @@ REPLICATION_CHANNEL: Final = "fog:replication"
 REPLICATION_PROBES: Final = (("PUBLISH", REPLICATION_CHANNEL, ""), ("WAIT", 0, 1))
 """The commands whose replies `check_replication` accepts. Waiting for no replicas returns immediately."""
 
+IS_SENTINEL: Final = (
+    "[store] url points to a Redis Sentinel, which stores no data; "
+    "use a redis+sentinel:// URL, or the address of the primary"
+)
 _NO_CLUSTER: Final = (
     "runs in cluster mode, which is not supported because scripts use keys in several hash slots; "
     "use a server with cluster-enabled no"
@@ -90,10 +94,7 @@ def check_replies(replies: Sequence[Any], *, runs_scripts: bool, is_discovered: 
     major = version.partition(".")[0]
 
     if mode == "sentinel":
-        raise StoreUnsupported(
-            "[store] url points to a Redis Sentinel, which stores no data; "
-            "use a redis+sentinel:// URL, or the address of the primary"
-        )
+        raise StoreUnsupported(IS_SENTINEL)
     if mode == "cluster" or _is_cluster_error(call):
         raise StoreUnsupported(f"{server} {_NO_CLUSTER}")
     if int(major) < OLDEST if major.isdecimal() else call is None:

@@ -8,6 +8,7 @@ from functools import cache, partial
 from typing import Any, Final, cast
 
 import anyio
+import anyio.to_thread
 import redis
 import redis.asyncio
 from redis.asyncio.client import PubSub
@@ -29,6 +30,7 @@ from redis.retry import Retry
 from fogactors.errors import ConfigError, StoreFull, StoreRejected, StoreUnavailable, StoreUnreachable, StoreUnsupported
 from fogactors.store.capabilities import (
     DESCRIBE,
+    IS_SENTINEL,
     PROBES,
     REPLICATION_CHANNEL,
     REPLICATION_PROBES,
@@ -41,6 +43,7 @@ from fogactors.store.capabilities import (
 )
 from fogactors.store.clock import clock_of
 from fogactors.store.login import NamedPool, blocking_login
+from fogactors.store.mismatch import is_open_sentinel, tls_mismatch
 from fogactors.store.outage import monitor_of
 from fogactors.store.replication import Replication
 from fogactors.store.sentinel import Discovery, isolate_lookups
@@ -199,13 +202,32 @@ class RedisTransport(Transport):
             return await self.command(operation, "TIME", durable=False)
         is_discovered, required = self._discovery is not None, self._url.min_replicas
         async with self._request(operation, "TIME"):
-            replies = await self._probe(PROBES)
+            try:
+                replies = await self._probe(PROBES)
+            except (RedisError, OSError) as error:
+                await self._check_port(error)
+                raise
             check_replies(replies, runs_scripts=runs_scripts, is_discovered=is_discovered)
             # With Redis Sentinel, durable requests wait for a replica as soon as one exists.
             if required or (is_discovered and required is None):
                 check_replication(await self._probe(REPLICATION_PROBES))
         self._passed.update({runs_scripts, False})
         return replies[0]
+
+    async def _check_port(self, error: Exception) -> None:
+        """Raise `StoreUnsupported` if a connection failed because the port does not match the URL's scheme."""
+        if self._url.scheme == "unix":
+            return
+        options, uses_tls = self._client.connection_pool.connection_kwargs, self._url.scheme == "rediss"
+        host, port = options["host"], options["port"]
+
+        def explain() -> str:
+            if isinstance(error, AuthenticationError | ResponseError):  # A Sentinel has other users, and no SELECT.
+                return IS_SENTINEL if is_open_sentinel(host, port, uses_tls=uses_tls) else ""
+            return tls_mismatch(host, port, uses_tls=uses_tls, is_sentinel=self._discovery is not None)
+
+        if reason := await anyio.to_thread.run_sync(explain, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(1)):
+            raise StoreUnsupported(reason) from None
 
     async def describe(self) -> dict[str, Any]:
         async with self._request("describe Redis", "INFO"):

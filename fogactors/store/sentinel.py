@@ -30,8 +30,9 @@ from redis.backoff import NoBackoff
 from redis.exceptions import AuthenticationError, RedisError, ResponseError
 from redis.retry import Retry
 
-from fogactors.errors import StoreError, StoreRejected, StoreUnreachable
+from fogactors.errors import StoreError, StoreRejected, StoreUnreachable, StoreUnsupported
 from fogactors.store.login import blocking_login
+from fogactors.store.mismatch import tls_mismatch
 from fogactors.store.replication import Member, Replication
 from fogactors.wire.url import RedisUrl, join_address
 
@@ -94,6 +95,7 @@ class Discovery:
         Raises:
             StoreUnreachable: No Sentinel has ever replied, or most of them report that the primary is down.
             StoreRejected: Most Sentinels rejected the login, or do not monitor a primary with this name.
+            StoreUnsupported: Most addresses are not Sentinels, or do not match the URL's TLS setting.
         """
         while not (primary := self._poll()):  # noqa: ASYNC110 (the replies arrive in other threads)
             await anyio.sleep(_POLL_S)
@@ -174,7 +176,8 @@ class Discovery:
         is_rejected = sum(isinstance(error, StoreRejected) for error in errors) >= self._majority
         if is_rejected or len(errors) == len(self._sentinels):
             self._is_in_doubt = True
-            kind = StoreRejected if is_rejected else StoreUnreachable
+            is_unsupported = sum(isinstance(error, StoreUnsupported) for error in errors) >= self._majority
+            kind = StoreUnsupported if is_unsupported else StoreRejected if is_rejected else StoreUnreachable
             raise kind(f"cannot find the primary {self._name!r}: {'; '.join(map(str, errors))}")
 
 
@@ -191,6 +194,8 @@ class _Sentinel:
         self.reply: Report | StoreError | None = None
         self.is_busy = False
         self._name = url.primary_name
+        self._uses_tls = url.scheme == "rediss"
+        self._has_replied = False
         # A Sentinel that has no password rejects every login, so the second client does not log in.
         logins = dict.fromkeys((url.sentinel_login, ""))
         self._clients = [_client(url.of_sentinel(address, login)) for login in logins]
@@ -207,16 +212,18 @@ class _Sentinel:
 
     def survey(self) -> tuple[int, Replication]:
         """Return this Sentinel's epoch and its view of the other members. This method blocks."""
-        fields, replicas, peers = self._ask("MASTER", "REPLICAS", "SENTINELS")
-        primary = _mapping(fields)
-        return int(primary["config-epoch"]), Replication(
-            primary=Member(_address(primary), not _is_down(primary)),
+        fields, replicas, peers, (host, port) = self._ask("MASTER", "REPLICAS", "SENTINELS", "GET-MASTER-ADDR-BY-NAME")
+        # The Sentinel that leads a failover lists the servers in their old roles until it has reconfigured them all.
+        group, primary = _mapping(fields), join_address(host, port)
+        servers = {_address(state): state for state in (*map(_mapping, replicas), group)}
+        return int(group["config-epoch"]), Replication(
+            primary=Member(primary, not _is_down(servers.pop(primary, group))),
             replicas=tuple(
-                Member(_address(state), not _is_down(state) and state["master-link-status"] == "ok")
-                for state in sorted(map(_mapping, replicas), key=_address)
+                Member(address, not _is_down(state) and state.get("master-link-status") == "ok")
+                for address, state in sorted(servers.items())
             ),
             voters=1 + sum(not _is_down(_mapping(peer)) for peer in peers),
-            quorum=max(int(primary["quorum"]), (len(peers) + 1) // 2 + 1),
+            quorum=max(int(group["quorum"]), (len(peers) + 1) // 2 + 1),
         )
 
     def close(self) -> None:
@@ -230,8 +237,9 @@ class _Sentinel:
             state, primary = _mapping(fields), join_address(host, port)
             is_down = _is_down(state) and _address(state) == primary
             self.reply = Report(primary, int(state["config-epoch"]), is_down, int(state["num-slaves"]))
+            self._has_replied = True
         except Exception as error:  # Any error must reach the requests that are waiting for this thread.
-            self.reply = self._translate(error)
+            self.reply = self._port_error(error) or self._translate(error)
         finally:
             self.is_busy = False
 
@@ -256,6 +264,19 @@ class _Sentinel:
             if isinstance(reply, ResponseError):
                 raise reply
         return replies
+
+    def _port_error(self, error: Exception) -> StoreUnsupported | None:
+        """Return an error if a query failed because the port does not match the URL's scheme. This method blocks."""
+        reason = ""
+        if isinstance(error, ResponseError) and "unknown command 'sentinel'" in str(error).lower():
+            reason = (
+                f"{self.address} is a Redis server, not a Redis Sentinel; use the Sentinel's port (26379 by default), "
+                f"or a {'rediss' if self._uses_tls else 'redis'}:// URL without the primary's name"
+            )
+        elif not self._has_replied and not isinstance(error, AuthenticationError | ResponseError):
+            options = self._clients[0].connection_pool.connection_kwargs
+            reason = tls_mismatch(options["host"], options["port"], uses_tls=self._uses_tls, is_sentinel=True)
+        return StoreUnsupported(reason) if reason else None
 
     def _translate(self, error: Exception) -> StoreError:
         sentinel = f"Redis Sentinel at {self.address}"

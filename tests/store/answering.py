@@ -15,7 +15,7 @@ _HELLO = b"%1\r\n$5\r\nproto\r\n:3\r\n"
 class Answering:
     """A server that replies to commands by calling `answer`.
 
-    `answer` receives the uppercase command name and returns b"" for success. `asked` counts the connections.
+    `answer` receives the uppercase command name and returns b"" for success. `asked` counts the logins.
     """
 
     def __init__(self, answer: Callable[[bytes], bytes]) -> None:
@@ -42,8 +42,8 @@ class Answering:
                 await self._talk(stream)
 
     async def _talk(self, stream: SocketStream) -> None:
-        self.asked += 1
         async for chunk in stream:
             for command in re.split(rb"^\*\d+\r\n", chunk, flags=re.MULTILINE)[1:]:
                 name = command.split(b"\r\n")[1].upper()
+                self.asked += name == b"AUTH"
                 await stream.send(self.answer(name) or (_HELLO if name == b"HELLO" else b"+OK\r\n"))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime
 from uuid import uuid4
 
@@ -16,12 +16,15 @@ from fogactors.messages import Heartbeat, TaskResult
 from fogactors.store import Store, done_channel
 from fogactors.store.breaker import is_corrupt
 from fogactors.wire.access import ACCESS_ROLES
+from tests.integration.tls import TlsRedis, make_authority
 from tests.services import RedisServer
 from tests.services.releases import OLD_REDIS
+from tests.services.replicated import SentinelServer
 from tests.store.far import client
 from tests.store.heartbeats import write_beat
 from tests.store.restricted import CLUSTER, EVICTING, REPLICA, RestrictedRedis, SentinelPort, started
 from tests.support.errors import raises
+from tests.support.polling import TIMEOUT_S
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
@@ -44,6 +47,15 @@ async def use(store: Store) -> None:
             assert await anext(notifications) == result.task_id
     await anyio.to_thread.run_sync(write_beat, store, Heartbeat(node="n1", role="heartbeat", at=AT), 60)
     assert len(await store.heartbeats()) == 1
+
+
+async def check_until_reply(store: Store) -> None:
+    """Repeat the check while the store seems unavailable, as a process does at startup."""
+    with anyio.fail_after(TIMEOUT_S):
+        while True:
+            with suppress(StoreUnavailable):
+                return await store.check()
+            await anyio.sleep(0.1)
 
 
 @pytest.mark.parametrize("how", ["renamed", "denied"])
@@ -128,6 +140,36 @@ async def test_sentinel_port_is_rejected():
     async with started(SentinelPort()) as server, client(server.url) as store:
         with raises(StoreUnsupported, "points to a Redis Sentinel"):
             await store.check()
+
+
+@pytest.mark.parametrize("url", ["redis://app:secret@127.0.0.1:{}/0", "redis://127.0.0.1:{}/1"])
+async def test_sentinel_port_is_recognized_if_the_handshake_fails(url):
+    async with started(SentinelServer([], "")) as server, client(url.format(server.port)) as store:
+        with raises(StoreUnsupported, "points to a Redis Sentinel"):
+            await store.check()
+
+
+async def test_sentinel_url_for_a_plain_server_is_rejected(server):
+    async with client(f"redis+sentinel://:{server.password}@127.0.0.1:{server.port}/fog") as store:
+        with raises(StoreUnsupported, "not a Redis Sentinel", "redis://"):
+            await store.check()
+
+
+@pytest.mark.parametrize(("suffix", "path"), [("", "0"), ("+sentinel", "fog")])
+async def test_tls_url_for_a_port_without_tls_is_rejected(server, suffix, path):
+    async with client(f"rediss{suffix}://127.0.0.1:{server.port}/{path}") as store:
+        with raises(StoreUnsupported, "does not use TLS", f"redis{suffix}://"):
+            await check_until_reply(store)
+
+
+@pytest.mark.parametrize(("suffix", "path"), [("", "0"), ("+sentinel", "fog")])
+async def test_url_without_tls_for_a_tls_port_is_rejected(tmp_path, suffix, path):
+    async with (
+        started(TlsRedis(make_authority(tmp_path, "ca"))) as server,
+        client(f"redis{suffix}://127.0.0.1:{server.port}/{path}") as store,
+    ):
+        with raises(StoreUnsupported, "requires TLS", f"rediss{suffix}://"):
+            await check_until_reply(store)
 
 
 @pytest.mark.parametrize("policy", ["allkeys-lru", "volatile-lru"])

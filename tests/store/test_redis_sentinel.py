@@ -297,6 +297,32 @@ async def test_clients_fail_over_when_the_primary_host_goes_silent():
 
 
 @pytest.mark.system
+async def test_survey_reports_the_promoted_replica_during_a_failover():
+    async with replicated_redis(down_after_s=NEVER_S) as redis:
+        (former, promoted, stuck), leader = redis.servers, redis.sentinels[-1]
+
+        async def is_promoted() -> bool:
+            return await redis.primary() is promoted
+
+        async def knows_priority() -> bool:
+            return any(each["slave-priority"] == 0 for each in await send(leader, "SENTINEL SLAVES", NAME))
+
+        # The failover cannot finish, because its leader cannot reconfigure this replica.
+        await send(stuck, "ACL", "SETUSER", "default", "-replicaof", "-slaveof")
+        await send(stuck, "CONFIG", "SET", "replica-priority", 0)
+        await send(leader, "SENTINEL", "SET", NAME, "failover-timeout", NEVER_S * 1000)
+        await send(leader, "SENTINEL", "DEBUG", "info-period", 100)
+        await eventually(knows_priority, "the replica's priority")
+        await send(leader, "SENTINEL", "FAILOVER", NAME)
+        await eventually(is_promoted, "the promotion")
+        async with client(f"redis+sentinel://:{leader.password}@{address(leader)}/{NAME}") as store:
+            found = await store.transport.replication()
+    assert found is not None
+    assert found.primary == Member(address(promoted), is_up=True)
+    assert {each.address for each in found.replicas} == {address(former), address(stuck)}
+
+
+@pytest.mark.system
 async def test_subscription_leaves_a_former_primary_that_still_replies():
     async with replicated_redis(down_after_s=NEVER_S) as redis, bystander(redis.servers[0]) as stale:
         # The Sentinels cannot demote this primary or disconnect its clients, as if they were partitioned from it.

@@ -1,0 +1,57 @@
+"""Explain a failed connection to a Redis port that does not match the store URL's scheme.
+
+A TLS mismatch looks like an outage: a port without TLS never replies to a handshake, and a TLS port closes other
+connections. The only way to distinguish the two is to connect again with the other protocol. These connections send no
+credentials.
+"""
+
+from __future__ import annotations
+
+import socket
+import ssl
+from contextlib import ExitStack, suppress
+from typing import Final
+
+from fogactors.wire.url import join_address
+
+TIMEOUT_S: Final = 0.5
+"""The timeout in seconds for each operation on a diagnostic connection."""
+
+
+def tls_mismatch(host: str, port: int, *, uses_tls: bool, is_sentinel: bool) -> str:
+    """Return an explanation if a port replies only with the opposite TLS setting, or an empty string. This blocks."""
+    # Repeat the original attempt too, because a server that supports both protocols may just have recovered.
+    if _hello(host, port, uses_tls=not uses_tls) is None or _hello(host, port, uses_tls=uses_tls) is not None:
+        return ""
+    server, suffix = join_address(host, port), "+sentinel://" if is_sentinel else "://"
+    if uses_tls:
+        return (
+            f"{server} does not use TLS, but [store] url or the [tls] settings require it; "
+            f"use the server's tls-port, or a redis{suffix} URL without [tls] settings"
+        )
+    return f"{server} requires TLS, but [store] url does not enable it; use a rediss{suffix} URL"
+
+
+def is_open_sentinel(host: str, port: int, *, uses_tls: bool) -> bool:
+    """Return whether a port belongs to a Redis Sentinel that requires no login. This blocks."""
+    return b"\r\nsentinel\r\n" in (_hello(host, port, uses_tls=uses_tls) or b"")
+
+
+def _hello(host: str, port: int, *, uses_tls: bool) -> bytes | None:
+    """Return the start of the reply to `HELLO`, or `None` if the port does not accept the protocol."""
+    reply = None
+    with suppress(OSError, UnicodeError), ExitStack() as stack:  # An invalid host name raises `UnicodeError`.
+        connection = stack.enter_context(socket.create_connection((host, port), TIMEOUT_S))
+        if uses_tls:
+            connection = stack.enter_context(_unverified().wrap_socket(connection, server_hostname=host))
+            reply = b""  # The handshake is sufficient, because the server may require a client certificate.
+        connection.sendall(b"*1\r\n$5\r\nHELLO\r\n")
+        if (received := connection.recv(1024)).startswith((b"*", b"-")):
+            reply = received
+    return reply
+
+
+def _unverified() -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    return context
