@@ -72,12 +72,14 @@ class ScheduleRun(Struct, frozen=True, kw_only=True):
         due: The time at which the run was due.
         submitted: When a worker last started publishing the task, or found that its queue was paused.
         state: `unfinished` until the task has a result, and then its outcome. `unknown` if no result arrived in time.
+        pending_state: The outcome of a run that has a result, but stays unfinished until its stuck thread exits.
     """
 
     task_id: str
     due: UTC
     submitted: UTC
     state: TaskState | Literal["unfinished", "unknown"] = "unfinished"
+    pending_state: TaskState | None = None
 
 
 class Schedule(Struct, kw_only=True, omit_defaults=True):

@@ -135,7 +135,7 @@ def define(schedule: Schedule | None, schedule_id: str, definition: Definition, 
 
 def finish_run(schedule: Schedule, run: ScheduleRun, state: TaskState | Literal["unknown"]) -> None:
     """Record the outcome of the last run."""
-    schedule.last = replace(run, state=state)
+    schedule.last = replace(run, state=state, pending_state=None)
     confirm(schedule, (run.due,))
 
 

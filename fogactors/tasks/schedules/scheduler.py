@@ -289,11 +289,12 @@ class Scheduler:
         waited_s = (now - max(run.submitted, since)).total_seconds()
         # Read the result first, because a worker records a stuck thread before it records the result.
         result = await self.store.result(run.task_id)
+        state = run.pending_state if result is None else result.state
         must_wait = schedule.definition.timing.overlap in ("skip", "queue")
         if must_wait and await self.store.schedules.has_thread(run.task_id):
-            return
-        if result is not None:
-            rules.finish_run(schedule, run, result.state)
+            schedule.last = replace(run, pending_state=state)  # The thread may outlive the result.
+        elif state is not None:
+            rules.finish_run(schedule, run, state)
         elif await self.store.expired([run.task_id]):
             rules.finish_run(schedule, run, "unknown")
         elif await self._is_result_lost(run, now):

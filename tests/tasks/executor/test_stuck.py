@@ -55,6 +55,28 @@ async def test_schedule_skips_runs_until_stuck_thread_exits(in_step, release):
         assert await runs_after_next_due_time() == 2
 
 
+async def test_schedule_continues_if_stuck_thread_outlives_the_result(release):
+    shop = Service("shop")
+
+    @shop.every(seconds=60)
+    @shop.task(time_limit=LIMIT_S)
+    def hang() -> None:
+        release.wait(30)
+
+    async with shop.testing(timings=fast()) as fog:
+        fog.advance(60)
+        await fog.scheduler.tick()
+        await eventually(lambda: fog.store.keys("fog:result:*") and fog.store.keys(RECORDS), "the result", 30)
+        await fog.scheduler.tick(["shop/hang"])
+        await shop.schedules.pause("hang")
+        fog.store.expire_now("results")
+        release.set()
+        await eventually(lambda: not fog.store.keys(RECORDS), "the removal of the record", 30)
+        await fog.scheduler.tick(["shop/hang"])
+        [status] = await shop.schedules.list()
+        assert status.last_run.state == "failed"
+
+
 async def test_worker_is_stuck_once_hung_threads_hold_most_capacity(release):
     shop = Service("shop")
 
