@@ -217,7 +217,10 @@ class StoreFull(StoreUnavailable):
 
 
 class StepStoreUnavailable(StoreUnavailable):
-    """A step timed out waiting for the store. If this is not caught, the task is requeued and no attempt is counted."""
+    """A step timed out waiting for the store, or the store has no memory for a task's first step.
+
+    If this is not caught, the task is requeued and no attempt is counted.
+    """
 
 
 class StoreRejected(StoreError, ConfigError):

@@ -35,7 +35,7 @@ _LIVE_DATA: Final[dict[LiveKind, tuple[str, str]]] = {
         "submissions with a new key are rejected, and events are deduplicated only within each process",
         "lower unique_s or [store] idempotency_ttl_s",
     ),
-    "steps": ("tasks wait before their first step", "replay or purge dead letters, lower [store] step_ttl_s"),
+    "steps": ("tasks are requeued at their first step", "replay or purge dead letters, lower [store] step_ttl_s"),
     "held_results": (
         "unread results may expire before tasks read them",
         "read results sooner, use a flow to collect many results, replay or purge dead letters",

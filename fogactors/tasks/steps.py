@@ -85,12 +85,17 @@ class StepClient:
         return await _with_retry(name, self._timings, partial(self._put, task_id, name, value))
 
     async def _get(self, task_id: str, name: str) -> str | None:
+        try:
+            value = await self._store.steps.get(task_id, name)
+        except StoreFull as error:
+            # The task has no steps yet, so it can wait in the broker, where the wait does not use up its time limit.
+            raise StepStoreUnavailable(f"step {name!r} cannot start: {error}") from error
         # A store that is full still allows reads. Without this check, a step would run again after every requeue, but
         # its result would never be stored.
-        if not self._is_writable:
+        if value is None and not self._is_writable:
             await self._store.check_writable()
             self._is_writable = True
-        return await self._store.steps.get(task_id, name)
+        return value
 
     async def _put(self, task_id: str, name: str, value: str) -> str:
         try:
@@ -117,8 +122,13 @@ class StepClient:
 
 async def _with_retry(name: str, timings: Timings, call: Callable[[], Awaitable[T]]) -> T:
     """Call the store. If it is unavailable or slow, release the task's slot and retry."""
-    with anyio.move_on_after(timings.store_timeout_s), suppress(StoreUnavailable):
-        return await call()
+    with anyio.move_on_after(timings.store_timeout_s):
+        try:
+            return await call()
+        except StepStoreUnavailable:
+            raise
+        except StoreUnavailable:
+            pass
     return await slot.waiting(partial(_retry, name, timings.step_wait_s, call))
 
 
@@ -128,6 +138,8 @@ async def _retry(name: str, wait_s: float, call: Callable[[], Awaitable[T]]) -> 
         while True:
             try:
                 return await call()
+            except StepStoreUnavailable:
+                raise
             except StoreUnavailable as error:
                 reason = str(error)
             await anyio.sleep(RETRY_S)

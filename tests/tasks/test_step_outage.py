@@ -8,6 +8,7 @@ from fogactors import Context, Service
 from fogactors.errors import StoreUnavailable
 from fogactors.tasks.events import TaskRequeued
 from fogactors.testing import eventually
+from fogactors.wire.topology import retry_exchange
 from tests.support.errors import Mentions
 from tests.support.timings import fast
 
@@ -52,6 +53,30 @@ async def test_step_timeout_requeues_task_without_using_an_attempt(task):
         fog.store.unavailable = False
         assert await handle.result(timeout=30) == 7
         assert (await handle.outcome(1)).attempts == 1
+
+
+async def test_task_waits_in_the_broker_while_steps_are_at_their_share():
+    async with shop.testing(timings=fast(step_wait_s=60), skip_delays=False) as fog:
+        fog.store.execute("HSET", "fog:budget:usage", "steps", 1 << 40)
+        handle = await in_loop.options(time_limit=5).submit()
+        await eventually(lambda: fog.recorder.of(TaskRequeued), "the requeue", 30)
+        assert fog.recorder.of(TaskRequeued)[0].reason == Mentions("charge", "share")
+        fog.store.execute("HDEL", "fog:budget:usage", "steps")
+        fog.advance(16)
+        outcome = await handle.outcome(30)
+        assert (outcome.state, outcome.attempts) == ("succeeded", 1)
+
+
+async def test_delay_grows_while_task_is_requeued_repeatedly():
+    async with shop.testing(skip_delays=False) as fog:
+        fog.store.execute("HSET", "fog:budget:usage", "steps", 1 << 40)
+        await in_loop.submit()
+
+        def is_delayed_longer() -> bool:
+            fog.advance(1)
+            return fog.ready(retry_exchange(4)) > 0
+
+        await eventually(is_delayed_longer, "a longer delay", 30)
 
 
 async def test_step_is_not_repeated_while_store_rejects_writes():

@@ -65,7 +65,7 @@ from fogactors.tasks.executor.outcomes import (
 from fogactors.tasks.executor.passed_on import PassedOn
 from fogactors.tasks.executor.store import GuardedStore
 from fogactors.tasks.history import HistoryWriter, State
-from fogactors.tasks.retry import MAX_DELAY_S, MIN_STEP_S, backoff_for_hops, retry_traceback, step_for
+from fogactors.tasks.retry import MAX_DELAY_S, backoff_for_hops, retry_traceback, step_for
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.unknown import next_delay_s, unmatched
 from fogactors.wire.codec import amend, encode
@@ -189,7 +189,7 @@ class Settler:
             case Returned(reason):
                 return await self._return(held, reason)
             case NotRun(reason):
-                await self._requeue_copy(held, MIN_STEP_S)
+                await self._requeue_copy(held, backoff_for_hops(held.task.hops))
                 self._requeued(held, reason)
             case Postponed(delay_s):
                 await self._requeue_copy(held, delay_s, unknown_s=0)
