@@ -32,7 +32,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from fogactors.messages import LIVE_KINDS, LiveKind, MemoryKind, StoreMemory
+from fogactors.messages import LIVE_KINDS, MemoryKind, StoreMemory
 from fogactors.store.transport import LuaScript, Operations
 
 MIN_RETENTION_S: Final = 30.0
@@ -142,10 +142,20 @@ local function out_of_memory(reason)
   return {{err = 'OOM ' .. reason .. '; run `fogactors status` for the memory usage and how to reduce it'}}
 end
 
+-- Returns the size at which new data of a kind is rejected, if the other kinds keep their current sizes.
+local function share_of(kind)
+  measure()
+  -- A full store accepts cancellations, so they have a fixed limit instead of a share of the spare memory.
+  if kind == 'cancellations' then return math.max(2^20, {CANCELLATION_SHARE} * budget.limit) end
+  return math.max(0, 2 / 3 * (budget[kind] + budget.spare)) -- At this size, the kind uses twice the spare memory.
+end
+
+local function has_room(kind) return measure()[kind] < share_of(kind) end
+
 -- Returns an error reply if new data of this kind must be rejected.
 local function rejection(kind)
   if measure().is_full then return out_of_memory() end
-  if budget[kind] < 2 * budget.spare then return end
+  if has_room(kind) then return end
   local text = '%s have reached their share of the store\\'s memory (%s of %s)'
   return out_of_memory(string.format(text, string.gsub(kind, '_', ' '), mib(budget[kind]), mib(budget.limit)))
 end
@@ -237,15 +247,17 @@ end
 
 _USAGE: Final = LuaScript(f"""{BUDGET}{COUNT_DEAD_LETTERS}
 -- Returns the used, maximum and available memory, the age of evicted results (0 for none), whether results had to wait,
--- the size of the history, and the size of each kind.
+-- the size of the history, the size of each kind, and the share of each kind of live data.
 measure()
-budget.dead_letters = count_dead_letters()
+local dead_letters = count_dead_letters()
+budget.spare, budget.dead_letters = budget.spare + budget.dead_letters - dead_letters, dead_letters
 local now, last = now_ms(), redis.call('HMGET', USAGE, 'evicted_at', 'evicted_age', 'waited_at')
 local is_short = budget.free < 2 * {HEADROOM} * budget.available -- The limit may have been raised in the meantime.
 local function is_recent(time) return is_short and now - (tonumber(time) or 0) < 60000 end
 local age = is_recent(last[1]) and tonumber(last[2]) or 0
 local reply = {{budget.used, budget.limit, budget.available, age, is_recent(last[3]) and 1 or 0, budget.history}}
 for _, kind in ipairs(KINDS) do reply[#reply + 1] = budget[kind] end
+for i = 2, #KINDS do reply[#reply + 1] = share_of(KINDS[i]) end
 return reply
 """)
 
@@ -289,16 +301,12 @@ class BudgetStore(Operations):
         reply = await self.transport.run("read the memory usage", _USAGE, [], [], durable=False)
         used, limit, available, age_ms, has_waited, *sizes = reply
         names: tuple[MemoryKind, ...] = ("history", "results", *LIVE_KINDS)
-        kinds = dict(zip(names, sizes, strict=True))
-        spare = LIVE_SHARE * available - sum(kinds[kind] for kind in LIVE_KINDS)
-        limits: dict[LiveKind, int] = {kind: max(0, round(2 * (kinds[kind] + spare) / 3)) for kind in LIVE_KINDS}
-        limits["cancellations"] = max(1 << 20, round(CANCELLATION_SHARE * limit))
         return StoreMemory(
             used=used,
             limit=limit,
             pressure=round(min(1.0, 1 - (limit - used) / available), 3) if available else 1.0,
-            kinds=kinds,
-            limits=limits,
+            kinds=dict(zip(names, sizes[: len(names)], strict=True)),
+            limits=dict(zip(LIVE_KINDS, sizes[len(names) :], strict=True)),
             retention_s=age_ms / 1000 if age_ms else None,
             has_backpressure=bool(has_waited),
         )

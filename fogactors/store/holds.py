@@ -27,7 +27,7 @@ local function hold_key(id) return 'fog:hold:on:' .. id end
 -- Makes a finished task's keys expire after `ttl`, or later if the task's result is held.
 local function retain(id, keys, bytes, ttl)
   local held = redis.call('PTTL', hold_key(id))
-  if held > 0 and measure().held_results < 2 * budget.spare then
+  if held > 0 and has_room('held_results') then
     ttl = math.max(ttl + 2 * TOLERANCE, held) -- The new expiry time also protects the keys from an earlier index entry.
     if redis.call('SADD', hold_key(id), ' ' .. bytes .. ' ' .. keys[1]) == 1 then
       charge('held_results', bytes, ttl)

@@ -15,7 +15,7 @@ from typing import Final, Literal
 
 from fogactors.errors import MessageTooLarge
 from fogactors.messages import TaskResult
-from fogactors.store.budget import BUDGET, CANCELLATION_BYTES, CANCELLATION_SHARE, EVICTION, Backpressure
+from fogactors.store.budget import BUDGET, CANCELLATION_BYTES, EVICTION, Backpressure
 from fogactors.store.finished import FINISHED, chunks_of
 from fogactors.store.flows import ON_RECORDED
 from fogactors.store.holds import RETAIN
@@ -146,8 +146,7 @@ if stored and not keep then
     end
   end
 end
--- A full store accepts cancellations, so they have a fixed limit instead of a share of the spare memory.
-local most = math.max(2^20, {CANCELLATION_SHARE} * measure().limit)
+local most = share_of('cancellations')
 if not keep then
   if budget.cancellations >= most and not is_open_flow(ARGV[5]) then
     return out_of_memory('cancellations have reached their limit of ' .. mib(most))
