@@ -93,7 +93,10 @@ class ThreadAbandoned(TaskEvent, frozen=True, kw_only=True):
 
 
 class ResultsNotHeld(TaskEvent, frozen=True, kw_only=True):
-    """The store did not extend the retention of `count` results, which may expire before this task reads them."""
+    """The store did not extend the retention of `count` results, which may expire before this task reads them.
+
+    The worker keeps retrying, and does not repeat this event until a request has succeeded.
+    """
 
     count: int
     error: str

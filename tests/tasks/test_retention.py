@@ -6,7 +6,7 @@ import pytest
 
 from fogactors import Context, Retry, Service, gather
 from fogactors.errors import ResultExpired, StoreFull, TaskDefinitionError, TaskFailed, TaskResultError
-from fogactors.tasks.events import ResultsDelayed, ResultStoreUnavailable, TaskRetried, TaskStarted
+from fogactors.tasks.events import ResultsDelayed, ResultsNotHeld, ResultStoreUnavailable, TaskRetried, TaskStarted
 from fogactors.testing import eventually
 from fogactors.timings import Timings
 from tests.support.timings import fast
@@ -126,6 +126,25 @@ async def test_result_is_kept_while_running_task_has_an_unread_handle():
     async with service.testing(timings=fast(executor_tick_s=0.02), skip_delays=False) as fog:
         assert await (await parent.submit()).result(timeout=30) > 900
         await eventually(lambda: not fog.store.keys("fog:hold:*"), "the release", 30)
+
+
+async def test_failed_hold_is_retried():
+    service = Service("other")
+
+    @service.task(result_ttl=0.2)
+    async def child() -> None: ...
+
+    @service.task
+    async def parent() -> None:
+        fog.store.execute("HSET", "fog:budget:usage", "held_results", 1 << 40)
+        handle = await child.options(delay_s=HOUR).submit()
+        await eventually(lambda: fog.recorder.of(ResultsNotHeld), "the failure", 30)
+        fog.store.execute("HDEL", "fog:budget:usage", "held_results")
+        await eventually(lambda: fog.store.keys(f"fog:hold:on:{handle}"), "the hold", 10)
+
+    async with service.testing(timings=fast(executor_tick_s=0.02), skip_delays=False) as fog:
+        await (await parent.submit()).result(timeout=60)
+        assert len(fog.recorder.of(ResultsNotHeld)) == 1
 
 
 async def expired_handle(fog, kind: str):

@@ -318,8 +318,8 @@ class TierExecutor(Actor[Any]):
                 self._state.stop(held, Returned("it would exceed the broker's consumer timeout"), now)
             elif held.stage in STARTED and now - held.since >= self._config.timings.executor_tick_s:
                 self._register_started(held)
-            if held.handles and (task_ids := self._holds.due(held, now)):
-                self._jobs.start(self._holds.hold(held, task_ids))
+            if held.handles and (handles := self._holds.due(held, now)):
+                self._jobs.start(self._holds.hold(held, handles))
         self._settler.record_running(self._state.tasks)
         self._stuck.check()
         self._quarantine.tick()

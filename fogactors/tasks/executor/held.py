@@ -47,6 +47,7 @@ class HeldTask(Entry, kw_only=True):
         is_in_history: Whether the history shows the task as running.
         handles: The handles that the task has created and whose results have no hold yet, with their creation times.
         has_holds: Whether the attempt holds any results in the store.
+        is_hold_failing: Whether the last request to hold results failed.
     """
 
     task: TaskMessage
@@ -67,6 +68,7 @@ class HeldTask(Entry, kw_only=True):
     is_in_history: bool = False
     handles: deque[tuple[float, ref[Handle[Any]]]] | None = None
     has_holds: bool = False
+    is_hold_failing: bool = False
 
     @property
     def may_have_run(self) -> bool:

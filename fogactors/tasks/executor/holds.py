@@ -6,14 +6,16 @@ handles are read or dropped quickly, so a result is held only once the handle ha
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
+from weakref import ref
 
 from fogactors.errors import StoreError
 from fogactors.store import Store
 from fogactors.store.budget import MIN_RETENTION_S
-from fogactors.tasks.client.handle import unread_ttl_s
+from fogactors.tasks.client.handle import Handle, unread_ttl_s
 from fogactors.tasks.events import ResultsNotHeld
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.held import HeldTask
@@ -30,30 +32,36 @@ class ResultHolds:
         self._config = config
         self._emit = emit
 
-    def due(self, held: HeldTask, now: float) -> list[str]:
-        """Remove and return the IDs of a task's handles whose results must now be held."""
-        task_ids: list[str] = []
+    def due(self, held: HeldTask, now: float) -> list[Handle[Any]]:
+        """Remove and return a task's handles whose results must now be held."""
+        due: list[Handle[Any]] = []
         if (handles := held.handles) is None or held.finished is not None:
-            return task_ids
+            return due
         for _ in range(len(handles)):  # The task's threads may add handles meanwhile.
             created, reference = handles.popleft()
             handle = reference()
             if handle is None or (ttl_s := unread_ttl_s(handle, self._config.result_ttl_s)) is None:
                 continue
             if now - created >= HOLD_AFTER * min(ttl_s, MIN_RETENTION_S):
-                task_ids.append(handle.id)
+                due.append(handle)
             else:
                 handles.append((created, reference))
-        return task_ids
+        return due
 
-    async def hold(self, held: HeldTask, task_ids: list[str]) -> None:
-        """Hold results until the attempt finishes."""
+    async def hold(self, held: HeldTask, handles: list[Handle[Any]]) -> None:
+        """Hold results until the attempt finishes. If the store request fails, the handles become due again."""
         held.has_holds = True
         try:
-            await self._holds.hold(_holder(held), task_ids, held.limit_s)
+            await self._holds.hold(_holder(held), [handle.id for handle in handles], held.limit_s)
         except StoreError as error:
-            fields = held.event_fields(self._config.worker, self._config.now())
-            self._emit(ResultsNotHeld(**fields, count=len(task_ids), error=str(error)))
+            if held.handles is not None:
+                held.handles.extend((-math.inf, ref(handle)) for handle in handles)
+            if not held.is_hold_failing:
+                fields = held.event_fields(self._config.worker, self._config.now())
+                self._emit(ResultsNotHeld(**fields, count=len(handles), error=str(error)))
+            held.is_hold_failing = True
+        else:
+            held.is_hold_failing = False
 
     async def release(self, held: HeldTask) -> None:
         with suppress(StoreError):  # The holds also expire with the attempt's time limit.
