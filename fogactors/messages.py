@@ -373,6 +373,7 @@ class StoreMemory(Struct, kw_only=True, frozen=True):
         limits: The size at which new data of each kind is rejected, if the other kinds keep their current sizes.
         retention_s: The age at which results were evicted in the last minute, or `None` if none were evicted.
         has_backpressure: Whether an executor had to wait to record a result in the last minute.
+        has_unheld_results: Whether the store had no memory to hold a result that a task needs in the last minute.
     """
 
     used: Count
@@ -382,6 +383,7 @@ class StoreMemory(Struct, kw_only=True, frozen=True):
     limits: dict[LiveKind, Count]
     retention_s: Seconds | None = None
     has_backpressure: bool = False
+    has_unheld_results: bool = False
 
 
 class ProcessTotals(Struct, kw_only=True, omit_defaults=True):

@@ -176,6 +176,13 @@ def _check_store_memory(snapshot: SystemStatus) -> Iterator[Problem]:
             "If its usage keeps growing, results will be evicted before they expire.",
             fix,
         )
+    if memory.has_unheld_results:
+        yield Problem(
+            "store_results_not_held",
+            "the store had no memory to hold some results that tasks still need",
+            "These results may expire or be evicted before the tasks read them.",
+            f"{_LIVE_DATA['held_results'][1]}, or {_more_memory(store)}",
+        )
     for kind, limit in memory.limits.items():
         if (size := memory.kinds[kind]) and size >= NEAR * limit:
             consequence, advice = _LIVE_DATA[kind]

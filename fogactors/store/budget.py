@@ -247,15 +247,16 @@ end
 
 _USAGE: Final = LuaScript(f"""{BUDGET}{COUNT_DEAD_LETTERS}
 -- Returns the used, maximum and available memory, the age of evicted results (0 for none), whether results had to wait,
--- the size of the history, the size of each kind, and the share of each kind of live data.
+-- whether a hold had no effect, the size of the history and of each kind, and the share of each kind of live data.
 measure()
 local dead_letters = count_dead_letters()
 budget.spare, budget.dead_letters = budget.spare + budget.dead_letters - dead_letters, dead_letters
-local now, last = now_ms(), redis.call('HMGET', USAGE, 'evicted_at', 'evicted_age', 'waited_at')
+local now, last = now_ms(), redis.call('HMGET', USAGE, 'evicted_at', 'evicted_age', 'waited_at', 'unheld_at')
 local is_short = budget.free < 2 * {HEADROOM} * budget.available -- The limit may have been raised in the meantime.
-local function is_recent(time) return is_short and now - (tonumber(time) or 0) < 60000 end
-local age = is_recent(last[1]) and tonumber(last[2]) or 0
-local reply = {{budget.used, budget.limit, budget.available, age, is_recent(last[3]) and 1 or 0, budget.history}}
+local function is_recent(time) return now - (tonumber(time) or -60000) < 60000 end
+local age = is_short and is_recent(last[1]) and tonumber(last[2]) or 0
+local has_waited, has_unheld = is_short and is_recent(last[3]) and 1 or 0, is_recent(last[4]) and 1 or 0
+local reply = {{budget.used, budget.limit, budget.available, age, has_waited, has_unheld, budget.history}}
 for _, kind in ipairs(KINDS) do reply[#reply + 1] = budget[kind] end
 for i = 2, #KINDS do reply[#reply + 1] = share_of(KINDS[i]) end
 return reply
@@ -299,7 +300,7 @@ class BudgetStore(Operations):
     async def usage(self) -> StoreMemory:
         """Return the current memory usage."""
         reply = await self.transport.run("read the memory usage", _USAGE, [], [], durable=False)
-        used, limit, available, age_ms, has_waited, *sizes = reply
+        used, limit, available, age_ms, has_waited, has_unheld, *sizes = reply
         names: tuple[MemoryKind, ...] = ("history", "results", *LIVE_KINDS)
         return StoreMemory(
             used=used,
@@ -309,6 +310,7 @@ class BudgetStore(Operations):
             limits=dict(zip(LIVE_KINDS, sizes[len(names) :], strict=True)),
             retention_s=age_ms / 1000 if age_ms else None,
             has_backpressure=bool(has_waited),
+            has_unheld_results=bool(has_unheld),
         )
 
     async def trim(self) -> None:

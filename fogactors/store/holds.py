@@ -24,6 +24,8 @@ _HOLD_BYTES: Final = 3 * KEY_BYTES
 RETAIN: Final = """
 local function hold_key(id) return 'fog:hold:on:' .. id end
 
+local function report_unheld() redis.call('HSET', USAGE, 'unheld_at', now_ms()) end
+
 -- Makes a finished task's keys expire after `ttl`, or later if the task's result is held.
 local function retain(id, keys, bytes, ttl)
   local held = redis.call('PTTL', hold_key(id))
@@ -34,6 +36,7 @@ local function retain(id, keys, bytes, ttl)
       budget.held_results, budget.spare = budget.held_results + bytes, budget.spare - bytes
     end
   else
+    if held > 0 then report_unheld() end
     index_results(keys, bytes, ttl)
   end
   for _, key in ipairs(keys) do redis.call('PEXPIRE', key, ttl) end
@@ -60,7 +63,10 @@ end
 _HOLD: Final = LuaScript(f"""{_PRELUDE}
 -- ARGV: task ids.
 local rejected = rejection('held_results')
-if rejected then return rejected end
+if rejected then
+  report_unheld()
+  return rejected
+end
 for i = 3, #ARGV do
   local id, key = ARGV[i], hold_key(ARGV[i])
   local held = redis.call('PTTL', key)

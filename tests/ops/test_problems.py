@@ -143,6 +143,10 @@ def test_eviction_is_reported_with_effective_retention():
     assert with_memory(pressure=0.75, retention_s=52.0) == [Mentions("store_evicting", "52 s", "result_ttl")]
 
 
+def test_results_that_could_not_be_held_are_reported():
+    assert with_memory(has_unheld_results=True) == [Mentions("store_results_not_held")]
+
+
 def test_eviction_policy_is_reported():
     assert told(store=replace(WELL.store, eviction="allkeys-lru")) == [Mentions("store_eviction", "noeviction")]
 

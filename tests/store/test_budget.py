@@ -366,6 +366,18 @@ async def test_held_result_neither_expires_nor_is_evicted(store, keyspace, order
     assert await store.finished(["b-1"]) == ["b-1"]
 
 
+async def test_result_that_cannot_be_held_is_reported_for_a_minute(store, keyspace):
+    await store.holds.hold("parent", [f"a-{number}" for number in range(50)], DAY)
+    await store.record(result("a-0"))
+    assert not (await store.budget.usage()).has_unheld_results
+    for number in range(1, 50):
+        await store.record(result(f"a-{number}"))
+    await store.holds.release("parent", 900)
+    assert (await store.budget.usage()).has_unheld_results
+    keyspace.now += 61
+    assert not (await store.budget.usage()).has_unheld_results
+
+
 async def test_result_expires_after_its_last_holder_releases_it(store, keyspace):
     for holder in ("first", "second"):
         await store.holds.hold(holder, ["b-1", "b-2"], DAY)

@@ -6,6 +6,8 @@ import pytest
 
 from fogactors import Context, Retry, Service, gather
 from fogactors.errors import ResultExpired, StoreFull, TaskDefinitionError, TaskFailed, TaskResultError
+from fogactors.roles.dlq.budget_keeper import HeldResultsAtLimit
+from fogactors.store import local_store
 from fogactors.tasks.events import ResultsDelayed, ResultsNotHeld, ResultStoreUnavailable, TaskRetried, TaskStarted
 from fogactors.testing import eventually
 from fogactors.timings import Timings
@@ -145,6 +147,14 @@ async def test_failed_hold_is_retried():
     async with service.testing(timings=fast(executor_tick_s=0.02), skip_delays=False) as fog:
         await (await parent.submit()).result(timeout=60)
         assert len(fog.recorder.of(ResultsNotHeld)) == 1
+
+
+async def test_reaper_logs_that_results_could_not_be_held():
+    async with shop.testing(timings=fast(budget_s=0.1)) as fog:
+        fog.store.execute("HSET", "fog:budget:usage", "held_results", 1 << 40)
+        with pytest.raises(StoreFull):
+            await local_store(fog.store).holds.hold("parent", ["a-1"], HOUR)
+        await eventually(lambda: fog.recorder.of(HeldResultsAtLimit), "the warning", 30)
 
 
 async def expired_handle(fog, kind: str):

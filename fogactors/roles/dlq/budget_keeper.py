@@ -35,6 +35,14 @@ class ResultEvictionStopped(Struct, frozen=True):
     """The store has stopped evicting results, so they are kept until they expire."""
 
 
+class HeldResultsAtLimit(Struct, frozen=True, kw_only=True):
+    """The store had no memory to hold some results, so they may expire before the tasks that need them read them."""
+
+    share_mb: int
+
+    level = "warning"
+
+
 class BudgetKeeper(Actor[None]):
     """The actor that periodically trims the store. Several instances can safely run at the same time."""
 
@@ -42,6 +50,7 @@ class BudgetKeeper(Actor[None]):
         self._budget = context.store.budget
         self._interval_s = context.timings.budget_s
         self._is_evicting = False
+        self._has_unheld_results = False
 
     async def on_start(self) -> None:
         self.ctx.send_after(0.0, None)
@@ -61,3 +70,6 @@ class BudgetKeeper(Actor[None]):
         elif usage.retention_s is None and self._is_evicting:
             self.ctx.emit(ResultEvictionStopped())
         self._is_evicting = usage.retention_s is not None
+        if usage.has_unheld_results and not self._has_unheld_results:
+            self.ctx.emit(HeldResultsAtLimit(share_mb=usage.limits["held_results"] >> 20))
+        self._has_unheld_results = usage.has_unheld_results
