@@ -98,7 +98,7 @@ def _store_memory(memory: StoreMemory) -> Iterator[Metric]:
         ("limit_bytes", "Memory limit of the store", memory.limit),
         ("pressure", "Share of the available store memory that is in use", memory.pressure),
         ("backpressure", "1 if results had to wait for memory in the last minute", memory.has_backpressure),
-        ("retention_seconds", "Age at which results are evicted, or +Inf", memory.retention_s or math.inf),
+        ("retention_seconds", "Lowest age at which results are evicted, or +Inf", memory.retention_s or math.inf),
     )
     for name, description, value in gauges:
         yield GaugeMetricFamily(f"fogactors_store_{name}", description, value)

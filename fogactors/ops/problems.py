@@ -154,7 +154,7 @@ def _check_store_memory(snapshot: SystemStatus) -> Iterator[Problem]:
     if memory is None or store.write_error:
         return
     usage = f"{size_text(memory.used)} of {size_text(memory.limit)} used"
-    fix = f"set a shorter result_ttl on frequent tasks, return smaller values, or {_more_memory(store)}"
+    fix = f"return smaller values, or {_more_memory(store)}"
     if memory.has_backpressure:
         yield Problem(
             "store_backpressure",
@@ -165,16 +165,16 @@ def _check_store_memory(snapshot: SystemStatus) -> Iterator[Problem]:
     elif memory.retention_s is not None:
         yield Problem(
             "store_evicting",
-            f"the store is evicting results after {memory.retention_s:.0f} s ({usage})",
+            f"the store is evicting results after as little as {memory.retention_s:.0f} s ({usage})",
             "Older results cannot be read, and a duplicate delivery of an older task runs again.",
-            fix,
+            f"set result_ttl below {memory.retention_s:.0f} s on the tasks that store the most data, {fix}",
         )
     elif memory.pressure >= NEAR * (1 - HEADROOM):
         yield Problem(
             "store_nearly_full",
             f"the store is running low on memory ({usage})",
             "If its usage keeps growing, results will be evicted before they expire.",
-            fix,
+            f"set a shorter result_ttl on the tasks that store the most data, {fix}",
         )
     if memory.has_unheld_results:
         yield Problem(
@@ -512,7 +512,7 @@ def memory_text(memory: StoreMemory) -> str:
     text = f"{size_text(memory.used)} of {size_text(memory.limit)}{': ' if parts else ''}{', '.join(parts)}"
     if other < -memory.used / 4:  # This is more than the error of the estimates.
         text += " (partly on disk)"
-    return text if memory.retention_s is None else f"{text}; results are kept for {memory.retention_s:.0f} s"
+    return text if memory.retention_s is None else f"{text}; some results are kept for only {memory.retention_s:.0f} s"
 
 
 def count_of(number: int, what: str) -> str:

@@ -5,8 +5,10 @@ data counts its bytes by kind, and the rules below apply. *Available* memory is 
 so the server's overhead and other applications' data reduce it.
 
 - **Results** are added to an eviction index when they are recorded. When less than `HEADROOM` of the available memory
-  is free, they are evicted in order of expiry, but only once they are `MIN_RETENTION_S` old. If that does not free
-  enough memory, executors wait before they record more results (backpressure).
+  is free, the oldest results of the largest *TTL class* are evicted, but only once they are `MIN_RETENTION_S` old. If
+  that does not free enough memory, executors wait before they record more results (backpressure). A TTL class contains
+  the results that have about the same time to live. Evicting strictly by age would let a busy task displace the few
+  results that must be kept for a day, and evicting by expiry time would let those displace all the others.
 - **Live data**, such as flows and schedules (see `LIVE_KINDS`), is never evicted, and may use `LIVE_SHARE` of the
   available memory. The unused part of that share is the *spare* memory. New data of one kind is rejected once that
   kind uses twice the spare memory, so no kind can starve the others. This is the dynamic threshold of Choudhury and
@@ -22,7 +24,7 @@ the bytes of keys that were removed by other means, for example by an older vers
 | `fog:budget:buckets` | sorted set | The buckets, named `<kind> <time>` and scored by that time |
 | `fog:budget:ledger` | sorted set | The keys without an expiry time, named `<kind> <key>` and scored by size |
 | `fog:budget:recent` | list | The index entries that are younger than `MIN_RETENTION_S` |
-| `fog:budget:evictable` | sorted set | The older index entries, scored by expiry time |
+| `fog:budget:evictable` | sorted set | The older index entries, ordered by TTL class and then by time |
 
 An index entry covers the keys that one request wrote. It has the line `<time> <expiry time> <bytes>`, followed by one
 line per key. Only executors and the reaper may read the index, because it reveals task IDs. Times are in milliseconds.
@@ -160,18 +162,27 @@ local function rejection(kind)
   return out_of_memory(string.format(text, string.gsub(kind, '_', ' '), mib(budget[kind]), mib(budget.limit)))
 end
 
+-- The TTLs in a class differ by at most 14%, so its entries expire in about the order in which they were added.
+local function ttl_class(ttl) return math.floor(8 * math.log(math.max(1, tonumber(ttl)))) end
+
+local function charge_results(class, bytes)
+  charge('results', bytes)
+  if redis.call('HINCRBY', USAGE, 'class ' .. class, bytes) <= 0 then redis.call('HDEL', USAGE, 'class ' .. class) end
+end
+
 -- Indexes keys that expire in `ttl`, so that they can be evicted earlier.
 local function index_results(keys, bytes, ttl)
   local now, names = now_ms(), table.concat(keys, '\\n')
   bytes = bytes + 2 * #names + {KEY_BYTES} * (#keys + 1)
   redis.call('RPUSH', RECENT, string.format('%.0f %.0f %.0f\\n', now, now + ttl, bytes) .. names)
-  charge('results', bytes)
+  charge_results(ttl_class(ttl), bytes)
 end
 """
 """Lua code for every script that adds or frees counted data."""
 
 EVICTION: Final = f"""
 local MIN_RETENTION = {MIN_RETENTION_S * 1000:.0f}
+local CLASS_WIDTH = 1e13 -- An entry's score is its TTL class times this number, plus its time.
 
 local function parse(entry)
   local created, expires, bytes = string.match(entry, '^(%d+) (%d+) (%d+)\\n')
@@ -183,27 +194,53 @@ local function promote(now)
   for _ = 1, 500 do
     local entry = redis.call('LINDEX', RECENT, 0)
     if not entry then return end
-    local created, expires = parse(entry)
+    local created, expires, bytes = parse(entry)
     local age = now - created
     if age > -TOLERANCE and age < MIN_RETENTION + TOLERANCE then return math.max(0, age) end
     redis.call('LPOP', RECENT)
     if age > 0 then
-      redis.call('ZADD', EVICTABLE, expires, entry)
+      redis.call('ZADD', EVICTABLE, ttl_class(expires - created) * CLASS_WIDTH + created, entry)
     else -- The clock was set back, so the entry's age is unknown. Count it from now.
       redis.call('RPUSH', RECENT, string.format('%.0f', now) .. string.match(entry, ' .*'))
+      charge_results(ttl_class(expires - created), 0 - bytes)
+      charge_results(ttl_class(expires - now), bytes)
     end
   end
 end
 
+-- Returns the next entry to remove, if any, and its TTL class. This is an expired entry or, if memory is low, the
+-- oldest entry of the largest class. The last value is the number of classes that were examined.
+local function next_entry(now)
+  local is_low = budget.free < {HEADROOM} * budget.available and is_attainable(budget.limit)
+  local class, count, chosen, chosen_class, chosen_size = -1, 0, nil, nil, -1
+  while true do
+    local from = (class + 1) * CLASS_WIDTH
+    local oldest = redis.call('ZRANGE', EVICTABLE, from, '+inf', 'BYSCORE', 'LIMIT', 0, 1, 'WITHSCORES')
+    if not oldest[1] then return chosen, chosen_class, count end
+    class, count = math.max(class + 1, math.floor(oldest[2] / CLASS_WIDTH)), count + 1
+    if select(2, parse(oldest[1])) <= now then return oldest[1], class, count end
+    local size = is_low and (tonumber(redis.call('HGET', USAGE, 'class ' .. class)) or 0)
+    if size and size > chosen_size then chosen, chosen_class, chosen_size = oldest[1], class, size end
+  end
+end
+
+-- Each class has its own retention, so this keeps the lowest age that was evicted in this minute and in the last one.
+local function report_eviction(now, age)
+  local last = redis.call('HMGET', USAGE, 'evicted_at', 'evicted_age')
+  local minutes = tonumber(last[1]) and math.floor(now / 60000) - math.floor(last[1] / 60000)
+  local last_age = tonumber(last[2]) or age
+  if minutes ~= 0 then redis.call('HSET', USAGE, 'earlier_age', minutes == 1 and last_age or age) end
+  redis.call('HSET', USAGE, 'evicted_at', now, 'evicted_age', minutes == 0 and math.min(age, last_age) or age)
+end
+
 -- Drops expired entries, and evicts results while memory is low. Returns true if it reached its work limit.
 local function evict(now)
-  local work = 0
+  local work, lowest_age = 0, nil
   while work < 2000 do
-    local entry = redis.call('ZRANGE', EVICTABLE, 0, 0)[1]
-    if not entry then return false end
+    local entry, class, examined = next_entry(now)
+    if not entry then break end
     local created, expires, bytes = parse(entry)
     if expires > now then
-      if budget.free >= {HEADROOM} * budget.available or not is_attainable(budget.limit) then return false end
       for key in string.gmatch(entry, '\\n([^\\n]+)') do
         -- A key with a different expiry time has been rewritten or held since it was indexed.
         local ttl = redis.pcall('PTTL', key)
@@ -212,14 +249,15 @@ local function evict(now)
         end
         work = work + 1
       end
-      redis.call('HSET', USAGE, 'evicted_at', now, 'evicted_age', now - created)
+      lowest_age = math.min(lowest_age or math.huge, now - created)
       budget.free = budget.free + bytes
     end
     redis.call('ZREM', EVICTABLE, entry)
-    charge('results', 0 - bytes)
-    budget.results, work = budget.results - bytes, work + 4
+    charge_results(class, 0 - bytes)
+    budget.results, work = budget.results - bytes, work + 3 + examined
   end
-  return true
+  if lowest_age then report_eviction(now, lowest_age) end
+  return work >= 2000
 end
 
 -- Evicts results if necessary. Returns true if new results must wait.
@@ -251,11 +289,12 @@ _USAGE: Final = LuaScript(f"""{BUDGET}{COUNT_DEAD_LETTERS}
 measure()
 local dead_letters = count_dead_letters()
 budget.spare, budget.dead_letters = budget.spare + budget.dead_letters - dead_letters, dead_letters
-local now, last = now_ms(), redis.call('HMGET', USAGE, 'evicted_at', 'evicted_age', 'waited_at', 'unheld_at')
+local now, last = now_ms(), redis.call('HMGET', USAGE, 'evicted_at', 'waited_at', 'unheld_at')
+local ages = redis.call('HMGET', USAGE, 'evicted_age', 'earlier_age')
 local is_short = budget.free < 2 * {HEADROOM} * budget.available -- The limit may have been raised in the meantime.
 local function is_recent(time) return now - (tonumber(time) or -60000) < 60000 end
-local age = is_short and is_recent(last[1]) and tonumber(last[2]) or 0
-local has_waited, has_unheld = is_short and is_recent(last[3]) and 1 or 0, is_recent(last[4]) and 1 or 0
+local age = is_short and is_recent(last[1]) and math.min(tonumber(ages[1]) or 0, tonumber(ages[2]) or math.huge) or 0
+local has_waited, has_unheld = is_short and is_recent(last[2]) and 1 or 0, is_recent(last[3]) and 1 or 0
 local reply = {{budget.used, budget.limit, budget.available, age, has_waited, has_unheld, budget.history}}
 for _, kind in ipairs(KINDS) do reply[#reply + 1] = budget[kind] end
 for i = 2, #KINDS do reply[#reply + 1] = share_of(KINDS[i]) end

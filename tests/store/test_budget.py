@@ -136,10 +136,45 @@ async def test_backpressure_admits_results_gradually(store, keyspace):
         keyspace.now += 5
 
 
-async def test_result_with_longer_ttl_is_evicted_last(store, keyspace):
-    await store.record(result("b-1", result_ttl=DAY))
+@pytest.mark.parametrize("ttl_s", [600, DAY])
+async def test_busy_task_does_not_displace_rare_results(store, keyspace, ttl_s):
+    await store.record(result("b-1", result_ttl=ttl_s))
     await overflow(store, keyspace)
     assert await store.finished(["b-1", "a-0"]) == ["b-1"]
+
+
+async def fill_with_old_results(store: Store, keyspace: Small) -> None:
+    for number in range(100):
+        await store.record_new([result(f"b-{number}", result_ttl=DAY)])
+        keyspace.now += 1
+    keyspace.now += DAY / 2
+
+
+async def test_old_results_with_long_ttl_do_not_displace_new_ones(store, keyspace):
+    await fill_with_old_results(store, keyspace)
+    await overflow_slowly(store, keyspace)
+    old, new = [await store.finished([f"{name}-{number}" for number in range(150)]) for name in "ba"]
+    assert len(new) == pytest.approx(len(old), abs=2)
+    assert old == [f"b-{number}" for number in range(100 - len(old), 100)]
+
+
+async def test_effective_retention_is_the_lowest_of_all_ttls(store, keyspace):
+    await fill_with_old_results(store, keyspace)
+    await overflow_slowly(store, keyspace)
+    before = (await store.budget.usage()).retention_s
+    for number in range(100, 130):  # Each of these evicts a result that is half a day old.
+        await store.record_new([result(f"b-{number}", result_ttl=DAY)])
+        keyspace.now += 2
+        assert (await store.budget.usage()).retention_s <= 2 * before < 900
+
+
+async def test_expired_results_are_uncounted_behind_longer_lived_ones(store, keyspace):
+    await store.record(result("b-1", result_ttl=DAY))
+    before = (await store.budget.usage()).kinds["results"]
+    await store.record(result("a-1"))
+    keyspace.now += 901
+    await store.budget.trim()
+    assert (await store.budget.usage()).kinds["results"] == before
 
 
 async def test_replaced_result_is_not_evicted_with_its_predecessor(store, keyspace):
