@@ -30,7 +30,10 @@ NEAR: Final = 0.8
 """The usage threshold, as a fraction of the limit, at which a queue or the store is considered nearly full."""
 
 _LIVE_DATA: Final[dict[LiveKind, tuple[str, str]]] = {
-    "flows": ("new flows are rejected, and growing flows fail", "add workers, cancel flows that are no longer needed"),
+    "flows": (
+        "new flows are rejected, and the results of running flows wait",
+        "add workers, cancel flows that are no longer needed",
+    ),
     "idempotency_keys": (
         "submissions with a new key are rejected, and events are deduplicated only within each process",
         "lower unique_s or [store] idempotency_ttl_s",
@@ -386,7 +389,11 @@ def _check_reaper(snapshot: SystemStatus) -> Iterator[Problem]:
             "results_pending",
             f"{count_of(queue.ready, 'result')} {_are(queue.ready)} waiting in {RESULTS_PENDING}",
             "The store did not accept these results, so clients cannot read them yet. "
-            + ("dlq-reaper will copy them when the store recovers." if is_reaped else "Start dlq-reaper to copy them."),
+            + (
+                "dlq-reaper will copy them when the store accepts them."
+                if is_reaped
+                else "Start dlq-reaper to copy them."
+            ),
             "fogactors nodes" if is_reaped else "fogactors run dlq-reaper",
         )
 

@@ -13,6 +13,9 @@ so the server's overhead and other applications' data reduce it.
   available memory. The unused part of that share is the *spare* memory. New data of one kind is rejected once that
   kind uses twice the spare memory, so no kind can starve the others. This is the dynamic threshold of Choudhury and
   Hahne, "Dynamic queue length thresholds for shared-memory packet switches" (1998).
+- **Running flows** grow as their steps finish. They may use `FLOW_SHARE` of the *flow memory*, which is the part of the
+  live share that the other kinds do not use. One flow at a time may exceed this (see `fogactors.store.flows`). It
+  borrows the excess from the results, so the spare memory does not shrink any further.
 
 A *bucket* counts the live data of one kind that expires at about the same time. Its bytes are subtracted at that time.
 Open flows and schedules have no expiry time, so the *ledger* lists their sizes instead. This lets the reaper subtract
@@ -41,6 +44,7 @@ MIN_RETENTION_S: Final = 30.0
 """The age in seconds below which a result is never evicted."""
 HEADROOM: Final = 0.25
 LIVE_SHARE: Final = 0.6
+FLOW_SHARE: Final = 5 / 6
 CANCELLATION_SHARE: Final = 0.1
 CANCELLATION_BYTES: Final = 150
 KEY_BYTES: Final = 120
@@ -53,6 +57,10 @@ ASSUMED_LIMIT: Final = 512 << 20
 
 class Backpressure(Exception):
     """Results must wait until older ones can be evicted. This is not a `StoreError`, because the store is working."""
+
+
+class FlowBackpressure(Backpressure):
+    """A step's result must wait until other flows have finished. It must not delay the results of other tasks."""
 
 
 MEMORY: Final = """
@@ -132,7 +140,8 @@ local function measure()
   if not used then used, limit = own, budget.is_full and own or {ASSUMED_LIMIT} end
   budget.used, budget.limit, budget.free = used, limit, limit - used
   budget.available = math.max(0, budget.free + math.min(own, used))
-  budget.spare = {LIVE_SHARE} * budget.available - (counted - budget.results)
+  budget.flow_memory = {LIVE_SHARE} * budget.available - (counted - budget.results - budget.flows)
+  budget.spare = budget.flow_memory - math.min(budget.flows, {FLOW_SHARE} * budget.flow_memory)
   return budget
 end
 
@@ -149,7 +158,8 @@ local function share_of(kind)
   measure()
   -- A full store accepts cancellations, so they have a fixed limit instead of a share of the spare memory.
   if kind == 'cancellations' then return math.max(2^20, {CANCELLATION_SHARE} * budget.limit) end
-  return math.max(0, 2 / 3 * (budget[kind] + budget.spare)) -- At this size, the kind uses twice the spare memory.
+  local memory = kind == 'flows' and budget.flow_memory or budget[kind] + budget.spare
+  return math.max(0, 2 / 3 * memory) -- At this size, the kind uses twice the spare memory.
 end
 
 local function has_room(kind) return measure()[kind] < share_of(kind) end

@@ -21,7 +21,10 @@ and advance the flow in the same atomic operation that stores the result, regard
 
 Ready steps form a transactional outbox: a client calls `take`, publishes the steps, and calls `confirm`. The flow keeps
 a copy of each result, and its keys do not expire until `close` is called, so a flow can outlive the result TTL.
-A flow fails if it grows beyond the memory that the budget has left for live data.
+
+A flow fails if its own size exceeds half of the flow memory (see `fogactors.store.budget`). If flows together have used
+up their share, a result that would enlarge a flow waits in the broker instead. Half-finished flows could then wait for
+each other forever, so the flow that crossed the limit becomes the *lead*, and may keep growing until it is closed.
 
 | Key | Type | Content |
 |---|---|---|
@@ -31,6 +34,7 @@ A flow fails if it grows beyond the memory that the budget has left for live dat
 | `fog:flow:<id>:ready` | sorted set | Ready steps, scored by step number |
 | `fog:flow:<id>:taken` | sorted set | Taken steps, scored by lease expiry time, or infinity once confirmed |
 | `fog:flow:due` | sorted set | Flows that are not closed, scored by the time at which `take` may have work |
+| `fog:budget:lead` | string | The ID of the lead flow, which only executors and the reaper may read |
 
 Times are in milliseconds and use the store's clock.
 """
@@ -46,7 +50,7 @@ from msgspec import Raw, Struct
 
 from fogactors.errors import WireError
 from fogactors.messages import UTC, TaskResult, TaskState
-from fogactors.store.budget import BUDGET
+from fogactors.store.budget import BUDGET, FLOW_SHARE
 from fogactors.store.holds import RETAIN
 from fogactors.store.transport import LuaScript, Operations
 from fogactors.wire.codec import decode, encode
@@ -65,6 +69,11 @@ PAGE_BYTES: Final = 256 * 1024
 
 STEP_BYTES: Final = 300
 """The approximate memory that Redis needs for a step, in addition to the step's JSON."""
+FIRST_RESULT_SHARE: Final = 0.75
+"""The share of the flow memory at which the first result of a flow waits.
+
+It is above the share at which new flows are rejected, and below `FLOW_SHARE`, so flows that are further along go first.
+"""
 
 StepState = TaskState | Literal["pending", "submitted"]
 
@@ -217,17 +226,32 @@ end
 
 local function grow(flow, bytes)
   set_size('flows', flow, redis.call('HINCRBY', flow, 'bytes', bytes))
-  if budget then budget.spare = budget.spare - bytes end
+  if budget then budget.flows, budget.spare = budget.flows + bytes, budget.spare - bytes end
 end
 
--- Returns the reason why a flow cannot grow by this many bytes, if any.
-local function size_error(flow, bytes)
-  local size = (tonumber(redis.call('HGET', flow, 'bytes')) or 0) + bytes
-  if size <= measure().spare - bytes then return end
+local function size_of(flow) return tonumber(redis.call('HGET', flow, 'bytes')) or 0 end
+
+-- A step's result replaces its message. STEP_BYTES already covers a slightly larger result.
+local function growth_of(flow, number, result)
+  local growth = #result - #(redis.call('HGET', flow, 'task:' .. number) or '')
+  return growth > {STEP_BYTES // 2} and growth or 0
+end
+
+-- Returns the slot that a step fills with this result, if any.
+local function slot_of(node, result)
+  local state = state_of(result)
+  if state == 'succeeded' then return node.slot end
+  local with_flow = state == 'cancelled' and string.find(result, '"note":"{FLOW_CANCELLED}"', 1, true)
+  return with_flow and END or node.error_slot or END
+end
+
+-- Returns the reason why a flow cannot have this size, if any. A flow may use half of `memory`.
+local function size_error(size, memory)
+  if size <= memory / 2 then return end
   local text = "the flow needs at least %s, but may use only %s of the store's %s; "
     .. 'pass references to large values, split the flow, '
     .. 'or raise the limit (maxmemory on Redis, [store] memory_mb on `fogactors up`)'
-  return string.format(text, mib(size), mib(math.max(0, (budget.spare + size - bytes) / 2)), mib(budget.limit))
+  return string.format(text, mib(size), mib(math.max(0, memory / 2)), mib(budget.limit))
 end
 """
 
@@ -248,11 +272,10 @@ local function flow_on_recorded(key, result)
   local flow = 'fog:flow:' .. id
   if tonumber(number) > tonumber(redis.call('HGET', flow, 'steps') or -1) then return end
   if redis.call('HEXISTS', flow, 'result:' .. number) == 1 then return end
-  -- A step's result replaces its message. STEP_BYTES already covers a slightly larger result.
-  local growth = number == 0 and 0 or #result - #(redis.call('HGET', flow, 'task:' .. number) or '')
-  if growth > {STEP_BYTES // 2} then
+  local growth = number == 0 and 0 or growth_of(flow, number, result)
+  if growth > 0 then
     local is_running = redis.call('HEXISTS', flow, END) == 0
-    local reason = is_running and size_error(flow, growth)
+    local reason = is_running and size_error(size_of(flow) + growth, measure().flow_memory)
     if reason then
       redis.call('HSET', flow, 'result:0', string.format('{_STUB}', 'failed', string.format('{_TOO_LARGE}', reason)))
       fill(flow, END, 0)
@@ -270,13 +293,38 @@ local function flow_on_recorded(key, result)
   redis.call('HDEL', flow, 'task:' .. number)
   redis.call('ZREM', flow .. ':taken', number)
   if redis.call('HEXISTS', flow, END) == 1 then return end
-  local node, state = node_of(flow, number), state_of(result)
-  if state == 'succeeded' then return succeed(flow, node) end
-  local with_flow = state == 'cancelled' and string.find(result, '"note":"{FLOW_CANCELLED}"', 1, true)
-  fill(flow, with_flow and END or node.error_slot or END, number)
+  local node = node_of(flow, number)
+  if state_of(result) == 'succeeded' then return succeed(flow, node) end
+  fill(flow, slot_of(node, result), number)
 end
 """
 """Lua code that is prepended to every script that stores results. It requires `BUDGET`."""
+
+FLOW_BACKPRESSURE: Final = f"""
+-- Returns true if this is the result of a step, and must wait because flows have used up their share of the memory.
+local function flow_must_wait(task_id, result)
+  local id, number = string.match(task_id, '^(.+%.flow)%.([1-9]%d*)$')
+  if not id then return false end
+  {_RULES}
+  local flow, LEAD = 'fog:flow:' .. id, 'fog:budget:lead'
+  -- The result for a corrupt flow is stored, and the flow fails when it is next advanced.
+  local is_intact, growth = pcall(function()
+    local is_awaited = redis.call('HEXISTS', flow, 'task:' .. number) == 1 and redis.call('HEXISTS', flow, END) == 0
+    local bytes = is_awaited and growth_of(flow, number, result) or 0
+    return bytes > 0 and slot_of(node_of(flow, number), result) ~= END and bytes -- Finishing a flow frees its memory.
+  end)
+  if not is_intact or not growth then return false end
+  local share = redis.call('HEXISTS', flow, 'ended') == 1 and {FLOW_SHARE} or {FIRST_RESULT_SHARE}
+  local size, limit = size_of(flow), share * measure().flow_memory
+  if budget.flows + growth <= limit or size_error(size + growth, budget.flow_memory) then return false end
+  -- A flow can take over if the other flows are within the limit, so a small, stalled lead does not block large flows.
+  local lead = budget.flows - size > limit and redis.pcall('GET', LEAD)
+  if type(lead) == 'string' and lead ~= id and redis.call('ZSCORE', DUE, lead) then return true end
+  redis.call('SET', LEAD, id, 'PX', {365 * 86_400_000})
+  return false
+end
+"""
+"""Lua code for the script that stores a result whose sender can wait. It requires `BUDGET`."""
 
 _PRELUDE: Final = f"""{BUDGET}{RETAIN}{_RULES}
 -- KEYS: the flow's hash. ARGV: its id, and then the script's own.
@@ -299,7 +347,8 @@ local rejected = is_new and rejection('flows') or measure().is_full and out_of_m
 if rejected then return rejected end
 if redis.call('HEXISTS', flow, 'node:' .. first) == 0 then
   local bytes = #ARGV[2] + #ARGV[4] + {STEP_BYTES} * #nodes
-  local reason = size_error(flow, bytes)
+  local size = size_of(flow) -- A submitter cannot wait, so it may use only the memory that other flows have left.
+  local reason = size_error(size + bytes, budget.flow_memory - (budget.flows - size))
   if reason then return out_of_memory(reason) end
   grow(flow, bytes)
 end

@@ -15,9 +15,9 @@ from typing import Final, Literal
 
 from fogactors.errors import MessageTooLarge
 from fogactors.messages import TaskResult
-from fogactors.store.budget import BUDGET, CANCELLATION_BYTES, EVICTION, Backpressure
+from fogactors.store.budget import BUDGET, CANCELLATION_BYTES, EVICTION, Backpressure, FlowBackpressure
 from fogactors.store.finished import FINISHED, chunks_of
-from fogactors.store.flows import ON_RECORDED
+from fogactors.store.flows import FLOW_BACKPRESSURE, ON_RECORDED
 from fogactors.store.holds import RETAIN
 from fogactors.store.transport import LuaScript, Operations, ttl_ms
 from fogactors.wire.codec import decode, encode
@@ -41,6 +41,7 @@ FINISHED_BATCH: Final = 200
 Recorded = Literal["recorded", "duplicate"]
 
 _BACKPRESSURE: Final = -1
+_FLOW_MUST_WAIT: Final = -2
 _STORING: Final = f"""{BUDGET}{RETAIN}{ON_RECORDED}{FINISHED}
 -- Returns the keys that expire, and are evicted, together with a result.
 local function keys_of(result, attempt)
@@ -59,7 +60,7 @@ local function refusal(can_wait)
 end
 """
 
-_RECORD: Final = LuaScript(f"""{_RECORDING}
+_RECORD: Final = LuaScript(f"""{_RECORDING}{FLOW_BACKPRESSURE}
 -- KEYS: result, attempt, starts. ARGV: body, generation, ttl in ms, channel, id, `can_wait`, `is_provisional`, chunk.
 -- Returns 1 (recorded) or 0 (duplicate). The attempt record expires with the result. If it were kept for longer, a
 -- resubmission of the same task would be treated as a duplicate.
@@ -76,6 +77,8 @@ if type(known) == 'string' then -- Anything that is not a result is replaced.
 end
 if is_open_flow(ARGV[5]) then
   ignore_memory_limit() -- Finishing a flow frees its memory.
+elseif ARGV[6] == '1' and flow_must_wait(ARGV[5], ARGV[1]) then
+  return {_FLOW_MUST_WAIT}
 else
   local refused = refusal(ARGV[6])
   if refused then return refused end
@@ -218,6 +221,7 @@ class ResultOperations(Operations):
 
         Raises:
             Backpressure: The store is low on memory, and `can_wait` is true. Nothing was stored.
+            FlowBackpressure: The same, but only for a step's result, because flows have used up their share.
         """
         task_id = result.task_id
         is_outcome = not (is_provisional or task_id.endswith(DJANGO_STATE))
@@ -236,6 +240,8 @@ class ResultOperations(Operations):
         reply = await self.transport.run("record a result", _RECORD, keys, args)
         if reply == _BACKPRESSURE:
             raise Backpressure
+        if reply == _FLOW_MUST_WAIT:
+            raise FlowBackpressure
         return "recorded" if reply else "duplicate"
 
     async def record_new(

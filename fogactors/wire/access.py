@@ -124,6 +124,7 @@ _BUDGET: Final = (
 _EVICT: Final = (
     "~fog:budget:recent +lindex +lpop",
     "~fog:budget:evictable +zadd +zrange +zrem",
+    "~fog:budget:lead +get +set",
     "~fog:result:* ~fog:attempt:* ~fog:steps:* ~fog:flow:* +pttl +unlink",
 )
 _RECORD: Final = (

@@ -11,8 +11,8 @@ from fogactors.errors import StoreFull, TaskResultError
 from fogactors.journal import Journal
 from fogactors.messages import DeadLetterUpdate, TaskResult
 from fogactors.store import AttemptStart, DeadLetterEntry, Keyspace, Store, local_store
-from fogactors.store.budget import LEDGER_PAGE, MIN_RETENTION_S, Backpressure
-from fogactors.store.flows import START
+from fogactors.store.budget import LEDGER_PAGE, MIN_RETENTION_S, Backpressure, FlowBackpressure
+from fogactors.store.flows import END, START, FlowNode
 from fogactors.store.history import MIN_SHARE
 from fogactors.testing.store import KitKeyspace
 from tests.store import test_contract_flows as flows
@@ -310,6 +310,92 @@ async def test_flow_that_outgrows_its_share_fails(store, keyspace):
     assert (failure.state, failure.error.type) == ("failed", "StoreFull")
     assert (await store.flows.take(flows.ID, 1, 60)).is_finished
     assert (await store.budget.usage()).kinds["flows"] <= 0.3 * LIMIT
+
+
+async def add_flows(store: Store, nodes: list[FlowNode], count: int) -> list[str]:
+    ids = [f"b-{number}.flow" for number in range(count)]
+    for flow_id in ids:
+        await store.flows.add(replace(flows.HEAD, id=flow_id), nodes, 60)
+    return ids
+
+
+async def offer(store: Store, keyspace: Small, step_ids: list[str]) -> list[str]:
+    """Try to record a large result for each step, and return the steps whose results must wait."""
+    waiting = []
+    for step_id in step_ids:
+        keyspace.now += 3  # Let earlier results become evictable.
+        try:
+            await store.record(result(step_id), can_wait=True)
+        except FlowBackpressure:
+            waiting.append(step_id)
+    return waiting
+
+
+def chained(length: int) -> list[FlowNode]:
+    return [flows.step(at + 1, after=at, slot=END if at + 1 == length else "") for at in range(length)]
+
+
+async def backlog(store: Store, keyspace: Small, length: int = 2) -> list[str]:
+    """Use up the share of flows with the first results of many chains, and return the steps that must wait."""
+    ids = await add_flows(store, chained(length), 60)
+    waiting = await offer(store, keyspace, [f"{flow_id}.1" for flow_id in ids])
+    assert 0 < len(waiting) < 30
+    return waiting
+
+
+async def test_result_waits_until_other_flows_have_finished(store, keyspace):
+    first, *_ = await backlog(store, keyspace)
+    assert await store.result(first) is None
+    assert (await store.flows.state(first.removesuffix(".1"))).end is None
+    for flow_id in ("b-0.flow", "b-1.flow"):
+        await store.flows.close(flow_id, 1)
+    assert await offer(store, keyspace, [first]) == []
+
+
+async def test_result_that_finishes_its_flow_does_not_wait(store, keyspace):
+    await backlog(store, keyspace)
+    assert await offer(store, keyspace, [f"b-{number}.flow.2" for number in range(15)]) == []
+
+
+async def test_started_flow_goes_before_flows_without_a_result(store, keyspace):
+    first, *_ = await backlog(store, keyspace, length=3)
+    assert await offer(store, keyspace, [first, "b-0.flow.2"]) == [first]
+
+
+async def test_result_of_cancelled_flow_does_not_wait(store, keyspace):
+    first, *_ = await backlog(store, keyspace)
+    await store.cancel(replace(flows.result(0, "cancelled"), task_id=first.removesuffix(".1")))
+    assert await offer(store, keyspace, [first]) == []
+
+
+@pytest.mark.parametrize("shrinks", [False, True])
+async def test_half_finished_gathers_finish_one_at_a_time(store, keyspace, shrinks):
+    ids = await add_flows(store, flows.joined(20), 8)
+    waiting = [f"{flow_id}.{number}" for number in range(1, 21) for flow_id in ids]
+    while ids:
+        waiting = await offer(store, keyspace, waiting)
+        assert (await store.budget.usage()).kinds["flows"] < 0.8 * LIMIT
+        complete = [flow_id for flow_id in ids if await store.flows.results(flow_id, -1, 0)]
+        assert complete
+        for flow_id in complete:
+            await store.flows.close(flow_id, 1)
+            ids.remove(flow_id)
+        if shrinks:  # Every flow now finds that the other flows exceed the limit.
+            keyspace.execute("HSET", "fog:budget:usage", "schedules", LIMIT // 6)
+
+
+async def test_small_stalled_flow_does_not_block_a_larger_one(store, keyspace):
+    await store.flows.add(flows.HEAD, flows.joined(20), 60)
+    await offer(store, keyspace, [f"{flows.ID}.{number}" for number in range(1, 5)])
+    await backlog(store, keyspace)
+    assert await offer(store, keyspace, [f"{flows.ID}.{number}" for number in range(5, 21)]) == []
+
+
+async def test_growing_flows_leave_memory_for_other_kinds(store, keyspace):
+    ids = await add_flows(store, flows.joined(25), 5)
+    await offer(store, keyspace, [f"{flow_id}.{number}" for number in range(1, 26) for flow_id in ids])
+    assert (await store.budget.usage()).kinds["flows"] > 0.6 * LIMIT
+    assert await store.steps.get("a-1", "charge") is None
 
 
 async def test_oversized_flow_is_rejected_when_it_is_submitted(store):

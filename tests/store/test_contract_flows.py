@@ -1,10 +1,12 @@
 """The contract of `FlowStore`, for all implementations."""
 
+from contextlib import suppress
 from datetime import UTC, datetime
 
 import pytest
 from msgspec import Raw
 
+from fogactors.errors import StoreError
 from fogactors.journal import Journal
 from fogactors.messages import TaskResult
 from fogactors.store import Keyspace, Store, local_store
@@ -54,6 +56,15 @@ async def test_gather_completes_only_once_even_if_steps_and_results_are_written_
     assert await store.flows.due(10) == [ID]
     assert (await take(store), await take(store)) == ([3], [])
     assert await store.flows.results(ID, -1, 0) == ResultPage([result(1), result(2)], 2)
+
+
+async def test_result_for_corrupt_flow_is_stored_instead_of_waiting(store):
+    await store.flows.add(HEAD, joined(), 60)
+    await store.transport.command("corrupt a flow", "HSET", f"fog:flow:{ID}", "node:1", "not JSON")
+    large = result(1, value=b"1" * 1000)
+    with suppress(StoreError):
+        await store.record(large, can_wait=True)
+    assert await store.result(large.task_id) == large
 
 
 async def test_gather_does_not_complete_until_the_whole_flow_is_submitted(store):

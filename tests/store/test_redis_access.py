@@ -9,6 +9,7 @@ import anyio
 import anyio.to_thread
 import pytest
 import redis.asyncio
+from msgspec.structs import replace
 
 from fogactors.errors import StoreRejected
 from fogactors.messages import DeadLetterUpdate, Heartbeat, TaskResult
@@ -23,6 +24,7 @@ from fogactors.store import (
     Store,
     done_channel,
 )
+from fogactors.store.budget import FlowBackpressure
 from fogactors.store.limits import Permit
 from fogactors.store.statuses import StatusUpdate
 from fogactors.wire.access import ACCESS_ROLES
@@ -186,6 +188,19 @@ async def test_each_role_has_exactly_the_permissions_that_it_needs(walled: AclRe
                 continue
             allowed.add(name)
         assert allowed == MAY[role]
+
+
+@pytest.mark.parametrize("role", ["tier-executor", "dlq-reaper"])
+async def test_role_may_choose_the_lead_flow(walled: AclRedis, role: str):
+    async with redis.asyncio.from_url(walled.url) as raw, client(walled.url_of(role)) as store:
+        await raw.delete("none", *await raw.keys())
+        for flow_id in (flows.ID, "b-1.flow"):
+            await store.flows.add(replace(flows.HEAD, id=flow_id), flows.joined(), 60)
+        large = flows.result(1, value=b"1" * 1000)
+        await raw.hset("fog:budget:usage", "flows", str(1 << 50))
+        await store.record(large, can_wait=True)
+        with pytest.raises(FlowBackpressure):
+            await store.record(replace(large, task_id="b-1.flow.1"), can_wait=True)
 
 
 async def test_missing_username_or_wrong_password_is_rejected(walled: AclRedis):

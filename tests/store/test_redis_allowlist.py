@@ -48,6 +48,7 @@ ALLOWED = {
     "fog:budget:ledger": {RECORDERS: "zadd zrem zscore", "dlq-reaper": "pexpire pttl zrange"},
     "fog:budget:probe": {f"{RECORDERS} event-subscriber": "set", "dlq-reaper": "pexpire pttl"},
     "fog:budget:recent": {RECORDERS: "rpush", EVICTORS: "lindex lpop", "dlq-reaper": "pexpire pttl"},
+    "fog:budget:lead": {EVICTORS: "get set", "dlq-reaper": "pexpire pttl"},
     "fog:budget:evictable": {EVICTORS: "zadd zrange zrem", "dlq-reaper": "pexpire pttl"},
     "fog:hold:on:a": {RECORDERS: "pttl sadd", EXECUTORS: f"{RELEASE} pexpire rpush", PURGERS: RELEASE},
     "fog:hold:by:a": {EXECUTORS: f"{RELEASE} pexpire rpush", PURGERS: RELEASE},

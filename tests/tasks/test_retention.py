@@ -4,11 +4,19 @@ from functools import partial
 
 import pytest
 
-from fogactors import Context, Retry, Service, gather
+from fogactors import Context, Retry, Service, chain, gather
 from fogactors.errors import ResultExpired, StoreFull, TaskDefinitionError, TaskFailed, TaskResultError
 from fogactors.roles.dlq.budget_keeper import HeldResultsAtLimit
 from fogactors.store import local_store
-from fogactors.tasks.events import ResultsDelayed, ResultsNotHeld, ResultStoreUnavailable, TaskRetried, TaskStarted
+from fogactors.store.budget import LIVE_SHARE
+from fogactors.tasks.events import (
+    ResultsDelayed,
+    ResultsNotHeld,
+    ResultStoreUnavailable,
+    TaskFinished,
+    TaskRetried,
+    TaskStarted,
+)
 from fogactors.testing import eventually
 from fogactors.timings import Timings
 from tests.support.timings import fast
@@ -251,6 +259,38 @@ async def test_flow_with_too_many_results_fails_with_clear_error():
         flow = await gather(page.call(60_000) for _ in range(25)).submit()
         with pytest.raises(TaskFailed, match=r"StoreFull.*4\.0 MiB"):
             await flow.result(timeout=30)
+
+
+def limit_flows(fog, size: int) -> None:
+    """Leave `size` bytes for flows, and so much for results that no test has to wait for their eviction."""
+    fog.store.max_memory = limit = 100 << 20
+    fog.store.execute("HSET", "fog:budget:usage", "idempotency_keys", round(LIVE_SHARE * limit) - size)
+
+
+async def test_backlog_of_flows_drains_without_failures():
+    # The first steps are all ahead of the second steps in one queue, and more results wait than the reaper prefetches.
+    async with shop.testing(timings=fast(store_timeout_s=30, flow_repair_s=0.02), skip_delays=False) as fog:
+        limit_flows(fog, 2 << 20)
+        flow = chain(page.options(delay_s=HOUR).call(30_000), report.options(delay_s=24 * HOUR).call())
+        handles = [await flow.submit() for _ in range(170)]
+        await eventually(lambda: fog.advance(600) or fog.ready("results.pending"), "waiting results", 60)
+        await eventually(lambda: fog.advance(6 * HOUR) or not fog.store.keys("fog:flow:due"), "all flows", 60)
+        assert {(await handle.outcome(30)).state for handle in handles} == {"succeeded"}
+        assert fog.recorder.of(ResultsDelayed)
+
+
+async def test_waiting_step_results_do_not_block_other_pending_results():
+    async with shop.testing(timings=fast(store_timeout_s=30), skip_delays=False) as fog:
+        limit_flows(fog, 1 << 20)
+        pages = gather([page.options(delay_s=60).call(10_000)] * 40)
+        for _ in range(7):
+            await chain(pages, report.options(delay_s=1000 * HOUR).call()).submit()
+        await eventually(lambda: fog.advance(10) or fog.ready("results.pending"), "waiting results", 60)
+        fog.store.unavailable = True
+        handle = await page.submit(1)
+        await fog.recorder.wait_for(TaskFinished, task_id=handle.id, timeout=30)
+        fog.store.unavailable = False
+        await eventually(lambda: fog.store.result(handle), "the result", 30)
 
 
 async def test_submitting_an_oversized_flow_raises_and_fails_it():

@@ -21,7 +21,8 @@ acknowledges the message.
 | Acknowledge | None. |
 
 The reaper also records the results that were published to `results.pending` while the store was unavailable, and
-enforces the task history limits.
+enforces the task history limits. A step's result that is waiting for other flows to finish moves to the back of that
+queue, because those flows may need the results behind it.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ from fogactors.roles.dlq.flow_repairer import FlowRepairer
 from fogactors.roles.dlq.indexer import DLQIndexer
 from fogactors.store import Recorded
 from fogactors.store.breaker import CircuitBreaker
-from fogactors.store.budget import Backpressure
+from fogactors.store.budget import Backpressure, FlowBackpressure
 from fogactors.tasks.deadletter import (
     DEAD_LETTER_TYPE,
     Replay,
@@ -199,7 +200,9 @@ class DLQReaper(ConsumerActor):
         A result published to `results.pending` is not announced yet, because the store may already contain a different
         result for the same task.
         """
-        recorded = await self._record(result)
+        recorded = None
+        with suppress(FlowBackpressure):
+            recorded = await self._record(result)
         if recorded is None:
             reply_to = reply_to if fits_property(reply_to or "") else None
             message = Message(encode(result), type=UNANNOUNCED, reply_to=reply_to)
@@ -277,27 +280,51 @@ class DLQReaper(ConsumerActor):
 
     async def _record_results(self) -> None:
         """Record all pending results concurrently, and schedule another pass if any remain."""
-        batch, remaining = list(self._results), list[Delivery]()
+        batch, remaining, deferred = list(self._results), list[Delivery](), list[Delivery]()
 
         async def record(delivery: Delivery) -> None:
-            with suppress(BusError):
-                if await self._record_pending(delivery):
-                    return
-            remaining.append(delivery)
+            try:
+                if not await self._record_pending(delivery):
+                    remaining.append(delivery)
+            except FlowBackpressure:
+                deferred.append(delivery)
+            except BusError:
+                remaining.append(delivery)
 
         async with anyio.create_task_group() as tasks:
             for delivery in batch:
                 tasks.start_soon(record, delivery)
         self._results[: len(batch)] = remaining
-        if len(remaining) == len(batch):
+        is_stalled = len(remaining) + len(deferred) == len(batch)
+        if deferred:
+            self.ctx.send_after(self._timings.retry_s if is_stalled else 0.0, partial(self._move_to_back, deferred))
+        if remaining and is_stalled:
             self.ctx.send_after(self._timings.retry_s, self._record_results)
         elif self._results:
             # Retry immediately. The remaining results either arrived during this pass or were rejected while the
             # circuit breaker was half-open.
             self.put(self._record_results)
 
+    async def _move_to_back(self, deliveries: list[Delivery]) -> None:
+        """Replace pending results with copies at the back of the queue. Raises `BusError` if any of them remain."""
+
+        async def move(delivery: Delivery) -> None:
+            copy = Message(
+                delivery.body, type=delivery.type, content_type=delivery.content_type, reply_to=delivery.reply_to
+            )
+            with suppress(BusError):
+                await self._open_bus().publish(RESULTS, RESULTS_PENDING, copy, mandatory=True, timeout=self._publish_s)
+                deliveries.remove(delivery)
+                await delivery.ack()
+
+        async with anyio.create_task_group() as tasks:
+            for delivery in list(deliveries):
+                tasks.start_soon(move, delivery)
+        if deliveries:
+            raise BusUnavailable(f"{len(deliveries)} results could not be published to {RESULTS_PENDING}")
+
     async def _record_pending(self, delivery: Delivery) -> bool:
-        """Record and acknowledge a result. Return false if the store is unavailable."""
+        """Record and acknowledge a result. Return false if the store is unavailable. Raises `FlowBackpressure`."""
         try:
             result = decode(delivery.body, TaskResult, delivery.content_type)
             recorded = await self._record(result)
@@ -307,6 +334,8 @@ class DLQReaper(ConsumerActor):
                 self._emit_duplicate(result)
             elif delivery.type == UNANNOUNCED:
                 announce(self.bus, result, delivery.reply_to)
+        except FlowBackpressure:
+            raise
         except WireError:
             await self._publish(DLX, unreadable(delivery, TaskResult, self._now(), self._worker))
         except Exception as error:
@@ -330,11 +359,23 @@ class DLQReaper(ConsumerActor):
     # -- the store and the broker
 
     async def _record(self, result: TaskResult) -> Recorded | None:
+        """Record a result. Return `None` if this must be retried. Raises `FlowBackpressure`."""
         record = partial(self._store.record, result, ttl_s=self._result_ttl_s, can_wait=True)
         try:
-            return await self._breaker.try_call(record)
+            recorded = await self._breaker.try_call(record)
+        except FlowBackpressure:
+            raise
         except Backpressure:
             return None
+        return recorded
+        finish = partial(finish_if_lost, is_cancelled=result.note == FLOW_CANCELLED, has_step=True)
+        try:
+            await self._breaker.call(
+                finish, self._store, node[0], self._now(), self._result_ttl_s, self._worker, self.ctx.emit
+            )
+        except StoreError as error:
+            return not isinstance(error, StoreUnavailable)  # Any other error would recur and block the queue.
+        return True
 
     async def _publish(self, exchange: str, dead_letter: DeadLetter) -> None:
         await publish_dead_letter(self._open_bus(), exchange, dead_letter, timeout=self._publish_s)

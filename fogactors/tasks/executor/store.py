@@ -14,7 +14,7 @@ from fogactors.messages import TaskMessage, TaskResult
 from fogactors.store import AttemptStart, Recorded, Store
 from fogactors.store.attempts import Starts
 from fogactors.store.breaker import CircuitBreaker
-from fogactors.store.budget import MIN_RETENTION_S, Backpressure
+from fogactors.store.budget import MIN_RETENTION_S, Backpressure, FlowBackpressure
 from fogactors.store.clock import Clock
 from fogactors.tasks.events import ResultsDelayed, ResultStoreRecovered, ResultStoreUnavailable
 from fogactors.tasks.executor.config import ExecutorConfig
@@ -75,8 +75,16 @@ class GuardedStore:
         await self._breaker.try_call(self._store.read_clock, can_close=False)
 
     async def record(self, result: TaskResult) -> Recorded | None:
-        """Store a result. Return `None` if the store is unavailable."""
-        return await self._write(result, lambda: self._store.record(result, ttl_s=self._result_ttl_s, can_wait=True))
+        """Store a result. Return `None` if it must be published to `results.pending` instead."""
+
+        async def write() -> Recorded | None:
+            try:
+                return await self._store.record(result, ttl_s=self._result_ttl_s, can_wait=True)
+            except FlowBackpressure:  # Waiting here would keep the steps that free the memory from being delivered.
+                self._warn_of_delay()
+                return None
+
+        return await self._write(result, write)
 
     async def record_new(self, results: Sequence[TaskResult], registered: Sequence[TaskResult]) -> list[int]:
         """Store a batch of results with `Store.record_new`. Return the indexes of the results that were not stored."""
@@ -92,9 +100,7 @@ class GuardedStore:
         """
         with suppress(Backpressure):
             return await self._breaker.try_call(write)
-        if anyio.current_time() >= self._warn_at:
-            self._warn_at = anyio.current_time() + WARN_EVERY_S
-            self._emit(ResultsDelayed(at=self._now(), worker=self._worker))
+        self._warn_of_delay()
         with anyio.move_on_after(BACKPRESSURE_S - max(0.0, (self._now() - oldest.finished).total_seconds())):
             async with self._waiting_line:  # Only the first writer polls.
                 while not self.is_draining:
@@ -102,6 +108,11 @@ class GuardedStore:
                         return await self._breaker.try_call(write)
                     await anyio.sleep(BACKPRESSURE_POLL_S)
         return None
+
+    def _warn_of_delay(self) -> None:
+        if anyio.current_time() >= self._warn_at:
+            self._warn_at = anyio.current_time() + WARN_EVERY_S
+            self._emit(ResultsDelayed(at=self._now(), worker=self._worker))
 
     async def earlier_outcome(self, task: TaskMessage) -> Cancelled | Duplicate | None:
         """Return `Cancelled` or `Duplicate` if the task has a stored result from the same or a newer generation.
