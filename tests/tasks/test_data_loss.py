@@ -7,22 +7,23 @@ import anyio
 import pytest
 
 from fogactors import Service, chain, gather
+from fogactors.bus.base import Message
 from fogactors.errors import ResultTimeout, TaskCancelled, TaskFailed
 from fogactors.messages import TaskMessage, TaskResult
 from fogactors.store import local_store
 from fogactors.store.connect import create_store
-from fogactors.store.flows import END, FlowHead, FlowNode
+from fogactors.store.flows import END, FLOW_CANCELLED, FlowHead, FlowNode
 from fogactors.store.loss import marked_flow_id
 from fogactors.tasks.client import submitter
 from fogactors.tasks.client.submitter import Submitter
-from fogactors.tasks.events import FlowLost, ResultStoreUnavailable, StoreDataLost
+from fogactors.tasks.events import FlowLost, ResultStoreUnavailable, StoreDataLost, TaskFinished
 from fogactors.tasks.schedules import scheduler
 from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.tasks.schedules.rules import RunSubmitted
 from fogactors.testing import eventually
 from fogactors.timings import Timings
-from fogactors.wire import decode
-from fogactors.wire.topology import RETRY_STEPS_S
+from fogactors.wire import decode, encode
+from fogactors.wire.topology import DLX, RESULTS, RESULTS_PENDING, RETRY_STEPS_S
 from tests.support.backup import backup
 from tests.support.errors import raises
 from tests.tasks.flows.shop import Size, alone, hold, note, paged_total, seen, shop, times, total
@@ -67,6 +68,47 @@ async def test_step_of_erased_flow_fails_the_flow(is_running):
         fog.advance(16)
         await fog.recorder.wait_for(FlowLost, flow_id=handle.id)
         assert fog.store.result(handle.id).error.type == "FlowLost"
+
+
+@pytest.mark.parametrize(
+    ("state", "note", "expected"),
+    [
+        ("succeeded", None, "failed"),
+        ("failed", None, "failed"),
+        ("cancelled", None, "failed"),
+        ("cancelled", FLOW_CANCELLED, "cancelled"),
+    ],
+)
+async def test_pending_result_finishes_its_erased_flow(state, note, expected):
+    async with shop.testing(roles=("dlq-reaper",), timings=FAST) as fog:
+        handle = await chain(times.call(1), times).submit()
+        fog.store.delete("*")
+        result = TaskResult(task_id=f"{handle}.1", name="times", state=state, note=note, finished=fog.now())
+        await fog.bus.publish(RESULTS, RESULTS_PENDING, Message(encode(result), type="result"))
+        await eventually(lambda: fog.store.result(handle.id), "the flow's outcome", 30)
+        assert fog.store.result(handle.id).state == expected
+
+
+async def test_step_that_finishes_during_the_outage_fails_its_erased_flow():
+    async with shop.testing(timings=dataclasses.replace(FAST, retry_s=0.05)) as fog:
+        handle = await chain(hold.call("a"), times).submit()
+        await reach("a")
+        fog.store.delete("*")
+        fog.store.unavailable = True
+        seen.append("open a")
+        await fog.recorder.wait_for(TaskFinished)
+        await fog.wait_idle()
+        fog.store.unavailable = False
+        await fog.recorder.wait_for(FlowLost, flow_id=handle.id)
+
+
+async def test_step_dead_lettered_by_the_broker_fails_its_erased_flow():
+    async with shop.testing(roles=("dlq-reaper",), timings=FAST) as fog:
+        handle = await chain(times.call(1), times).submit()
+        fog.store.delete("*")
+        step = TaskMessage(id=f"{handle}.1", name=times.name, created=fog.now(), causation_id=handle.id)
+        await fog.bus.publish(DLX, "step", Message(encode(step), type="task"))
+        await fog.recorder.wait_for(FlowLost, flow_id=handle.id)
 
 
 async def test_step_reveals_loss_that_no_process_witnessed(monkeypatch):

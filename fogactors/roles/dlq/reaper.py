@@ -48,6 +48,8 @@ from fogactors.roles.dlq.indexer import DLQIndexer
 from fogactors.store import Recorded
 from fogactors.store.breaker import CircuitBreaker
 from fogactors.store.budget import Backpressure, FlowBackpressure
+from fogactors.store.flows import FLOW_CANCELLED, node_of
+from fogactors.tasks.data_loss import finish_if_lost
 from fogactors.tasks.deadletter import (
     DEAD_LETTER_TYPE,
     Replay,
@@ -367,7 +369,15 @@ class DLQReaper(ConsumerActor):
             raise
         except Backpressure:
             return None
-        return recorded
+        return recorded if recorded and await self._check_flow(result) else None
+
+    async def _check_flow(self, result: TaskResult) -> bool:
+        """Finish a step's flow if the store has lost it. Return false if the store is unavailable.
+
+        No executor advances the flow after this step, and a missing flow never becomes due.
+        """
+        if (node := node_of(result.task_id)) is None:
+            return True
         finish = partial(finish_if_lost, is_cancelled=result.note == FLOW_CANCELLED, has_step=True)
         try:
             await self._breaker.call(
