@@ -176,8 +176,10 @@ class Advancer:
                 result = replace(result, state="cancelled", error=None)
             else:
                 result = replace(result, error=error_of(last))
-        if isinstance(last, TaskResult):
-            result.result_ttl = last.result_ttl
+            if result.state == "succeeded":  # The head has no `result_ttl` if an earlier version submitted the flow.
+                result.result_ttl = last.result_ttl
+            elif result.state == "cancelled":  # Match the result that `cancel` stores.
+                result.result_ttl = None
         is_new = await self.store.record(result, ttl_s=self.result_ttl_s) == "recorded"
         if self.history is not None and (is_new or state.end == START):
             flow = as_task(state.head)
@@ -203,6 +205,7 @@ def failure_of(head: FlowHead, error: ErrorInfo, now: datetime) -> TaskResult:
         finished=now,
         correlation_id=head.correlation_id,
         traceparent=head.traceparent,
+        result_ttl=head.result_ttl,
     )
 
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from fogactors.calls import error_info
 from fogactors.errors import MessageTooLarge, StoreError, StoreFull, StoreUnavailable
 from fogactors.messages import TaskMessage
-from fogactors.store.flows import PAGE, PAGE_BYTES, FlowHead, FlowNode
+from fogactors.store.flows import END, PAGE, PAGE_BYTES, FlowHead, FlowNode
 from fogactors.tasks.flows.advance import Advancer, as_task, failure_of
 from fogactors.tasks.flows.define import Flow, Plan, Planned
 from fogactors.tasks.flows.handle import FlowClient, FlowHandle
@@ -155,6 +155,8 @@ class Submission(Generic[R]):
         task.correlation_id, task.causation_id = self._head.correlation_id, self._head.id
         task.after, task.parameter = node.after or None, parameter
         task.traceparent = self._head.traceparent
+        if node.slot == END:
+            self._head = replace(self._head, result_ttl=task.result_ttl)
         body = encode(task)
         if len(body) > MAX_STEP_BYTES:
             raise MessageTooLarge(
