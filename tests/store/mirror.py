@@ -74,7 +74,8 @@ def normalized(reply: Any) -> Any:
     """Parse non-integer numbers, whose formatting differs between Redis versions."""
     if isinstance(reply, list):
         return [normalized(each) for each in reply]
-    return float(reply) if isinstance(reply, bytes) and re.fullmatch(rb"-?\d+[.e][-+e\d]+", reply) else reply
+    is_float = isinstance(reply, bytes) and re.fullmatch(rb"-?\d+(\.\d+(e[-+]?\d+)?|e[-+]?\d+)", reply)
+    return float(reply) if is_float else reply
 
 
 class Mirror(Transport):
