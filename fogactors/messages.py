@@ -371,9 +371,10 @@ class StoreMemory(Struct, kw_only=True, frozen=True):
         pressure: The used fraction of the memory that is available to fogactors. Results are evicted above 0.75.
         kinds: The size of each kind of data.
         limits: The size at which new data of each kind is rejected, if the other kinds keep their current sizes.
-        retention_s: The lowest age at which results were recently evicted, or `None` if none were in the last minute.
+        retention_s: The lowest age at which results were recently evicted, or `None` if none were evicted in the last
+            minute.
         has_backpressure: Whether an executor had to wait to record a result in the last minute.
-        has_unheld_results: Whether the store had no memory to hold a result that a task needs in the last minute.
+        has_unheld_results: Whether the store rejected a hold on a result for lack of memory in the last minute.
     """
 
     used: Count

@@ -188,7 +188,7 @@ class States:
         return record.name, from_json(record.value, State), await self._store.result(id)
 
     async def has_expired(self, id: str) -> bool:  # noqa: A002
-        """Return whether a task's result has expired. The state outlives the result if it was saved afterward."""
+        """Return whether a task's result has expired. A state that was saved after the result can outlive it."""
         return await has_expired(self._store, id)
 
 

@@ -455,7 +455,8 @@ class Operator:
     async def purge(self, selection: Selection) -> Tally:
         """Mark each selected dead letter as purged, which removes it from the index.
 
-        The body remains in the stream until the retention period expires. The task's steps expire like a result.
+        The body remains in the stream until the retention period expires. The task's saved steps expire after
+        `result_ttl_s`.
         """
         for error in (await missing(self.store, selection)).values():
             self._report(error)

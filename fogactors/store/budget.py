@@ -7,15 +7,15 @@ so the server's overhead and other applications' data reduce it.
 - **Results** are added to an eviction index when they are recorded. When less than `HEADROOM` of the available memory
   is free, the oldest results of the largest *TTL class* are evicted, but only once they are `MIN_RETENTION_S` old. If
   that does not free enough memory, executors wait before they record more results (backpressure). A TTL class contains
-  the results that have about the same time to live. Evicting strictly by age would let a busy task displace the few
-  results that must be kept for a day, and evicting by expiry time would let those displace all the others.
+  the results that have about the same time to live. Evicting strictly by age would let a frequent task displace rare
+  results with a long TTL. Evicting by expiry time would let results with a long TTL displace all others.
 - **Live data**, such as flows and schedules (see `LIVE_KINDS`), is never evicted, and may use `LIVE_SHARE` of the
   available memory. The unused part of that share is the *spare* memory. New data of one kind is rejected once that
   kind uses twice the spare memory, so no kind can starve the others. This is the dynamic threshold of Choudhury and
   Hahne, "Dynamic queue length thresholds for shared-memory packet switches" (1998).
 - **Running flows** grow as their steps finish. They may use `FLOW_SHARE` of the *flow memory*, which is the part of the
-  live share that the other kinds do not use. One flow at a time may exceed this (see `fogactors.store.flows`). It
-  borrows the excess from the results, so the spare memory does not shrink any further.
+  live share that the other kinds do not use. Only the lead flow may exceed this (see `fogactors.store.flows`). The
+  excess reduces the memory for results, but not the spare memory.
 
 A *bucket* counts the live data of one kind that expires at about the same time. Its bytes are subtracted at that time.
 Open flows and schedules have no expiry time, so the *ledger* lists their sizes instead. This lets the reaper subtract
@@ -50,7 +50,7 @@ CANCELLATION_BYTES: Final = 150
 KEY_BYTES: Final = 120
 """The approximate memory that Redis needs for a key with an expiry time, in addition to its name and value."""
 LEDGER_PAGE: Final = 500
-"""The number of ledger entries that the reaper checks at a time. It continues immediately if any of them are stale."""
+"""The number of ledger entries that the reaper checks per request. If any are stale, the next page follows at once."""
 ASSUMED_LIMIT: Final = 512 << 20
 """The memory limit in bytes that is assumed if the server denies the `INFO` command."""
 
@@ -218,8 +218,8 @@ local function promote(now)
   end
 end
 
--- Returns the next entry to remove, if any, and its TTL class. This is an expired entry or, if memory is low, the
--- oldest entry of the largest class. The last value is the number of classes that were examined.
+-- Returns the next entry to remove (or nil), its TTL class, and the number of classes examined. The entry is either an
+-- expired entry or, if memory is low, the oldest entry of the largest class.
 local function next_entry(now)
   local is_low = budget.free < {HEADROOM} * budget.available and is_attainable(budget.limit)
   local class, count, chosen, chosen_class, chosen_size = -1, 0, nil, nil, -1
@@ -234,7 +234,7 @@ local function next_entry(now)
   end
 end
 
--- Each class has its own retention, so this keeps the lowest age that was evicted in this minute and in the last one.
+-- Records the lowest eviction age for the current and the previous minute, because the age differs between classes.
 local function report_eviction(now, age)
   local last = redis.call('HMGET', USAGE, 'evicted_at', 'evicted_age')
   local minutes = tonumber(last[1]) and math.floor(now / 60000) - math.floor(last[1] / 60000)
@@ -295,7 +295,7 @@ end
 
 _USAGE: Final = LuaScript(f"""{BUDGET}{COUNT_DEAD_LETTERS}
 -- Returns the used, maximum and available memory, the age of evicted results (0 for none), whether results had to wait,
--- whether a hold had no effect, the size of the history and of each kind, and the share of each kind of live data.
+-- whether a hold was rejected, the size of the history and of each kind, and the share of each kind of live data.
 measure()
 local dead_letters = count_dead_letters()
 budget.spare, budget.dead_letters = budget.spare + budget.dead_letters - dead_letters, dead_letters

@@ -29,7 +29,7 @@ PROBES: Final = (
     ("SCRIPT LOAD", _SCRIPT),
     # The keys belong to different hash slots, so a cluster rejects the call even if a proxy hides the cluster mode.
     ("EVALSHA", _SHA, 2, "fog:probe:a", "fog:probe:b"),
-    # Redis 7 denies a new user all channels by default. Recording a result would then fail after it has written.
+    # Redis 7 denies a new user all channels by default. The script that records a result would fail after its writes.
     ("PUBLISH", "fog:done:probe", ""),
     *DESCRIBE[:2],
 )
@@ -77,7 +77,7 @@ def check_replies(replies: Sequence[Any], *, runs_scripts: bool, is_discovered: 
     """Check the replies to `PROBES`. The reply to a failed command is its exception.
 
     Args:
-        runs_scripts: Whether the user must be able to run scripts and announce results. Some roles, such as
+        runs_scripts: Whether the user must be able to run scripts and publish result notifications. Some roles, such as
             `heartbeat`, do neither.
         is_discovered: Whether Redis Sentinel chose the server, in which case a replica indicates a failover.
 

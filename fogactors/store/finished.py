@@ -1,18 +1,18 @@
-"""A compact record of which tasks have finished. It distinguishes a task whose result has expired from a queued task.
+"""A compact record of finished tasks, used to distinguish a task whose result has expired from a queued task.
 
 Task IDs and step IDs end with a counter, so the IDs that differ only in their last two characters share a *chunk*,
 which is a bitmap with one bit per ID. Any other ID, such as that of a flow or a scheduled run, needs a whole chunk.
 
 The record may use `SHARE` of the memory limit, and consists of two halves. Bits are set in the current half. When that
-half is full, the other one is deleted and becomes the current half. A set bit therefore proves that a task has
-finished, but a missing bit proves nothing. A Bloom filter would be smaller for arbitrary IDs, but a false positive
+half is full, the other half is cleared and becomes the current half. A set bit therefore proves that a task has
+finished, but an unset bit is inconclusive. A Bloom filter would be smaller for arbitrary IDs, but a false positive
 would make a queued task impossible to cancel.
 
 | Key | Type | Content |
 |---|---|---|
-| `fog:finished:0`, `fog:finished:1` | hash | The bitmap of each chunk, by `<generation>:<start of the ID>` |
+| `fog:finished:0`, `fog:finished:1` | hash | The bitmap of each chunk, keyed by `<generation>:<ID prefix>` |
 
-The fields `finished_half` and `finished_bytes` of `fog:budget:usage` hold the number and the size of the current half.
+The fields `finished_half` and `finished_bytes` of `fog:budget:usage` hold the index and the size of the current half.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ KEEP_MS: Final = 400 * 24 * 3600 * 1000
 _DIGITS: Final = "0123456789abcdef"
 _ENDINGS: Final = [first + last for first in f"{_DIGITS}-." for last in _DIGITS]
 _BITS: Final = {ending: 2 << position for position, ending in enumerate(_ENDINGS)}
-"""The bit for each ending of an ID. The lowest bit is reserved for an ID that is the chunk's whole name."""
+"""The bit for each two-character ID suffix. The lowest bit is reserved for an ID that needs a whole chunk."""
 _BITMAP_BYTES: Final = len(_ENDINGS) // 8 + 1
 
 

@@ -23,8 +23,8 @@ Ready steps form a transactional outbox: a client calls `take`, publishes the st
 a copy of each result, and its keys do not expire until `close` is called, so a flow can outlive the result TTL.
 
 A flow fails if its own size exceeds half of the flow memory (see `fogactors.store.budget`). If flows together have used
-up their share, a result that would enlarge a flow waits in the broker instead. Half-finished flows could then wait for
-each other forever, so the flow that crossed the limit becomes the *lead*, and may keep growing until it is closed.
+up their share, a result that would enlarge a flow waits in the broker instead. Partially finished flows could then
+deadlock, so the flow that crossed the limit becomes the *lead flow*, and may keep growing until it is closed.
 
 | Key | Type | Content |
 |---|---|---|
@@ -72,7 +72,8 @@ STEP_BYTES: Final = 300
 FIRST_RESULT_SHARE: Final = 0.75
 """The share of the flow memory at which the first result of a flow waits.
 
-It is above the share at which new flows are rejected, and below `FLOW_SHARE`, so flows that are further along go first.
+It is above the share at which new flows are rejected. It is below `FLOW_SHARE`, so that flows that already have results
+take precedence.
 """
 
 StepState = TaskState | Literal["pending", "submitted"]
@@ -318,14 +319,14 @@ local function flow_must_wait(task_id, result)
   local share = redis.call('HEXISTS', flow, 'ended') == 1 and {FLOW_SHARE} or {FIRST_RESULT_SHARE}
   local size, limit = size_of(flow), share * measure().flow_memory
   if budget.flows + growth <= limit or size_error(size + growth, budget.flow_memory) then return false end
-  -- A flow can take over if the other flows are within the limit, so a small, stalled lead does not block large flows.
+  -- This flow replaces the lead if the other flows are within the limit, so a small, stalled lead cannot block it.
   local lead = budget.flows - size > limit and redis.pcall('GET', LEAD)
   if type(lead) == 'string' and lead ~= id and redis.call('ZSCORE', DUE, lead) then return true end
   redis.call('SET', LEAD, id, 'PX', {365 * 86_400_000})
   return false
 end
 """
-"""Lua code for the script that stores a result whose sender can wait. It requires `BUDGET`."""
+"""Lua code for the script that stores a result, used if the caller accepts backpressure. It requires `BUDGET`."""
 
 _PRELUDE: Final = f"""{BUDGET}{RETAIN}{_RULES}
 -- KEYS: the flow's hash. ARGV: its id, and then the script's own.
@@ -348,7 +349,7 @@ local rejected = is_new and rejection('flows') or measure().is_full and out_of_m
 if rejected then return rejected end
 if redis.call('HEXISTS', flow, 'node:' .. first) == 0 then
   local bytes = #ARGV[2] + #ARGV[4] + {STEP_BYTES} * #nodes
-  local size = size_of(flow) -- A submitter cannot wait, so it may use only the memory that other flows have left.
+  local size = size_of(flow) -- A submitter cannot wait, so it may use only memory that other flows do not use.
   local reason = size_error(size + bytes, budget.flow_memory - (budget.flows - size))
   if reason then return out_of_memory(reason) end
   grow(flow, bytes)

@@ -55,7 +55,7 @@ local function trim(keep_s, max_bytes)
   local bytes = tonumber(redis.call('HGET', state, 'bytes')) or 0
   local used, limit = server_memory()
   if used and is_attainable(limit) then
-    -- Results are evicted at this fraction of the available memory, which is less than the limit, so they go second.
+    -- The history shrinks before results are evicted, because their headroom is based on the smaller available memory.
     local excess = used - (1 - {HEADROOM}) * limit
     max_bytes = math.min(max_bytes, math.max({MIN_SHARE} * limit, bytes - excess))
   end

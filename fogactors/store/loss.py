@@ -46,7 +46,7 @@ MAX_EVENTS: Final = 100
 KEEP_MS: Final = 400 * 24 * 3600 * 1000
 """The time to live of the keys after the last mark, in milliseconds. It exceeds the maximum delay of a task."""
 WARN_FOR: Final = timedelta(days=1)
-"""The period in which a loss is reported as a problem. It matches the default lifetime of an idempotency key."""
+"""The period during which a loss is reported as a problem. It matches the default lifetime of an idempotency key."""
 
 _GAPS: Final = "fog:loss:gaps"
 _EVENTS: Final = "fog:loss:events"
@@ -230,7 +230,7 @@ class LossDetector(Operations):
         return self.latest
 
     async def recorded(self) -> list[DataLoss]:
-        """Return every loss that the store remembers, in the order of detection."""
+        """Return every recorded loss, in the order of detection."""
         events = await self.transport.command("read the data losses", "ZRANGE", _EVENTS, 0, -1, durable=False)
         return [loss for event in events if (loss := _decode_loss(event))]
 

@@ -1,8 +1,8 @@
 """Explain a failed connection to a Redis port that does not match the store URL's scheme.
 
-A TLS mismatch looks like an outage: a port without TLS never replies to a handshake, and a TLS port closes other
-connections. The only way to distinguish the two is to connect again with the other protocol. These connections send no
-credentials.
+A TLS mismatch looks like an outage: a plaintext port never replies to a TLS handshake, and a TLS port closes plaintext
+connections. The only way to distinguish a mismatch from an outage is to reconnect with the opposite TLS setting. These
+diagnostic connections send no credentials.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ TIMEOUT_S: Final = 0.5
 
 
 def tls_mismatch(host: str, port: int, *, uses_tls: bool, is_sentinel: bool) -> str:
-    """Return an explanation if a port replies only with the opposite TLS setting, or an empty string. This blocks."""
+    """Return an error message if a port accepts only the opposite TLS setting, or an empty string otherwise.
+
+    This function blocks.
+    """
     # Repeat the original attempt too, because a server that supports both protocols may just have recovered.
     if _hello(host, port, uses_tls=not uses_tls) is None or _hello(host, port, uses_tls=uses_tls) is not None:
         return ""
@@ -33,7 +36,7 @@ def tls_mismatch(host: str, port: int, *, uses_tls: bool, is_sentinel: bool) -> 
 
 
 def is_open_sentinel(host: str, port: int, *, uses_tls: bool) -> bool:
-    """Return whether a port belongs to a Redis Sentinel that requires no login. This blocks."""
+    """Return whether a port belongs to a Redis Sentinel that requires no login. This function blocks."""
     return b"\r\nsentinel\r\n" in (_hello(host, port, uses_tls=uses_tls) or b"")
 
 

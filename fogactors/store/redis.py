@@ -222,7 +222,7 @@ class RedisTransport(Transport):
         host, port = options["host"], options["port"]
 
         def explain() -> str:
-            if isinstance(error, AuthenticationError | ResponseError):  # A Sentinel has other users, and no SELECT.
+            if isinstance(error, AuthenticationError | ResponseError):  # Sentinels have separate users and no SELECT.
                 return IS_SENTINEL if is_open_sentinel(host, port, uses_tls=uses_tls) else ""
             return tls_mismatch(host, port, uses_tls=uses_tls, is_sentinel=self._discovery is not None)
 
@@ -283,9 +283,10 @@ class RedisTransport(Transport):
     async def _replicated(self, operation: str, command: Sequence[Argument]) -> Any:
         """Run a command, and return its reply once the replicas have everything that the command wrote or read.
 
-        `WAIT` covers only writes sent on the same connection. That is too weak for a command that finds an unreplicated
-        write and therefore changes nothing, such as a retry or a duplicate. Publishing a message moves the connection
-        to the end of the replication stream. Unlike a write, it needs no disk access and works on a full store.
+        `WAIT` covers only writes sent on the same connection. That is insufficient for a command that finds an
+        unreplicated write and therefore changes nothing, such as a retry or a duplicate. Publishing a message moves the
+        connection to the end of the replication stream. Unlike a write, it needs no disk access and works on a full
+        store.
         """
         client, required = self._client, self.min_replicas
         pipeline = client.pipeline(transaction=False)

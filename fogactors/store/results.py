@@ -131,9 +131,9 @@ return others
 
 _CANCEL: Final = LuaScript(f"""{_STORING}
 -- KEYS: result, cancelled, attempt. ARGV: body, generation, ttl in ms, channel, task id, how long to keep in ms, chunk.
--- Returns the stored result, or nil if it has expired. The attempt expires with it, as in RECORD. Expiry times of
--- cancellations are by this server's clock: a client whose clock is wrong by days would delete those of the others.
--- The task is not added to the finished tasks, because it may stay in the broker and need to be cancelled again.
+-- Returns the stored result, or nil if it has expired. The attempt expires with it, as in RECORD. Cancellations expire
+-- on the server's clock, because a client with a skewed clock could otherwise delete other clients' cancellations.
+-- The task is not recorded as finished, because it may stay in the broker and need to be cancelled again.
 local stored = redis.pcall('GET', KEYS[1])
 if not stored and has_finished(ARGV[7], ARGV[8]) then return false end
 if type(stored) ~= 'string' then stored = nil end
@@ -221,7 +221,8 @@ class ResultOperations(Operations):
 
         Raises:
             Backpressure: The store is low on memory, and `can_wait` is true. Nothing was stored.
-            FlowBackpressure: The same, but only for a step's result, because flows have used up their share.
+            FlowBackpressure: The result belongs to a flow step, flows have used up their share of the memory, and
+                `can_wait` is true. Nothing was stored.
         """
         task_id = result.task_id
         is_outcome = not (is_provisional or task_id.endswith(DJANGO_STATE))
@@ -295,7 +296,7 @@ class ResultOperations(Operations):
         return found
 
     async def expired(self, task_ids: Sequence[str], generation: int = 0) -> list[str]:
-        """Return the IDs in `task_ids` whose given generation is known to have finished, but has no result."""
+        """Return the IDs of the tasks that are known to have finished in `generation`, but no longer have a result."""
         found: list[str] = []
         for start in range(0, len(task_ids), FINISHED_BATCH):
             batch = task_ids[start : start + FINISHED_BATCH]
@@ -310,8 +311,8 @@ class ResultOperations(Operations):
         """Record a result with the state `cancelled`, and remember the cancellation for `keep_s` seconds.
 
         Returns:
-            The stored result. If the task had already finished, this is its earlier result, or `None` if that
-            result has expired, and no cancellation is kept.
+            The stored result. If the task had already finished, no cancellation is kept, and the return value is the
+            earlier result, or `None` if that result has expired.
         """
         task_id = result.task_id
         chunk = chunks_of([(task_id, result.generation)])

@@ -43,7 +43,7 @@ REFRESH_S: Final = 2.0
 RETRY_S: Final = 0.25
 """The interval between queries while requests to the primary fail, in seconds."""
 MAJORITY_WAIT_S: Final = 0.25
-"""The timeout in seconds for a majority of the Sentinels to reply if the known primary may be out of date."""
+"""The timeout in seconds for a majority of the Sentinels to reply. It applies if the known primary may be stale."""
 _POLL_S: Final = 0.005
 
 

@@ -253,7 +253,7 @@ class StoreDataLost(WorkerEvent, frozen=True, kw_only=True):
 
 
 class ResultsDelayed(WorkerEvent, frozen=True, kw_only=True):
-    """The store is short of memory, so some of this worker's results must wait. This is logged once a minute."""
+    """The store is low on memory, so some of this worker's results must wait. This is logged once a minute."""
 
     level = "warning"
 

@@ -1,4 +1,4 @@
-"""Test result retention, and the behavior of tasks when the store is short of memory."""
+"""Test result retention, and the behavior of tasks when the store is low on memory."""
 
 from functools import partial
 
@@ -272,13 +272,13 @@ async def test_flow_with_too_many_results_fails_with_clear_error():
 
 
 def limit_flows(fog, size: int) -> None:
-    """Leave `size` bytes for flows, and so much for results that no test has to wait for their eviction."""
+    """Limit flows to `size` bytes, and leave enough memory for results that no test has to wait for eviction."""
     fog.store.max_memory = limit = 100 << 20
     fog.store.execute("HSET", "fog:budget:usage", "idempotency_keys", round(LIVE_SHARE * limit) - size)
 
 
 async def test_backlog_of_flows_drains_without_failures():
-    # The first steps are all ahead of the second steps in one queue, and more results wait than the reaper prefetches.
+    # All first steps precede the second steps in one queue, and the pending results exceed the reaper's prefetch.
     async with shop.testing(timings=fast(store_timeout_s=30, flow_repair_s=0.02), skip_delays=False) as fog:
         limit_flows(fog, 2 << 20)
         flow = chain(page.options(delay_s=HOUR).call(30_000), report.options(delay_s=24 * HOUR).call())

@@ -36,7 +36,7 @@ class ResultEvictionStopped(Struct, frozen=True):
 
 
 class HeldResultsAtLimit(Struct, frozen=True, kw_only=True):
-    """The store had no memory to hold some results, so they may expire before the tasks that need them read them."""
+    """The store had no memory to hold some results, so they may expire before tasks read them."""
 
     share_mb: int
 

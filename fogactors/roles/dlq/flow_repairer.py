@@ -72,7 +72,7 @@ class FlowRepairer(Actor[None]):
         loss = await within(self._timings.store_timeout_s, self._watcher.check())
         if loss is None or loss == self._handled:
             return
-        # Several losses may have been recorded since the last check, and the latest need not cover the others.
+        # Several losses may have been recorded since the last check, and the latest may not include the others.
         losses = await within(self._timings.store_timeout_s, self._store.loss.recorded())
         async for flow_id in self._store.flows.unclosed():
             try:

@@ -5,8 +5,8 @@ the saved position, or from the beginning if the index was wiped. If two reapers
 reaper detects that they have already been applied.
 
 When the index reaches its share of the store's memory, indexing pauses. The rest of the stream may contain updates that
-the index has lost, so a second consumer reads ahead for them. Otherwise, a rebuilt index would list dead letters that
-have already been replayed or purged.
+the index has lost, so a second consumer, the *lookahead*, continues to read them. Otherwise, a rebuilt index would list
+dead letters that have already been replayed or purged.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ class _Lookahead:
 
     Attributes:
         offset: The offset up to which the records have been read.
-        updates: The latest update for each ID and generation. These are kept here because the store has no memory left.
+        updates: The latest update for each ID and generation. They are kept in memory because the index is full.
     """
 
     offset: int
@@ -329,7 +329,7 @@ class DLQIndexer(Actor[Step]):
         )
 
     async def _read_ahead(self) -> None:
-        """Apply the lookahead's buffered updates to the indexed dead letters, and remember them for the others.
+        """Apply the lookahead's buffered updates to the index, and save them for dead letters that are indexed later.
 
         Raises `BusError` or `StoreError`. After a `StoreError`, the remaining records stay in the buffer.
         """

@@ -22,7 +22,7 @@ acknowledges the message.
 
 The reaper also records the results that were published to `results.pending` while the store was unavailable, and
 enforces the task history limits. A step's result that is waiting for other flows to finish moves to the back of that
-queue, because those flows may need the results behind it.
+queue, because those flows may need results that were queued after it.
 """
 
 from __future__ import annotations
@@ -361,7 +361,7 @@ class DLQReaper(ConsumerActor):
     # -- the store and the broker
 
     async def _record(self, result: TaskResult) -> Recorded | None:
-        """Record a result. Return `None` if this must be retried. Raises `FlowBackpressure`."""
+        """Record a result. Return `None` if the caller must retry. Raises `FlowBackpressure`."""
         record = partial(self._store.record, result, ttl_s=self._result_ttl_s, can_wait=True)
         try:
             recorded = await self._breaker.try_call(record)

@@ -221,7 +221,7 @@ class Handle(str, Generic[R]):
         Raises:
             BusUnavailable: The cancellation is stored, but the workers could not be notified. Call `cancel` again.
             StoreUnavailable: The cancellation could not be stored. Call `cancel` again.
-            TaskResultError: This is the handle of a flow that the store has no record of.
+            TaskResultError: The handle refers to a flow, and the store has no record of that flow.
         """
         return await self._submitter.cancel(self.id, name=self.name)
 

@@ -69,7 +69,7 @@ CLOCK_S: Final = 30.0
 CLOCK_WAIT_S: Final = 1.0
 """The timeout in seconds for the initial read of the store's clock, which happens before any task is submitted."""
 MEMORY_S: Final = 10.0
-"""How often to check whether the store is full while callers are waiting for results, in seconds."""
+"""The interval in seconds between checks for a full store while callers are waiting for results."""
 FULL: Final = "the store is low on memory, which delays results; run `fogactors status` for the memory usage"
 
 

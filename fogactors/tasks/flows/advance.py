@@ -178,7 +178,7 @@ class Advancer:
                 result = replace(result, error=error_of(last))
             if result.state == "succeeded":  # The head has no `result_ttl` if an earlier version submitted the flow.
                 result.result_ttl = last.result_ttl
-            elif result.state == "cancelled":  # Match the result that `cancel` stores.
+            elif result.state == "cancelled":  # Use the default TTL, as `cancel` does.
                 result.result_ttl = None
         is_new = await self.store.record(result, ttl_s=self.result_ttl_s) == "recorded"
         if self.history is not None and (is_new or state.end == START):

@@ -235,7 +235,7 @@ async def test_unreadable_record_is_skipped_and_counted(kind):
 
 
 async def rebuild_beyond_share(system, state, handled):
-    """Rebuild an index that has memory for only some of 200 dead letters. The first `handled` have this state."""
+    """Rebuild an index that has memory for only some of 200 dead letters, with `handled` of them in `state`."""
     updates = [DeadLetterUpdate(id=f"a-{n}", state=state, at=NOW) for n in range(handled)]
     await park(system, *(letter(f"a-{n}") for n in range(200)), *updates)
     await indexed(system, 199 + handled)
