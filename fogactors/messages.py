@@ -375,6 +375,7 @@ class StoreMemory(Struct, kw_only=True, frozen=True):
             minute.
         has_backpressure: Whether an executor had to wait to record a result in the last minute.
         has_unheld_results: Whether the store rejected a hold on a result for lack of memory in the last minute.
+        has_flow_backpressure: Whether the result of a flow step had to wait for memory in the last minute.
     """
 
     used: Count
@@ -385,6 +386,7 @@ class StoreMemory(Struct, kw_only=True, frozen=True):
     retention_s: Seconds | None = None
     has_backpressure: bool = False
     has_unheld_results: bool = False
+    has_flow_backpressure: bool = False
 
 
 class ProcessTotals(Struct, kw_only=True, omit_defaults=True):

@@ -109,9 +109,10 @@ groups:
         for: 3m
         labels: {severity: critical}
         annotations:
-          summary: Workers are slowing down because the store is short of memory.
+          summary: Results are delayed because the store is short of memory.
           description: >-
-            The results of the last 30 seconds fill the store. Give the store more memory, or return smaller values.
+            The results of the last 30 seconds fill the store, or running flows have used up their share. Give the store
+            more memory, return smaller values, or cancel flows. `fogactors status` shows the cause.
 
       - alert: FogactorsStoreShareLow
         expr: max by (kind) (fogactors_store_data_bytes > 0.8 * fogactors_store_data_limit_bytes) > 0

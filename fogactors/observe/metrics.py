@@ -93,11 +93,12 @@ def _nodes(alive: list[ReceivedReport]) -> Iterator[Metric]:
 
 
 def _store_memory(memory: StoreMemory) -> Iterator[Metric]:
+    has_waited = memory.has_backpressure or memory.has_flow_backpressure
     gauges = (
         ("used_bytes", "Memory that the store uses", memory.used),
         ("limit_bytes", "Memory limit of the store", memory.limit),
         ("pressure", "Share of the available store memory that is in use", memory.pressure),
-        ("backpressure", "1 if results had to wait for memory in the last minute", memory.has_backpressure),
+        ("backpressure", "1 if results had to wait for memory in the last minute", has_waited),
         ("retention_seconds", "Lowest age at which results are evicted, or +Inf", memory.retention_s or math.inf),
     )
     for name, description, value in gauges:

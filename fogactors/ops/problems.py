@@ -186,7 +186,16 @@ def _check_store_memory(snapshot: SystemStatus) -> Iterator[Problem]:
             "These results may expire or be evicted before the tasks read them.",
             f"{_LIVE_DATA['held_results'][1]}, or {_more_memory(store)}",
         )
+    if memory.has_flow_backpressure:
+        yield Problem(
+            "store_flow_backpressure",
+            f"flow results are waiting for memory in the store (flows use {size_text(memory.kinds['flows'])})",
+            f"These results stay in {RESULTS_PENDING}, and their flows cannot continue until other flows finish.",
+            f"cancel flows that are no longer needed, or {_more_memory(store)}",
+        )
     for kind, limit in memory.limits.items():
+        if kind == "flows" and memory.has_flow_backpressure:
+            continue
         if (size := memory.kinds[kind]) and size >= NEAR * limit:
             consequence, advice = _LIVE_DATA[kind]
             yield Problem(

@@ -9,6 +9,7 @@ so the server's overhead and other applications' data reduce it.
   that does not free enough memory, executors wait before they record more results (backpressure). A TTL class contains
   the results that have about the same time to live. Evicting strictly by age would let a frequent task displace rare
   results with a long TTL. Evicting by expiry time would let results with a long TTL displace all others.
+  Classes below `SMALL_CLASS_SHARE` are spared, because evicting them would free almost no memory.
 - **Live data**, such as flows and schedules (see `LIVE_KINDS`), is never evicted, and may use `LIVE_SHARE` of the
   available memory. The unused part of that share is the *spare* memory. New data of one kind is rejected once that
   kind uses twice the spare memory, so no kind can starve the others. This is the dynamic threshold of Choudhury and
@@ -43,6 +44,10 @@ from fogactors.store.transport import LuaScript, Operations
 MIN_RETENTION_S: Final = 30.0
 """The age in seconds below which a result is never evicted."""
 HEADROOM: Final = 0.25
+SMALL_CLASS_SHARE: Final = 0.01
+"""The share of the available memory below which a TTL class is not evicted."""
+SMALL_CLASSES_SHARE: Final = 0.05
+"""The share of the available memory that such classes may use together."""
 LIVE_SHARE: Final = 0.6
 FLOW_SHARE: Final = 5 / 6
 CANCELLATION_SHARE: Final = 0.1
@@ -222,16 +227,20 @@ end
 -- expired entry or, if memory is low, the oldest entry of the largest class.
 local function next_entry(now)
   local is_low = budget.free < {HEADROOM} * budget.available and is_attainable(budget.limit)
-  local class, count, chosen, chosen_class, chosen_size = -1, 0, nil, nil, -1
+  local class, count, chosen, chosen_class, chosen_size, total = -1, 0, nil, nil, -1, 0
   while true do
     local from = (class + 1) * CLASS_WIDTH
     local oldest = redis.call('ZRANGE', EVICTABLE, from, '+inf', 'BYSCORE', 'LIMIT', 0, 1, 'WITHSCORES')
-    if not oldest[1] then return chosen, chosen_class, count end
+    if not oldest[1] then break end
     class, count = math.max(class + 1, math.floor(oldest[2] / CLASS_WIDTH)), count + 1
     if select(2, parse(oldest[1])) <= now then return oldest[1], class, count end
     local size = is_low and (tonumber(redis.call('HGET', USAGE, 'class ' .. class)) or 0)
     if size and size > chosen_size then chosen, chosen_class, chosen_size = oldest[1], class, size end
+    total = total + (size or 0)
   end
+  local is_small = chosen_size < {SMALL_CLASS_SHARE} * budget.available
+  if is_small and total < {SMALL_CLASSES_SHARE} * budget.available and budget.free > 0 then return end
+  return chosen, chosen_class, count
 end
 
 -- Records the lowest eviction age for the current and the previous minute, because the age differs between classes.
@@ -295,17 +304,19 @@ end
 
 _USAGE: Final = LuaScript(f"""{BUDGET}{COUNT_DEAD_LETTERS}
 -- Returns the used, maximum and available memory, the age of evicted results (0 for none), whether results had to wait,
--- whether a hold was rejected, the size of the history and of each kind, and the share of each kind of live data.
+-- whether a hold was rejected, whether the results of flows had to wait, the size of the history and of each kind, and
+-- the share of each kind of live data.
 measure()
 local dead_letters = count_dead_letters()
 budget.spare, budget.dead_letters = budget.spare + budget.dead_letters - dead_letters, dead_letters
-local now, last = now_ms(), redis.call('HMGET', USAGE, 'evicted_at', 'waited_at', 'unheld_at')
+local now, last = now_ms(), redis.call('HMGET', USAGE, 'evicted_at', 'waited_at', 'unheld_at', 'flow_waited_at')
 local ages = redis.call('HMGET', USAGE, 'evicted_age', 'earlier_age')
 local is_short = budget.free < 2 * {HEADROOM} * budget.available -- The limit may have been raised in the meantime.
 local function is_recent(time) return now - (tonumber(time) or -60000) < 60000 end
 local age = is_short and is_recent(last[1]) and math.min(tonumber(ages[1]) or 0, tonumber(ages[2]) or math.huge) or 0
 local has_waited, has_unheld = is_short and is_recent(last[2]) and 1 or 0, is_recent(last[3]) and 1 or 0
-local reply = {{budget.used, budget.limit, budget.available, age, has_waited, has_unheld, budget.history}}
+local flow_waited = is_recent(last[4]) and 1 or 0
+local reply = {{budget.used, budget.limit, budget.available, age, has_waited, has_unheld, flow_waited, budget.history}}
 for _, kind in ipairs(KINDS) do reply[#reply + 1] = budget[kind] end
 for i = 2, #KINDS do reply[#reply + 1] = share_of(KINDS[i]) end
 return reply
@@ -331,6 +342,18 @@ for _, entry in ipairs(page) do
     stale = stale + 1
   end
 end
+-- If the page is the whole ledger, correct any drift of the counters.
+if start == 0 and #page < {LEDGER_PAGE} then
+  local sums = {{flows = 0, schedules = 0}}
+  local entries = redis.call('ZRANGE', LEDGER, 0, -1, 'WITHSCORES')
+  for i = 1, #entries, 2 do
+    local kind = string.match(entries[i], '^%S*')
+    if sums[kind] then sums[kind] = sums[kind] + entries[i + 1] end
+  end
+  for kind, bytes in pairs(sums) do
+    if bytes ~= (tonumber(redis.call('HGET', USAGE, kind)) or 0) then redis.call('HSET', USAGE, kind, bytes) end
+  end
+end
 local rank = #page == {LEDGER_PAGE} and start + #page - stale or 0
 if rank ~= start then redis.call('HSET', USAGE, 'ledger_rank', rank) end
 -- The bookkeeping expires if the database is no longer used.
@@ -349,7 +372,7 @@ class BudgetStore(Operations):
     async def usage(self) -> StoreMemory:
         """Return the current memory usage."""
         reply = await self.transport.run("read the memory usage", _USAGE, [], [], durable=False)
-        used, limit, available, age_ms, has_waited, has_unheld, *sizes = reply
+        used, limit, available, age_ms, has_waited, has_unheld, flow_waited, *sizes = reply
         names: tuple[MemoryKind, ...] = ("history", "results", *LIVE_KINDS)
         return StoreMemory(
             used=used,
@@ -360,6 +383,7 @@ class BudgetStore(Operations):
             retention_s=age_ms / 1000 if age_ms else None,
             has_backpressure=bool(has_waited),
             has_unheld_results=bool(has_unheld),
+            has_flow_backpressure=bool(flow_waited),
         )
 
     async def trim(self) -> None:

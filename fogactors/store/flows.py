@@ -24,7 +24,8 @@ a copy of each result, and its keys do not expire until `close` is called, so a 
 
 A flow fails if its own size exceeds half of the flow memory (see `fogactors.store.budget`). If flows together have used
 up their share, a result that would enlarge a flow waits in the broker instead. Partially finished flows could then
-deadlock, so the flow that crossed the limit becomes the *lead flow*, and may keep growing until it is closed.
+deadlock, so the flow that crossed the limit becomes the *lead flow*, and may keep growing until it is closed. The
+lead flow may stall, so the last part of the share is reserved for flows that are smaller than the average.
 
 | Key | Type | Content |
 |---|---|---|
@@ -69,12 +70,10 @@ PAGE_BYTES: Final = 256 * 1024
 
 STEP_BYTES: Final = 300
 """The approximate memory that Redis needs for a step, in addition to the step's JSON."""
-FIRST_RESULT_SHARE: Final = 0.75
-"""The share of the flow memory at which the first result of a flow waits.
-
-It is above the share at which new flows are rejected. It is below `FLOW_SHARE`, so that flows that already have results
-take precedence.
-"""
+FIRST_RESULT_SHARE: Final = 0.7
+"""The share of the flow memory at which the first result of a flow waits. New flows are rejected at a lower share."""
+LATER_RESULT_SHARE: Final = 23 / 30
+"""The share at which later results wait. It is higher, so that flows that already have results take precedence."""
 
 StepState = TaskState | Literal["pending", "submitted"]
 
@@ -226,12 +225,14 @@ function succeed(flow, node)
   redis.call('ZREMRANGEBYSCORE', flow .. ':pending', node.number, node.number)
 end
 
+local function size_of(flow) return tonumber(redis.call('HGET', flow, 'bytes')) or 0 end
+
 local function grow(flow, bytes)
-  set_size('flows', flow, redis.call('HINCRBY', flow, 'bytes', bytes))
+  local size = size_of(flow) + bytes
+  set_size('flows', flow, size) -- This comes first, so that a retry after an error does not count the bytes twice.
+  redis.call('HSET', flow, 'bytes', size)
   if budget then budget.flows, budget.spare = budget.flows + bytes, budget.spare - bytes end
 end
-
-local function size_of(flow) return tonumber(redis.call('HGET', flow, 'bytes')) or 0 end
 
 -- A step's result replaces its message. STEP_BYTES already covers a slightly larger result.
 local function growth_of(flow, number, result)
@@ -264,7 +265,7 @@ _TOO_LARGE: Final = '{"type":"StoreFull","message":"%s"}'
 ON_RECORDED: Final = f"""
 local function is_open_flow(id) return string.find(id, '%.flow$') and redis.call('ZSCORE', 'fog:flow:due', id) end
 
--- Finishes the step or the flow whose result was just stored under this key, if it is one.
+-- Finishes the step or the flow whose result is stored under this key, if it is one. A second call has no effect.
 local function flow_on_recorded(key, result)
   if not string.find(key, '.flow', 1, true) then return end
   {_RULES}
@@ -272,7 +273,7 @@ local function flow_on_recorded(key, result)
   if not id then id, number = string.match(key, '^fog:result:(.+%.flow)$'), 0 end
   if not id then return end
   local flow = 'fog:flow:' .. id
-  if tonumber(number) > tonumber(redis.call('HGET', flow, 'steps') or -1) then return end
+  if tonumber(number) > (tonumber(redis.pcall('HGET', flow, 'steps')) or -1) then return end
   if redis.call('HEXISTS', flow, 'result:' .. number) == 1 then return end
   local growth = number == 0 and 0 or growth_of(flow, number, result)
   if growth > 0 then
@@ -316,12 +317,19 @@ local function flow_must_wait(task_id, result)
     return bytes > 0 and slot_of(node_of(flow, number), result) ~= END and bytes -- Finishing a flow frees its memory.
   end)
   if not is_intact or not growth then return false end
-  local share = redis.call('HEXISTS', flow, 'ended') == 1 and {FLOW_SHARE} or {FIRST_RESULT_SHARE}
+  local share = redis.call('HEXISTS', flow, 'ended') == 1 and {LATER_RESULT_SHARE} or {FIRST_RESULT_SHARE}
   local size, limit = size_of(flow), share * measure().flow_memory
   if budget.flows + growth <= limit or size_error(size + growth, budget.flow_memory) then return false end
+  local lead = redis.pcall('GET', LEAD)
+  if type(lead) ~= 'string' or not redis.call('ZSCORE', DUE, lead) then lead = nil end
+  local lead_size = lead and tonumber(redis.call('ZSCORE', LEDGER, 'flows fog:flow:' .. lead)) or 0
+  local is_small = size + growth <= budget.flows / (tonumber(redis.pcall('ZCARD', DUE)) or math.huge)
+  if is_small and budget.flows - lead_size + growth <= {FLOW_SHARE} * budget.flow_memory then return false end
   -- This flow replaces the lead if the other flows are within the limit, so a small, stalled lead cannot block it.
-  local lead = budget.flows - size > limit and redis.pcall('GET', LEAD)
-  if type(lead) == 'string' and lead ~= id and redis.call('ZSCORE', DUE, lead) then return true end
+  if lead and lead ~= id and budget.flows - size > limit then
+    redis.call('HSET', USAGE, 'flow_waited_at', now_ms())
+    return true
+  end
   redis.call('SET', LEAD, id, 'PX', {365 * 86_400_000})
   return false
 end

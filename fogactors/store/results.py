@@ -72,6 +72,7 @@ if type(known) == 'string' then -- Anything that is not a result is replaced.
     local rest = redis.call('PTTL', KEYS[1])
     if rest > 0 then redis.call('PEXPIRE', KEYS[2], rest) end
     add_finished(8, #ARGV)
+    flow_on_recorded(KEYS[1], known) -- Redis has no rollback, and an earlier call may have failed after its SET.
     return known == ARGV[1] and 1 or 0
   end
 end
@@ -83,10 +84,10 @@ else
   local refused = refusal(ARGV[6])
   if refused then return refused end
 end
+add_finished(8, #ARGV)
 redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[3])
 redis.call('UNLINK', KEYS[3])
 if ARGV[7] == '0' then retain(ARGV[5], keys_of(KEYS[1], KEYS[2]), #ARGV[1], ARGV[3]) end
-add_finished(8, #ARGV)
 flow_on_recorded(KEYS[1], ARGV[1])
 redis.call('PUBLISH', ARGV[4], ARGV[5])
 return 1
@@ -157,9 +158,9 @@ if not keep then
   stored = ARGV[1]
   redis.call('SET', KEYS[1], stored, 'PX', ARGV[3])
   retain(ARGV[5], keys_of(KEYS[1], KEYS[3]), #stored, ARGV[3])
-  flow_on_recorded(KEYS[1], stored)
   redis.call('PUBLISH', ARGV[4], ARGV[5])
 end
+flow_on_recorded(KEYS[1], stored)
 local kind, now = redis.call('TYPE', KEYS[2]).ok, now_ms()
 if kind ~= 'zset' and kind ~= 'none' then redis.call('DEL', KEYS[2]) end
 redis.call('ZADD', KEYS[2], now + ARGV[6], ARGV[2] .. ':' .. ARGV[5])

@@ -125,6 +125,7 @@ _EVICT: Final = (
     "~fog:budget:recent +lindex +lpop",
     "~fog:budget:evictable +zadd +zrange +zrem",
     "~fog:budget:lead +get +set",
+    "~fog:flow:due +zcard",
     "~fog:result:* ~fog:attempt:* ~fog:steps:* ~fog:flow:* +pttl +unlink",
 )
 _RECORD: Final = (

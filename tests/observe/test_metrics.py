@@ -53,7 +53,9 @@ FULL = NodeMetrics(
         duplicates=2,
         dead_letters={"failed": 3},
         queues={"dlq": 4},
-        store_memory=StoreMemory(used=5, limit=10, pressure=0.5, kinds={"flows": 1}, limits={"flows": 4}),
+        store_memory=StoreMemory(
+            used=5, limit=10, pressure=0.5, kinds={"flows": 1}, limits={"flows": 4}, has_flow_backpressure=True
+        ),
         bounds_s=[0.005, 0.5],
         queue_totals=[
             QueueTotals(
@@ -115,6 +117,7 @@ def test_every_report_value_is_exported_as_series(reports, scrape):
         ("fogactors_store_used_bytes",): 5,
         ("fogactors_store_limit_bytes",): 10,
         ("fogactors_store_pressure",): 0.5,
+        ("fogactors_store_backpressure",): 1,
         ("fogactors_store_retention_seconds",): float("inf"),
         ("fogactors_store_data_bytes", "flows"): 1,
         ("fogactors_store_data_limit_bytes", "flows"): 4,

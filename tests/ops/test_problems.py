@@ -147,6 +147,11 @@ def test_results_that_could_not_be_held_are_reported():
     assert with_memory(has_unheld_results=True) == [Mentions("store_results_not_held")]
 
 
+def test_waiting_flow_results_are_reported_with_their_fix():
+    [line] = with_memory(has_flow_backpressure=True, kinds={"flows": 230 * MIB})
+    assert line == Mentions("store_flow_backpressure", "waiting for memory", "cancel flows", "maxmemory")
+
+
 def test_eviction_policy_is_reported():
     assert told(store=replace(WELL.store, eviction="allkeys-lru")) == [Mentions("store_eviction", "noeviction")]
 

@@ -7,7 +7,7 @@ import pytest
 from msgspec import Raw
 from msgspec.structs import replace
 
-from fogactors.errors import StoreFull, TaskResultError
+from fogactors.errors import StoreError, StoreFull, TaskResultError
 from fogactors.journal import Journal
 from fogactors.messages import DeadLetterUpdate, TaskResult
 from fogactors.store import AttemptStart, DeadLetterEntry, Keyspace, Store, local_store
@@ -141,6 +141,22 @@ async def test_busy_task_does_not_displace_rare_results(store, keyspace, ttl_s):
     await store.record(result("b-1", result_ttl=ttl_s))
     await overflow(store, keyspace)
     assert await store.finished(["b-1", "a-0"]) == ["b-1"]
+
+
+async def test_burst_does_not_evict_a_few_small_results(store, keyspace):
+    await store.record(replace(result("b-1", result_ttl=DAY), value=None))
+    keyspace.now += 3600
+    await fill(lambda number: store.record_new([result(f"a-{number}")]))
+    assert await store.finished(["b-1"]) == ["b-1"]
+
+
+async def test_many_small_ttl_classes_are_evicted(store, keyspace):
+    ids = [f"b-{number}" for number in range(20)]
+    for number, task_id in enumerate(ids):
+        await store.record(replace(result(task_id, result_ttl=DAY * 1.2**number), value=Raw(b"1" * 15_000)))
+    keyspace.now += 3600
+    await fill(lambda number: store.record_new([result(f"a-{number}")]))
+    assert 0 < len(await store.finished(ids)) < 10
 
 
 async def fill_with_old_results(store: Store, keyspace: Small) -> None:
@@ -301,6 +317,17 @@ async def test_schedule_removed_by_an_older_version_stops_counting(store, keyspa
     assert (await store.budget.usage()).kinds["schedules"] == remaining
 
 
+@pytest.mark.parametrize("kind", ["flows", "schedules"])
+@pytest.mark.parametrize("drift", [-LIMIT, LIMIT])
+async def test_trim_corrects_counters_that_differ_from_the_ledger(store, keyspace, kind, drift):
+    await store.flows.add(flows.HEAD, flows.joined(), 60)
+    before = (await store.budget.usage()).kinds
+    keyspace.execute("HINCRBY", "fog:budget:usage", kind, drift)
+    await store.budget.trim()
+    assert (await store.budget.usage()).kinds == before
+    assert int(keyspace.execute("HGET", "fog:budget:usage", kind)) == before[kind]
+
+
 async def test_flow_that_outgrows_its_share_fails(store, keyspace):
     await store.flows.add(flows.HEAD, flows.joined(100), 60)
     for number in await flows.take(store):
@@ -310,6 +337,20 @@ async def test_flow_that_outgrows_its_share_fails(store, keyspace):
     assert (failure.state, failure.error.type) == ("failed", "StoreFull")
     assert (await store.flows.take(flows.ID, 1, 60)).is_finished
     assert (await store.budget.usage()).kinds["flows"] <= 0.3 * LIMIT
+
+
+async def test_retry_advances_the_flow_after_a_partly_failed_record(store, keyspace):
+    await store.flows.add(flows.HEAD, flows.joined(), 60)
+    large = flows.result(1, value=LARGE)
+    keyspace.execute("SET", "fog:budget:ledger", "the wrong type")
+    with pytest.raises(StoreError):
+        await store.record(large)
+    keyspace.delete("fog:budget:ledger")
+    for _ in range(2):
+        assert await store.record(large) == "recorded"
+    assert (await store.flows.results(flows.ID, 1, 0)).items == [large]
+    assert (await store.flows.state(flows.ID)).finished == 1
+    assert len(LARGE) < (await store.budget.usage()).kinds["flows"] < 2 * len(LARGE)
 
 
 async def add_flows(store: Store, nodes: list[FlowNode], count: int) -> list[str]:
@@ -389,6 +430,29 @@ async def test_small_stalled_flow_does_not_block_a_larger_one(store, keyspace):
     await offer(store, keyspace, [f"{flows.ID}.{number}" for number in range(1, 5)])
     await backlog(store, keyspace)
     assert await offer(store, keyspace, [f"{flows.ID}.{number}" for number in range(5, 21)]) == []
+
+
+@pytest.mark.parametrize("steps", [1, 2])
+async def test_stalled_lead_does_not_block_small_flows(store, keyspace, steps):
+    await store.flows.add(flows.HEAD, chained(2), 60)
+    ids = await add_flows(store, chained(3), 60)
+    assert await offer(store, keyspace, [f"{flow_id}.{at + 1}" for at in range(steps) for flow_id in ids])
+    assert await store.record(flows.result(1, value=b"1" * 2000), can_wait=True) == "recorded"
+
+
+async def test_small_flows_cannot_exceed_the_share_of_flows(store, keyspace):
+    await store.flows.add(flows.HEAD, chained(2), 60)
+    await backlog(store, keyspace)
+    keyspace.execute("HINCRBY", "fog:budget:usage", "flows", LIMIT // 5)
+    with pytest.raises(FlowBackpressure):
+        await store.record(flows.result(1, value=b"1" * 2000), can_wait=True)
+
+
+async def test_waiting_step_result_is_reported_for_a_minute(store, keyspace):
+    await backlog(store, keyspace)
+    assert (await store.budget.usage()).has_flow_backpressure
+    keyspace.now += 61
+    assert not (await store.budget.usage()).has_flow_backpressure
 
 
 async def test_growing_flows_leave_memory_for_other_kinds(store, keyspace):

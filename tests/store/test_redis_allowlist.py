@@ -58,7 +58,7 @@ ALLOWED = {
         RECORDERS: f"{FLOW} unlink zcard zcount zpopmin zrange zremrangebyscore",
         f"{EVICTORS} {PURGERS}": "pttl",
     },
-    "fog:flow:due": {RECORDERS: FLOW, EVICTORS: "pttl unlink", PURGERS: "pttl", "dlq-reaper": "zrange zscan"},
+    "fog:flow:due": {RECORDERS: FLOW, EVICTORS: "pttl unlink zcard", PURGERS: "pttl", "dlq-reaper": "zrange zscan"},
     "fog:steps:a": {
         EXECUTORS: "exists hdel hget hset hsetnx pexpire",
         EVICTORS: "pttl unlink",

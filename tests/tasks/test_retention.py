@@ -5,7 +5,9 @@ from functools import partial
 import pytest
 
 from fogactors import Context, Retry, Service, chain, gather
-from fogactors.errors import ResultExpired, StoreFull, TaskDefinitionError, TaskFailed, TaskResultError
+from fogactors.bus.base import Message
+from fogactors.errors import ResultExpired, ResultTimeout, StoreFull, TaskDefinitionError, TaskFailed, TaskResultError
+from fogactors.messages import TaskResult
 from fogactors.roles.dlq.budget_keeper import HeldResultsAtLimit
 from fogactors.store import local_store
 from fogactors.store.budget import LIVE_SHARE
@@ -19,6 +21,8 @@ from fogactors.tasks.events import (
 )
 from fogactors.testing import eventually
 from fogactors.timings import Timings
+from fogactors.wire.codec import encode
+from fogactors.wire.topology import RESULTS, RESULTS_PENDING
 from tests.support.timings import fast
 
 pytestmark = pytest.mark.asyncio
@@ -301,6 +305,47 @@ async def test_waiting_step_results_do_not_block_other_pending_results():
         await fog.recorder.wait_for(TaskFinished, task_id=handle.id, timeout=30)
         fog.store.unavailable = False
         await eventually(lambda: fog.store.result(handle), "the result", 30)
+
+
+async def stall_flows(fog, count: int) -> list:
+    """Run the first step of `count` flows, of which about 20 fit in memory. Return the flows whose results wait."""
+    limit_flows(fog, 1 << 20)
+    flow = chain(page.options(delay_s=60).call(30_000), report.options(delay_s=1000 * HOUR).call())
+    handles = [await flow.submit() for _ in range(count)]
+    await eventually(lambda: fog.advance(10) or len(fog.recorder.of(TaskFinished)) == count, "the first steps", 60)
+    return [handle for handle in handles if not fog.store.result(f"{handle.id}.1")]
+
+
+async def test_reaper_does_not_pause_before_it_has_seen_every_result():
+    async with shop.testing(timings=fast(store_timeout_s=30, retry_s=1000 * HOUR), skip_delays=False) as fog:
+        await stall_flows(fog, 140)
+        other = TaskResult(task_id="a-1", name="t", state="succeeded", finished=fog.now())
+        await fog.bus.publish(RESULTS, RESULTS_PENDING, Message(encode(other), type="result"), timeout=30)
+        fog.cut("dlq-reaper")  # This ends the current pause.
+        await eventually(lambda: fog.store.result("a-1"), "the result", 30)
+
+
+async def test_waiting_results_are_recorded_while_the_broker_rejects_publishes():
+    async with shop.testing(timings=fast(store_timeout_s=30), skip_delays=False) as fog:
+        waiting = await stall_flows(fog, 30)
+        assert waiting
+        marker = ("HDEL", "fog:budget:usage", "flow_waited_at")
+        for _ in range(3):  # Wait until the reaper is retrying the results.
+            await eventually(lambda: fog.store.execute(*marker), "a waiting result", 30)
+        fog.broker.faults.reject(RESULTS_PENDING, times=10**9)
+        fog.store.max_memory *= 2
+        await eventually(lambda: all(fog.store.result(f"{each.id}.1") for each in waiting), "the results", 30)
+
+
+async def test_timeout_of_a_waiting_flow_mentions_memory():
+    async with shop.testing(timings=fast(store_timeout_s=30), skip_delays=False) as fog:
+        handle, *_ = await stall_flows(fog, 30)
+        for _ in range(100):  # The client reads the memory usage in the background.
+            with pytest.raises(ResultTimeout) as timeout:
+                await handle.result(timeout=0.3)
+            if "low on memory" in str(timeout.value):
+                return
+        raise timeout.value
 
 
 async def test_submitting_an_oversized_flow_raises_and_fails_it():

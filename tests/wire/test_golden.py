@@ -383,7 +383,7 @@ GOLDEN_JSON = {
     "error-full": b'{"type":"ValueError","message":"no","traceback":"tb"}',
     "store-memory": (
         b'{"used":5,"limit":10,"pressure":0.5,"kinds":{"flows":1},"limits":{"flows":4},'
-        b'"retention_s":31.0,"has_backpressure":true,"has_unheld_results":false}'
+        b'"retention_s":31.0,"has_backpressure":true,"has_unheld_results":false,"has_flow_backpressure":false}'
     ),
     "load-minimal": b'{"tier":"light","cpu":0.5,"memory_mb":512}',
     "load-full": (
@@ -550,9 +550,9 @@ GOLDEN_MSGPACK = {
     "error-minimal": "81a474797065aa56616c75654572726f72",
     "error-full": "83a474797065aa56616c75654572726f72a76d657373616765a26e6fa974726163656261636ba27462",
     "store-memory": (
-        "88a47573656405a56c696d69740aa87072657373757265cb3fe0000000000000a56b696e647381a5666c6f777301a66c"
+        "89a47573656405a56c696d69740aa87072657373757265cb3fe0000000000000a56b696e647381a5666c6f777301a66c"
         "696d69747381a5666c6f777304ab726574656e74696f6e5f73cb403f000000000000b06861735f6261636b7072657373"
-        "757265c3b26861735f756e68656c645f726573756c7473c2"
+        "757265c3b26861735f756e68656c645f726573756c7473c2b56861735f666c6f775f6261636b7072657373757265c2"
     ),
     "load-minimal": "83a474696572a56c69676874a3637075cb3fe0000000000000a96d656d6f72795f6d62cd0200",
     "load-full": (

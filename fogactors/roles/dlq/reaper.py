@@ -22,7 +22,8 @@ acknowledges the message.
 
 The reaper also records the results that were published to `results.pending` while the store was unavailable, and
 enforces the task history limits. A step's result that is waiting for other flows to finish moves to the back of that
-queue, because those flows may need results that were queued after it.
+queue, because those flows may need results that were queued after it. The reaper pauses once it has moved every waiting
+result without recording any.
 """
 
 from __future__ import annotations
@@ -75,6 +76,9 @@ RESULTS_PREFETCH: Final = 100
 The results are recorded concurrently, so that the store can batch its disk writes. If they were recorded one at a time,
 the backlog from one minute of heavy load would take several minutes to clear.
 """
+PAUSE_FACTOR: Final = 4
+"""The length of the pause after a rotation of `results.pending`, as a multiple of the time that the rotation took."""
+MAX_PAUSE_S: Final = 30.0
 LIMIT_EVERY_S: Final = 60.0
 """The interval in seconds at which the task history limits are reapplied.
 
@@ -122,6 +126,9 @@ class DLQReaper(ConsumerActor):
         # recorded.
         self._breaker = CircuitBreaker(self._timings.store_timeout_s, self._timings.retry_s, opens_on=StoreUnavailable)
         self._results: list[Delivery] = []
+        self._moved: set[int] = set()  # The hashes of the results that were moved in the current rotation.
+        self._rotation_started = 0.0
+        self._paused_until = 0.0
 
     async def run(self) -> None:
         await self.consume(DLQ, lambda delivery: self.put(partial(self._reap_or_store, _Held(delivery))), PREFETCH)
@@ -298,8 +305,10 @@ class DLQReaper(ConsumerActor):
                 tasks.start_soon(record, delivery)
         self._results[: len(batch)] = remaining
         is_stalled = len(remaining) + len(deferred) == len(batch)
+        if not is_stalled:
+            self._moved.clear()
         if deferred:
-            self.ctx.send_after(self._timings.retry_s if is_stalled else 0.0, partial(self._move_to_back, deferred))
+            self.ctx.send_after(self._pause_before_moving(deferred), partial(self._move_to_back, deferred))
         if remaining and is_stalled:
             self.ctx.send_after(self._timings.retry_s, self._record_results)
         elif self._results:
@@ -307,8 +316,17 @@ class DLQReaper(ConsumerActor):
             # circuit breaker was half-open.
             self.put(self._record_results)
 
+    def _pause_before_moving(self, deliveries: list[Delivery]) -> float:
+        """Return the remaining pause in seconds. A pause starts when a moved result is delivered again."""
+        now = self.ctx.now()
+        if any(hash(delivery.body) in self._moved for delivery in deliveries):
+            self._moved.clear()
+            pause_s = min(PAUSE_FACTOR * (now - self._rotation_started), MAX_PAUSE_S)
+            self._paused_until = now + max(self._timings.retry_s, pause_s)
+        return max(0.0, self._paused_until - now)
+
     async def _move_to_back(self, deliveries: list[Delivery]) -> None:
-        """Replace pending results with copies at the back of the queue. Raises `BusError` if any of them remain."""
+        """Replace pending results with copies at the back of the queue."""
 
         async def move(delivery: Delivery) -> None:
             copy = Message(
@@ -317,13 +335,21 @@ class DLQReaper(ConsumerActor):
             with suppress(BusError):
                 await self._open_bus().publish(RESULTS, RESULTS_PENDING, copy, mandatory=True, timeout=self._publish_s)
                 deliveries.remove(delivery)
+                self._moved.add(hash(delivery.body))
                 await delivery.ack()
 
-        async with anyio.create_task_group() as tasks:
-            for delivery in list(deliveries):
-                tasks.start_soon(move, delivery)
-        if deliveries:
-            raise BusUnavailable(f"{len(deliveries)} results could not be published to {RESULTS_PENDING}")
+        async def record_again() -> None:
+            for delivery in deliveries:
+                self._take_result(delivery)
+
+        if not self._moved:
+            self._rotation_started = self.ctx.now()
+        if not self.bus.is_blocked:
+            async with anyio.create_task_group() as tasks:
+                for delivery in list(deliveries):
+                    tasks.start_soon(move, delivery)
+        if deliveries:  # The broker may reject publishes until this queue shrinks, so retrying the move is not enough.
+            self.ctx.send_after(self._timings.retry_s, record_again)
 
     async def _record_pending(self, delivery: Delivery) -> bool:
         """Record and acknowledge a result. Return false if the store is unavailable. Raises `FlowBackpressure`."""

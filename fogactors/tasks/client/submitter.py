@@ -138,6 +138,7 @@ class Submitter:
         self._unchecked: set[str] = set()
         """The awaited tasks that `_poll` has not yet checked for an expired result."""
         self._is_store_full = False
+        self._has_flow_backpressure = False
         self._store_error = ""
         """The store error from the most recent result lookup, or an empty string if the store replied."""
         self._unsupported: StoreUnsupported | None = None
@@ -481,7 +482,7 @@ class Submitter:
                 text = "the task is unaffected and can be looked up by ID from another client"
                 raise SubmitterClosed(f"no result for {task_id}: the client was closed; {text}")
             why = f"; {self._store_error}" if self._store_error else unreadable
-            if not why and self._is_store_full:
+            if not why and (self._is_store_full or (self._has_flow_backpressure and FLOW in task_id)):
                 why = f"; {FULL}"
             text = "it may still run, or its result may have expired"
             raise ResultTimeout(f"no result for {task_id} within {timeout:g} s; {text}{why}")
@@ -589,10 +590,11 @@ class Submitter:
                 self._wake(await self._store.expired(unchecked))
                 self._unchecked.difference_update(unchecked)
                 if anyio.current_time() >= measured + MEMORY_S:
-                    self._is_store_full = False
+                    self._is_store_full = self._has_flow_backpressure = False
                     if task_ids:
                         measured, memory = anyio.current_time(), await self._store.budget.usage()
                         self._is_store_full = memory.has_backpressure or memory.used >= memory.limit
+                        self._has_flow_backpressure = memory.has_flow_backpressure
                 flow_ids = [each for each in task_ids if each.endswith(FLOW)]
                 if flow_ids and (loss := await self._store.loss.check()) != known:
                     known = loss
