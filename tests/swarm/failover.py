@@ -64,7 +64,8 @@ The tables below have one row per run. A value in parentheses is the target for 
 | Publish retries | Failed publishes that were retried with the same task ID. Only the update and replicated Redis scenarios retry. |
 
 The scenarios for the [replicated Redis](swarm.md#replicate-redis) add two flows and four idempotency keys per second, and
-a schedule that is due every two seconds. Their tables have these additional columns:
+a schedule that is due every two seconds. The machine is close to saturation at that load, so in some runs a backlog
+builds up while the broker restarts, and the p99 wait is much longer than the outage. The tables have these additional columns:
 
 | Column | Meaning |
 |---|---|
