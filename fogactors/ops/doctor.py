@@ -25,6 +25,8 @@ from fogactors.wire.access import control_queue, is_on_broker, permissions
 
 NEWEST: Final = (4, 3)
 LEVELS_SINCE: Final = (4, 3)
+PROBE_TIMEOUT_S: Final = 10.0
+"""The timeout in seconds for testing dead-lettering. A resource alarm that is not reported yet blocks this test."""
 ANY: Final = (".*", "^.*$")
 """Permission patterns that match every name."""
 
@@ -78,7 +80,7 @@ async def _test_dead_lettering(setup: Installation) -> None:
         setup.unchecked.append(f"{what}: the broker blocks publishing")
         return
     try:
-        async with BrokerAdmin.open(url, "doctor") as admin:
+        async with BrokerAdmin.open(url, "doctor", timeout=PROBE_TIMEOUT_S) as admin:
             prefix = control_queue(parse_hosts(url).user, "doctor")
             setup.blocks_delays = await admin.has_default_dead_letter_prefetch(prefix)
     except BusError as error:

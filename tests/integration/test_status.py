@@ -112,6 +112,15 @@ async def test_memory_alarm_is_reported(own):
         await own.broker.ctl("set_vm_memory_high_watermark", "0.6")
 
 
+async def test_doctor_finishes_during_an_alarm_that_it_cannot_see(own, alone):
+    await own.broker.ctl("set_vm_memory_high_watermark", "0")
+    try:
+        done = await alone.run("doctor", BUS__MANAGEMENT_URL="http://nobody:x@127.0.0.1:1")
+    finally:
+        await own.broker.ctl("set_vm_memory_high_watermark", "0.6")
+    assert done.out == Mentions("dead letter settings", "did not reply")
+
+
 async def test_clock_skew_is_reported(own):
     async with open_store(own.services) as store:
         beat = Heartbeat(node="edge7", role="tier-executor-light", at=store.clock.now(), clock_skew_s=3600.0)
