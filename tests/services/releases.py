@@ -24,6 +24,7 @@ class Release:
     """A server release. `version` is the required version prefix, and `user` is its account in the Debian root.
 
     If Docker cannot provide `image`, the server comes from `suite`, or from conda-forge if there is no suite.
+    `package` is its name on conda-forge, if that is not `<product>-server`.
     """
 
     product: str
@@ -31,6 +32,7 @@ class Release:
     image: str
     suite: Suite | None = None
     user: str = "root"
+    package: str = ""
 
     @property
     def name(self) -> str:
@@ -66,6 +68,8 @@ STORES = {
 """The stores in docs/compatibility.md."""
 OLD_REDIS = Release("Redis", "6.2", "redis:6.2")
 """The newest release that fogactors rejects."""
+
+POSTGRESQL = Release("PostgreSQL", "18", "postgres:18", package="postgresql")
 
 # Read this at import time, because some tests remove the FOGACTORS_ variables.
 _STORE = os.environ.get("FOGACTORS_TEST_STORE") or REDIS.name

@@ -92,7 +92,7 @@ async def ensure_conda(package: str, version: str) -> Path:
 
 def require_privilege() -> None:
     if os.geteuid() != 0:
-        raise ServiceUnavailable("running RabbitMQ and Redis needs root (for chroot) or Docker with registry access")
+        raise ServiceUnavailable("running a test server needs root (for chroot) or Docker with registry access")
 
 
 def _location(suite: Suite) -> Path:

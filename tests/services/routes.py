@@ -190,7 +190,7 @@ async def choose_route(release: Release) -> Route:
             return Docker(release.image)
         require_privilege()
         if release.suite is None:
-            programs = await ensure_conda(f"{release.product.lower()}-server", release.version)
+            programs = await ensure_conda(release.package or f"{release.product.lower()}-server", release.version)
             return Chroot(Path("/"), release.user, f"{programs}:{_PATH}")
         return Chroot(await ensure_root(release.suite), release.user)
 

@@ -51,6 +51,9 @@ class Server(ABC):
     before it stops any other server, the next process that uses this package stops it.
     """
 
+    stop_signal = signal.SIGTERM
+    """The signal that stops the server gracefully."""
+
     def __init__(self, release: Release, *, kept: bool = False) -> None:
         self.release = release
         self.version = ""
@@ -228,7 +231,7 @@ class Server(ABC):
     async def _end(self, grace_s: float) -> None:
         running = self._started()
         if grace_s > 0:
-            running.signal(signal.SIGTERM)
+            running.signal(self.stop_signal)
             await wait_gone(running.processes[0], grace_s)
         await running.kill()
         self._forget()

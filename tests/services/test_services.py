@@ -15,9 +15,18 @@ import pytest
 import redis.asyncio
 from redis.exceptions import NoPermissionError
 
-from tests.services import RabbitMQ, RedisServer, ServiceFailed, ServiceUnavailable, routes, skip_or_fail, state
+from tests.services import (
+    PostgreSQL,
+    RabbitMQ,
+    RedisServer,
+    ServiceFailed,
+    ServiceUnavailable,
+    routes,
+    skip_or_fail,
+    state,
+)
 from tests.services.processes import ProcessId, file_lock
-from tests.services.releases import FORKY, RABBITMQ, REDIS, Release
+from tests.services.releases import FORKY, POSTGRESQL, RABBITMQ, REDIS, Release
 from tests.services.roots import cached_root
 from tests.services.server import is_open
 from tests.versions import EACH_VERSION
@@ -106,6 +115,25 @@ async def test_redis_keeps_data_users_and_limits_after_kill9() -> None:
             assert (await client.config_get("maxmemory"))["maxmemory"] == str(8 << 20)
             with pytest.raises(NoPermissionError):
                 await client.get("other")
+    assert not is_open(server.port)
+
+
+@pytest.fixture(scope="module")
+def postgresql_here() -> None:
+    possible(POSTGRESQL)
+
+
+@pytest.mark.asyncio
+@pytest.mark.system
+@pytest.mark.usefixtures("postgresql_here")
+async def test_postgresql_keeps_data_after_restart_and_kill9() -> None:
+    async with PostgreSQL() as server:
+        await server.query("CREATE TABLE kept AS SELECT 'here'")
+        await server.restart()
+        await server.kill9()
+        await server.restart()
+        assert await server.query("SELECT * FROM kept") == "here"
+        assert await server.query("SHOW listen_addresses") == "127.0.0.1"
     assert not is_open(server.port)
 
 
