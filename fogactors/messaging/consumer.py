@@ -7,7 +7,7 @@ import inspect
 import math
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import closing, contextmanager, suppress
-from typing import Any
+from typing import Any, cast
 
 import anyio
 
@@ -20,7 +20,7 @@ from fogactors.core.scopes import background, move_on_when
 from fogactors.core.signals import ctrl_c_raises
 from fogactors.core.timers import TIMED_OUT
 from fogactors.errors import BusError, leaves
-from fogactors.tasks.executor.jobs import Jobs
+from fogactors.tasks.executor.jobs import Job, Jobs, TimeLimits
 from fogactors.tasks.threads import ThreadPool, ThreadSlot
 
 
@@ -28,7 +28,7 @@ class ConcurrentConsumer(ConsumerActor):
     """A consumer that handles messages concurrently, each in a separate job.
 
     When it is stopped, it stops consuming and gives running jobs `drain_s` seconds to finish. If the connection is
-    lost, it does not wait for the jobs, because the broker redelivers their messages.
+    lost, it cancels the jobs immediately, because the broker redelivers their messages.
 
     Attributes:
         pool: The thread pool for synchronous handlers.
@@ -39,7 +39,7 @@ class ConcurrentConsumer(ConsumerActor):
         super().__init__(bus)
         self.pool: ThreadPool
         self._jobs: Jobs
-        self._working: set[anyio.CancelScope] = set()
+        self._limits: TimeLimits
         self.is_stopping = False
         self._drain_s = drain_s
         self._waiting: set[anyio.CancelScope] = set()
@@ -52,32 +52,31 @@ class ConcurrentConsumer(ConsumerActor):
         self._jobs.start(job(*args), f"{self.ctx.path} job")
 
     async def call_handler(self, call: Callable[[], Any], slot: ThreadSlot | None, seconds: float) -> Any:
-        """Call a handler, and return its result or `TIMED_OUT`.
+        """Call a handler from a job, and return its result or `TIMED_OUT`.
 
-        If `slot` is given, the handler runs in that slot's thread.
+        If `slot` is given, the handler runs in that slot's thread. The time limit uses asyncio's cancellation, as it
+        does for tasks. An anyio cancel scope would also cancel every `await` in the handler's cleanup code.
         """
-        job = asyncio.current_task()
+        job = cast("Job", asyncio.current_task())
         try:
-            with anyio.move_on_after(seconds) as scope:
-                self._working.add(scope)
-                try:
-                    value = call() if slot is None else await slot(call)
-                    # A synchronous callable, such as a lambda, may also return an awaitable.
-                    return await value if inspect.isawaitable(value) else value
-                except BaseException as error:
-                    release_locals(error)
-                    raise
-                finally:
-                    self._working.discard(scope)
-                    if self._jobs.is_closed:  # Raise the cancellation again, in case the handler suppressed it.
-                        raise asyncio.CancelledError
-            return TIMED_OUT
+            self._limits.start(job, seconds)
+            value = call() if slot is None else await slot(call)
+            # A synchronous callable, such as a lambda, may also return an awaitable.
+            return await value if inspect.isawaitable(value) else value
+        except BaseException as error:
+            release_locals(error)
+            if isinstance(error, asyncio.CancelledError) and self._limits.is_expired(job):
+                return TIMED_OUT
+            raise
         finally:
-            if job is not None and job.cancelling() and not self._jobs.is_closed:
+            self._limits.remove(job)
+            if job.cancelling():
                 with suppress(asyncio.CancelledError):
                     await asyncio.sleep(0)  # Consume a cancellation that the handler left pending.
                 while job.uncancel():
                     pass
+            if self._jobs.is_closed:  # Raise the cancellation again, in case it was suppressed.
+                raise asyncio.CancelledError
 
     def failure_of(self, error: BaseException) -> BaseException | None:
         """Return the error to report for a handler, or `None` if this actor cancelled the handler while stopping."""
@@ -104,6 +103,7 @@ class ConcurrentConsumer(ConsumerActor):
 
     async def run(self) -> None:
         self._jobs = Jobs(self.ctx.mailbox.put_system)
+        self._limits = TimeLimits()
         self.pool = ThreadPool()
         async with background(self.monitor):
             try:
@@ -115,9 +115,7 @@ class ConcurrentConsumer(ConsumerActor):
                 raise
             finally:
                 self.is_stopping = True
-                # A handler in a thread can detect cancellation only through its cancel scope.
-                for scope in tuple(self._working):
-                    scope.cancel()
+                self._limits.close()
                 with anyio.CancelScope(shield=True), closing(self.pool):
                     await self._jobs.close(CLOSE_S)
 

@@ -5,7 +5,7 @@ import gc
 import threading
 import uuid
 import weakref
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 
 import anyio
@@ -16,11 +16,13 @@ import pytest
 
 from fogactors import Context, RetryPolicy, Service, blocking
 from fogactors.core import Events
-from fogactors.errors import CallTimeout, RemoteError
-from fogactors.messaging import EventBus, RPCClient, RPCServer, TaskQueue
+from fogactors.core.scopes import background
+from fogactors.errors import CallLost, CallTimeout, RemoteError
+from fogactors.messaging import EventBus, RPCClient, RPCServer, Session, TaskQueue, embedded_broker
 from fogactors.messaging.log_events import EventDeadLettered, RequestDropped, RequestFailed
 from fogactors.tasks.events import TaskDeadLettered
 from fogactors.testing import EventRecorder, eventually
+from fogactors.timings import Timings
 
 pytestmark = pytest.mark.asyncio
 
@@ -180,6 +182,74 @@ async def test_cancellation_releases_locals(handler):
         await eventually(lambda: bool(alive), "the start of the task")
         await handle.cancel()
         await released()
+
+
+class Query:
+    """A handler that hangs, and that awaits in its `finally` block as a database driver does."""
+
+    def __init__(self, rollback_s=0.001):
+        self.started, self.rolled_back, self._rollback_s = anyio.Event(), False, rollback_s
+
+    async def run(self, data):
+        try:
+            self.started.set()
+            await anyio.sleep_forever()
+        finally:
+            await asyncio.sleep(self._rollback_s)
+            self.rolled_back = True
+
+
+async def test_handler_can_clean_up_after_timeout(run):
+    query = Query()
+    async with run(query.run, TIME_LIMIT_S):
+        assert query.rolled_back
+
+
+@pytest.mark.parametrize("run", [as_event, as_call])
+async def test_cleanup_that_hangs_is_cancelled(run):
+    query = Query(rollback_s=3600)
+    async with run(query.run, TIME_LIMIT_S):
+        assert query.started.is_set()
+        assert not query.rolled_back
+
+
+@asynccontextmanager
+async def handling_event(session, handler):
+    session.timings = Timings(event_drain_s=0)
+    async with EventBus(session, source="shop") as bus:
+        await bus.subscribe("work", handler, group="shop")
+        await bus.publish("work")
+        yield
+
+
+@asynccontextmanager
+async def handling_call(session, handler):
+    async def call():
+        with suppress(CallLost):
+            await client.call("work", 1)
+
+    async with RPCServer(session, "work", drain_s=0) as server, RPCClient(session) as client:
+        server.register_handler(handler)
+        await server.start()
+        async with background(call):
+            yield
+
+
+@pytest.mark.parametrize("handling", [handling_event, handling_call])
+async def test_handler_can_clean_up_at_shutdown(handling):
+    query = Query()
+    async with Session.open(f"memory://{uuid.uuid4().hex}", "shop") as session, handling(session, query.run):
+        await query.started.wait()
+    assert query.rolled_back
+
+
+@pytest.mark.parametrize("handling", [handling_event, handling_call])
+async def test_handler_can_clean_up_after_lost_connection(handling):
+    query, url = Query(), f"memory://{uuid.uuid4().hex}"
+    async with Session.open(url, "shop") as session, handling(session, query.run):
+        await query.started.wait()
+        embedded_broker(url).kill_connection("shop")
+        await eventually(lambda: query.rolled_back, "the rollback")
 
 
 retries = Service("retries")
