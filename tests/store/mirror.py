@@ -21,6 +21,7 @@ import redis
 from fogactors.errors import StoreFull, StoreRejected, StoreUnavailable
 from fogactors.store import Clock, Keyspace
 from fogactors.store.embedded.protocol import to_bytes
+from fogactors.store.groups import _EXPIRE_MEMBERS
 from fogactors.store.transport import SCRIPTS, BlockingTransport, Transport
 
 PREAMBLE = """
@@ -67,6 +68,7 @@ UNORDERED: dict[bytes, Callable[[Any], Any]] = {
     b"SMEMBERS": set,
     b"SCAN": lambda reply: set(reply[1]),
     b"HGETALL": lambda reply: dict(zip(reply[::2], reply[1::2], strict=True)),
+    _EXPIRE_MEMBERS.sha.encode(): lambda reply: reply and set(reply),  # It returns part of an SMEMBERS reply.
 }
 
 
@@ -156,9 +158,10 @@ class Mirror(Transport):
             # A script that always fails would otherwise count as equivalent.
             assert isinstance(embedded, StoreFull) or words[0] != b"EVALSHA", difference
             raise embedded
-        canonical = UNORDERED.get(words[0], lambda reply: reply)
+        operation = words[1] if words[0] == b"EVALSHA" else words[0]
+        canonical = UNORDERED.get(operation, lambda reply: reply)
         assert canonical(normalized(embedded[0])) == canonical(normalized(expected)), difference
-        self.succeeded.add(words[1] if words[0] == b"EVALSHA" else words[0])
+        self.succeeded.add(operation)
         return embedded[0]
 
     def _on_virtual_clock(self, name: bytes, *args: bytes) -> list[Any]:
