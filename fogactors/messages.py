@@ -116,6 +116,8 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
         due: The due time, if a schedule submitted the task.
         time_limit: The time limit for one attempt, in seconds.
         unique_s: How long the task's idempotency key stays reserved, in seconds. Defaults to the submitter's setting.
+        unique_until: `window`, `finished` or `started` if the key belongs to a unique task, and therefore follows the
+            task's state. An explicit idempotency key does not set this field.
         result_ttl: How long the task's result is kept, in seconds. Defaults to the worker's setting.
         after: The preceding node, if the task is a step in a flow.
         parameter: The parameter that receives the preceding node's result.
@@ -144,6 +146,7 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
     time_limit: Seconds | None = None
     idempotency_key: Text | None = None
     unique_s: Seconds | None = None
+    unique_until: Text | None = None
     correlation_id: Text | None = None
     causation_id: Text | None = None
     traceparent: Text | None = None

@@ -118,6 +118,7 @@ def _relayed(call: TaskCall[Any]) -> RelayedCall:
     options = {
         "idempotency_key": call.task.key_for(call.args),
         "unique_s": settings.unique_s,
+        "unique_until": settings.held_until,
         "not_before": settings.not_before,
         "delay_s": settings.delay_s,
         "deadline_s": settings.deadline_s,

@@ -604,8 +604,8 @@ class Service:
         """
         self._check(task)
         encoded = task.call(*args, **kwargs).args
-        key, names = task.key_for(encoded), [node.name for node in await self.nodes(task.settings.on)]
-        copies = (task.options(on=name, idempotency_key=key and f"{key}@{name}") for name in names)
+        names = [node.name for node in await self.nodes(task.settings.on)]
+        copies = map(task.for_node, names)
         return dict(zip(names, await self.submit_many(TaskCall(copy, encoded) for copy in copies), strict=True))
 
     async def nodes(self, label: str | None = None) -> list[Node]:

@@ -27,6 +27,7 @@ from fogactors.store.schedules import ScheduleStore
 from fogactors.store.statuses import StatusStore
 from fogactors.store.steps import StepStore
 from fogactors.store.transport import Notifications, Transport
+from fogactors.store.unique import UniqueStore
 
 
 class Store(
@@ -55,6 +56,7 @@ class Store(
         self.schedules = ScheduleStore(transport)
         self.statuses = StatusStore(transport)
         self.steps = StepStore(transport)
+        self.unique = UniqueStore(transport)
 
     async def open(self, timeout: float = 10.0) -> None:
         """Connect and read the store's clock within `timeout` seconds. This also reopens a closed client."""

@@ -69,6 +69,7 @@ def copy_plan(source: Keyspace, target: Store) -> dict[str, tuple[Callable[[byte
         "results": (copy_result, read("KEYS", "fog:result:*")),
         "cancellations": (copy_cancellation, read("ZRANGE", CANCELLED, source.database.now * 1000, "inf", "BYSCORE")),
         "idempotency keys": (copy_key, read("KEYS", "fog:once:*")),
+        "keys of unfinished unique tasks": (copy_key, read("KEYS", "fog:unique:*")),
         "schedules": (copy_schedule, read("KEYS", "fog:schedule:state:*")),
         "tasks with steps": (copy_key, read("KEYS", "fog:steps:*")),
         "services with placements": (copy_set, read("KEYS", f"{PLACEMENTS}*")),

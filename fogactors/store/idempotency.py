@@ -20,6 +20,11 @@ class Claim:
     task_id: str
     confirmed: bool
 
+    @classmethod
+    def parse(cls, stored: bytes) -> Claim:
+        state, _, holder = stored.decode().partition(":")
+        return cls(holder, confirmed=state == "c")
+
 
 _HELD: Final = f"""{BUDGET}
 -- A claim is `p:` (pending) or `c:` (confirmed) and the task id. Anything else was written by another program, and is
@@ -65,8 +70,7 @@ class IdempotencyOperations(Operations):
             StoreFull: The key is new, and idempotency keys have reached their share of the memory.
         """
         held = await self.transport.run("claim an idempotency key", _CLAIM, [claim_key(key)], [task_id, ttl_ms(ttl_s)])
-        state, _, holder = held.decode().partition(":")
-        return Claim(holder, confirmed=state == "c")
+        return Claim.parse(held)
 
     async def confirm(self, key: str, task_id: str, *, ttl_s: float) -> None:
         """Mark the claim's task as published. Do nothing if another task now holds the key."""

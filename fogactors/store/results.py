@@ -20,6 +20,7 @@ from fogactors.store.finished import FINISHED, chunks_of
 from fogactors.store.flows import FLOW_BACKPRESSURE, ON_RECORDED
 from fogactors.store.holds import RETAIN
 from fogactors.store.transport import LuaScript, Operations, ttl_ms
+from fogactors.store.unique import UNIQUE
 from fogactors.wire.codec import decode, encode
 
 RESULT_TTL_S: Final = 900.0
@@ -60,7 +61,7 @@ local function refusal(can_wait)
 end
 """
 
-_RECORD: Final = LuaScript(f"""{_RECORDING}{FLOW_BACKPRESSURE}
+_RECORD: Final = LuaScript(f"""{_RECORDING}{FLOW_BACKPRESSURE}{UNIQUE}
 -- KEYS: result, attempt, starts. ARGV: body, generation, ttl in ms, channel, id, `can_wait`, `is_provisional`, chunk.
 -- Returns 1 (recorded) or 0 (duplicate). The attempt record expires with the result. If it were kept for longer, a
 -- resubmission of the same task would be treated as a duplicate.
@@ -73,6 +74,7 @@ if type(known) == 'string' then -- Anything that is not a result is replaced.
     if rest > 0 then redis.call('PEXPIRE', KEYS[2], rest) end
     add_finished(8, #ARGV)
     flow_on_recorded(KEYS[1], known) -- Redis has no rollback, and an earlier call may have failed after its SET.
+    unique_on_recorded(ARGV[5], known)
     return known == ARGV[1] and 1 or 0
   end
 end
@@ -89,6 +91,7 @@ redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[3])
 redis.call('UNLINK', KEYS[3])
 if ARGV[7] == '0' then retain(ARGV[5], keys_of(KEYS[1], KEYS[2]), #ARGV[1], ARGV[3]) end
 flow_on_recorded(KEYS[1], ARGV[1])
+unique_on_recorded(ARGV[5], ARGV[1])
 redis.call('PUBLISH', ARGV[4], ARGV[5])
 return 1
 """)
@@ -130,7 +133,7 @@ end
 return others
 """)
 
-_CANCEL: Final = LuaScript(f"""{_STORING}
+_CANCEL: Final = LuaScript(f"""{_STORING}{UNIQUE}
 -- KEYS: result, cancelled, attempt. ARGV: body, generation, ttl in ms, channel, task id, how long to keep in ms, chunk.
 -- Returns the stored result, or nil if it has expired. The attempt expires with it, as in RECORD. Cancellations expire
 -- on the server's clock, because a client with a skewed clock could otherwise delete other clients' cancellations.
@@ -161,6 +164,7 @@ if not keep then
   redis.call('PUBLISH', ARGV[4], ARGV[5])
 end
 flow_on_recorded(KEYS[1], stored)
+unique_on_recorded(ARGV[5], stored)
 local kind, now = redis.call('TYPE', KEYS[2]).ok, now_ms()
 if kind ~= 'zset' and kind ~= 'none' then redis.call('DEL', KEYS[2]) end
 redis.call('ZADD', KEYS[2], now + ARGV[6], ARGV[2] .. ':' .. ARGV[5])
@@ -252,6 +256,7 @@ class ResultOperations(Operations):
         """Store several results in one request.
 
         Each channel receives a single notification that lists the IDs of its finished tasks, separated by spaces.
+        To stay cheap, this method does not release the keys of unique tasks. Use `record` for those.
 
         Args:
             results: The results to store. They must all have the same `result_ttl`.

@@ -71,6 +71,9 @@ R = TypeVar("R")
 Mode = Literal["async", "thread", "process"]
 """Where a task runs: in the event loop, in a thread or in a worker process."""
 
+UniqueUntil = Literal["finished", "started"]
+"""The point at which a unique task stops preventing duplicates, regardless of its time window."""
+
 _NAME: Final = re.compile(r"\S+")
 # The maximum length of a task name, in bytes. The name is part of the routing key `results.failed.<task>`, and AMQP
 # limits routing keys to 255 bytes.
@@ -149,6 +152,7 @@ class _CommonOptions(TypedDict, total=False):
     deadline_s: float | None
     unique: Literal["args"] | None
     unique_s: float | None
+    unique_until: UniqueUntil | None
     result_ttl: float | None
 
 
@@ -193,6 +197,7 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
     idempotency_key: str | None = None
     unique: Literal["args"] | None = None
     unique_s: float | None = None
+    unique_until: UniqueUntil | None = None
     result_ttl: float | None = None
 
     def __post_init__(self) -> None:
@@ -225,6 +230,8 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
             raise TaskDefinitionError("not_before and delay_s are mutually exclusive; specify only one of them")
         if self.unique not in (None, "args"):
             raise TaskDefinitionError(f"unique must be 'args' or None, not {self.unique!r}")
+        if self.unique_until not in (None, "finished", "started"):
+            raise TaskDefinitionError(f"unique_until must be 'finished', 'started' or None, not {self.unique_until!r}")
         for field in ("unique_s", "result_ttl"):
             seconds = getattr(self, field)
             if seconds is not None and not (type(seconds) in (int, float) and 0 < seconds <= MAX_DELAY_S):
@@ -236,6 +243,11 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
     def placement(self) -> str | None:
         """The requested tier and label, in the form that `fogactors.tasks.placement` describes."""
         return self.tier if self.on is None else str(Placement(self.tier or "", self.on))
+
+    @property
+    def held_until(self) -> str | None:
+        """The value for `TaskMessage.unique_until`, which is `None` unless the key is derived from the arguments."""
+        return None if self.unique is None or self.idempotency_key is not None else self.unique_until or "window"
 
     def message_fields(self) -> dict[str, Any]:
         """Return the fields of a `TaskMessage` that are the same for every call. `tier` may still be `None`."""
@@ -291,6 +303,8 @@ class TaskDef(Generic[P, R]):
     """The limit defined by the `at_once`, `rate` and `per` options, if any."""
     _args_shape: Any = dict
     """The type used to check that the JSON arguments are well-formed."""
+    _key_suffix = ""
+    """The text that `for_node` appends to a key that is derived from the arguments."""
 
     def __init__(self, function: Function, name: str, module: str, mode: Mode, settings: TaskOptions) -> None:
         self.fn: Callable[P, Any] = function.fn
@@ -324,9 +338,16 @@ class TaskDef(Generic[P, R]):
         if self.settings.unique is None or self.settings.idempotency_key is not None:
             return self.settings.idempotency_key
         try:
-            return f"args:{self._arguments.fingerprint(raw)}"
+            return f"args:{self._arguments.fingerprint(raw)}{self._key_suffix}"
         except BAD_VALUE as error:
             raise TaskArgumentError(f"task {self.name}: unique='args': {reason(error)}") from error
+
+    def for_node(self, node: str) -> Self:
+        """Return a copy that runs on one node, and has separate keys. `submit_each` uses this method internally."""
+        key = self.settings.idempotency_key
+        derived = self.options(on=node, idempotency_key=key and f"{key}@{node}")
+        derived._key_suffix = f"@{node}"
+        return derived
 
     def call(self, *args: P.args, **kwargs: P.kwargs) -> TaskCall[R]:
         """Bind the task to a complete set of arguments, without submitting it.
@@ -473,9 +494,12 @@ class TaskDef(Generic[P, R]):
             not_before: The earliest start time, as a timezone-aware `datetime`. It cannot be combined with `delay_s`.
             idempotency_key: A string of up to 200 characters that prevents duplicates. Submitting the same task with
                 the same key again returns the handle of the first submission instead of creating a new task.
-            unique: Set to `"args"` to derive the idempotency key from the arguments. An explicit `idempotency_key`
-                takes precedence.
-            unique_s: How long the idempotency key is remembered, in seconds. Defaults to `[store] idempotency_ttl_s`.
+            unique: Set to `"args"` to prevent duplicates with equal arguments. An explicit `idempotency_key` takes
+                precedence.
+            unique_s: How long an idempotency key, or a unique task that has succeeded, prevents duplicates, in seconds
+                since the first submission. Defaults to `[store] idempotency_ttl_s`.
+            unique_until: Set to `"finished"` or `"started"` to allow a duplicate as soon as the unique task has
+                finished or started.
             result_ttl: How long the result is kept after the task finishes, in seconds. Defaults to
                 `[store] result_ttl_s`. The result may be evicted earlier if the store is low on memory.
 
@@ -770,9 +794,12 @@ class TaskDecorator:
             per: The name of a parameter, or a path to one of its fields, such as `order.customer`. The `at_once` and
                 `rate` limits then apply separately to each distinct value.
             unique: Set to `"args"` to prevent duplicates. Submitting the task again with equal arguments returns the
-                handle of the first submission instead of creating a new task.
-            unique_s: How long duplicates are prevented after the first submission, in seconds. Defaults to
-                `[store] idempotency_ttl_s`.
+                handle of the first submission instead of creating a new task, unless the first task has failed or was
+                cancelled.
+            unique_s: How long a task that has succeeded prevents duplicates, in seconds since its submission. Defaults
+                to `[store] idempotency_ttl_s`. An unfinished task also prevents them after that time.
+            unique_until: Set to `"finished"` or `"started"` to allow a duplicate as soon as the task has finished or
+                started, regardless of `unique_s`.
             result_ttl: How long the result is kept after the task finishes, in seconds. Defaults to
                 `[store] result_ttl_s`. The result may be evicted earlier if the store is low on memory.
             registry: The registry to add the task to. Defaults to the decorator's registry.
@@ -863,6 +890,9 @@ def _changed(name: str, settings: TaskOptions, /, **given: Any) -> TaskOptions:
     try:
         if "retry" in given and not isinstance(given["retry"], RetryPolicy):
             given["retry"] = RetryPolicy(attempts=1 + (given["retry"] or 0))
-        return replace(settings, **given)
+        changed = replace(settings, **given)
+        if given.get("unique_until") and changed.held_until is None:
+            raise TaskDefinitionError("unique_until requires unique='args', and does not apply to an idempotency_key")
+        return changed
     except TaskDefinitionError as error:
         raise TaskDefinitionError(f"task {name}: {error}") from None

@@ -13,6 +13,7 @@ from fogactors.store.idempotency import claim_key
 from fogactors.store.leases import fence_key
 from fogactors.store.results import attempt_key, result_key
 from fogactors.store.transport import Argument
+from fogactors.store.unique import LOCK
 from fogactors.wire.codec import decode
 
 
@@ -76,6 +77,9 @@ class KitKeyspace(Keyspace):
             KeyError: `what` is not one of these kinds.
         """
         prefix = {"results": result_key, "claims": claim_key, "leases": fence_key}[what]("")
+        if what == "claims":
+            for lock in [LOCK + key] if key else self.keys(f"{LOCK}*"):
+                self.execute("DEL", lock)
         for name in [key] if key else [each.removeprefix(prefix) for each in self.keys(f"{prefix}*")]:
             if what == "results" and (result := self.result(name)):
                 self.execute("DEL", attempt_key(result.generation, name))
@@ -96,6 +100,8 @@ class KitKeyspace(Keyspace):
         match to_bytes(command[:4]):
             case [b"EVALSHA", sha, key_count, key] if int(key_count):
                 self._age(key.decode())
+                if key.startswith(claim_key("").encode()):
+                    self._age(LOCK + key.decode().removeprefix(claim_key("")))
                 reply = super().execute(*command)
                 if reply and sha.decode() == limits.ACQUIRE.sha:
                     position, retry_after_s, rate_s = map(float, reply[:3])
@@ -110,7 +116,7 @@ class KitKeyspace(Keyspace):
 
         The key's timestamps are moved back by the amount of time that the test has skipped since the key was last used.
         """
-        if not key.startswith((limits.STATE, claim_key(""))):
+        if not key.startswith((limits.STATE, claim_key(""), LOCK)):
             return
         seconds = self._skipped_s() - self._aged_s.get(key, 0.0)
         self._aged_s[key] = self._skipped_s()

@@ -148,12 +148,16 @@ _RECORD: Final = (
     # Any of these roles may be the first to notice that the store has lost data.
     "~fog:loss:* +get +sismember +type +zcard +zcount +zrange +zscore +del +pexpire +zadd +zremrangebyrank",
     "~fog:cancelled +zscore",
+    # Recording a result releases a unique task's key. The pattern excludes explicit idempotency keys.
+    "~fog:unique:* ~fog:once:*?args:* +get +pttl +del",
 )
 _READ_CANCELLED: Final = "~fog:cancelled +type +zscan"
 _CANCEL: Final = "~fog:cancelled +type +zcard +zrange +del +zadd +zrem"
+_CLAIM_UNIQUE: Final = "~fog:unique:* ~fog:once:*?args:* +set"
 _EXECUTE: Final = (
     *_RECORD,
     *_EVICT,
+    _CLAIM_UNIQUE,
     "~fog:result:* +type",
     "~fog:hold:* +exists +smembers +lpop +pexpire +rpush +srem +unlink",
     "~fog:attempt:* +get +scard +sismember +type +del +sadd +set +srem",
@@ -195,7 +199,7 @@ _SUBMITTER: Final = Grant(
     write=(TASKS, *_RETRY, TASK_CONTROL),
     read=(REPLIES,),
     control=True,
-    redis=(*_RECORD, *_AWAIT_RESULTS, _CANCEL, _CLAIM, _GET_DEAD_LETTER, "~fog:status:* +get"),
+    redis=(*_RECORD, *_AWAIT_RESULTS, _CANCEL, _CLAIM, _CLAIM_UNIQUE, _GET_DEAD_LETTER, "~fog:status:* +get"),
 )
 
 GRANTS: Final[Mapping[AccessRole, Grant]] = {

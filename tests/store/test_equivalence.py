@@ -163,6 +163,14 @@ FEATURES = [
         call("read_clock"),
     ],
     [
+        call("unique.claim", name, task, seconds, seconds | one(0), expired=task | one("")),
+        call("unique.confirm", name, task),
+        call("unique.renew", name, task, one(0, 1), seconds, seconds | one(0), may_acquire=st.booleans()),
+        call("unique.release", name, task),
+        call("record", result, ttl_s=seconds),
+        call("cancel", results(task, "cancelled")),
+    ],
+    [
         call("acquire", one("lease"), name, seconds),
         call("renew", lease),
         call("release", lease),

@@ -223,3 +223,15 @@ async def test_scripts_cannot_use_the_keys_of_other_roles(walled: AclRedis):
         for key in ("rabbitmq:cluster:master", "fog:once:k", "fog:dlq:letters", "other"):
             with pytest.raises(redis.exceptions.ResponseError, match=r"ACL failure|can't access"):
                 await raw.register_script("return redis.call('GET', ARGV[1])")(args=[key])
+
+
+@pytest.mark.parametrize("role", ["tier-executor", "task-worker", "dlq-reaper", "submitter"])
+async def test_role_that_records_a_failure_releases_the_unique_key(walled: AclRedis, role):
+    key, task_id = f"shop task args:{role}", f"{role}-1"
+    async with client(walled.url_of("submitter")) as submitter, client(walled.url_of(role)) as recorder:
+        await submitter.unique.claim(key, task_id, 60, 60)
+        await submitter.unique.confirm(key, task_id)
+        if role in WORKERS:
+            await recorder.unique.renew(key, task_id, 0, 60, 60, may_acquire=True)
+        await recorder.record(replace(RESULT, task_id=task_id, state="failed"))
+        assert (await submitter.claim(key, "next", ttl_s=60)).task_id == "next"

@@ -53,6 +53,12 @@ ALLOWED = {
     "fog:hold:on:a": {RECORDERS: "pttl sadd", EXECUTORS: f"{RELEASE} pexpire rpush", PURGERS: RELEASE},
     "fog:hold:by:a": {EXECUTORS: f"{RELEASE} pexpire rpush", PURGERS: RELEASE},
     "fog:once:a": {f"{SUBMITTERS} event-subscriber": "get set type"},
+    "fog:once:a args:b": {
+        RECORDERS: "del get pttl",
+        EXECUTORS: "set",
+        f"{SUBMITTERS} event-subscriber": "get set type",
+    },
+    "fog:unique:lock:a": {RECORDERS: "del get pttl", f"{EXECUTORS} {SUBMITTERS}": "set"},
     "fog:flow:a.flow": {RECORDERS: FLOW, EVICTORS: "pttl unlink", PURGERS: "pttl"},
     "fog:flow:a.flow:ready": {
         RECORDERS: f"{FLOW} unlink zcard zcount zpopmin zrange zremrangebyscore",

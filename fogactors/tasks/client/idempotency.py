@@ -3,11 +3,14 @@
 The submitter claims the key, publishes the task and then confirms the claim. A crash between these steps leaves an
 unconfirmed claim, and the task may or may not have been published. The next submission with that key therefore
 publishes the task again under the claimed ID. The task may then run twice, but only one result is recorded.
+
+The key of a unique task goes through the same steps, but the task can also release it (see `fogactors.store.unique`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 
 import anyio
@@ -15,6 +18,7 @@ import anyio
 from fogactors.errors import StoreError, TaskDefinitionError, WireError
 from fogactors.messages import TaskMessage
 from fogactors.store import Claim, Store
+from fogactors.tasks.unique import lock_s, scoped_key, window_s
 from fogactors.timings import Timings
 
 IDEMPOTENCY_TTL_S: Final = 86_400.0
@@ -48,7 +52,7 @@ class IdempotencyKeys:
         self._publish = publish
         self._ttl_s = ttl_s
         self._scope = scope
-        self._unconfirmed: dict[str, tuple[str, float]] = {}
+        self._unconfirmed: dict[tuple[str, str], Callable[[], Awaitable[None]]] = {}
         self._has_unconfirmed = anyio.Event()
 
     async def publish(self, task: TaskMessage, key: str) -> str:
@@ -65,10 +69,12 @@ class IdempotencyKeys:
             raise TaskDefinitionError(
                 f"task {task.name}: idempotency_key must be a string of 1 to {KEY_LIMIT} characters, not {key!r:.60}"
             )
-        # Task names and scopes cannot contain spaces, so joining them with spaces is unambiguous.
-        scoped = f"{self._scope} {task.name} {key}" if self._scope else f"{task.name} {key}"
-        ttl_s = task.unique_s or self._ttl_s
-        claim = await self._claim(scoped, task.id, ttl_s)
+        scoped, ttl_s = scoped_key(self._scope, task), task.unique_s or self._ttl_s
+        if task.unique_until is None:
+            claim = await self._claim(partial(self._store.claim, scoped, task.id, ttl_s=ttl_s), task.id)
+        else:
+            task.unique_s = ttl_s  # Executors renew the key, and their settings may differ.
+            claim = await self._claim(partial(self._claim_unique, scoped, task), task.id)
         if claim.confirmed:
             return claim.task_id
         if claim.task_id == task.id:
@@ -79,18 +85,22 @@ class IdempotencyKeys:
             task.id = claim.task_id
             task.hops += 1  # A nonzero hop count makes the executor check for an existing result first.
             await self._publish(task)
-        await self._confirm(scoped, claim.task_id, ttl_s)
-        return claim.task_id
-
-    async def _confirm(self, scoped: str, task_id: str, ttl_s: float) -> None:
+        confirm = partial(self._confirm, scoped, claim.task_id, ttl_s, is_unique=task.unique_until is not None)
         try:
-            await self._store.confirm(scoped, task_id, ttl_s=ttl_s)
+            await confirm()
         except StoreError:
             # Do not raise an error: the task is already published, and the caller would submit it again. The
             # confirmation is retried even if the store rejected it, because the missing permission may be granted
             # later.
-            self._unconfirmed[scoped] = task_id, ttl_s
+            self._unconfirmed[scoped, claim.task_id] = confirm
             self._has_unconfirmed.set()
+        return claim.task_id
+
+    async def _confirm(self, scoped: str, task_id: str, ttl_s: float, *, is_unique: bool) -> None:
+        if is_unique:
+            await self._store.unique.confirm(scoped, task_id)
+        else:
+            await self._store.confirm(scoped, task_id, ttl_s=ttl_s)
 
     async def _is_finished(self, task_id: str) -> bool:
         """Return whether a task has finished, which proves that it was published even if its submitter crashed."""
@@ -103,20 +113,29 @@ class IdempotencyKeys:
         """Retry failed confirmations of idempotency keys in a loop, until this method is cancelled."""
         while True:
             await self._has_unconfirmed.wait()
-            for scoped, (task_id, ttl_s) in list(self._unconfirmed.items()):
+            for claim, confirm in list(self._unconfirmed.items()):
                 try:
-                    await self._store.confirm(scoped, task_id, ttl_s=ttl_s)
+                    await confirm()
                 except StoreError:
                     break
-                del self._unconfirmed[scoped]
+                del self._unconfirmed[claim]
             if not self._unconfirmed:
                 self._has_unconfirmed = anyio.Event()
             await anyio.sleep(self._timings.retry_s)
 
-    async def _claim(self, scoped: str, task_id: str, ttl_s: float) -> Claim:
+    async def _claim(self, request: Callable[[], Awaitable[Claim]], task_id: str) -> Claim:
+        """Claim a key, and give another submitter that has just claimed it some time to confirm its claim."""
         deadline = anyio.current_time() + self._timings.claim_wait_s
         while True:
-            claim = await self._store.claim(scoped, task_id, ttl_s=ttl_s)
+            claim = await request()
             if claim.confirmed or claim.task_id == task_id or anyio.current_time() >= deadline:
                 return claim
             await anyio.sleep(POLL_S)
+
+    async def _claim_unique(self, scoped: str, task: TaskMessage) -> Claim:
+        times = lock_s(task, task.wait_s or 0.0), window_s(task, task.created)
+        claim = await self._store.unique.claim(scoped, task.id, *times)
+        # If a worker of an older version ran the holder, its lock can outlive its result.
+        if claim.task_id != task.id and await self._store.expired([claim.task_id]):
+            return await self._store.unique.claim(scoped, task.id, *times, expired=claim.task_id)
+        return claim

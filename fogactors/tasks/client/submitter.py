@@ -262,6 +262,7 @@ class Submitter:
             args=call.args,
             idempotency_key=task.key_for(call.args),
             unique_s=settings.unique_s,
+            unique_until=settings.held_until,
             **self._times(settings.not_before, settings.delay_s, settings.deadline_s),
             **settings.message_fields(),
         )

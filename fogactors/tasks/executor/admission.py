@@ -125,7 +125,7 @@ class Admission:
             (task.id, task.generation, task.attempt, task.not_before),
             subscription,
             amount,
-            needs_preparation=needs_lookup or is_step or definition.limit is not None,
+            needs_preparation=needs_lookup or is_step or definition.limit is not None or task.unique_until is not None,
             outcome=outcome,
             task=task,
             definition=definition,

@@ -21,6 +21,7 @@ from fogactors.tasks.executor.limiter import Limiter
 from fogactors.tasks.executor.outcomes import Duplicate, FailedPermanently, Mismatch, Outcome, Postponed
 from fogactors.tasks.executor.state import Verdict
 from fogactors.tasks.executor.store import GuardedStore
+from fogactors.tasks.retry import backoff_for_hops
 from fogactors.tasks.task import Limit
 
 
@@ -47,17 +48,28 @@ class Preparer:
         if limit is not None and (verdict := await self._acquire_permit(held, limit) or await self._finished(held)):
             return verdict
         if not _needs_lookup(held):
-            return "start"
+            return await self._start(held)
         if outcome := await self._register(held):
             return outcome
         if is_suspect(held):
             self._crashes.release(held)  # Another task may crash the worker while this one waits to run alone.
             return "isolate"
-        return "start"
+        return await self._start(held)
 
     async def prepare_isolated(self, held: HeldTask) -> Verdict | Outcome:
         """Finish preparing an isolated task, now that no other task is running."""
-        return await self._check_deadline(held) or await self._register(held) or "start"
+        return await self._check_deadline(held) or await self._register(held) or await self._start(held)
+
+    async def _start(self, held: HeldTask) -> Verdict | Outcome:
+        """Update the key of a unique task that has passed all other checks."""
+        task = held.task
+        if task.unique_until == "started":
+            # Running with the key still held would drop the submissions that this run is too early to cover.
+            if not await self._store.release_unique(task):
+                return Postponed(backoff_for_hops(task.hops))
+        elif task.unique_until is not None:
+            await self._store.renew_unique(task, held.limit_s)
+        return "start"
 
     async def _finished(self, held: HeldTask) -> Outcome | None:
         return await self._store.earlier_outcome(held.task) if _needs_lookup(held) else None

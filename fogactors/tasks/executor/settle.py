@@ -206,6 +206,8 @@ class Settler:
                     return await self._settle(held, instead)
             case _:
                 assert_never(outcome)
+        if held.task.unique_until is not None and isinstance(outcome, RetryLater | Postponed):
+            await self._store.renew_unique(held.task, outcome.delay_s)
         return await held.delivery.ack()
 
     async def _cancel(self, held: HeldTask, outcome: Cancelled) -> None:

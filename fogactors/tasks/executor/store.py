@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final, TypeVar
 
 import anyio
@@ -19,6 +20,7 @@ from fogactors.store.clock import Clock
 from fogactors.tasks.events import ResultsDelayed, ResultStoreRecovered, ResultStoreUnavailable
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.outcomes import Cancelled, Duplicate
+from fogactors.tasks.unique import lock_s, scoped_key, window_s
 
 _PROBE: Final = AttemptStart("", 0, 0, "", 0)
 """A dummy attempt that is written to test whether the store accepts writes."""
@@ -50,6 +52,7 @@ class GuardedStore:
         self._emit = emit
         self._now = config.now
         self._result_ttl_s = config.result_ttl_s
+        self._scope = config.routes.name if config.routes else ""
         self._breaker = CircuitBreaker(config.timings.store_timeout_s, config.timings.retry_s, self._report)
         self._waiting_line = anyio.Lock()
         self._warn_at = -math.inf
@@ -147,6 +150,21 @@ class GuardedStore:
             await self._store.release_start(start)
             return True
         return False
+
+    async def renew_unique(self, task: TaskMessage, busy_s: float) -> None:
+        """Extend the lock of a unique task that is about to run, or to be delayed, for `busy_s` seconds."""
+        key, times = scoped_key(self._scope, task), (lock_s(task, busy_s), window_s(task, self._now()))
+        renew = partial(self._store.unique.renew, may_acquire=task.unique_until != "started")
+        await self._breaker.try_call(renew, key, task.id, task.generation, *times)
+
+    async def release_unique(self, task: TaskMessage) -> bool:
+        """Release the lock of a unique task that is about to run. Return whether the store replied."""
+
+        async def release() -> bool:
+            await self._store.unique.release(scoped_key(self._scope, task), task.id)
+            return True
+
+        return bool(await self._breaker.try_call(release))
 
     async def probe(self) -> None:
         """Update `is_unavailable` by testing whether the store accepts writes."""

@@ -1,0 +1,29 @@
+"""The rules for the key of a unique task, which submitters and executors share. See `fogactors.store.unique`."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Final
+
+from fogactors.messages import TaskMessage
+
+QUEUED_S: Final = 86_400.0
+"""How long a unique task may wait in its queue, in addition to `unique_s`, before it is presumed lost, in seconds."""
+
+
+def scoped_key(scope: str, task: TaskMessage) -> str:
+    """Return the name under which the store knows a task's idempotency key."""
+    # Task names and scopes cannot contain spaces, so joining them with spaces is unambiguous.
+    return f"{scope} {task.name} {task.idempotency_key}" if scope else f"{task.name} {task.idempotency_key}"
+
+
+def lock_s(task: TaskMessage, busy_s: float) -> float:
+    """Return how long to lock the key of a task that is about to run, or to be delayed, for `busy_s` seconds."""
+    return busy_s + (task.unique_s or 0.0) + QUEUED_S
+
+
+def window_s(task: TaskMessage, now: datetime) -> float:
+    """Return the rest of a task's time window in seconds. The result is not positive if there is none."""
+    if task.unique_until != "window":
+        return 0.0
+    return (task.unique_s or 0.0) - max(0.0, (now - task.created).total_seconds())
