@@ -285,7 +285,8 @@ class TaskQueue(Connected, TaskQueueOptions):
             max_retries: The maximum number of retries if the task fails. Defaults to 3.
             delay: Seconds to wait before the task can start, accurate to about one second.
             time_limit: The time limit for each attempt, in seconds. Defaults to the handler's time limit.
-            deadline: Seconds within which the task must start. Otherwise it expires without running.
+            deadline: Seconds within which the task must start. Otherwise it expires without running. The deadline
+                includes `delay`, and must be longer.
             idempotency_key: A key that prevents duplicate tasks. For `idempotency_ttl_s` seconds, submitting the same
                 task type and key from any process returns the first task's handle, even if the data differs. This
                 requires a store.

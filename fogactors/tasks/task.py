@@ -489,7 +489,7 @@ class TaskDef(Generic[P, R]):
             time_limit: The maximum duration of each attempt, in seconds.
             retry: A `RetryPolicy`, or the maximum number of retries after the first attempt.
             deadline_s: The number of seconds after submission within which the first attempt must start. Otherwise,
-                the task expires without running.
+                the task expires without running. The deadline includes the delay, and must be longer.
             delay_s: The minimum number of seconds between submission and the start of the task, up to one year.
             not_before: The earliest start time, as a timezone-aware `datetime`. It cannot be combined with `delay_s`.
             idempotency_key: A string of up to 200 characters that prevents duplicates. Submitting the same task with

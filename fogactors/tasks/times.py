@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Final
 
+from fogactors.errors import TaskDefinitionError
 from fogactors.tasks.retry import MAX_DELAY_S
 from fogactors.wire.topology import CONSUMER_TIMEOUT_S
 
@@ -52,3 +53,12 @@ def delay_error(rest_s: float) -> str | None:
     if rest_s <= MAX_DELAY_S:
         return None
     return f"the task would start in {rest_s / 86_400:.0f} days; the maximum delay is {MAX_DELAY_S / 86_400:.0f} days"
+
+
+def check_deadline(name: str, delay_s: float | None, deadline_s: float | None) -> None:
+    """Raise `TaskDefinitionError` if a task would expire before its delay ends."""
+    if delay_s and deadline_s and delay_s >= deadline_s:
+        raise TaskDefinitionError(
+            f"task {name}: it would expire without running, because its delay of {delay_s:.10g} s is not shorter than "
+            f"its deadline of {deadline_s:.10g} s; the deadline includes the delay, so increase it or set it to None"
+        )

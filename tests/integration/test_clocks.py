@@ -75,13 +75,13 @@ async def test_task_timing_is_unaffected_by_clock_skew(fog: Fog, skewed):
 
         async def expires() -> None:
             with raises(TaskExpired, "clock"):
-                await result("add", {"a": 1}, delay_s=2, deadline_s=0.5)
+                await result("add", {"a": 1}, deadline_s=-RIGHT_S)
 
         for number in range(4):  # so that both nodes receive tasks
             group.start_soon(times.take, 0, result("add", {"a": 1}, deadline_s=DEADLINE_S))
             group.start_soon(times.take, 3, result("add", {"a": 1}, delay_s=3))
             group.start_soon(times.take, 1, result("twice", {"mark": str(fog.folder / f"{number}")}, max_attempts=2))
-            group.start_soon(times.take, 2, expires())
+            group.start_soon(times.take, 0, expires())
     times.check()
     beats = msgspec.json.decode((await fog.run("nodes", "--json")).out)
     skews = {beat["node"]: beat["clock_skew_s"] for beat in beats}

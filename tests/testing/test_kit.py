@@ -224,8 +224,9 @@ async def test_shorter_delay_expires_first():
 
 
 async def test_deadline_uses_same_clock_as_delays():
-    async with fog() as system:
-        handle = await system.submit(charge.options(delay_s=120, deadline_s=60), 7)
+    async with fog(skip_delays=False) as system:
+        handle = await system.submit(charge.options(delay_s=64, deadline_s=120), 7)
+        system.advance(121)
         with pytest.raises(TaskExpired):
             await handle.result(timeout=5)
         assert calls == []

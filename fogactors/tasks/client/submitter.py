@@ -51,7 +51,7 @@ from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.slot import waiting
 from fogactors.tasks.task import TaskCall, TaskDef
 from fogactors.tasks.tiers import Tiers
-from fogactors.tasks.times import delay_error, longest_s, time_limit_error
+from fogactors.tasks.times import check_deadline, delay_error, longest_s, time_limit_error
 from fogactors.tasks.tracing import causation_id, correlation_id, sending
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.codec import decode, encode
@@ -200,7 +200,7 @@ class Submitter:
         Raises:
             TaskArgumentError: The arguments do not match the function's signature.
             NoTierFits: The task's tier is too small, or the task exceeds all tiers and does not belong to a service.
-            TaskDefinitionError: The task's time limit or delay is too long.
+            TaskDefinitionError: The task's time limit or delay is too long, or its deadline does not exceed its delay.
             StoreUnavailable: The task has an idempotency key and the store is unavailable. Nothing was published.
             StoreUnsupported: The store's version, mode or configuration is not supported. Nothing was published.
             BusError: The publish failed. Pass the error's `unsent` message to `resubmit` to retry with the same ID.
@@ -263,7 +263,7 @@ class Submitter:
             idempotency_key=task.key_for(call.args),
             unique_s=settings.unique_s,
             unique_until=settings.held_until,
-            **self._times(settings.not_before, settings.delay_s, settings.deadline_s),
+            **self._times(task.name, settings.not_before, settings.delay_s, settings.deadline_s),
             **settings.message_fields(),
         )
         return Handle(await self._send(_correlate(message), settings.deadline_s), task, self, name=task.name)
@@ -305,7 +305,7 @@ class Submitter:
             FogError: Any error that `submit` raises, except those that require the task's definition.
         """
         id_ = fields.pop("task_id", None) or next(self._ids)
-        times = self._times(not_before, delay_s, deadline_s)
+        times = self._times(name, not_before, delay_s, deadline_s)
         message = TaskMessage(id=id_, name=name, args=args, tier=tier or "", **times, **fields)
         return Handle(await self._send(_correlate(message), deadline_s), None, self, name=name)
 
@@ -359,6 +359,9 @@ class Submitter:
         """Build a step's message, which `Advancer` publishes when the step is ready. This method is thread-safe."""
         self._check_name(task)
         settings, now = task.settings, self._now()
+        # A step may become ready immediately, so `not_before` is measured from now.
+        delay_s = (settings.not_before - now).total_seconds() if settings.not_before else settings.delay_s
+        check_deadline(task.name, delay_s, settings.deadline_s)
         message = TaskMessage(
             id=id_,
             name=task.name,
@@ -493,7 +496,9 @@ class Submitter:
                 del self._waiting[task_id]
                 self._unchecked.discard(task_id)
 
-    def _times(self, not_before: datetime | None, delay_s: float | None, deadline_s: float | None) -> dict[str, Any]:
+    def _times(
+        self, name: str, not_before: datetime | None, delay_s: float | None, deadline_s: float | None
+    ) -> dict[str, Any]:
         """Return the `TaskMessage` fields for the creation time, the earliest start time and the deadline."""
         now, is_shared = self._now(), self._store.clock.is_shared
         if delay_s:
@@ -501,6 +506,7 @@ class Submitter:
         times: dict[str, Any] = {"created": now}
         if not_before is not None:
             times["wait_s"] = _until(not_before, now)
+            check_deadline(name, times["wait_s"], deadline_s)
             times["not_before"] = not_before if is_shared else None
         if deadline_s:
             times["deadline"] = now + timedelta(seconds=deadline_s) if is_shared else None

@@ -225,7 +225,7 @@ async def test_poison_step_fails_flow():
 
 
 async def test_gather_can_pass_errors_to_next_step():
-    late = times.options(delay_s=60, deadline_s=1).call(1)
+    late = times.options(deadline_s=1e-6).call(1)
     members = [times.call(1), fail, chain(fail, times), gather([times.call(1), fail, fail], into=total), late]
     async with shop.testing():
         assert await run(gather(members, into=report, errors="return")) == ["2", *["ValueError"] * 3, "TaskExpired"]
