@@ -121,6 +121,7 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
         result_ttl: How long the task's result is kept, in seconds. Defaults to the worker's setting.
         after: The preceding node, if the task is a step in a flow.
         parameter: The parameter that receives the preceding node's result.
+        sequence: The position of a flow step among the steps that were published to its queue.
     """
 
     schema: str = _schema("task/1")
@@ -154,6 +155,7 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
     reply_to: Text | None = None
     after: Annotated[int, Meta(ge=-(2**31), le=2**31)] | None = None
     parameter: Text | None = None
+    sequence: Annotated[int, Meta(ge=0, le=2**53)] | None = None
     result_ttl: Seconds | None = None
 
 

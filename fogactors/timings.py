@@ -66,6 +66,11 @@ class Timings:
     """Timeout for the next batch of steps of a partially submitted flow, in seconds. The flow then fails."""
     flow_lease_s: float = 10.0
     """Delay in seconds before unconfirmed flow steps are republished. This must be longer than the publish timeout."""
+    flow_window: int = 2000
+    """The maximum number of flow steps in one queue, for all flows together. As many again may be in delay queues.
+
+    The remaining steps wait in the store. This keeps flows from filling the queue, which holds 10,000 tasks.
+    """
     flow_cache_s: float = 0.1
     """Time for which an executor caches a flow's completion status, in seconds.
 

@@ -22,6 +22,10 @@ and advance the flow in the same atomic operation that stores the result, regard
 Ready steps form a transactional outbox: a client calls `take`, publishes the steps, and calls `confirm`. The flow keeps
 a copy of each result, and its keys do not expire until `close` is called, so a flow can outlive the result TTL.
 
+`take` returns only the steps that fit in the window of their queue (see `fogactors.store.windows`). To find them, it
+sorts `ready` into ranges of scores: new entries, then one range for each queue, and then the steps that `defer` has
+returned to the store. Within the range of a queue, the flow's tasks alternate, so that no task blocks the others.
+
 A flow fails if its own size exceeds half of the flow memory (see `fogactors.store.budget`). If flows together have used
 up their share, a result that would enlarge a flow waits in the broker instead. Partially finished flows could then
 deadlock, so the flow that crossed the limit becomes the *lead flow*, and may keep growing until it is closed. The
@@ -32,7 +36,7 @@ lead flow may stall, so the last part of the share is reserved for flows that ar
 | `fog:flow:<id>` | hash | `head`, `steps`, `ended`, `lease`, `bytes`, slots; `<node/task/result/ok>:<n>` |
 | `fog:flow:<id>:open` | sorted set | Open slots, scored by gather |
 | `fog:flow:<id>:pending` | sorted set | Pending steps, scored by the node that they are waiting for |
-| `fog:flow:<id>:ready` | sorted set | Ready steps, scored by step number |
+| `fog:flow:<id>:ready` | sorted set | Ready steps, scored as described above |
 | `fog:flow:<id>:taken` | sorted set | Taken steps, scored by lease expiry time, or infinity once confirmed |
 | `fog:flow:due` | sorted set | Flows that are not closed, scored by the time at which `take` may have work |
 | `fog:budget:lead` | string | The ID of the lead flow, which only executors and the reaper may read |
@@ -50,10 +54,11 @@ import msgspec
 from msgspec import Raw, Struct
 
 from fogactors.errors import WireError
-from fogactors.messages import UTC, TaskResult, TaskState
-from fogactors.store.budget import BUDGET, FLOW_SHARE
+from fogactors.messages import UTC, TaskMessage, TaskResult, TaskState
+from fogactors.store.budget import BUDGET, FLOW_SHARE, KEY_BYTES
 from fogactors.store.holds import RETAIN
-from fogactors.store.transport import LuaScript, Operations
+from fogactors.store.transport import LuaScript, Operations, ttl_ms
+from fogactors.store.windows import KEEP_MS, WINDOWS
 from fogactors.wire.codec import decode, encode
 
 FLOW: Final = ".flow"
@@ -74,6 +79,12 @@ FIRST_RESULT_SHARE: Final = 0.7
 """The share of the flow memory at which the first result of a flow waits. New flows are rejected at a lower share."""
 LATER_RESULT_SHARE: Final = 23 / 30
 """The share at which later results wait. It is higher, so that flows that already have results take precedence."""
+
+UNFINISHED_WINDOWS: Final = 3
+"""The maximum number of a flow's steps that are taken but unfinished, in windows per queue that the flow uses.
+
+This limits the steps that accumulate in workers while they wait for other tasks.
+"""
 
 StepState = TaskState | Literal["pending", "submitted"]
 
@@ -106,6 +117,7 @@ class FlowNode(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
         error_slot: The slot that a step fills if it does not succeed.
         after: The node that must succeed before a step is ready.
         name: The name of a step's task.
+        queue: The name of a step's queue. Empty if an earlier version submitted the flow.
         task: The JSON of a step's `TaskMessage`.
         members: The number of slots in a gather.
         returns_errors: Whether a gather returns the failures of its members as values.
@@ -116,6 +128,7 @@ class FlowNode(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     error_slot: str = END
     after: int = START
     name: str = ""
+    queue: str = ""
     task: Raw = Raw(b"null")
     members: int = 0
     returns_errors: bool = False
@@ -125,11 +138,21 @@ class ReadyStep(Struct, frozen=True):
     """A step that is ready to be published.
 
     `is_repeat` is true if `take` has returned the step before. In that case, the broker may already have the step.
+    `sequence` is the step's sequence number in the window of its queue, or 0 if its queue is unknown.
     """
 
     number: int
     task: Raw
     is_repeat: bool
+    sequence: int = 0
+
+
+class Turn(Struct, frozen=True):
+    """The permission for a waiting flow to publish up to `steps` steps to a queue."""
+
+    flow_id: str
+    queue: str
+    steps: int
 
 
 class FlowWork(Struct, frozen=True):
@@ -202,6 +225,8 @@ local function gather_of(slot) return string.match(slot, '^[^:]+') end
 -- The state precedes the value, which may be large, or nested too deeply for cjson.
 local function state_of(result) return string.match(result, '"state":"([%a_]+)"') end
 
+local function make_ready(flow, number) redis.call('ZADD', flow .. ':ready', number, number) end
+
 local succeed
 
 local function join(flow, gather)
@@ -220,7 +245,7 @@ function succeed(flow, node)
   if node.number < 0 or not node.slot then redis.call('HSET', flow, 'ok:' .. node.number, 1) end
   if node.slot then return fill(flow, node.slot, node.number) end
   for _, step in ipairs(redis.call('ZRANGE', flow .. ':pending', node.number, node.number, 'BYSCORE')) do
-    redis.call('ZADD', flow .. ':ready', step, step)
+    make_ready(flow, step)
   end
   redis.call('ZREMRANGEBYSCORE', flow .. ':pending', node.number, node.number)
 end
@@ -376,7 +401,7 @@ for _, each in ipairs(nodes) do
     else
       redis.call('HSET', flow, 'task:' .. node.number, each[2], 'steps', node.number)
       if not node.after or redis.call('HEXISTS', flow, 'ok:' .. node.after) == 1 then
-        redis.call('ZADD', ready, node.number, node.number)
+        make_ready(flow, node.number)
       else
         redis.call('ZADD', flow .. ':pending', node.after, node.number)
       end
@@ -386,36 +411,167 @@ end
 return 1
 """)
 
-_TAKE: Final = _script("""
--- ARGV: window, lease. Returns the fields of `FlowWork`. The steps of a lost reply are taken again after their lease.
-if not redis.call('ZSCORE', DUE, id) then return {{}, 0, 0, 0} end
+_READY: Final = f"""{WINDOWS}
+local RANGE, DEFERRED = 2^36, 2^50 -- The width of a range of scores in `ready`, and the start of the last range.
+
+local function first_ready(low, high, count)
+  return redis.call('ZRANGE', ready, low, high, 'BYSCORE', 'LIMIT', 0, count)
+end
+
+-- Moves the steps between two scores to the ranges of their queues. Returns true if more steps may remain.
+local function sort_ready(low, high)
+  local numbers, scores, arguments = first_ready(low, high, PAGE), {{}}, {{}}
+  for _, number in ipairs(numbers) do
+    local node = node_of(flow, number)
+    local queue = 'queue:' .. (node.queue or '')
+    local field = queue .. ' ' .. (node.name or '') -- This holds the last score of the task in this queue.
+    local score = scores[field] or tonumber(redis.call('HGET', flow, field) or redis.call('HGET', flow, queue))
+    if not score then
+      score = RANGE * redis.call('HINCRBY', flow, 'queues', 1)
+      redis.call('HSET', flow, queue, score)
+    end
+    scores[field] = score + 1
+    arguments[#arguments + 1], arguments[#arguments + 2] = score + 1, number
+  end
+  for field, score in pairs(scores) do redis.call('HSET', flow, field, score) end
+  if #numbers > 0 then redis.call('ZADD', ready, unpack(arguments)) end
+  return #numbers == PAGE
+end
+
+-- Iterates over the queues that have ready steps. Yields the name and the lowest and highest scores of each.
+local function ready_queues()
+  local low = RANGE
+  return function()
+    local first = redis.call('ZRANGE', ready, low, DEFERRED - 1, 'BYSCORE', 'LIMIT', 0, 1, 'WITHSCORES')
+    if not first[1] then return end
+    low = (math.floor(first[2] / RANGE) + 1) * RANGE
+    return node_of(flow, first[1]).queue or '', low - RANGE, low - 1
+  end
+end
+"""
+
+_TAKE: Final = _script(f"""{_READY}
+-- ARGV: window, lease, and optionally the queue and the steps of a `Turn`. Returns the fields of `FlowWork`. The steps
+-- of a lost reply are taken again after their lease.
+if not redis.call('ZSCORE', DUE, id) then return {{{{}}, 0, 0, 0}} end
 ignore_memory_limit()
 local now, lease = now_ms(), tonumber(redis.call('HGET', flow, 'lease')) or math.huge
 if lease <= now then fill(flow, END, 0) end
 if redis.call('HEXISTS', flow, END) == 1 then
+  for queue in ready_queues() do redis.call('ZREM', read_window(queue, now).waiting, id) end
   redis.call('ZADD', DUE, now + ARGV[3], id)
-  return {{}, 0, 1, 0}
+  return {{{{}}, 0, 1, 0}}
 end
-local overdue = redis.call('ZRANGE', taken, '-inf', now, 'BYSCORE', 'LIMIT', 0, PAGE + 1)
-local steps, size = {}, 0
-while overdue[#steps + 1] or (redis.call('ZCARD', taken) < tonumber(ARGV[2]) and redis.call('EXISTS', ready) == 1) do
-  if #steps == PAGE or size >= PAGE_BYTES then
-    redis.call('ZADD', DUE, now, id)
-    return {steps, 1, 0, redis.call('ZCARD', taken)}
+local window_size, interval = tonumber(ARGV[2]), tonumber(ARGV[3])
+local steps, size, due = {{}}, 0, lease
+
+local function is_page_full() return #steps == PAGE or size >= PAGE_BYTES end
+
+-- Adds a step to the reply, and returns whether it did. A step has no task if it was cancelled before its turn.
+local function add(number, is_repeat, sequence)
+  local task = redis.call('HGET', flow, 'task:' .. number)
+  if not task then return false end
+  redis.call('ZADD', taken, now + interval, number)
+  steps[#steps + 1], size = {{tonumber(number), task, is_repeat, sequence}}, size + #task
+  return true
+end
+
+-- Takes up to `count` steps from a range of `ready`, and returns whether any steps remain in it.
+local function take(low, high, count, window)
+  while count > 0 and not is_page_full() do
+    local numbers, used = first_ready(low, high, math.min(count, PAGE - #steps)), 0
+    if #numbers == 0 then return false end
+    while used < #numbers and not is_page_full() do
+      used = used + 1
+      if add(numbers[used], 0, window and window.sent + 1 or 0) then
+        count = count - 1
+        if window then window.sent = window.sent + 1 end
+      end
+    end
+    redis.call('ZREM', ready, unpack(numbers, 1, used))
   end
-  local again = overdue[#steps + 1]
-  local number = again or redis.call('ZPOPMIN', ready)[1]
-  local task = redis.call('HGET', flow, 'task:' .. number) -- none if it was cancelled before its turn
-  if task then
-    redis.call('ZADD', taken, now + ARGV[3], number)
-    steps[#steps + 1], size = {tonumber(number), task, again and 1 or 0}, size + #task
-  elseif again then
-    redis.call('ZREM', taken, table.remove(overdue, #steps + 1))
+  return #first_ready(low, high, 1) > 0
+end
+
+-- Overdue steps were counted when they were first taken, so they reuse the latest sequence number.
+for _, number in ipairs(redis.call('ZRANGE', taken, '-inf', now, 'BYSCORE', 'LIMIT', 0, PAGE)) do
+  if is_page_full() then break end
+  local queue = node_of(flow, number).queue
+  if not add(number, 1, queue and read_window(queue, now).sent or 0) then redis.call('ZREM', taken, number) end
+end
+local has_more = sort_ready(0, RANGE - 1)
+has_more = sort_ready(DEFERRED, DEFERRED + now) or has_more or is_page_full()
+local most = {UNFINISHED_WINDOWS} * window_size * (tonumber(redis.call('HGET', flow, 'queues')) or 0)
+for queue, low, high in ready_queues() do
+  local room = (queue == '' and window_size or most) - redis.call('ZCARD', taken)
+  if queue == '' then
+    has_more = take(low, high, room) and is_page_full() or has_more
+  elseif room > 0 and is_page_full() then
+    has_more = true
+  elseif room > 0 then
+    local window = read_window(queue, now)
+    local count = allowance(window, window_size, id, queue == ARGV[4] and tonumber(ARGV[5]), now, interval)
+    local remains = take(low, high, math.min(count, room), window)
+    if remains and is_page_full() then
+      has_more = true
+    elseif remains and count < room then
+      due = math.min(due, wait_for_turn(window, id, now, interval))
+    else
+      redis.call('ZREM', window.waiting, id)
+    end
+    save_window(window)
   end
 end
-local first = tonumber(redis.call('ZRANGE', taken, 0, 0, 'WITHSCORES')[2]) or math.huge
-redis.call('ZADD', DUE, math.min(first, lease), id)
-return {steps, 0, 0, redis.call('ZCARD', taken)}
+local overdue = redis.call('ZRANGE', taken, 0, 0, 'WITHSCORES')[2]
+local deferred = redis.call('ZRANGE', ready, DEFERRED, '+inf', 'BYSCORE', 'LIMIT', 0, 1, 'WITHSCORES')[2]
+due = math.min(due, tonumber(overdue) or due, deferred and deferred - DEFERRED or due)
+redis.call('ZADD', DUE, has_more and now or due, id)
+return {{steps, has_more and 1 or 0, 0, redis.call('ZCARD', taken)}}
+""")
+
+_RELEASE: Final = LuaScript(f"""{BUDGET}{WINDOWS}
+-- ARGV: queue, sequence number, window, lease, limit. Returns the steps per turn, followed by the IDs of the flows.
+ignore_memory_limit()
+local now, sequence, size = now_ms(), tonumber(ARGV[2]), tonumber(ARGV[3])
+local window, turns = read_window(ARGV[1], now), {{0}}
+if sequence > window.received and sequence <= window.sent then -- A higher number predates a restore.
+  window.received = sequence
+  postpone_probe(window, size, now, ARGV[4])
+  save_window(window)
+end
+local free = free_slots(window, size)
+if free <= 0 then return turns end
+local waiting = redis.call('ZPOPMIN', window.waiting, math.min(free, tonumber(ARGV[5])))
+for i = 1, #waiting, 2 do
+  redis.call('ZADD', 'fog:flow:due', 'XX', 'LT', now + ARGV[4], waiting[i]) -- The caller may crash.
+  turns[1], turns[#turns + 1] = math.floor(free / #turns), waiting[i]
+end
+return turns
+""")
+
+DEFER: Final = _script(f"""{_READY}
+-- ARGV: step, copy, its version, delay, window. Returns 1 if the store keeps the copy.
+local number, copy, version, now = ARGV[2], ARGV[3], tonumber(ARGV[4]), now_ms()
+local task = redis.call('HGET', flow, 'task:' .. number)
+if task == copy then return 1 end
+if not task or redis.call('HEXISTS', flow, END) == 1 or not redis.call('ZSCORE', taken, number) then return 0 end
+-- A stale duplicate must not replace a later copy, because the executor would discard it.
+local stored_version = tonumber(redis.call('HGET', flow, 'version:' .. number))
+if version <= (stored_version or -1) or measure().is_full then return 0 end
+local queue = node_of(flow, number).queue or ''
+local delayed, due = 'fog:window:delayed:' .. queue, now + ARGV[5]
+if not tonumber(redis.pcall('ZREMRANGEBYSCORE', delayed, '-inf', now)) then redis.call('UNLINK', delayed) end
+if redis.call('ZCARD', read_window(queue, now).waiting) == 0 and redis.call('ZCARD', delayed) < tonumber(ARGV[6]) then
+  redis.call('ZADD', delayed, due, id .. '.' .. number)
+  redis.call('PEXPIRE', delayed, {KEEP_MS})
+  return 0
+end
+grow(flow, #copy - #task + (stored_version and 0 or {KEY_BYTES}))
+redis.call('ZADD', ready, DEFERRED + due, number)
+redis.call('ZADD', DUE, 'XX', 'LT', due, id)
+redis.call('ZREM', taken, number)
+redis.call('HSET', flow, 'version:' .. number, version, 'task:' .. number, copy)
+return 1
 """)
 
 _CONFIRM: Final = _script("""
@@ -512,18 +668,39 @@ class FlowStore(Operations):
         args = (encode(head), round(lease_s * 1000), msgspec.json.encode(pairs))
         return bool(await self._run("submit a flow", _ADD, head.id, *args))
 
-    async def take(self, flow_id: str, window: int, lease_s: float) -> FlowWork:
-        """Lease a page of ready steps for publishing, starting with the lowest step number.
+    async def take(self, flow_id: str, window: int, lease_s: float, turn: Turn | None = None) -> FlowWork:
+        """Lease a page of ready steps for publishing. If a queue's window is full, add the flow to its waiting list.
 
         Args:
             flow_id: The ID of the flow.
-            window: The maximum number of steps that may be taken but unfinished.
+            window: The maximum number of steps per queue, for all flows together. If the steps do not name their
+                queues, it is the maximum number of this flow's steps that may be taken but unfinished.
             lease_s: Seconds after which the steps can be taken again, unless they are confirmed or have finished.
+            turn: The flow's turn, if `release` has returned one.
         """
-        lease_ms = round(lease_s * 1000)
-        found, has_more, is_finished, in_flight = await self._run("advance a flow", _TAKE, flow_id, window, lease_ms)
-        steps = tuple(ReadyStep(number, msgspec.Raw(task), bool(is_repeat)) for number, task, is_repeat in found)
+        args = (window, round(lease_s * 1000), *((turn.queue, turn.steps) if turn else ()))
+        found, has_more, is_finished, in_flight = await self._run("advance a flow", _TAKE, flow_id, *args)
+        steps = tuple(ReadyStep(number, Raw(task), bool(again), sequence) for number, task, again, sequence in found)
         return FlowWork(steps, bool(has_more), bool(is_finished), in_flight)
+
+    async def release(self, queue: str, sequence: int, window: int, lease_s: float, limit: int) -> list[Turn]:
+        """Record that the steps up to `sequence` have left a queue, and share the free slots among waiting flows.
+
+        Return up to `limit` turns to pass to `take`. A flow whose turn is not used is due after `lease_s` seconds.
+        """
+        args = [queue, sequence, window, round(lease_s * 1000), limit]
+        steps, *flow_ids = await self.transport.run("release a flow window", _RELEASE, [], args, durable=False)
+        return [Turn(each.decode(errors="replace"), queue, steps) for each in flow_ids]
+
+    async def defer(self, flow_id: str, number: int, copy: bytes, delay_s: float, window: int) -> bool:
+        """Offer the store a step that must wait. If this returns `False`, publish the step to a delay queue instead.
+
+        Steps return from a delay queue regardless of the window. The store therefore keeps a step if flows are waiting
+        for the window, or if `window` steps are already delayed. `take` returns `copy` after `delay_s` seconds.
+        """
+        task = decode(copy, TaskMessage)
+        version = (task.generation << 32) + task.hops
+        return bool(await self._run("defer a step", DEFER, flow_id, number, copy, version, ttl_ms(delay_s), window))
 
     async def confirm(self, flow_id: str, numbers: Sequence[int]) -> None:
         """Record that steps leased by `take` have been published."""

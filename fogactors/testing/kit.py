@@ -422,7 +422,7 @@ async def fog(
             broker.clock_moved()
             return True
 
-        keyspace = KitKeyspace(skipped_s=lambda: clock.skew_s, skip=skip_for_rate)
+        keyspace = KitKeyspace(skipped_s=lambda: clock.skew_s, skip=skip_for_rate, defers_steps=False)
         register_keyspace(url, keyspace)
 
         def create_bus(name: str) -> Bus:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, Literal
 
 from fogactors.messages import TaskResult
-from fogactors.store import Keyspace, limits
+from fogactors.store import Keyspace, flows, limits
 from fogactors.store.embedded.protocol import to_bytes
 from fogactors.store.idempotency import claim_key
 from fogactors.store.leases import fence_key
@@ -28,9 +28,10 @@ class KitKeyspace(Keyspace):
         skipped_s: Returns the total number of seconds that the test has skipped.
         skip: Called with the number of seconds that a rate-limited task must wait. Returns whether the wait was
             skipped.
+        defers_steps: Whether flow steps may wait for their delays in the store, where time cannot be skipped.
     """
 
-    __slots__ = ("_aged_s", "_skip", "_skipped_s")
+    __slots__ = ("_aged_s", "_skip", "_skipped_s", "defers_steps")
 
     def __init__(
         self,
@@ -38,8 +39,10 @@ class KitKeyspace(Keyspace):
         *,
         skipped_s: Callable[[], float] = lambda: 0.0,
         skip: Callable[[float], bool] = lambda _: False,
+        defers_steps: bool = True,
     ) -> None:
         super().__init__(clock)
+        self.defers_steps = defers_steps
         self._skipped_s = skipped_s
         self._skip = skip
         self._aged_s: dict[str, float] = {}
@@ -98,6 +101,8 @@ class KitKeyspace(Keyspace):
 
     def execute(self, *command: Argument) -> Any:
         match to_bytes(command[:4]):
+            case [b"EVALSHA", sha, *_] if not self.defers_steps and sha.decode() == flows.DEFER.sha:
+                return 0
             case [b"EVALSHA", sha, key_count, key] if int(key_count):
                 self._age(key.decode())
                 if key.startswith(claim_key("").encode()):

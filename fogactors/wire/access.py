@@ -142,6 +142,7 @@ _RECORD: Final = (
     "~fog:flow:* +exists +hexists +hget +hmget +zscore +hdel +hincrby +hset +hsetnx +pexpire +zadd +zrem",
     # This pattern excludes `fog:flow:due`, because that key would reveal the IDs of all flows.
     "~fog:flow:*:* +zcard +zcount +zrange +unlink +zpopmin +zremrangebyscore",
+    "~fog:window:* +hmget +zcard +zrank +zscore +hset +pexpire +unlink +zadd +zrem",
     "%W~fog:history:log +xadd +xtrim",
     "~fog:history:index:* +hget +lindex +hdel +hincrby +hset +lpop +rpush",
     "~fog:history:limits +hmget",
@@ -162,6 +163,7 @@ _EXECUTE: Final = (
     "~fog:hold:* +exists +smembers +lpop +pexpire +rpush +srem +unlink",
     "~fog:attempt:* +get +scard +sismember +type +del +sadd +set +srem",
     "~fog:steps:* +exists +hget +hdel +hset +hsetnx +pexpire",
+    "~fog:window:* +zpopmin +zremrangebyscore",
     "~fog:limit:* +exists +hmget +zcard +zrange +zrank +zscore",
     "~fog:limit:* +hset +pexpire +zadd +zrem +zremrangebyrank +zremrangebyscore",
     "&fog:limit:* +publish +subscribe",

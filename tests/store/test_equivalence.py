@@ -20,16 +20,17 @@ from hypothesis import strategies as st
 from msgspec import Raw
 
 from fogactors.errors import LeaseLost, StoreUnavailable
-from fogactors.messages import DeadLetterUpdate, Heartbeat, TaskResult
+from fogactors.messages import DeadLetterUpdate, Heartbeat, TaskMessage, TaskResult
 from fogactors.store import CLUSTER_MEMBERS, AttemptStart, DeadLetterEntry, Lease, Store
 from fogactors.store.budget import Backpressure
 from fogactors.store.embedded import keyspace
 from fogactors.store.embedded.commands import COMMANDS
-from fogactors.store.flows import END, FlowHead, FlowNode
+from fogactors.store.flows import END, FlowHead, FlowNode, Turn
 from fogactors.store.limits import Permit
 from fogactors.store.loss import marked_flow_id
 from fogactors.store.statuses import StatusUpdate
 from fogactors.store.transport import LuaScript, Operations
+from fogactors.wire.codec import encode
 from tests.store.mirror import Mirror
 from tests.store.test_contract_schedules import stored
 
@@ -71,10 +72,10 @@ AT = datetime(2026, 1, 1, tzinfo=UTC)
 FLOW = "a-1.flow"
 CHAIN = [FlowNode(number=1, name="é"), FlowNode(number=2, after=1, slot=END, task=Raw(b'{"text":"\\"\\n"}'))]
 GATHER = [
-    FlowNode(number=1, slot="-1:0", error_slot="-1:0"),
-    FlowNode(number=2, slot="-1:1"),
+    FlowNode(number=1, queue="q", slot="-1:0", error_slot="-1:0"),
+    FlowNode(number=2, queue="q", slot="-1:1"),
     FlowNode(number=-1, members=2, returns_errors=True),
-    FlowNode(number=3, after=-1, slot=END),
+    FlowNode(number=3, queue="r", after=-1, slot=END),
 ]
 
 name, task, flow = one("a", "é b"), one("a-1", "é-2"), one(FLOW)
@@ -110,6 +111,8 @@ status = st.builds(StatusUpdate, task, one(9, 10, 2**52), one(b"", b"1", b"2"))
 schedule_id = one("s/a", "s/b", "t/a")
 marked_flow = one(-1, 0, 2, 500).map(lambda after_s: marked_flow_id("a-1", (Mirror.START_S + after_s) * 10**6))
 head = one(FlowHead(id=FLOW, name="flow", created=AT, correlation_id="c"))
+sequence = small.map(lambda number: Mirror.START_S * 10**6 + number)
+copy = small.map(lambda hops: encode(TaskMessage(id=f"{FLOW}.1", name="n", created=AT, hops=hops)))
 
 FAULTS = [
     call("transport.advance", one(0.125, 1, 3, 35, 200)),
@@ -138,6 +141,9 @@ FEATURES = [
         [
             call("flows.add", head, one(nodes, nodes[:1], nodes[1:]), seconds),
             call("flows.take", flow, count, seconds),
+            call("flows.take", flow, count, seconds, one(Turn(FLOW, "q", 1))),
+            call("flows.release", one("q"), sequence, count, seconds, count),
+            call("flows.defer", flow, one(1, 2), copy, seconds, small),
             call("flows.confirm", flow, one([1], [2, 3], [])),
             call("flows.close", one("other.flow", "another.flow", FLOW), seconds),
             call("flows.due", count, small),

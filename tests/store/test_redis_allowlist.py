@@ -65,6 +65,10 @@ ALLOWED = {
         f"{EVICTORS} {PURGERS}": "pttl",
     },
     "fog:flow:due": {RECORDERS: FLOW, EVICTORS: "pttl unlink zcard", PURGERS: "pttl", "dlq-reaper": "zrange zscan"},
+    "fog:window:waiting:a": {
+        RECORDERS: "hmget hset pexpire unlink zadd zcard zrank zrem zscore",
+        EXECUTORS: "zpopmin zremrangebyscore",
+    },
     "fog:steps:a": {
         EXECUTORS: "exists hdel hget hset hsetnx pexpire",
         EVICTORS: "pttl unlink",

@@ -31,6 +31,7 @@ from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.tiers import Tier, Tiers
 from fogactors.testing.store import KitKeyspace
+from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire import decode, fog_topology
 from fogactors.wire.topology import DLQ_STREAM, TASKS, Queue, Topology
 from tests.support.crash import Call, Mortal, When
@@ -158,8 +159,9 @@ MOST_DELIVERIES = 7
 class World:
     """The state that survives a crash: the broker, the store and the record of task runs."""
 
-    def __init__(self, schedule: Schedule, *, dlq: DlqConfig | None = None) -> None:
+    def __init__(self, schedule: Schedule, *, dlq: DlqConfig | None = None, timings: Timings = DEFAULT_TIMINGS) -> None:
         self.schedule = schedule
+        self.timings = timings
         self.dlq = dlq or DlqConfig()
         self.runs: Counter[str] = Counter()
         self.attempts: dict[str, int] = {}
@@ -256,7 +258,7 @@ class World:
                     return process.bus(name, MemoryBus(self.broker, name=name, max_body=MAX_BODY))
 
                 store = process.store(Partitioned(local_store(self.store), self))  # type: ignore[arg-type]
-                context = context_of(store, create_bus, now=self.now, dlq=self.dlq)
+                context = context_of(store, create_bus, now=self.now, dlq=self.dlq, timings=self.timings)
                 await self._live(role, context)
 
     async def _live(self, role: str, context: RoleContext) -> None:
@@ -289,7 +291,7 @@ def context_of(
     store: Any, create_bus: Callable[[str], Any], *, now: Callable[[], datetime], **more: Any
 ) -> RoleContext:
     """Return the context of a process that runs `crash_tasks` in the tier `light`."""
-    settings: dict[str, Any] = {"drain_s": 1.0, "now": now}
+    settings: dict[str, Any] = {"drain_s": 1.0, "now": now, "timings": more.get("timings", DEFAULT_TIMINGS)}
     return RoleContext(
         node="node",
         tiers=TIERS,

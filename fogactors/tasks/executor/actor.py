@@ -201,12 +201,14 @@ class TierExecutor(Actor[Any]):
         self._guarded = guarded = GuardedStore(self._store, config, emit)
         self._holds = ResultHolds(self._store, config, emit)
         self._crashes = CrashCounter(guarded, config.worker)
-        self._settler = Settler(self._bus, guarded, self._crashes, config, self._routes, emit, self._history)
         self._limiter = Limiter(self._store, config, emit=emit, wake=self._on_permit_free, stop=self._on_permit_lost)
         advancer = Advancer(
             self._bus, self._store, config.now, config.result_ttl_s, config.worker, emit, self._history, config.timings
         )
         self._flows = FlowSteps(advancer, guarded, self._jobs, self._cancelled.has_flow)
+        self._settler = Settler(
+            self._bus, guarded, self._crashes, self._flows, config, self._routes, emit, self._history
+        )
         self._loss = LossWatcher(self._store, config.worker, emit, config.timings)
         self._preparer = Preparer(config, guarded, self._flows, self._limiter, self._crashes)
         self._reporter = Reporter(state, config, self._tiers, guarded, self._settler.passed_on, self.ctx.now)

@@ -15,18 +15,21 @@ from msgspec.structs import replace
 from fogactors.calls import BAD_VALUE, error_info, from_json, to_json
 from fogactors.errors import StoreError, StoreUnavailable, TaskResultError, WireError
 from fogactors.messages import TaskMessage
-from fogactors.store.flows import ResultPage, node_of
+from fogactors.store.flows import ResultPage, Turn, node_of
 from fogactors.tasks import slot
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.jobs import Jobs
 from fogactors.tasks.executor.outcomes import Cancelled, FailedPermanently, NotRun, Postponed
 from fogactors.tasks.executor.store import GuardedStore
-from fogactors.tasks.flows.advance import WINDOW, Advancer
+from fogactors.tasks.flows.advance import Advancer
 from fogactors.tasks.flows.results import paged_type, read_items, read_value
 from fogactors.tasks.retry import backoff_for_hops
+from fogactors.wire.codec import amend
 
 COLLECT_S: Final = 0.1
-"""The delay in seconds before advancing a flow that has `WINDOW` steps in flight. Larger batches are cheaper."""
+"""The delay in seconds before advancing a flow that has a full window in flight. Larger batches are cheaper."""
+TURNS: Final = 8
+"""The maximum number of waiting flows per queue that an executor advances concurrently."""
 _PAST_END: Final = 2**32
 """A position after the last result of any gather. Reading from there transfers no results."""
 
@@ -39,18 +42,22 @@ class FlowSteps:
     ) -> None:
         self._advancer = advancer
         self._flows = advancer.store.flows
+        self._window = advancer.timings.flow_window
         self._store = store
         self._jobs = jobs
         self._is_cancelled = is_cancelled
         self._finished_cache: dict[str, asyncio.Future[bool]] = {}
         self._advancing: dict[str, bool] = {}
         """Maps each flow that is being advanced to whether another of its steps has finished in the meantime."""
+        self._received: dict[str, int] = {}
+        """Maps each queue that is being released to the highest sequence number that was received from it."""
 
     async def prepare(self, held: HeldTask) -> TaskMessage | Cancelled | FailedPermanently | NotRun | Postponed:
         """Return a step with the previous result added to its arguments, or its outcome if it must not run."""
         task = held.task
         if (flow_id := flow_of(task)) is None:
             return task
+        self._on_received(task)
         # A replayed step must run even though the flow finished when that step originally failed.
         if not task.generation and await self._is_finished(flow_id):
             return Cancelled()
@@ -89,6 +96,7 @@ class FlowSteps:
     def on_settled(self, task: TaskMessage) -> None:
         """Advance a step's flow. If the store is unavailable, the reaper advances the flow later."""
         if (flow_id := flow_of(task)) is not None and not self._store.is_unavailable:
+            self._on_received(task)
             if flow_id not in self._advancing:
                 self._jobs.start(self._advance(flow_id))
             self._advancing[flow_id] = True
@@ -98,8 +106,37 @@ class FlowSteps:
             self._advancing[flow_id] = False
             is_cancelled = self._is_cancelled(flow_id)
             in_flight = await self._advancer.advance(flow_id, is_cancelled=is_cancelled, has_step=True) or 0
-            await asyncio.sleep(COLLECT_S * in_flight / WINDOW)
+            await asyncio.sleep(COLLECT_S * min(1, in_flight / self._window))
         del self._advancing[flow_id]
+
+    async def defer(self, held: HeldTask, changes: dict[str, Any], delay_s: float) -> bool:
+        """Offer the store a changed copy of a task that must wait. Return false if it must use a delay queue."""
+        # The start time of a deferred step can only be checked with the store's clock.
+        if not held.task.sequence or (node := node_of(held.task.id)) is None or not self._store.clock.is_shared:
+            return False
+        copy = amend(held.delivery.body, changes | {"wait_s": None}, held.delivery.content_type)
+        return bool(await self._store.read(partial(self._flows.defer, *node, copy, delay_s, self._window)))
+
+    def _on_received(self, task: TaskMessage) -> None:
+        """Free the window up to a step. Do not call this for a step that may return to its place in the queue."""
+        if task.sequence and task.origin and not self._store.is_unavailable:
+            if task.origin not in self._received:
+                self._jobs.start(self._release(task.origin))
+            self._received[task.origin] = max(task.sequence, self._received.get(task.origin, 0))
+
+    async def _release(self, queue: str) -> None:
+        """Report a queue's progress to the store, and advance the flows that are waiting for its window."""
+        advancer, reported, turns = self._advancer, 0, list[Turn]()
+        with suppress(StoreError):  # The next report or a probe replaces a lost one.
+            while turns or reported < self._received[queue]:
+                reported = self._received[queue]
+                turns = await self._flows.release(queue, reported, self._window, advancer.timings.flow_lease_s, TURNS)
+                async with anyio.create_task_group() as group:
+                    for turn in turns:
+                        group.start_soon(advancer.advance, turn.flow_id, turn)
+                if len(turns) < TURNS:
+                    await asyncio.sleep(COLLECT_S)
+        del self._received[queue]
 
     async def _is_ahead(self, task: TaskMessage, flow_id: str, after: int) -> bool:
         """Return whether a step's input is missing because the store was restored to a time before it was recorded.

@@ -12,6 +12,8 @@ then run twice, but it is never lost, and only one result is recorded.
 | `Returned` | Requeue without counting a delivery; before RabbitMQ 4.3, publish a copy and acknowledge |
 | `Duplicate`, `Recorded` | Acknowledge |
 | Any other | Publish a copy, acknowledge |
+
+A flow step may wait in the store instead of a delay queue (see `FlowStore.defer`).
 """
 
 from __future__ import annotations
@@ -44,6 +46,7 @@ from fogactors.tasks.events import (
 from fogactors.tasks.executor.admission import expired_outcome
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.crashes import RECYCLE_DELAY_S, CrashCounter
+from fogactors.tasks.executor.flows import FlowSteps
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.outcomes import (
     Cancelled,
@@ -87,6 +90,7 @@ class Settler:
         bus: Bus,
         store: GuardedStore,
         crashes: CrashCounter,
+        flows: FlowSteps,
         config: ExecutorConfig,
         routes: TaskRoutes,
         emit: Callable[[object], None],
@@ -96,6 +100,7 @@ class Settler:
         self._bus = bus
         self._store = store
         self._crashes = crashes
+        self._flows = flows
         self._routes = routes
         self._emit = emit
         self._history = history
@@ -374,6 +379,8 @@ class Settler:
 
     async def _publish_delayed(self, held: HeldTask, changes: dict[str, Any], delay_s: float) -> None:
         step = step_for(delay_s, RETRY_STEPS_S)
+        if await self._flows.defer(held, changes, step):
+            return
         # By default, the copy may start as soon as it leaves the delay queue.
         message = _copy(held, {"wait_s": step} | changes)
         await self._publish(retry_exchange(step), self._routes.retry_routing_key(held.delivery.queue), message)

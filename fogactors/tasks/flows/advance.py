@@ -28,7 +28,7 @@ from fogactors.errors import BusError, FogError, MessageTooLarge, StoreError, Wi
 from fogactors.messages import ErrorInfo, TaskMessage, TaskResult
 from fogactors.store import Store
 from fogactors.store.breaker import is_corrupt
-from fogactors.store.flows import FLOW_CANCELLED, START, FlowHead, ReadyStep
+from fogactors.store.flows import FLOW_CANCELLED, START, FlowHead, ReadyStep, Turn
 from fogactors.tasks.data_loss import LOST, finish_if_lost
 from fogactors.tasks.events import FlowDelayed, FlowLost
 from fogactors.tasks.flows.results import error_of
@@ -37,11 +37,6 @@ from fogactors.timings import Timings
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import TASK_QUEUES, TASKS, WORK_PREFIX
 
-WINDOW: Final = 2000
-"""The maximum number of steps per flow that can be published but unfinished at one time.
-
-The remaining steps wait in the store. This keeps a large flow from filling its queue, which holds 10,000 tasks.
-"""
 PUBLISH_S: Final = 5.0
 
 GATHERED: Final = "the results of a gather are kept with its flow; read them with service.flow(id).result()"
@@ -78,7 +73,9 @@ class Advancer:
     history: HistoryWriter | None
     timings: Timings
 
-    async def advance(self, flow_id: str, *, is_cancelled: bool = False, has_step: bool = False) -> int | None:
+    async def advance(
+        self, flow_id: str, turn: Turn | None = None, *, is_cancelled: bool = False, has_step: bool = False
+    ) -> int | None:
         """Perform a flow's pending work, and return the number of its steps that are in flight.
 
         If an error occurs, log it and return `None`. The flow will become due again later.
@@ -89,9 +86,9 @@ class Advancer:
         try:
             if not self.store.clock.is_shared:
                 await self.store.read_clock()
-            published = 0
+            published, window = 0, self.timings.flow_window
             while True:
-                taken = await self.store.flows.take(flow_id, WINDOW, self.timings.flow_lease_s)
+                taken, turn = await self.store.flows.take(flow_id, window, self.timings.flow_lease_s, turn), None
                 if taken.is_finished:
                     await self._finish(flow_id)
                 elif taken.steps:
@@ -102,9 +99,9 @@ class Advancer:
                         store, flow_id, now, ttl_s, self.worker, self.emit, is_cancelled=is_cancelled, has_step=has_step
                     )
                 published += len(taken.steps)
-                # Stop after publishing `WINDOW` steps, because no more can be published until they finish. The
-                # executors that run those steps will continue to advance the flow.
-                if not taken.has_more or published >= WINDOW:
+                # Stop after publishing one window, so that the caller does not keep serving a fast flow. The flow
+                # remains due, and the executors that run those steps will continue to advance it.
+                if not taken.has_more or published >= window:
                     return taken.in_flight
         except Exception as error:  # A corrupt flow can raise any exception, which must not affect other flows.
             if is_corrupt(error):
@@ -215,6 +212,9 @@ def _task_of(step: ReadyStep, now: datetime) -> TaskMessage:
     The message is published immediately, and the executor enforces the delay.
     """
     task = decode(bytes(step.task), TaskMessage)
+    was_deferred, task.sequence = task.sequence is not None, step.sequence or None
+    if was_deferred:  # The times were set when the step was first published.
+        return task
     if task.deadline is not None:
         task.deadline += now - task.created
     if task.wait_s:

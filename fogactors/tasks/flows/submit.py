@@ -163,4 +163,4 @@ class Submission(Generic[R]):
                 f"the message for step {task.name} is {len(body)} bytes, over the limit of {MAX_STEP_BYTES}; "
                 "pass a reference to the data instead"
             )
-        return replace(node, task=Raw(body))
+        return replace(node, queue=task.origin or "", task=Raw(body))

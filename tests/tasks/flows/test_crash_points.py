@@ -1,6 +1,7 @@
 """Crash the submitter, executor and reaper before and after each call. No flow may hang or join twice."""
 
 from contextlib import suppress
+from dataclasses import replace
 
 import anyio
 import pytest
@@ -42,6 +43,7 @@ async def errors(outcomes: list[Outcome[str | None]]) -> str:
 AB = gather([works.call("a"), chain(flaky.call("f"), works.call("b"))], into=join.partial(name="join"))
 SCENES = {
     "joins": (chain(AB, gather([works, works]), join.partial(name="last")), b'"abab"'),
+    "windowed": (gather([flaky.call("f"), works.call("a"), works.call("b")], into=works.call("c")), b'"c"'),
     "outage": (AB, b'"ab"'),
     "returns_errors": (gather([works.call("a"), fails.call("b")], into=errors, errors="return"), b'"ValueError"'),
     "fails": (gather([works.call("a"), fails.call("b")], into=works.call("never")), "ValueError"),
@@ -63,8 +65,9 @@ async def submit_mortally(world: World, flow) -> tuple[str, bool]:
 
     process, bus = Mortal(plan, lambda: None, once=True), MemoryBus(world.broker, name="submitter")
     await bus.open()
+    timings = replace(TIMINGS, flow_window=world.timings.flow_window)
     submitter = Submitter(
-        process.bus("", bus), process.store(local_store(world.store)), TIERS, now=world.now, timings=TIMINGS
+        process.bus("", bus), process.store(local_store(world.store)), TIERS, now=world.now, timings=timings
     )
     flow_id = ""
     with suppress(FogError):
@@ -75,7 +78,8 @@ async def submit_mortally(world: World, flow) -> tuple[str, bool]:
 
 
 def play(schedule: Schedule) -> World:
-    world, (flow, expected) = World(schedule), SCENES[schedule.scenes[0]]
+    timings = Timings(flow_window=1) if schedule.scenes == ("windowed",) else Timings()
+    world, (flow, expected) = World(schedule, timings=timings), SCENES[schedule.scenes[0]]
 
     async def main() -> None:
         async with world.open():

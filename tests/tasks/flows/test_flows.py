@@ -17,7 +17,6 @@ from fogactors.store import local_store
 from fogactors.store.flows import PAGE, FlowStore
 from fogactors.tasks.deadletter import replay_of
 from fogactors.tasks.events import FlowDelayed, TaskFinished, TaskRequeued
-from fogactors.tasks.flows import advance
 from fogactors.tasks.requests import Refresh
 from fogactors.tasks.tiers import DEFAULT_TIERS
 from fogactors.tasks.tracing import correlated
@@ -353,7 +352,7 @@ async def test_reaper_stops_without_waiting_for_unconfirmed_step():
 async def test_flow_larger_than_its_queue_waits_in_store():
     async with shop.testing(roles=("dlq-reaper",)) as fog:
         await gather((times.call(n) for n in range(10_001)), into=total).submit()
-        await eventually(lambda: fog.ready("tasks.normal") == advance.WINDOW, "one window of steps")
+        await eventually(lambda: fog.ready("tasks.normal") == Timings().flow_window, "one window of steps")
 
 
 async def test_generator_is_consumed_lazily_until_step_fails():
