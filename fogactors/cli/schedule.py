@@ -103,7 +103,7 @@ def _print_table(found: list[ScheduleStatus], now: datetime) -> None:
     create_console().print(table)
     for each in found:
         if each.error:
-            print_line(f"{each.id}: cannot submit runs: {each.error}")
+            print_line(f"{each.id}: {each.error}")
         elif each.next_run and (now - each.next_run).total_seconds() > ON_TIME_S:
             print_line(f"{each.id}: the next run is overdue; start a worker for its service")
 

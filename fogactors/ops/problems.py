@@ -81,6 +81,7 @@ def problems_of(snapshot: SystemStatus) -> list[Problem]:
         _check_placements,
         _check_threads,
         _check_queues,
+        _check_schedules,
         _check_reaper,
         _check_clocks,
     )
@@ -387,6 +388,19 @@ def _check_queues(snapshot: SystemStatus) -> Iterator[Problem]:
             f"{queue.name} is {'full' if is_full else 'nearly full'}: {queue.ready:,} of {limit:,} messages",
             f"{impact} Add more workers.",
             _worker_command(queue, snapshot.tiers),
+        )
+
+
+def _check_schedules(snapshot: SystemStatus) -> Iterator[Problem]:
+    by_error: dict[str, list[str]] = {}
+    for schedule_id, error in (snapshot.schedule_errors or {}).items():
+        by_error.setdefault(error, []).append(schedule_id)
+    for error, ids in by_error.items():
+        yield Problem(
+            "schedule_failing",
+            f"schedule {ids[0]}{' (and others)' if ids[1:] else ''}: {error}",
+            "Its runs will be late or will fail. During a deploy, this can resolve itself when the old workers stop.",
+            "fogactors schedule list",
         )
 
 

@@ -27,6 +27,7 @@ from fogactors.store import Store
 from fogactors.store.dlq import DeadLetterEntry
 from fogactors.store.loss import DataLoss
 from fogactors.store.replication import Replication
+from fogactors.tasks.schedules.manage import ScheduleClient
 
 CONNECT_S: Final = 3.0
 """The broker connection timeout in seconds.
@@ -117,7 +118,8 @@ class SystemStatus(Struct, kw_only=True):
     """A snapshot of an installation.
 
     `at` is the snapshot time according to the store's clock. A field is `None` if the server that provides its data is
-    unavailable. `replication` is `None` unless the store uses Redis Sentinel.
+    unavailable. `replication` is `None` unless the store uses Redis Sentinel. `schedule_errors` holds the errors of the
+    first few failing schedules, by schedule ID.
     """
 
     at: datetime
@@ -128,6 +130,7 @@ class SystemStatus(Struct, kw_only=True):
     queues: Queues | None = None
     processes: tuple[Heartbeat, ...] | None = None
     letters: DeadLetterSummary | None = None
+    schedule_errors: dict[str, str] | None = None
 
 
 async def read_status(
@@ -205,7 +208,7 @@ def node_of_row(row: Mapping[str, Any]) -> BrokerNode:
 
 
 async def _read_store(clients: Clients, status: SystemStatus, known: DeadLetterSummary | None) -> None:
-    """Query the store, and set the `at`, `store`, `processes` and `letters` fields of `status`."""
+    """Query the store, and set the fields of `status` that are derived from it."""
     try:
         store = await clients.open_store(allow_unsafe=True)
         status.at = store.clock.now()
@@ -224,6 +227,8 @@ async def _read_store(clients: Clients, status: SystemStatus, known: DeadLetterS
         status.store.memory = await store.budget.usage()
     with suppress(StoreUnavailable):
         status.store.data_loss = await store.loss.check()
+    with suppress(StoreError):  # This user may lack permission to read schedules.
+        status.schedule_errors = {each.id: each.error for each in await ScheduleClient(store).failing()}
     # Reading the heartbeats also removes old ones, and a replica may reject that write.
     with suppress(StoreUnavailable):
         status.processes = tuple(await store.heartbeats())

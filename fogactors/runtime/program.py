@@ -155,6 +155,7 @@ class Program:
         scheduler = Scheduler(
             service=service,
             declared=schedules,
+            registry=registry,
             store=context.store,
             client=ScheduleClient(context.store),
             bus=bus,

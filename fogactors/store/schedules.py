@@ -8,6 +8,7 @@ schedule in the meantime (compare-and-swap). The scheduling rules are in `fogact
 | `fog:schedule:state:<service>/<name>` | hash | `revision`, and the JSON of a `Schedule` in `body` |
 | `fog:schedule:wake:<service>` | sorted set | The IDs of the service's schedules, scored by `Schedule.wake` |
 | `fog:schedule:ids` | sorted set | All schedule IDs, in alphabetical order |
+| `fog:schedule:failing` | sorted set | The IDs of the schedules for which `Schedule.is_failing` is true |
 | `fog:attempt:threads:<task id>` | set | The stuck threads of a run, which keep it unfinished even if it has a result |
 """
 
@@ -82,6 +83,13 @@ class ScheduleRun(Struct, frozen=True, kw_only=True):
     pending_state: TaskState | None = None
 
 
+class Mismatch(Struct, frozen=True):
+    """The reason that a worker cannot run a schedule's task, and the time at which a worker last confirmed it."""
+
+    reason: str
+    confirmed: UTC
+
+
 class Schedule(Struct, kw_only=True, omit_defaults=True):
     """A schedule and its state. All times use the store's clock.
 
@@ -98,9 +106,11 @@ class Schedule(Struct, kw_only=True, omit_defaults=True):
         outbox: Claimed due times whose tasks the broker has not yet confirmed.
         replaced: The ID of the task to cancel before the outbox is published.
         last: The most recent run.
+        stranded: The ID of a run that may never start, because its task has since been renamed, moved or changed.
         missed: The number of runs that were dropped because no worker could submit them in time.
         skipped: The number of runs that were dropped because an earlier run had not finished.
         error: The reason that the outbox could not be published, if any.
+        mismatch: Set while a schedule that was added at run time does not match the code of a worker.
     """
 
     id: str
@@ -115,9 +125,16 @@ class Schedule(Struct, kw_only=True, omit_defaults=True):
     outbox: tuple[UTC, ...] = ()
     replaced: str = ""
     last: ScheduleRun | None = None
+    stranded: str = ""
     missed: int = 0
     skipped: int = 0
     error: str = ""
+    mismatch: Mismatch | None = None
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether the schedule needs an operator's attention."""
+        return bool(self.error or self.mismatch) and not self.is_paused
 
 
 def service_of(schedule_id: str) -> str:
@@ -128,6 +145,7 @@ def service_of(schedule_id: str) -> str:
 _STATE: Final = "fog:schedule:state:"
 _WAKE: Final = "fog:schedule:wake:"
 _IDS: Final = "fog:schedule:ids"
+_FAILING: Final = "fog:schedule:failing"
 _THREADS: Final = "fog:attempt:threads:"
 
 _GET: Final = LuaScript("return redis.call('HGET', KEYS[1], 'body')")
@@ -150,8 +168,9 @@ return found
 """)
 
 _SWAP: Final = LuaScript(f"""{BUDGET}
--- KEYS: state, wake, ids. ARGV: id, old revision, new revision (empty: delete), body, wake. Returns 0 after another
--- client's write. The new revision is accepted, too, because the script runs again when its reply was lost.
+-- KEYS: state, wake, ids, failing. ARGV: id, old revision, new revision (empty: delete), body, wake, `is_failing`.
+-- Returns 0 after another client's write. The new revision is accepted, too, because the script runs again when its
+-- reply was lost.
 local known = redis.call('HGET', KEYS[1], 'revision') or ''
 if known ~= ARGV[2] and known ~= ARGV[3] then return 0 end
 local size = ARGV[4] and #ARGV[4] + 4 * {KEY_BYTES} or 0
@@ -168,6 +187,7 @@ else
   redis.call('ZADD', KEYS[2], ARGV[5], ARGV[1])
   redis.call('ZADD', KEYS[3], 0, ARGV[1])
 end
+if ARGV[6] == '1' then redis.call('ZADD', KEYS[4], 0, ARGV[1]) else redis.call('ZREM', KEYS[4], ARGV[1]) end
 return 1
 """)
 
@@ -194,8 +214,8 @@ class ScheduleStore(Operations):
         Raises:
             StoreFull: The schedule is new, and schedules have reached their share of the memory.
         """
-        keys = [_STATE + schedule_id, _WAKE + service_of(schedule_id), _IDS]
-        content = [""] if new is None else [new.revision, encode(new), new.wake.timestamp()]
+        keys = [_STATE + schedule_id, _WAKE + service_of(schedule_id), _IDS, _FAILING]
+        content = [""] if new is None else [new.revision, encode(new), new.wake.timestamp(), int(new.is_failing)]
         return bool(await self.transport.run("write a schedule", _SWAP, keys, [schedule_id, revision, *content]))
 
     async def upcoming(self, service: str, until: float, limit: int) -> list[tuple[float, str]]:
@@ -208,6 +228,11 @@ class ScheduleStore(Operations):
     async def ids(self, after: str, limit: int) -> list[str]:
         """Return up to `limit` schedule IDs that follow `after`, in alphabetical order."""
         found = await self.transport.run("list the schedules", _PAGE, [_IDS], [after, limit], durable=False)
+        return [_text(each) for each in found]
+
+    async def failing(self, limit: int) -> list[str]:
+        """Return the IDs of up to `limit` failing schedules. An older version may have fixed or removed them since."""
+        found = await self.transport.run("list the failing schedules", _PAGE, [_FAILING], ["", limit], durable=False)
         return [_text(each) for each in found]
 
     async def revisions(self, service: str, limit: int) -> dict[str, str]:

@@ -191,7 +191,7 @@ class Fog:
             The results of the runs, ordered by due time.
 
         Raises:
-            AssertionError: A run could not be submitted, or did not finish within `timeout`.
+            AssertionError: A schedule has an error, or a run did not finish within `timeout`.
         """
         end = self.now() + timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds)
         results: list[TaskResult] = []
@@ -201,7 +201,7 @@ class Fog:
             await scheduler.tick(await scheduler.store.schedules.ids("", sys.maxsize))
             schedules = await scheduler.client.list()
             if failed := next((each for each in schedules if each.error), None):
-                raise AssertionError(f"schedule {failed.id}: cannot submit runs: {failed.error}")
+                raise AssertionError(f"schedule {failed.id}: {failed.error}")
             if runs := sorted(self._runs, key=lambda run: (run.due, run.schedule)):
                 self._runs.clear()
                 results += [await self._wait_for_run(run.task_id, timeout) for run in runs]
@@ -470,6 +470,7 @@ async def fog(
             scheduler = Scheduler(
                 service=service,
                 declared=schedules or {},
+                registry=registry,
                 store=context.store,
                 client=ScheduleClient(context.store, clock.now),
                 bus=bus,

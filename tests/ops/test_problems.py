@@ -230,6 +230,11 @@ def test_waiting_tasks_are_reported_if_the_only_suitable_executor_is_paused():
     assert len(with_queue("work.shop", 3, 0, executor("worker-shop", "light,medium,heavy"))) == 1
 
 
+def test_schedules_with_the_same_error_are_reported_once():
+    first, second = told(schedule_errors={"shop/a": "no task", "shop/b": "no task", "shop/c": "queue full"})
+    assert (first, second) == (Mentions("schedule_failing", "shop/a", "no task"), Mentions("shop/c", "queue full"))
+
+
 def test_tasks_without_a_matching_worker_are_reported():
     beat = replace(executor("worker-shop", "light"), unknown=("shop.mail",))
     [line] = told(processes=(beat, beat))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
 from itertools import count
 
@@ -19,8 +20,16 @@ from fogactors.store.connect import create_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.events import DuplicateResult
+from fogactors.tasks.schedules import scheduler
 from fogactors.tasks.schedules.manage import ScheduleClient
-from fogactors.tasks.schedules.rules import RunLost, RunReplaced, RunsMissed, RunSubmitted, ScheduleFailed
+from fogactors.tasks.schedules.rules import (
+    RunLost,
+    RunReplaced,
+    RunsMissed,
+    RunSubmitted,
+    ScheduleFailed,
+    ScheduleMismatched,
+)
 from fogactors.tasks.schedules.scheduler import Scheduler
 from fogactors.testing import Fog, eventually
 from tests.support.crash import Mortal, crash_at
@@ -61,6 +70,29 @@ class Shop:
 def worker(fog: Fog, code: Shop | None) -> Scheduler:
     """Return a scheduler for another worker, whose code defines its own schedules."""
     return dataclasses.replace(fog.scheduler, declared=code.schedules.declared() if code else {})
+
+
+def deployed(fog: Fog, service: Service) -> Scheduler:
+    """Return a scheduler for a worker that runs another version of the service, with different tasks."""
+    return dataclasses.replace(fog.scheduler, declared=service.schedules.declared(), registry=service.registry)
+
+
+def renamed_task() -> Service:
+    service = Service("shop")
+
+    @service.every("*/10 * * * *", name="report")
+    async def summary(region: str = "all") -> None: ...
+
+    return service
+
+
+def renamed_parameter(shop: Shop) -> Service:
+    service = Service("shop")
+
+    @service.task(name=shop.report.name)
+    async def report(area: str = "all") -> None: ...
+
+    return service
 
 
 async def live(fog: Fog, seconds: int, *workers: Scheduler) -> None:
@@ -383,6 +415,152 @@ async def test_removed_schedule_stops_when_last_old_worker_exits():
         await live(fog, 1800 + HOUR_S - 40, new, fog.scheduler)
         await live(fog, 120, new)
         assert (submitted(fog), await shop.schedules.list()) == (["01:00"], [])
+
+
+async def test_worker_that_cannot_publish_run_does_not_stall_schedule():
+    shop = Shop("0 0 1 1 *")
+    async with shop.testing() as fog:
+        await shop.schedules.add("labeled", shop.report.options(on="gpu").call(), hours=1)
+        # Like an old worker, this submitter has no queues for labels. It always gets to the schedule first.
+        submitter = Submitter(fog.bus, fog.scheduler.store, fog.tiers, now=fog.now)
+        await live(fog, 1800 + 20, dataclasses.replace(fog.scheduler, submitter=submitter), fog.scheduler)
+        assert (submitted(fog), (await shop.schedules.list())[0].error) == (["01:00"], "")
+
+
+async def test_run_due_just_after_rollback_is_not_missed():
+    shop = Shop(missed="skip")
+    async with shop.testing() as fog:
+        await live(fog, 1800 - 10, fog.scheduler, worker(fog, Shop(missed="skip", args={"region": "north"})))
+        await live(fog, 30, fog.scheduler)
+        assert submitted(fog) == ["01:00"]
+
+
+async def test_rollback_catches_up_on_due_times_of_restored_timing():
+    async with Shop().testing() as fog:
+        await live(fog, 1800 - 10, fog.scheduler, worker(fog, Shop("15 * * * *")))
+        await live(fog, 120, fog.scheduler)
+        assert submitted(fog) == ["01:00"]
+
+
+async def test_rollback_does_not_repeat_due_time_of_both_timings():
+    async with Shop().testing() as fog:
+        await live(fog, 1800, fog.scheduler, worker(fog, Shop("0,15 * * * *")))
+        await live(fog, 120, fog.scheduler)
+        assert submitted(fog) == ["01:00"]
+
+
+async def test_old_worker_that_restarts_during_deploy_does_not_delay_next_run():
+    shop = Shop()
+    async with shop.testing() as fog:
+        new = worker(fog, Shop(args={"region": "north"}))
+        await live(fog, 1800 - 20, new)
+        await live(fog, 10, worker(fog, shop), new)
+        await live(fog, 30, new)
+        assert submitted(fog) == ["01:00"]
+
+
+async def test_run_of_renamed_task_does_not_block_schedule_after_rollback():
+    async with Shop("*/10 * * * *").testing(unknown_for_s=3600, skip_delays=False) as fog:
+        await live(fog, 600, fog.scheduler, deployed(fog, renamed_task()))  # No executor can run this task.
+        await live(fog, 600, fog.scheduler)
+        [event] = fog.recorder.of(RunReplaced)
+        assert submitted(fog) == ["00:40", "00:50"]
+        assert fog.store.result(event.task_id).state == "cancelled"
+
+
+async def test_running_task_is_not_replaced_when_it_is_renamed():
+    shop = Shop("*/10 * * * *", holds=True)
+    async with shop.testing() as fog:
+        await live(fog, 600, fog.scheduler)
+        await eventually(lambda: shop.ran and fog.store.keys("fog:status:*"), "the status of the run")
+        await live(fog, 600, deployed(fog, renamed_task()))
+        assert (submitted(fog), (await shop.status()).skipped) == (["00:40"], 1)
+        shop.release.set()
+
+
+async def test_due_time_of_schedule_that_was_renamed_during_a_restart_is_reported():
+    async with Shop().testing() as fog:
+        fog.advance(1800 + 10)
+        await live(fog, 120, worker(fog, Shop(name="summary")))
+        [event] = fog.recorder.of(RunsMissed)
+        assert (event.schedule, event.dropped) == ("shop/report", 1)
+
+
+# -- schedules that no longer match their task
+
+
+@asynccontextmanager
+async def weekly_report():
+    """Yield a test system with the schedule `weekly`, and a function that returns that schedule's error."""
+    shop = Shop("0 0 1 1 *")
+
+    async def error() -> str:
+        return (await shop.schedules.list())[-1].error
+
+    async with shop.testing(unknown_for_s=3600, skip_delays=False) as fog:
+        await shop.schedules.add("weekly", shop.report.call("north"), "0 8 * * FRI")
+        await fog.scheduler.tick()
+        yield shop, fog, error
+
+
+@pytest.mark.parametrize(("code", "named"), [(renamed_parameter, "region"), (lambda _: renamed_task(), "report")])
+async def test_mismatch_is_reported_when_worker_starts(code, named):
+    async with weekly_report() as (shop, fog, error):
+        await deployed(fog, code(shop)).tick()
+        [event] = fog.recorder.of(ScheduleMismatched)
+        assert event.schedule == "shop/weekly"
+        assert named in event.error in await error()
+        assert [each.id for each in await fog.scheduler.client.failing()] == ["shop/weekly"]
+
+
+async def test_mismatch_stays_reported_and_is_logged_once_while_old_workers_run():
+    async with weekly_report() as (shop, fog, error):
+        new = deployed(fog, renamed_parameter(shop))
+        for _ in range(20):
+            await live(fog, 10, new, fog.scheduler)
+            assert await error()
+        assert len(fog.recorder.of(ScheduleMismatched)) == 1
+
+
+async def test_extra_run_of_mismatched_schedule_fails_without_waiting():
+    async with weekly_report() as (shop, fog, error):
+        handle = await shop.schedules.run("weekly")
+        await deployed(fog, renamed_parameter(shop)).tick()
+        result = await handle.outcome(10)
+        assert (result.state, submitted(fog)) == ("failed", [])
+        assert await error() in result.error.message
+
+
+async def test_mismatch_of_schedule_added_by_old_client_is_reported():
+    async with weekly_report() as (shop, fog, error):
+        await shop.schedules.remove("weekly")
+        await (new := deployed(fog, renamed_parameter(shop))).tick()
+        await shop.schedules.add("weekly", shop.report.call("north"), "0 8 * * FRI")
+        await live(fog, 20, new)
+        assert await error()
+
+
+async def test_mismatch_is_reported_beyond_the_schedules_that_a_worker_copies(monkeypatch):
+    monkeypatch.setattr(scheduler, "MAX_COPIES", 1)
+    monkeypatch.setattr(scheduler, "PAGE", 1)
+    async with weekly_report() as (shop, fog, error):
+        await live(fog, 20, deployed(fog, renamed_parameter(shop)))
+        assert await error()
+
+
+@pytest.mark.parametrize("fix", ["rollback", "restart", "add"])
+async def test_mismatch_clears_once_schedule_matches_again(fix):
+    async with weekly_report() as (shop, fog, error):
+        await (new := deployed(fog, renamed_parameter(shop))).tick()
+        assert await error()
+        if fix == "rollback":
+            await live(fog, 70, fog.scheduler)
+        elif fix == "restart":
+            await worker(fog, shop).tick()
+        else:
+            await shop.schedules.add("weekly", shop.report.call(), "0 8 * * FRI")
+            await live(fog, 20, new)
+        assert (await error(), await fog.scheduler.client.failing()) == ("", [])
 
 
 # -- settings and bad input

@@ -4,6 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 from msgspec import Raw
+from msgspec.structs import replace
 
 from fogactors.store.schedules import Definition, Schedule, Template, Timing
 
@@ -17,6 +18,15 @@ def stored(schedule_id: str, revision: str, wake_s: float = 0) -> Schedule:
     definition = Definition(timing=Timing(every_s=5), task=Template(name="report", args=Raw(b'{"a":[1,null]}')))
     wake = AT + timedelta(seconds=wake_s)
     return Schedule(id=schedule_id, revision=revision, definition=definition, next_due=AT, wake=wake, outbox=(AT,))
+
+
+async def test_schedule_is_listed_as_failing_until_it_is_fixed_paused_or_removed(store):
+    for fixed in (stored(ID, "b"), replace(stored(ID, "b"), error="no", is_paused=True), None):
+        await store.schedules.swap(ID, "", replace(stored(ID, "a"), error="no"))
+        assert await store.schedules.failing(10) == [ID]
+        await store.schedules.swap(ID, "a", fixed)
+        assert await store.schedules.failing(10) == []
+        await store.schedules.swap(ID, "b", None)
 
 
 async def test_only_the_first_write_based_on_a_given_revision_succeeds(store, other):

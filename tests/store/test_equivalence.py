@@ -220,6 +220,7 @@ FEATURES = [
         call("schedules.get", schedule_id),
         call("schedules.upcoming", one("s"), seconds.map(lambda at: stored("", "", at).wake.timestamp()), count),
         call("schedules.ids", one("", "s/a"), count),
+        call("schedules.failing", count),
         call("schedules.revisions", one("s", "t"), count),
         call("schedules.keep_thread", task, name, one(1.0, 30.0)),
         call("schedules.remove_thread", task, name),

@@ -21,6 +21,8 @@ S = TypeVar("S", bound=Schedule | None)
 
 PAGE: Final = 1000
 """The maximum number of schedule IDs to read per store request."""
+FAILING: Final = 20
+"""The maximum number of schedules that `ScheduleClient.failing` returns."""
 MAX_ATTEMPTS: Final = 50
 """The maximum number of attempts to update a schedule when other clients are writing to it concurrently."""
 
@@ -41,7 +43,7 @@ class ScheduleStatus(Struct, frozen=True, kw_only=True):
         waiting: The number of runs that are waiting for a worker or for the previous run to finish.
         missed: The number of runs that were dropped because no worker could submit them in time.
         skipped: The number of runs that were dropped because an earlier run had not finished.
-        error: The reason that runs cannot be submitted, or an empty string if there is no error.
+        error: The reason that runs cannot be submitted or that a worker cannot run them, or an empty string.
     """
 
     id: str
@@ -60,6 +62,7 @@ class ScheduleStatus(Struct, frozen=True, kw_only=True):
     @classmethod
     def of(cls, schedule: Schedule) -> ScheduleStatus:
         """Return the status of a stored schedule."""
+        mismatch = schedule.mismatch.reason if schedule.mismatch else ""
         return cls(
             id=schedule.id,
             task=schedule.definition.task.name,
@@ -72,7 +75,7 @@ class ScheduleStatus(Struct, frozen=True, kw_only=True):
             waiting=len(schedule.waiting) + (schedule.requested is not None),
             missed=schedule.missed,
             skipped=schedule.skipped,
-            error=schedule.error,
+            error=f"cannot submit runs: {schedule.error}" if schedule.error else mismatch,
         )
 
 
@@ -113,6 +116,10 @@ class ScheduleClient:
                 text = f"the stored schedule cannot be read ({error}); upgrade fogactors if a newer version wrote it"
                 found.append(ScheduleStatus(id=each, error=text))
         return found
+
+    async def failing(self) -> list[ScheduleStatus]:
+        """Return up to `FAILING` schedules that have an error and are not paused, without reading the others."""
+        return [each for each in await self.get(await self._store.schedules.failing(FAILING)) if each.error]
 
     async def list(self, service: str = "") -> list[ScheduleStatus]:
         """Return the schedules of one service, or of all services if `service` is empty, sorted by ID."""

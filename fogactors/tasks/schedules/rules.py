@@ -29,7 +29,7 @@ PUBLISH: Final = timedelta(seconds=5)
 CHECK_RESULT: Final = timedelta(seconds=10)
 """The interval between polls for the result of an unfinished run, so that the result is read before it expires."""
 DECLARATION: Final = timedelta(seconds=60)
-"""The time until a schedule that is defined in code or settings expires, unless a worker confirms that it is in use."""
+"""The time until a schedule that is defined in code or settings, or a mismatch, expires unless a worker confirms it."""
 REPORT_AFTER_LOSS: Final = timedelta(seconds=10)
 """The grace period after a data loss. A run that no worker reports within this period is presumed finished."""
 QUEUED_S: Final = 3600
@@ -95,6 +95,12 @@ class RunLost(ScheduleEvent, frozen=True, kw_only=True):
     task_id: str
 
 
+class ScheduleMismatched(ScheduleEvent, frozen=True, kw_only=True):
+    """This worker cannot run the task of a schedule that was added at run time."""
+
+    error: str
+
+
 class ScheduleFailed(ScheduleEvent, frozen=True, kw_only=True):
     """A worker cannot submit runs and will keep retrying. `schedule` is `<service>/*` if all schedules are affected."""
 
@@ -122,15 +128,48 @@ def unfinished(schedule: Schedule) -> ScheduleRun | None:
     return schedule.last if schedule.last is not None and schedule.last.state == "unfinished" else None
 
 
-def define(schedule: Schedule | None, schedule_id: str, definition: Definition, now: datetime) -> Schedule:
-    """Create or update a schedule. An update preserves the paused state, existing runs and any overdue run."""
-    upcoming = next_due(definition.timing, now)
+def define(
+    schedule: Schedule | None, schedule_id: str, definition: Definition, now: datetime, since: datetime | None = None
+) -> Schedule:
+    """Create or update a schedule. An update preserves the paused state, existing runs and any overdue run.
+
+    A changed timing applies from the time `since`, which defaults to `now`, but never to a time that has been claimed.
+    """
     if schedule is None:
-        return Schedule(id=schedule_id, definition=definition, next_due=upcoming, wake=now)
-    if describe(definition.timing) != describe(schedule.definition.timing) and schedule.next_due > now:
-        schedule.next_due = upcoming
+        return Schedule(id=schedule_id, definition=definition, next_due=next_due(definition.timing, now), wake=now)
+    if describe(definition.timing) != describe(schedule.definition.timing):
+        claimed = (*schedule.waiting, *([schedule.last.due] if schedule.last else []))
+        upcoming = next_due(definition.timing, max([since or now, *claimed]))
+        schedule.next_due = upcoming if schedule.next_due > now else min(schedule.next_due, upcoming)
+    if (old := schedule.definition.task) != (new := definition.task):
+        is_moved = (old.name, old.tier) != (new.name, new.tier)
+        if (run := unfinished(schedule)) and not schedule.outbox and (is_moved or schedule.mismatch):
+            schedule.stranded = run.task_id
+        schedule.mismatch = None
     schedule.definition = definition
     return schedule
+
+
+def blocking_stranded_run(schedule: Schedule, now: datetime) -> ScheduleRun | None:
+    """Return the last run if it is stranded and keeps the next run from starting, otherwise `None`."""
+    run = unfinished(schedule)
+    if run is None or run.task_id != schedule.stranded or run.pending_state:
+        return None
+    is_due = schedule.requested or (not schedule.is_paused and (schedule.waiting or schedule.next_due <= now))
+    return run if is_due and schedule.definition.timing.overlap != "allow" else None
+
+
+def replace_run(schedule: Schedule, run: ScheduleRun, events: list[ScheduleEvent]) -> None:
+    """Finish the last run, and have it cancelled before the next run is published."""
+    finish_run(schedule, run, "cancelled")
+    schedule.replaced = run.task_id
+    events.append(RunReplaced(schedule=schedule.id, task_id=run.task_id))
+
+
+def retry_now(schedule: Schedule, now: datetime) -> None:
+    """Let the next call to `advance` republish the outbox without waiting for the `PUBLISH` timeout."""
+    if schedule.outbox and schedule.last is not None:
+        schedule.error, schedule.last = "", replace(schedule.last, submitted=now - PUBLISH)
 
 
 def finish_run(schedule: Schedule, run: ScheduleRun, state: TaskState | Literal["unknown"]) -> None:
@@ -147,7 +186,7 @@ def confirm(schedule: Schedule, published: Collection[datetime]) -> None:
 
 
 def skip_until(schedule: Schedule, until: datetime, events: list[ScheduleEvent]) -> None:
-    """Skip the due times up to `until`, the time a data loss was detected, because they may already have run."""
+    """Drop the due times up to `until`, and report them as missed."""
     claimed = (*schedule.outbox, *schedule.waiting, *filter(None, [schedule.requested]))
     lost = [due for due in claimed if due <= until]
     count = len(lost)
@@ -233,9 +272,7 @@ def _enqueue(schedule: Schedule, claimed: list[datetime], now: datetime, events:
     elif timing.overlap == "replace":
         schedule.waiting = offered[-1:]
         if running is not None:
-            finish_run(schedule, running, "cancelled")
-            schedule.replaced = running.task_id
-            events.append(RunReplaced(schedule=schedule.id, task_id=running.task_id))
+            replace_run(schedule, running, events)
     else:
         slots = (running is None) + (timing.overlap == "queue")
         schedule.waiting = offered[: max(slots, len(schedule.waiting))]
@@ -261,4 +298,6 @@ def wake_time(schedule: Schedule, now: datetime) -> datetime:
         times.append(now + CHECK_RESULT)
     if schedule.declared is not None:
         times.append(schedule.declared + DECLARATION)
+    if schedule.mismatch is not None:
+        times.append(schedule.mismatch.confirmed + DECLARATION)
     return min(times)

@@ -5,8 +5,11 @@ There is no leader: the first worker to write to the store claims a run.
 During a deploy, workers may have different schedules in their code. Each worker stores its definitions when it starts,
 and submits runs only if the stored definition matches its own. It also confirms its definitions periodically. If no
 worker confirms a definition for a minute, it is replaced by the definition of a running worker, or removed if there is
-none. The store therefore converges on the schedules of the remaining workers, regardless of the order in which workers
-start and stop.
+none. A definition is also replaced once its schedule has been due for five seconds without being processed. The store
+therefore converges on the schedules of the remaining workers, regardless of the order in which workers start and stop.
+
+A schedule that was added at run time outlives the code that added it, so each worker checks it against its own tasks.
+A mismatch is stored and confirmed like a definition, and therefore expires when the last such worker has stopped.
 
 Each worker also keeps a copy of the service's schedules. If the store loses data, the workers write back the schedules
 that are missing, and skip the due times before the loss was detected, because those may have run already.
@@ -27,14 +30,15 @@ from msgspec.structs import asdict, replace
 
 from fogactors.bus.base import Bus
 from fogactors.core import Actor, StopRequested
-from fogactors.errors import FogError, NoTierFits, StoreError, WireError
-from fogactors.messages import TaskResult
+from fogactors.errors import FogError, NoTierFits, ScheduleError, StoreError, StoreUnavailable, UnknownTask, WireError
+from fogactors.messages import ErrorInfo, TaskResult
 from fogactors.store import PAUSED_QUEUES, RESULT_TTL_S, Store
 from fogactors.store.loss import DataLoss
-from fogactors.store.schedules import Definition, Schedule, ScheduleRun, Template
+from fogactors.store.schedules import Definition, Mismatch, Schedule, ScheduleRun, Template
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.commands import broadcast
 from fogactors.tasks.events import TaskFinished
+from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.tasks.schedules import rules
 from fogactors.tasks.schedules.manage import PAGE, ScheduleClient
 from fogactors.tasks.schedules.rules import (
@@ -46,8 +50,11 @@ from fogactors.tasks.schedules.rules import (
     ScheduleChanged,
     ScheduleEvent,
     ScheduleFailed,
+    ScheduleMismatched,
 )
 from fogactors.tasks.schedules.timing import describe
+from fogactors.tasks.task import Registry
+from fogactors.wire.codec import decode
 
 POLL_S: Final = 1.0
 """How often to poll the store for schedules that other clients have changed, in seconds."""
@@ -67,17 +74,19 @@ class Scheduler:
 
     Attributes:
         declared: The definitions in this worker's code and settings, by schedule ID.
+        registry: The tasks in this worker's code.
         client: The client that updates the schedules in `store`.
         submitter: The submitter that publishes runs to `bus`.
         emit: A callback that receives log events.
         time_limit_s: The default time limit for tasks that do not specify one.
-        result_ttl_s: How long to keep the result of a run that was cancelled by a newer run, in seconds.
+        result_ttl_s: How long to keep the result of a run that the scheduler cancels or fails, in seconds.
         is_draining: A function that returns whether the worker is shutting down. A draining worker only records the
             outcomes of its runs.
     """
 
     service: str
     declared: Mapping[str, Definition]
+    registry: Registry
     store: Store
     client: ScheduleClient
     bus: Bus
@@ -98,6 +107,15 @@ class Scheduler:
         """The schedules that have a copy and have not been processed since the last data loss."""
         self._unusable: set[str] = set()
         """The IDs that stay due in the store, because their schedules are missing or cannot be processed."""
+        self._overdue: dict[str, tuple[datetime, datetime]] = {}
+        """For each schedule with another worker's definition: its wake time, and when it was first found to be due."""
+        self._publish_errors: dict[str, str] = {}
+        self._listed_until: str | None = f"{self.service}/"
+        """The last ID that was added to `_unchecked`, or `None` once all have been added."""
+        self._unchecked: set[str] = set()
+        """The schedules that this worker has not checked against its tasks since it started."""
+        self._mismatches: dict[str, str] = {}
+        """The schedules that do not match this worker's tasks, each with the reason that was last logged."""
 
     def reset_timeouts(self) -> None:
         """Restart the timeouts that detect lost workers and runs.
@@ -105,6 +123,7 @@ class Scheduler:
         Workers and runs cannot report progress during an outage, so they would otherwise be presumed lost.
         """
         self._watching_since = None
+        self._overdue.clear()
 
     async def declare(self) -> None:
         """Store this worker's schedule definitions without submitting any runs.
@@ -130,10 +149,11 @@ class Scheduler:
             woken = {each for wake, each in upcoming if wake <= now.timestamp()}
             # A schedule that is due according to its copy has either been changed or been lost.
             due = {*finished, *self._unstored, *woken, *(id_ for id_, it in self._copies.items() if it.wake <= now)}
+            due |= await self._list_unchecked()
             if self._confirmed is None or abs(now - self._confirmed) >= CONFIRM:
                 await self._refresh_copies()
                 self._confirmed = now
-                due.update(self.declared)
+                due.update(self.declared, self._mismatches)
             elif due:
                 await self._check_loss()
         except StoreError as error:
@@ -157,6 +177,8 @@ class Scheduler:
                 except Exception as error:  # No exception from a corrupt schedule may affect the other schedules.
                     self._unusable.add(schedule_id)
                     self._report(schedule_id, error)
+                    if not isinstance(error, StoreUnavailable):
+                        self._unchecked.discard(schedule_id)
 
         async with anyio.create_task_group() as group:
             for _ in range(min(CONCURRENCY, len(todo))):
@@ -167,6 +189,15 @@ class Scheduler:
         await self.submitter.write_history()
         after = (await self.client.now()).timestamp()
         return max(0.0, min([POLL_S, *(wake - after for wake in wakes)]))
+
+    async def _list_unchecked(self) -> set[str]:
+        """Return `_unchecked`, after adding one page of IDs. Paging keeps a long list from delaying the due runs."""
+        if self._listed_until is not None:
+            page = await self.store.schedules.ids(self._listed_until, PAGE)
+            own = [each for each in page if each.startswith(f"{self.service}/") and each > self._listed_until]
+            self._unchecked.update(own)
+            self._listed_until = own[-1] if len(own) == PAGE else None
+        return self._unchecked
 
     async def _check_loss(self) -> None:
         if (loss := await self.store.loss.check()) != self._loss:
@@ -183,7 +214,10 @@ class Scheduler:
             known = self._copies.get(schedule_id)
             if schedule_id not in self._lost and (known is None or known.revision != revision):
                 with suppress(WireError):
-                    self._keep_copy(schedule_id, await self.store.schedules.get(schedule_id) or known)
+                    schedule = await self.store.schedules.get(schedule_id) or known
+                    self._keep_copy(schedule_id, schedule)
+                    if schedule is not None and self._mismatch(schedule):
+                        self._mismatches.setdefault(schedule_id, "")
 
     def _keep_copy(self, schedule_id: str, schedule: Schedule | None) -> None:
         if schedule is None:
@@ -218,11 +252,11 @@ class Scheduler:
             The schedule if this worker can submit its future runs, otherwise `None`.
         """
         events: list[ScheduleEvent] = []
-        must_publish, handled = False, self._loss
+        must_publish, handled, mismatch = False, self._loss, ""
 
         async def change(schedule: Schedule | None, now: datetime) -> Schedule | None:
-            nonlocal must_publish, handled
-            must_publish = False
+            nonlocal must_publish, handled, mismatch
+            must_publish, mismatch = False, ""
             events.clear()
             known = self._copies.get(schedule_id)
             if known is not None and (schedule is None or schedule.next_due < known.next_due):
@@ -233,9 +267,12 @@ class Scheduler:
             if schedule is None:
                 return None
             if (until := self._lost_until(now)) is not None:
-                rules.skip_until(schedule, until, events)
+                rules.skip_until(schedule, until, events)  # These due times may have run already.
             await self._check_run(schedule, now, since, events)
             if may_claim and self._is_mine(schedule):
+                if mismatch := self._check_task(schedule, now):
+                    await self._fail_request(schedule, mismatch, now)
+                await self._unblock(schedule, now, events)
                 must_publish = rules.advance(schedule, now, events)
                 if schedule.wake <= now:
                     schedule.wake = rules.wake_time(schedule, now)
@@ -243,6 +280,8 @@ class Scheduler:
 
         schedule = await self.client.update(schedule_id, change)
         self._unstored.discard(schedule_id)
+        self._unchecked.discard(schedule_id)
+        self._report_mismatch(schedule_id, mismatch)
         if handled == self._loss:
             self._lost.discard(schedule_id)
             self._keep_copy(schedule_id, schedule)
@@ -266,21 +305,77 @@ class Scheduler:
         mine, declared = self.declared.get(schedule_id), stored and stored.declared
         is_abandoned = declared is not None and now >= max(declared, since) + DECLARATION
         if mine is None:
-            if not is_abandoned:
+            if stored is None or not is_abandoned:
                 return stored
+            rules.skip_until(stored, now, events)
             events.append(ScheduleChanged(schedule=schedule_id, change="removed because no worker declares it"))
             return None
+        applies_since = None
         if stored is not None and declared is not None:
             if stored.definition == mine:
                 stored.declared = now if now >= declared + CONFIRM else declared
                 return stored
-            if not is_abandoned and schedule_id not in self._unstored:
-                return stored
+            if schedule_id not in self._unstored:
+                if not (is_abandoned or self._is_unattended(stored, now)):
+                    return stored
+                applies_since = declared  # The other workers may have stopped at any time since then.
         change = f"{'changed' if stored else 'added'}: {mine.task.name}, {describe(mine.timing)}"
         events.append(ScheduleChanged(schedule=schedule_id, change=change))
-        schedule = rules.define(stored, schedule_id, mine, now)
-        schedule.declared = now
+        if stored is not None and (reason := self._explain(stored.definition.task)):
+            stored.mismatch = Mismatch(reason, now)  # This marks an unfinished run as stranded.
+        schedule = rules.define(stored, schedule_id, mine, now, applies_since)
+        schedule.declared, schedule.mismatch = now, None
         return schedule
+
+    def _is_unattended(self, schedule: Schedule, now: datetime) -> bool:
+        """Return whether this worker has seen a schedule stay due for so long that no other worker is processing it."""
+        if schedule.wake > now:
+            return False
+        wake, noticed = self._overdue.get(schedule.id, (None, now))
+        if wake != schedule.wake:
+            _, noticed = self._overdue[schedule.id] = schedule.wake, now
+        return now >= noticed + rules.PUBLISH
+
+    def _explain(self, task: Template) -> str | None:
+        """Return why this worker cannot run a task, or `None` if it can."""
+        try:
+            return self.registry.get(task.name).mismatch(task.args)
+        except UnknownTask:
+            return f"no task is named {task.name}"
+
+    def _mismatch(self, schedule: Schedule) -> str:
+        """Return an error if a schedule was added at run time and this worker cannot run its task."""
+        reason = self._explain(schedule.definition.task) if schedule.declared is None else None
+        return f"it does not match a worker's code ({reason:.500}); add it again, or remove it" if reason else ""
+
+    def _check_task(self, schedule: Schedule, now: datetime) -> str:
+        """Store, confirm or clear a schedule's mismatch. Return this worker's own finding."""
+        reason, known = self._mismatch(schedule), schedule.mismatch
+        if reason:
+            if known is None or now >= known.confirmed + CONFIRM:
+                schedule.mismatch = Mismatch(reason, now)
+        elif known is not None and (schedule.id in self._unchecked or now >= known.confirmed + DECLARATION):
+            schedule.mismatch = None
+        return reason
+
+    async def _fail_request(self, schedule: Schedule, mismatch: str, now: datetime) -> None:
+        """Fail a requested extra run, so that its caller does not wait an hour for a worker that matches."""
+        if schedule.requested is not None:
+            task_id, name = rules.run_id(schedule.id, schedule.requested), schedule.definition.task.name
+            error = ErrorInfo(type=ScheduleError.__name__, message=f"schedule {schedule.id}: {mismatch}")
+            result = TaskResult(task_id=task_id, name=name, state="failed", error=error, finished=now)
+            await self.store.record(result, ttl_s=self.result_ttl_s)
+            schedule.requested = None
+
+    async def _unblock(self, schedule: Schedule, now: datetime, events: list[ScheduleEvent]) -> None:
+        """Keep the workers and runs of another version from stalling a schedule."""
+        # A worker that cannot publish the runs could otherwise be the first to retry them every time.
+        if schedule.error and schedule.error != self._publish_errors.get(schedule.id):
+            rules.retry_now(schedule, now)
+        if (run := rules.blocking_stranded_run(schedule, now)) is not None:
+            status = await self.store.statuses.get(run.task_id)
+            if status is None or decode(status, HeldTaskStatus).state != "running":
+                rules.replace_run(schedule, run, events)
 
     async def _check_run(self, schedule: Schedule, now: datetime, since: datetime, events: list[ScheduleEvent]) -> None:
         """Update the state of the last run if it has finished or is presumed lost."""
@@ -334,8 +429,9 @@ class Scheduler:
                 await self.submitter.submit_raw(**asdict(task), task_id=task_id, due=due, not_before=now)
                 published.add(due)
                 self.emit(RunSubmitted(schedule=claimed.id, task_id=task_id, due=due.isoformat()))
+            self._publish_errors.pop(claimed.id, None)
         except FogError as error:
-            failure = str(error)
+            failure = self._publish_errors[claimed.id] = str(error)
             if failure != claimed.error:
                 self.emit(ScheduleFailed(schedule=claimed.id, error=failure))
 
@@ -352,6 +448,14 @@ class Scheduler:
         stored = await self.store.cancel(result, ttl_s=self.result_ttl_s)
         if stored is not None and stored.state == "cancelled":
             await broadcast(self.bus, "cancel", task_id=task_id)
+
+    def _report_mismatch(self, schedule_id: str, reason: str) -> None:
+        """Emit an event when a schedule stops matching this worker's tasks, or when the reason changes."""
+        if not reason:
+            self._mismatches.pop(schedule_id, None)
+        elif self._mismatches.get(schedule_id) != reason:
+            self._mismatches[schedule_id] = reason
+            self.emit(ScheduleMismatched(schedule=schedule_id, error=reason))
 
     def _report(self, schedule_id: str, error: Exception | None) -> None:
         """Emit an event when a schedule starts failing. The event is not repeated on later ticks."""
