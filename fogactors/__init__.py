@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from fogactors.tasks.flows.define import Flow, chain, gather
     from fogactors.tasks.flows.handle import FlowHandle
     from fogactors.tasks.flows.results import Outcome, Results
+    from fogactors.tasks.middleware import Execution, Failure, Middleware, Outgoing, add_middleware, remove_middleware
+    from fogactors.tasks.process.setup import preload
     from fogactors.tasks.resources import use
     from fogactors.tasks.retry import PermanentError, Retry, RetryableError, RetryPolicy, Skip
     from fogactors.tasks.task import task
@@ -71,6 +73,14 @@ __all__ = [
     "EventBus",
     "QueueTask",
     "TaskQueue",
+    # middleware
+    "Execution",
+    "Failure",
+    "Middleware",
+    "Outgoing",
+    "add_middleware",
+    "preload",
+    "remove_middleware",
     # tracing
     "traced",
     "traceparent",
@@ -90,11 +100,15 @@ _HOME = {
     "Context": "tasks.context",
     "Event": "messaging.event",
     "EventBus": "messaging.events",
+    "Execution": "tasks.middleware",
+    "Failure": "tasks.middleware",
     "Flow": "tasks.flows.define",
     "FlowHandle": "tasks.flows.handle",
     "FogError": "errors",
     "Handle": "tasks.client.handle",
+    "Middleware": "tasks.middleware",
     "Outcome": "tasks.flows.results",
+    "Outgoing": "tasks.middleware",
     "PermanentError": "tasks.retry",
     "QueueTask": "messaging.taskqueue",
     "RPCClient": "messaging.rpc_client",
@@ -112,10 +126,13 @@ _HOME = {
     "SupervisorSpec": "core",
     "TaskQueue": "messaging.taskqueue",
     "TaskStatus": "tasks.client.tracker",
+    "add_middleware": "tasks.middleware",
     "apply_topology": "ops.topology",
     "chain": "tasks.flows.define",
     "gather": "tasks.flows.define",
     "load_settings": "config.settings",
+    "preload": "tasks.process.setup",
+    "remove_middleware": "tasks.middleware",
     "task": "tasks.task",
     "traced": "tasks.tracing",
     "traceparent": "tasks.tracing",

@@ -7,9 +7,12 @@ loop is blocked, starting a call waits with no timeout.
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Awaitable, Callable, Generator
 from concurrent.futures import CancelledError, Future
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from queue import SimpleQueue
 from typing import Any, Final, Generic, TypeVar
 
 import anyio
@@ -21,6 +24,68 @@ T = TypeVar("T")
 LOOP_STOPPED: Final = "the event loop has stopped; the call may have been executed; call connect() again"
 
 
+class _CallingThread:
+    """A thread that runs functions for a `LoopCall` while it waits for that call's result."""
+
+    def __init__(self) -> None:
+        self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self._lock = threading.Lock()
+        self._is_waiting = True
+
+    def offer(self, job: Callable[[], None]) -> bool:
+        """Queue a job for the thread. Return `False` if the thread is no longer waiting."""
+        with self._lock:
+            if self._is_waiting:
+                self._jobs.put(job)
+            return self._is_waiting
+
+    def serve_until(self, future: Future[Any]) -> None:
+        """Run jobs until the future is done."""
+        future.add_done_callback(lambda _: self._jobs.put(None))
+        while (job := self._jobs.get()) is not None:
+            job()
+
+    def leave(self) -> None:
+        """Stop accepting jobs, and run those that are already queued."""
+        with self._lock:
+            self._is_waiting = False
+        while not self._jobs.empty():
+            if (job := self._jobs.get()) is not None:
+                job()
+
+
+_calling_thread: Final[ContextVar[_CallingThread | None]] = ContextVar("fogactors calling thread", default=None)
+
+
+async def run_in_calling_thread(function: Callable[[], T]) -> T:
+    """Call a function in the thread that is waiting for the current `LoopCall`, or directly if there is none."""
+    if (thread := _calling_thread.get()) is None:
+        return function()
+    outcome: Future[T] = Future()
+
+    def job() -> None:
+        try:
+            outcome.set_result(function())
+        except Exception as error:
+            outcome.set_exception(error)
+        except BaseException:  # Ctrl-C must interrupt the calling thread, not the event loop.
+            outcome.set_exception(BusUnavailable("the calling thread was interrupted"))
+            raise
+
+    if not thread.offer(job):
+        return function()
+    done, loop = asyncio.Event(), asyncio.get_running_loop()
+
+    def wake(_: object) -> None:
+        with suppress(RuntimeError):  # The loop is closed.
+            loop.call_soon_threadsafe(done.set)
+
+    outcome.add_done_callback(wake)
+    with anyio.CancelScope(shield=True):  # Like a direct call, the function cannot be interrupted.
+        await done.wait()
+    return outcome.result()
+
+
 class LoopCall(Generic[T]):
     """An async function call that runs in another thread's event loop, with a copy of the caller's context.
 
@@ -28,6 +93,7 @@ class LoopCall(Generic[T]):
         loop: The event loop.
         function: The function to call.
         args: The function's positional arguments.
+        lends_thread: Whether the function can use `run_in_calling_thread`. If so, call `result` without a `timeout`.
 
     Attributes:
         future: The future that holds the call's result. While the loop is running, call `LoopCall.cancel` to cancel the
@@ -37,13 +103,22 @@ class LoopCall(Generic[T]):
         BusUnavailable: The loop is closed.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, function: Callable[..., Awaitable[T]], *args: Any) -> None:
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        function: Callable[..., Awaitable[T]],
+        *args: Any,
+        lends_thread: bool = False,
+    ) -> None:
+        self._thread = thread = _CallingThread() if lends_thread else None
         started: Future[anyio.CancelScope] = Future()
         self._started = started
         self._loop = loop
 
         async def run() -> T:
             if started.set_running_or_notify_cancel():  # Skip the call if the caller has stopped waiting.
+                if thread is not None:
+                    _calling_thread.set(thread)
                 with anyio.CancelScope() as scope:
                     started.set_result(scope)
                     return await function(*args)
@@ -72,11 +147,15 @@ class LoopCall(Generic[T]):
             if start_timeout is not None:
                 with self._starting():
                     self._started.result(start_timeout)
+            if self._thread is not None:
+                self._thread.serve_until(self.future)
             return self.future.result(timeout)
         except CancelledError:
             raise BusUnavailable(LOOP_STOPPED) from None
         finally:
             self.cancel()
+            if self._thread is not None:
+                self._thread.leave()
 
     async def wait(self, *, start_timeout: float | None = None) -> T:
         """Await the result from another event loop. See `result` for the meaning of `start_timeout`."""

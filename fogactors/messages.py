@@ -51,6 +51,9 @@ Number = Annotated[float, Meta(ge=-1e12, le=1e12)]
 Seconds = Annotated[float, Meta(ge=0, le=1e9)]
 """A duration in seconds, limited to about 31 years so that it can safely be added to a timestamp."""
 
+Headers = dict[str, str]
+"""The application's headers, which middleware adds to a message. They are unrelated to AMQP headers."""
+
 Priority = Literal["high", "normal", "low"]
 PRIORITIES: Final[tuple[Priority, ...]] = ("high", "normal", "low")
 """The priorities, from highest to lowest."""
@@ -157,6 +160,7 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
     parameter: Text | None = None
     sequence: Annotated[int, Meta(ge=0, le=2**53)] | None = None
     result_ttl: Seconds | None = None
+    headers: Headers | None = None
 
 
 class TaskResult(Struct, kw_only=True, omit_defaults=True):
@@ -209,6 +213,7 @@ class EventMessage(Struct, kw_only=True, omit_defaults=True):
     traceparent: Text | None = None
     attempt: Attempt = 1
     unknown_s: Seconds = 0.0
+    headers: Headers | None = None
 
 
 class DeadLetter(Struct, kw_only=True, omit_defaults=True):
@@ -531,6 +536,7 @@ class RpcRequest(Struct, kw_only=True, omit_defaults=True):
     correlation_id: Text | None = None
     causation_id: Text | None = None
     traceparent: Text | None = None
+    headers: Headers | None = None
 
 
 class RpcReply(Struct, kw_only=True, omit_defaults=True):

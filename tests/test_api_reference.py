@@ -21,7 +21,7 @@ MODULES = [f"fogactors{name}" for name in ("", ".core", ".errors", ".testing", "
 MODULES += [module for module in CONTRIB if module != DJANGO]
 # Dotted names in the docs that are not imports: loggers, a span attribute, and the demo's value for FOG_TASKS_MODULES.
 NOT_IMPORTS = {f"fogactors.{name}" for name in ("actors", "calls", "connection", "events", "schedules", "tasks")}
-NOT_IMPORTS |= {"fogactors.attempt", "fogactors.demo.work"}
+NOT_IMPORTS |= {"fogactors.attempt", "fogactors.middleware", "fogactors.demo.work"}
 GUIDES = [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]
 GUIDES += sorted(path for path in ROOT.glob("examples/**/*") if path.suffix in {".py", ".md", ".toml"})
 

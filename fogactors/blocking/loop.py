@@ -22,6 +22,7 @@ import anyio
 
 from fogactors.bridge import LOOP_STOPPED, LoopCall, in_event_loop
 from fogactors.errors import BusUnavailable, ConfigError
+from fogactors.tasks.middleware import installed
 
 T = TypeVar("T")
 
@@ -47,7 +48,7 @@ class LoopThread:
     def is_alive(self) -> bool:
         return not self._has_stopped and self.pid == os.getpid() and self._thread.is_alive()
 
-    def start(self, function: Callable[..., Awaitable[T]], *args: Any) -> LoopCall[T]:
+    def start(self, function: Callable[..., Awaitable[T]], *args: Any, lends_thread: bool = False) -> LoopCall[T]:
         """Start running a function in the loop. The call is cancelled if the loop stops.
 
         Raises:
@@ -57,7 +58,7 @@ class LoopThread:
         check_thread()
         if not self.is_alive:
             raise BusUnavailable(LOOP_STOPPED)
-        call = LoopCall(self._loop, function, *args)
+        call = LoopCall(self._loop, function, *args, lends_thread=lends_thread)
         self._waiting[call.future] = call
         call.future.add_done_callback(self._waiting.pop)
         if self._has_stopped:  # The loop stopped before the call was registered.
@@ -66,7 +67,7 @@ class LoopThread:
 
     def call(self, function: Callable[..., Awaitable[T]], *args: Any) -> T:
         """Run a function in the loop and return its result. The function must enforce its own timeout."""
-        return self.start(function, *args).result()
+        return self.start(function, *args, lends_thread=bool(installed)).result()
 
     def stop(self, timeout: float) -> None:
         """Cancel all calls and stop the thread. The calls and the thread each have `timeout` seconds to finish."""

@@ -58,6 +58,7 @@ from fogactors.store.connect import embedded_store
 from fogactors.store.schedules import service_of
 from fogactors.tasks.events import WorkerStuck
 from fogactors.tasks.placement import LABEL
+from fogactors.tasks.process.setup import preload
 from fogactors.tasks.resources import opened
 from fogactors.tasks.task import default_registry
 from fogactors.tasks.tiers import MAX_SLOTS, Tiers
@@ -134,6 +135,7 @@ def run(
         settings = with_discovered(settings, service.name if service else "")
     _require_shared_broker(settings)
     roles = (role,) if ROLES[role].beats else ("heartbeat", role)
+    _preload(*settings.tasks.modules, settings.tasks.service if service else "")
     run_main(lambda: _serve(settings, roles, size, role, service))
 
 
@@ -153,6 +155,7 @@ def worker(
     settings = _with_capacity(with_discovered(settings, found.name), cpu, memory, concurrency)
     _require_shared_broker(settings)
     roles = ("heartbeat", "tier-executor") if found.registry.names() else ("heartbeat",)
+    _preload(service, *settings.tasks.modules)
     run_main(lambda: _serve(settings, roles, _largest(settings, tier), f"worker-{found.name}", found))
 
 
@@ -205,6 +208,7 @@ def up(
                 f'[schedules."{table.name}"]: service {owner} is not running here; start its worker, or fix the name'
             )
     default_registry.import_modules(settings.tasks.modules)
+    _preload(*services or (), *settings.tasks.modules)
     # An executor with no registered tasks would only delay tasks that are meant for other executors.
     roles = UP if default_registry.names() else tuple(role for role in UP if role != "tier-executor")
 
@@ -216,6 +220,12 @@ def up(
             return await _serve(settings, roles, size, "up", others=found, journal=journal, at=endpoint)
 
     run_main(main)
+
+
+def _preload(*targets: str) -> None:
+    """Make child processes import the modules that this process was given, in the same order."""
+    for target in filter(None, targets):
+        preload(target.partition(":")[0])
 
 
 def _require_shared_broker(settings: Settings) -> None:

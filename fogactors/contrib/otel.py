@@ -6,14 +6,16 @@ Names and attributes follow the semantic conventions for messaging and RPC
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from asyncio import CancelledError
+from collections.abc import Generator
 from contextlib import contextmanager
-from functools import partial
-from typing import Final, Literal
+from contextvars import ContextVar
+from typing import Final
 
 from fogactors.calls import brief, error_info
-from fogactors.messages import ErrorInfo, RpcRequest, TaskMessage
-from fogactors.tasks.tracing import NO_SPAN, Span, Traceable, Tracer, install, parse
+from fogactors.tasks.middleware import Execution, Failure, Middleware, Outgoing, add_middleware, remove_middleware
+from fogactors.tasks.retry import Skip
+from fogactors.tasks.tracing import trace_id, traced
 
 try:
     from opentelemetry import context, trace
@@ -23,16 +25,14 @@ except ImportError as error:
 
 __all__ = ["instrument", "uninstrument"]
 
-_Operation = Literal["send", "process"]
-
 _W3C: Final = TraceContextTextMapPropagator()
 """The W3C trace context propagator.
 
 It is used instead of the application's propagator, because all publishers and consumers must use the same format.
 """
 
-_INTERNAL: Final = "fogactors."
-"""The name prefix of internal RPC calls, such as the periodic queue statistics requests to `fogactors up`."""
+_attempt: Final[ContextVar[str | None]] = ContextVar("fogactors attempt span", default=None)
+"""The `traceparent` of the running attempt's span."""
 
 
 def instrument(tracer_provider: trace.TracerProvider | None = None) -> None:
@@ -44,105 +44,108 @@ def instrument(tracer_provider: trace.TracerProvider | None = None) -> None:
     Args:
         tracer_provider: The tracer provider to use. Defaults to the global provider, which you can set later.
     """
-    install(_SpanTracer(trace.get_tracer("fogactors", tracer_provider=tracer_provider)))
+    _middleware.tracer = trace.get_tracer("fogactors", tracer_provider=tracer_provider)
+    add_middleware(_middleware)
 
 
 def uninstrument() -> None:
     """Stop recording spans. Messages still propagate their `traceparent`."""
-    install(Tracer())
+    remove_middleware(_middleware)
 
 
-class _SpanTracer(Tracer):
-    """A tracer that stores the current trace in the OpenTelemetry context.
+class _Spans(Middleware):
+    """Middleware that records a span for each submission and each attempt."""
 
-    Spans that the application creates therefore become part of the same trace.
-    """
-
-    def __init__(self, tracer: trace.Tracer) -> None:
-        self._tracer = tracer
-
-    def current(self) -> str | None:
-        headers: dict[str, str] = {}
-        _W3C.inject(headers)
-        return headers.get("traceparent")
+    tracer: trace.Tracer
 
     @contextmanager
-    def traced(self, parent: str | None) -> Generator[None]:
-        token = context.attach(_context_of(parent))
-        try:
+    def submit(self, outgoing: Outgoing) -> Generator[None]:
+        parent, given = context.get_current(), outgoing.traceparent
+        # Prefer the application's current span, unless the caller has chosen another trace with `traced`.
+        current = _traceparent_of(parent)
+        if current is None or (given != _attempt.get() and trace_id(given) != trace_id(current)):
+            parent = _context_of(given)
+        with self._span(outgoing, parent):
+            outgoing.traceparent = _traceparent_of(context.get_current())
             yield
-        finally:
-            context.detach(token)
-
-    def sending(self, message: Traceable, destination: str) -> Span:
-        if _is_internal(message):
-            return NO_SPAN
-        parent = _context_of(message.traceparent) if parse(message.traceparent) else context.get_current()
-        return self._span("send", message, destination, parent)
-
-    def handling(self, message: Traceable, destination: str) -> Span:
-        if _is_internal(message):
-            return NO_SPAN
-        return self._span("process", message, destination, _context_of(message.traceparent))
 
     @contextmanager
-    def _span(
-        self, operation: _Operation, message: Traceable, destination: str, parent: context.Context
-    ) -> Generator[Callable[[ErrorInfo], None]]:
-        name, kind, attributes = _describe(operation, message, destination)
-        span = self._tracer.start_span(name, parent, kind, attributes)
+    def execute(self, execution: Execution) -> Generator[None]:
+        with self._span(execution, _context_of(execution.traceparent)) as execution.state[self]:
+            own = _traceparent_of(context.get_current())
+            _attempt.set(own)  # Each attempt has a separate context, so the value need not be reset.
+            with traced(own):
+                yield
+
+    def on_failure(self, execution: Execution, failure: Failure) -> None:
+        """Record the failures that `execute` cannot see, such as a hung thread or a killed process."""
+        span: trace.Span | None = execution.state.get(self)
+        if span is None:
+            name, kind, attributes = _describe(execution)
+            start = execution.started and int(execution.started.timestamp() * 1e9)
+            span = self.tracer.start_span(name, _context_of(execution.traceparent), kind, attributes, start_time=start)
+        _end(span, failure.error)
+
+    @contextmanager
+    def _span(self, about: Outgoing | Execution, parent: context.Context) -> Generator[trace.Span]:
+        name, kind, attributes = _describe(about)
+        span = self.tracer.start_span(name, parent, kind, attributes)
         token = context.attach(trace.set_span_in_context(span, parent))
         try:
-            # If the message has no trace, add it to this trace, so that its logs and result include the trace context.
-            if operation == "send" or parse(message.traceparent) is None:
-                message.traceparent = self.current()
-            yield partial(_record_error, span)
-        except Exception as error:
-            _record_error(span, error_info(error))
+            yield span
+        except BaseException as error:
+            _end(span, None if isinstance(error, (Skip, CancelledError)) else error)
             raise
         finally:
             context.detach(token)
-            span.end()
+            _end(span, None)
 
 
-def _is_internal(message: Traceable) -> bool:
-    return isinstance(message, RpcRequest) and message.service.startswith(_INTERNAL)
+_middleware: Final = _Spans()
+
+
+def _traceparent_of(current: context.Context) -> str | None:
+    headers: dict[str, str] = {}
+    _W3C.inject(headers, current)
+    return headers.get("traceparent")
 
 
 def _context_of(parent: str | None) -> context.Context:
     """Return a context that contains only the given remote span, or an empty context if `parent` is invalid."""
-    return _W3C.extract({"traceparent": parse(parent) or ""}, context.Context())
+    return _W3C.extract({"traceparent": parent or ""}, context.Context())
 
 
-def _describe(
-    operation: _Operation, message: Traceable, destination: str
-) -> tuple[str, trace.SpanKind, dict[str, str | int]]:
+def _describe(about: Outgoing | Execution) -> tuple[str, trace.SpanKind, dict[str, str | int]]:
     """Return a span's name, kind and attributes. Arguments and data are omitted, because they may contain secrets."""
-    if isinstance(message, RpcRequest):
-        kind = trace.SpanKind.CLIENT if operation == "send" else trace.SpanKind.SERVER
-        return message.service, kind, {"rpc.system.name": "fogactors", "rpc.method": message.service}
-    name, id_ = (
-        (message.name, message.id) if isinstance(message, TaskMessage) else (message.event_type, message.event_id)
-    )
+    is_send = isinstance(about, Outgoing)
+    if about.kind == "call":
+        kind = trace.SpanKind.CLIENT if is_send else trace.SpanKind.SERVER
+        return about.name, kind, {"rpc.system.name": "fogactors", "rpc.method": about.name}
+    operation = "send" if is_send else "process"
     attributes: dict[str, str | int] = {
         "messaging.system": "fogactors",
         "messaging.operation.name": operation,
         "messaging.operation.type": operation,
-        "messaging.destination.name": destination,
-        "messaging.message.id": id_,
-        "messaging.message.conversation_id": message.correlation_id or id_,
+        "messaging.destination.name": about.destination if is_send else about.queue,
+        "messaging.message.id": about.id,
+        "messaging.message.conversation_id": about.correlation_id,
     }
     # The semantic conventions name a span after its destination queue. That is not specific enough here, because many
     # different tasks share each queue.
-    if operation == "send":
-        return f"send {name}", trace.SpanKind.PRODUCER, attributes
-    return f"process {name}", trace.SpanKind.CONSUMER, {**attributes, "fogactors.attempt": message.attempt}
+    if is_send:
+        return f"send {about.name}", trace.SpanKind.PRODUCER, attributes
+    return f"process {about.name}", trace.SpanKind.CONSUMER, {**attributes, "fogactors.attempt": about.attempt}
 
 
-def _record_error(span: trace.Span, error: ErrorInfo) -> None:
-    # `record_exception` cannot be used, because it needs an exception object and errors from child processes arrive in
-    # serialized form.
-    stack = {"exception.stacktrace": error.traceback} if error.traceback else {}
-    span.add_event("exception", {"exception.type": error.type, "exception.message": error.message, **stack})
-    span.set_attribute("error.type", error.type)
-    span.set_status(trace.StatusCode.ERROR, brief(error))
+def _end(span: trace.Span, failure: BaseException | None) -> None:
+    """End a span and record its error, unless the span has already ended."""
+    if not span.is_recording():
+        return
+    if failure is not None:
+        # Unlike `record_exception`, `error_info` limits the size and tolerates an exception whose `__str__` raises.
+        error = error_info(failure)
+        stack = {"exception.stacktrace": error.traceback} if error.traceback else {}
+        span.add_event("exception", {"exception.type": error.type, "exception.message": error.message, **stack})
+        span.set_attribute("error.type", error.type)
+        span.set_status(trace.StatusCode.ERROR, brief(error))
+    span.end()

@@ -21,6 +21,7 @@ from fogactors.core.signals import ctrl_c_raises
 from fogactors.core.timers import TIMED_OUT
 from fogactors.errors import BusError, leaves
 from fogactors.tasks.executor.jobs import Job, Jobs, TimeLimits
+from fogactors.tasks.interception import Interceptor
 from fogactors.tasks.threads import ThreadPool, ThreadSlot
 
 
@@ -51,13 +52,17 @@ class ConcurrentConsumer(ConsumerActor):
         """Start a background job. The actor waits for its jobs to finish before it stops."""
         self._jobs.start(job(*args), f"{self.ctx.path} job")
 
-    async def call_handler(self, call: Callable[[], Any], slot: ThreadSlot | None, seconds: float) -> Any:
+    async def call_handler(
+        self, call: Callable[[], Any], slot: ThreadSlot | None, seconds: float, interceptor: Interceptor | None
+    ) -> Any:
         """Call a handler from a job, and return its result or `TIMED_OUT`.
 
         If `slot` is given, the handler runs in that slot's thread. The time limit uses asyncio's cancellation, as it
         does for tasks. An anyio cancel scope would also cancel every `await` in the handler's cleanup code.
         """
         job = cast("Job", asyncio.current_task())
+        if interceptor is not None:
+            call = interceptor.wrap(call, seconds)
         try:
             self._limits.start(job, seconds)
             value = call() if slot is None else await slot(call)
@@ -70,6 +75,8 @@ class ConcurrentConsumer(ConsumerActor):
             raise
         finally:
             self._limits.remove(job)
+            if interceptor is not None:
+                interceptor.abandon()
             if job.cancelling():
                 with suppress(asyncio.CancelledError):
                     await asyncio.sleep(0)  # Consume a cancellation that the handler left pending.

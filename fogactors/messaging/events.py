@@ -36,9 +36,10 @@ from fogactors.messaging.event import Event, check_event_type, check_group, chec
 from fogactors.messaging.session import Connected, Session
 from fogactors.messaging.subscriber import Deduplicator, Subscription, child
 from fogactors.store.connect import close_store, create_store
+from fogactors.tasks.interception import sending
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
 from fogactors.tasks.times import UNKNOWN_FOR_S
-from fogactors.tasks.tracing import causation_id, sending
+from fogactors.tasks.tracing import causation_id
 from fogactors.tasks.tracing import correlation_id as current_correlation
 from fogactors.wire.codec import encode
 from fogactors.wire.topology import EVENTS, EVENTS_MAX_LENGTH
@@ -228,7 +229,7 @@ class EventBus(Connected, EventBusOptions):
             except BAD_VALUE as error:
                 raise WireError(f"event {event_type}: the data is not JSON serializable: {reason(error)}") from error
         timeout = self.publish_timeout_s if timeout is None else timeout
-        with sending(wire, self.exchange):
+        async with sending(wire, self.exchange):
             message = Message(encode(wire), type="event", correlation_id=wire.correlation_id)
             await self.session.publish(self.exchange, event_type, message, mandatory=False, timeout=timeout)
         return Event(

@@ -42,7 +42,8 @@ from fogactors.errors import (
 from fogactors.messages import RpcReply, RpcRequest
 from fogactors.messaging.rpc_server import check_service, service_queue
 from fogactors.messaging.session import Connected, Session
-from fogactors.tasks.tracing import causation_id, correlation_id, sending
+from fogactors.tasks.interception import sending
+from fogactors.tasks.tracing import causation_id, correlation_id
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import REPLIES, RPC
 
@@ -165,8 +166,9 @@ class RPCClient(Connected):
             args = Raw(to_json(request))
         except BAD_VALUE as error:
             raise WireError(f"call to {service}: the request is not JSON serializable: {reason(error)}") from error
+        _ = self.session  # This raises `ConfigError` if the client is not open.
         wire = RpcRequest(
-            id="",
+            id=self.replies.new_id(),
             service=service,
             args=args,
             created=datetime.now(UTC),
@@ -175,20 +177,20 @@ class RPCClient(Connected):
             correlation_id=correlation_id(),
             causation_id=causation_id(),
         )
-        with sending(wire, service):
+        async with sending(wire, service):
             return _value(service, await self._ask(wire), returns)
 
     async def _ask(self, request: RpcRequest) -> Delivery:
-        """Set a request's ID, reply key and remaining timeout, then publish it and wait for the reply."""
+        """Set a request's reply key and remaining timeout, then publish it and wait for the reply."""
         session, service, timeout = self.session, request.service, request.timeout_s
         clock, timers = session.actors.clock, session.actors.timers
         deadline = clock() + timeout
         replies = self.replies
         if not self._is_ready(service):
             await self._prepare(service, deadline)
-        id = replies.new_id()  # noqa: A001
+        id = request.id  # noqa: A001
         left = max(deadline - clock(), 0.001)
-        request.id, request.reply_to, request.created, request.timeout_s = id, replies.key, datetime.now(UTC), left
+        request.reply_to, request.created, request.timeout_s = replies.key, datetime.now(UTC), left
         message = Message(encode(request), type="rpc_request", correlation_id=id, reply_to=replies.key, expiration=left)
         waiter = session.actors.new_waiter()
         bucket = timers.expire_at(deadline, waiter)

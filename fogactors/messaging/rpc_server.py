@@ -44,8 +44,9 @@ from fogactors.messages import ErrorInfo, RpcReply, RpcRequest
 from fogactors.messaging.consumer import ConcurrentConsumer
 from fogactors.messaging.log_events import RequestDropped, RequestFailed
 from fogactors.messaging.session import Connected, Session
+from fogactors.tasks.interception import intercept
 from fogactors.tasks.threads import ThreadLimiter, ThreadSlot
-from fogactors.tasks.tracing import handling, join
+from fogactors.tasks.tracing import join
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import REPLIES, RPC, RPC_PREFIX, Binding, Queue, Topology
 
@@ -69,6 +70,8 @@ These requests may have been waiting in the socket buffer during the stall.
 """
 MIN_REPLY_S: Final = 1.0
 """The minimum timeout for publishing a reply."""
+
+_LATE: Final = ErrorInfo(type="TimeLimitExceeded", message="the caller's timeout expired")
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -423,11 +426,11 @@ class _ServerActor(ConcurrentConsumer):
                 if not self.is_stopping:
                     self._dropped(request, "expired")
                 return not self.is_stopping
-        join(request.correlation_id or request.id, request.id)
-        with handling(request, request.service) as record_error:
-            outcome = await self._run(request, self.call_handler(call, slot, deadline - self.ctx.now()))
-            if not isinstance(outcome, Raw):
-                record_error(outcome or ErrorInfo(type="CallTimeout", message="the caller's timeout expired"))
+        join(request.correlation_id or request.id, request.id, request.traceparent)
+        interceptor = intercept(request, delivery.queue, mode="async" if handler.is_async else "thread")
+        outcome = await self._run(request, self.call_handler(call, slot, deadline - self.ctx.now(), interceptor))
+        if interceptor is not None and not isinstance(outcome, Raw):
+            await interceptor.report(outcome or _LATE, "failed" if outcome else "time_limit", is_final=True)
         if outcome is None:
             self._dropped(request, "late")
         else:

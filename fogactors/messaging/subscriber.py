@@ -43,10 +43,11 @@ from fogactors.messaging.log_events import EventDeadLettered, EventGroupFull, Ev
 from fogactors.store import Store
 from fogactors.store.breaker import CircuitBreaker
 from fogactors.tasks.deadletter import publish_dead_letter, unhandled, unreadable
+from fogactors.tasks.interception import Interceptor, intercept, reason_of, report_unreadable
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, next_delay, retry_traceback, step_for
 from fogactors.tasks.threads import ThreadLimiter, ThreadSlot
 from fogactors.tasks.times import longest_s, utc_now
-from fogactors.tasks.tracing import handling, join
+from fogactors.tasks.tracing import join
 from fogactors.tasks.unknown import next_delay_s, unmatched
 from fogactors.timings import DEFAULT_TIMINGS
 from fogactors.wire.codec import amend, decode
@@ -383,38 +384,45 @@ class Subscriber(ConcurrentConsumer):
                 slot = await spec.threads.acquire(self.pool, wire.event_id)
             if waiting.cancelled_caught:
                 return None if self.is_stopping else await self._postpone(delivery, wire)
-        with handling(wire, self._queue) as record_error:
+        join(event.correlation_id or event.event_id, event.event_id, wire.traceparent)
+        interceptor = self._intercept(wire, is_started=True)
+        try:
+            if await self.call_handler(partial(spec.handler, event), slot, spec.timeout, interceptor) is TIMED_OUT:
+                note = "" if slot is None else "; its thread cannot be stopped and may still be running"
+                raise TimeLimitExceeded(f"{spec.function.name} exceeded its time limit of {spec.timeout:g} s{note}")
+        except Skip:
+            pass
+        except BaseException as error:
+            failure = self.failure_of(error)
+            if failure is None:
+                raise
             try:
-                join(event.correlation_id or event.event_id, event.event_id)
-                if await self.call_handler(partial(spec.handler, event), slot, spec.timeout) is TIMED_OUT:
-                    note = "" if slot is None else "; its thread cannot be stopped and may still be running"
-                    raise TimeLimitExceeded(f"{spec.function.name} exceeded its time limit of {spec.timeout:g} s{note}")
-            except Skip:
-                pass
-            except BaseException as error:
-                failure = self.failure_of(error)
-                if failure is None:
-                    raise
-                record_error(error_info(failure))
-                try:
-                    return await self._failed(delivery, wire, failure)
-                finally:
-                    del failure  # Break the reference cycle between the exception and this frame.
+                return await self._failed(delivery, wire, failure, interceptor)
+            finally:
+                del failure  # Break the reference cycle between the exception and this frame.
         self._spec.stats.handled += 1
         await self._spec.seen.mark(wire.event_id)
         return await self._ack(delivery)
+
+    def _intercept(self, wire: EventMessage, *, is_started: bool) -> Interceptor | None:
+        mode = "async" if self._spec.function.is_async else "thread"
+        return intercept(wire, self._queue, self._spec.retry, is_started=is_started, mode=mode)
 
     async def _ack(self, delivery: Delivery) -> None:
         if self._spec.queue:  # Deliveries from an exclusive queue were already acknowledged on arrival.
             await delivery.ack()
 
-    async def _failed(self, delivery: Delivery, wire: EventMessage, error: BaseException) -> None:
+    async def _failed(
+        self, delivery: Delivery, wire: EventMessage, error: BaseException, interceptor: Interceptor | None
+    ) -> None:
         policy, requested_s = self._spec.retry, error.delay if isinstance(error, Retry) else None
         rng = self.ctx.system.rng
         wait_s = next_delay(policy, wire.attempt, rng, retryable=policy.retries(error), requested_s=requested_s)
         if wait_s is None:
             reason: Reason = "time_limit" if isinstance(error, TimeLimitExceeded) else "failed"
-            return await self._fail_permanently(delivery, wire, reason, error_info(error))
+            return await self._fail_permanently(delivery, wire, reason, error_info(error), interceptor)
+        if interceptor is not None:
+            await interceptor.report(error_info(error), reason_of(type(error).__name__), is_final=False)
         if self._spec.queue:
             wait_s = step_for(wait_s, RETRY_STEPS_S)
             await self._retry_later(delivery, wire, wait_s, wire.attempt + 1)
@@ -488,9 +496,19 @@ class Subscriber(ConcurrentConsumer):
     async def _reject(self, delivery: Delivery, dead_letter: DeadLetter) -> None:
         """Dead-letter an event that could not be decoded or that caused an internal error."""
         dead_letter.id = f"{dead_letter.id}@{self._queue}"
+        await report_unreadable("event", dead_letter, self._queue)
         await self._dead_letter(delivery, dead_letter, delivery.message_id, "")
 
-    async def _fail_permanently(self, delivery: Delivery, wire: EventMessage, reason: Reason, error: ErrorInfo) -> None:
+    async def _fail_permanently(
+        self,
+        delivery: Delivery,
+        wire: EventMessage,
+        reason: Reason,
+        error: ErrorInfo,
+        interceptor: Interceptor | None = None,
+    ) -> None:
+        if interceptor := interceptor or self._intercept(wire, is_started=False):
+            await interceptor.report(error, reason, is_final=True)
         dead_letter = DeadLetter(
             id=f"{wire.event_id}@{self._queue}",  # Each group gets a separate dead letter.
             reason=reason,

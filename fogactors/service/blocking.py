@@ -14,6 +14,7 @@ from fogactors.errors import FogError
 from fogactors.messaging.event import Event
 from fogactors.tasks.context import step_decoder
 from fogactors.tasks.flows.define import Flow
+from fogactors.tasks.middleware import installed
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
@@ -77,7 +78,8 @@ class BlockingService(Facade["Service"]):
         if loop is None or self.is_connected:
             return super().ask(function)
         check_thread()
-        return LoopCall(loop, function, self._service).result(start_timeout=self._service.connection.start_timeout_s)
+        call = LoopCall(loop, function, self._service, lends_thread=bool(installed))
+        return call.result(start_timeout=self._service.connection.start_timeout_s)
 
     def _restore_handle(self, stored: bytes, call: partial[Any]) -> BlockingHandle[Any]:
         handle = call.args[0].restore_handle(from_json(stored, str), self._service)
@@ -102,13 +104,14 @@ class BlockingService(Facade["Service"]):
         if not isinstance(task, Flow):
             return BlockingHandle(self, self.ask(lambda service: service.submit(task, *args, **kwargs)))
         submission = self.ask(lambda service: service.submission(task, *args, **kwargs))
-        try:
-            for batch in submission.batches():  # Iterate here, because a generator may depend on the calling thread.
-                self.ask(lambda _, batch=batch: submission.add(batch))
-        except BaseException as error:
-            with suppress(FogError):
-                self.ask(lambda _, error=error: submission.abort(error))
-            raise
+        with submission.hooks:
+            try:
+                for batch in submission.batches():  # Iterate here, as a generator may depend on the calling thread.
+                    self.ask(lambda _, batch=batch: submission.add(batch))
+            except BaseException as error:
+                with suppress(FogError):
+                    self.ask(lambda _, error=error: submission.abort(error))
+                raise
         return BlockingFlowHandle(self, submission.handle(self._service))
 
     @step_decoder(lambda self, stored, _: [self.handle(each) for each in from_json(stored, list[str])])

@@ -64,9 +64,9 @@ class Link:
     _clients: dict[object, Any] = field(default_factory=dict[object, Any])
     _lock: anyio.Lock = field(default_factory=anyio.Lock)
 
-    async def publish(self, source: str, event_type: str, data: Any) -> Event[Any]:
+    async def publish(self, source: str, event_type: str, data: Any, event_id: str | None = None) -> Event[Any]:
         """Publish an event. See `EventBus.publish`."""
-        return await (await self._client(EventBus, source=source)).publish(event_type, data)
+        return await (await self._client(EventBus, source=source)).publish(event_type, data, event_id=event_id)
 
     async def call(self, function: str, request: Any, timeout: float, returns: Any) -> Any:
         """Call a remote function. See `RPCClient.call`."""

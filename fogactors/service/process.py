@@ -6,7 +6,9 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 from collections.abc import Iterable
+from datetime import UTC, datetime
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
@@ -14,7 +16,10 @@ from msgspec import Raw
 
 from fogactors.calls import BAD_VALUE, from_json, reason, to_json
 from fogactors.errors import ConfigError, PartiallySubmitted, TaskDefinitionError, WireError
+from fogactors.messages import EventMessage, TaskMessage
 from fogactors.tasks.client.handle import Handle
+from fogactors.tasks.interception import Sending, relayed, sending
+from fogactors.tasks.middleware import Outgoing, installed
 from fogactors.tasks.process.channel import channel
 from fogactors.tasks.process.frames import (
     CancelTask,
@@ -22,11 +27,13 @@ from fogactors.tasks.process.frames import (
     PublishEvent,
     RelayedCall,
     RelayedError,
+    ReserveTasks,
     ServiceOperation,
     SubmitTasks,
 )
 from fogactors.tasks.slot import cannot_wait
 from fogactors.tasks.task import TaskCall, TaskDef
+from fogactors.tasks.tracing import correlation_id, traceparent
 
 if TYPE_CHECKING:
     from fogactors.messages import TaskResult
@@ -60,8 +67,8 @@ class ProcessLink:
         if not isinstance(task, TaskDef):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise TaskDefinitionError(f"submit takes a task, not {task!r}; decorate the function with @task")
         (result,) = await self._submit([task.call(*args, **kwargs)])
-        if isinstance(result, RelayedError):
-            raise result.exception()
+        if isinstance(result, Exception):
+            raise result
         return result
 
     async def submit_many(self, calls: Iterable[TaskCall[Any]]) -> list[Handle[Any]]:
@@ -72,8 +79,8 @@ class ProcessLink:
                 results = await self._submit(batch)
                 handles += (each for each in results if isinstance(each, Handle))
                 for each in results:
-                    if isinstance(each, RelayedError):
-                        raise each.exception()
+                    if isinstance(each, Exception):
+                        raise each
         except Exception as error:
             text = f"{len(handles)} tasks were submitted before an error occurred: {error}"
             raise PartiallySubmitted(text, handles) from error
@@ -94,19 +101,65 @@ class ProcessLink:
 
     async def publish(self, source: str, event_type: str, data: Any) -> Event[Any]:
         from fogactors.messaging.event import Event
+        from fogactors.wire.topology import EVENTS
 
         try:
             encoded = to_json(data)
         except BAD_VALUE as error:
             raise WireError(f"event {event_type}: {reason(error)}") from error
-        return await _request(PublishEvent(source, event_type, encoded), Event)
+        message = EventMessage(
+            event_id=secrets.token_hex(16),
+            event_type=event_type,
+            timestamp=datetime.now(UTC),
+            source=source,
+            data=Raw(b"{}" if data is None else encoded),
+            correlation_id=correlation_id(),
+        )
+        async with sending(message, EVENTS) as outgoing:
+            stamp = outgoing and (message.headers, message.traceparent)
+            return await _request(PublishEvent(source, event_type, encoded, message.event_id, stamp), Event)
 
-    async def _submit(self, calls: list[TaskCall[Any]]) -> list[Handle[Any] | RelayedError]:
-        results = await _request(SubmitTasks(self._service, list(map(_relayed, calls))), list[str | RelayedError])
+    async def _submit(self, calls: list[TaskCall[Any]]) -> list[Handle[Any] | Exception]:
+        """Submit a batch, and return the handle or the error of each call. Calls after a rejected one are omitted."""
+        results = await (self._relay_with_hooks if installed else self._relay)(list(map(_relayed, calls)))
         return [
             Handle(result, call.task, self, name=call.task.name) if isinstance(result, str) else result
-            for call, result in zip(calls, results, strict=True)
+            for call, result in zip(calls, results, strict=False)
         ]
+
+    async def _relay(self, calls: list[RelayedCall]) -> list[str | Exception]:
+        results = await _request(SubmitTasks(self._service, calls), list[str | RelayedError])
+        return [each if isinstance(each, str) else each.exception() for each in results]
+
+    async def _relay_with_hooks(self, calls: list[RelayedCall]) -> list[str | Exception]:
+        """Enter the submit hooks of each call, relay the calls together, and pass each result to its hooks."""
+        reserved = await _request(ReserveTasks(self._service, [each.options for each in calls]), list[tuple[str, str]])
+        entered: list[tuple[Sending, Outgoing, RelayedCall]] = []
+        rejected: list[Exception] = []
+        try:
+            for call, (id_, queue) in zip(calls, reserved, strict=True):
+                message = TaskMessage(id=id_, name=call.name, args=Raw(call.args), created=datetime.now(UTC))
+                message.correlation_id, message.traceparent = correlation_id(), traceparent()
+                hooks = Sending(message, queue)
+                try:
+                    outgoing = await hooks.__aenter__()
+                except Exception as error:
+                    rejected.append(error)
+                    break
+                options, stamp = call.options | {"task_id": id_}, (message.headers, message.traceparent)
+                entered.append((hooks, outgoing, RelayedCall(call.name, call.args, options, stamp)))
+            results = await self._relay([call for _, _, call in entered])
+        except BaseException as error:
+            for hooks, _, _ in entered:
+                await hooks.__aexit__(type(error), error, error.__traceback__)
+            raise
+        for (hooks, outgoing, _), result in zip(entered, results, strict=True):
+            if isinstance(result, str):
+                outgoing.id = result
+                await hooks.__aexit__(None, None, None)
+            else:
+                await hooks.__aexit__(type(result), result, None)
+        return [*results, *rejected]
 
 
 async def _request(operation: ServiceOperation, returns: Any) -> Any:
@@ -132,15 +185,24 @@ async def perform(operation: ServiceOperation, link: Link) -> object:
 
     async def submit(call: RelayedCall) -> str | RelayedError:
         try:
-            return (await link.submitter.submit_raw(call.name, Raw(call.args), **call.options)).id
+            with relayed(call.stamp):
+                return (await link.submitter.submit_raw(call.name, Raw(call.args), **call.options)).id
         except Exception as error:
             return RelayedError.of(error)
 
+    def reserve(options: dict[str, Any]) -> tuple[str, str]:
+        queue = link.submitter.queue_for(options["priority"], options["tier"], options["cpu"], options["memory_mb"])
+        return link.submitter.new_id(), queue
+
     match operation:
+        case ReserveTasks():
+            return list(map(reserve, operation.options))
         case SubmitTasks():
             return await asyncio.gather(*map(submit, operation.calls))
         case PublishEvent():
-            return await link.publish(operation.service, operation.event_type, from_json(operation.data))
+            with relayed(operation.stamp):
+                data = from_json(operation.data)
+                return await link.publish(operation.service, operation.event_type, data, operation.event_id)
         case CancelTask():
             return await link.submitter.cancel(operation.task_id, name=operation.name)
         case GetTaskStatus():

@@ -106,6 +106,7 @@ class FlowHead(Struct, frozen=True, kw_only=True, omit_defaults=True):
     correlation_id: str
     causation_id: str | None = None
     traceparent: str | None = None
+    headers: dict[str, str] | None = None
     result_ttl: float | None = None
 
 

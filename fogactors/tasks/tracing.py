@@ -1,29 +1,17 @@
 """The current trace context and correlation ID, which are propagated to every message that is published.
 
-The trace is a W3C Trace Context `traceparent` (https://www.w3.org/TR/trace-context/). Tasks, events and calls are
-published inside `sending` and run inside `handling`. By default, these only propagate the `traceparent`;
-`fogactors.contrib.otel` installs a tracer that records spans. Worker processes import this module at startup, so keep
-its imports to a minimum.
+The trace is a W3C Trace Context `traceparent` (https://www.w3.org/TR/trace-context/). It is propagated unchanged unless
+middleware, such as `fogactors.contrib.otel`, replaces it. Worker processes import this module at startup, so keep its
+imports to a minimum.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Generator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Generator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Final
-
-from fogactors.messages import ErrorInfo, EventMessage, RpcRequest, TaskMessage
-
-Traceable = TaskMessage | EventMessage | RpcRequest
-Span = AbstractContextManager[Callable[[ErrorInfo], None]]
-"""A context manager that traces one operation on a message.
-
-It yields a function that records an error on the span without raising an exception.
-"""
-
-NO_SPAN: Final[Span] = nullcontext(lambda _: None)
 
 _FORMAT: Final = re.compile(r"(?!ff)([0-9a-f]{2})-((?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2})(-.*)?")
 """The `traceparent` pattern. It captures (1) the version, (2) the IDs and flags, and (3) any additional fields."""
@@ -33,56 +21,17 @@ _current: ContextVar[str | None] = ContextVar("fogactors traceparent", default=N
 _correlation: ContextVar[tuple[str | None, str | None]] = ContextVar("fogactors conversation", default=(None, None))
 
 
-class Tracer:
-    """The default tracer, which propagates a valid `traceparent` unchanged and records no spans."""
-
-    def current(self) -> str | None:
-        return _current.get()
-
-    @contextmanager
-    def traced(self, parent: str | None) -> Generator[None]:
-        token = _current.set(parse(parent))
-        try:
-            yield
-        finally:
-            _current.reset(token)
-
-    def sending(self, message: Traceable, destination: str) -> Span:
-        message.traceparent = message.traceparent or _current.get()
-        return NO_SPAN
-
-    def handling(self, message: Traceable, destination: str) -> Span:
-        # A consumer that was started inside a trace inherits that trace. Clear it so that unrelated messages do not
-        # become part of it.
-        if message.traceparent is None and _current.get() is None:
-            return NO_SPAN
-        return self._propagating(message.traceparent)
-
-    @contextmanager
-    def _propagating(self, parent: str | None) -> Generator[Callable[[ErrorInfo], None]]:
-        with self.traced(parent), NO_SPAN as record_error:
-            yield record_error
-
-
-_tracer = Tracer()
-
-
-def install(tracer: Tracer) -> None:
-    """Set the tracer for this process, replacing the current one."""
-    global _tracer
-    _tracer = tracer
-
-
 def traceparent() -> str | None:
     """Return the W3C `traceparent` of the current trace, for example to send in an HTTP header.
 
     Returns:
         The `traceparent`, or `None` outside a trace.
     """
-    return _tracer.current()
+    return _current.get()
 
 
-def traced(parent: str | None) -> AbstractContextManager[None]:
+@contextmanager
+def traced(parent: str | None) -> Generator[None]:
     """Continue an existing trace inside a `with` block.
 
     Every task, event and call that is sent inside the block becomes part of the trace::
@@ -93,25 +42,12 @@ def traced(parent: str | None) -> AbstractContextManager[None]:
     Args:
         parent: A W3C `traceparent`, in the form `00-<32 hex digits>-<16 hex digits>-<2 hex digits>`. If it is `None`
             or invalid, the block runs outside any trace.
-
-    Returns:
-        A context manager that restores the previous trace on exit.
     """
-    return _tracer.traced(parent)
-
-
-def sending(message: Traceable, destination: str) -> Span:
-    """Return a tracing span for encoding and publishing a message. The span sets the message's `traceparent`.
-
-    A message that already has a `traceparent` stays in that trace. `destination` is the queue name for a task, the
-    exchange name for an event, or the function name for a remote call.
-    """
-    return _tracer.sending(message, destination)
-
-
-def handling(message: Traceable, destination: str) -> Span:
-    """Return a tracing span for one attempt to handle a message. The span continues the message's trace."""
-    return _tracer.handling(message, destination)
+    token = _current.set(parse(parent))
+    try:
+        yield
+    finally:
+        _current.reset(token)
 
 
 def parse(text: str | None) -> str | None:
@@ -138,9 +74,12 @@ def causation_id() -> str | None:
     return _correlation.get()[1]
 
 
-def join(id: str, cause: str) -> None:  # noqa: A002
-    """Set the correlation ID and the causation ID for the rest of the current asyncio task."""
+def join(id: str, cause: str, parent: str | None) -> None:  # noqa: A002
+    """Set the correlation ID, the causation ID and the trace for the rest of the current context."""
     _correlation.set((id, cause))
+    # A consumer that was started inside a trace inherits that trace, which must not extend to unrelated messages.
+    if parent is not None or _current.get() is not None:
+        _current.set(parse(parent))
 
 
 @contextmanager

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 
 import anyio
@@ -48,6 +49,7 @@ provider.add_span_processor(recorded)
 tracer = provider.get_tracer("shop")
 shop = Service("shop")
 heard: list[str | None] = []
+released = threading.Event()
 
 
 @pytest.fixture
@@ -114,6 +116,11 @@ async def search(event: Event[dict[str, str]]) -> None:
 @shop.task(name="hang")
 async def hang() -> None:
     await anyio.sleep_forever()
+
+
+@shop.task(name="block")
+def block() -> None:
+    released.wait(30)
 
 
 @shop.task(name="crash", process=True)
@@ -243,6 +250,22 @@ async def test_attempt_that_never_returns_records_failed_span(spans: Spans, task
 
 
 @pytest.mark.asyncio
+async def test_hung_thread_records_one_failed_span(spans: Spans):
+    released.clear()
+    async with shop.testing():
+        await (await block.options(time_limit=0.05).submit()).outcome(30)
+        released.set()
+    assert [span.attributes["error.type"] for span in spans.named("process block")] == ["TimeLimitExceeded"]
+
+
+@pytest.mark.asyncio
+async def test_traced_takes_precedence_over_span_of_another_trace(spans: Spans):
+    async with shop.testing():
+        with tracer.start_as_current_span("request"), traced(PARENT):
+            assert TRACE in await (await in_loop.submit()).result(timeout=30)
+
+
+@pytest.mark.asyncio
 async def test_cancelled_task_is_not_an_error(spans: Spans):
     async with shop.testing() as fog:
         handle = await hang.submit()
@@ -277,17 +300,17 @@ async def test_unsampled_trace_propagates_without_spans(spans: Spans):
 
 
 @pytest.mark.asyncio
-async def test_invalid_traceparent_starts_new_trace_that_is_recorded_in_result(spans: Spans):
+async def test_invalid_traceparent_starts_new_trace(spans: Spans):
     with tracer.start_as_current_span("start of the worker"):
         async with shop.testing(skip_delays=False) as fog:
             uninstrument()
             handle = await fog.submitter.submit_raw("in_loop", Raw(b"{}"), traceparent="00-1-2-01", delay_s=256)
             instrument(provider)
             fog.advance(256)
-            result = await fog.submitter.wait(handle.id, 30)
+            inside = await handle.result(timeout=30)
     (span,) = spans.named("process in_loop")
     assert span.parent is None
-    assert f"{span.context.trace_id:032x}" in result.traceparent
+    assert f"{span.context.trace_id:032x}" in inside
 
 
 @pytest.mark.asyncio

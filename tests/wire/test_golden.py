@@ -576,6 +576,12 @@ def test_messagepack_bytes_are_frozen(name):
     assert as_data(decode(bytes.fromhex(GOLDEN_MSGPACK[name]), type(message), MSGPACK)) == as_data(message)
 
 
+@pytest.mark.parametrize("name", ["task-minimal", "event-minimal", "rpc_request-minimal"])
+def test_header_bytes_are_frozen(name):
+    message = msgspec.structs.replace(MESSAGES[name], headers={"tenant": "ada"})
+    assert encode(message, JSON) == GOLDEN_JSON[name][:-1] + b',"headers":{"tenant":"ada"}}'
+
+
 def as_data(message):
     """Return the message with its raw fields decoded, because `Raw` objects compare by identity."""
     return {

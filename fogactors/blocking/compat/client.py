@@ -27,6 +27,7 @@ from fogactors.errors import ConfigError, FogError, QueueMissing, Unroutable
 from fogactors.messaging.event import check_event_type
 from fogactors.messaging.session import Session
 from fogactors.messaging.taskqueue import TASK_RETRY, check_task_type
+from fogactors.tasks.interception import sending
 from fogactors.wire.codec import encode
 from fogactors.wire.definitions import policy_from_arguments
 from fogactors.wire.topology import EVENTS, TASK_QUEUES, Binding, Exchange, ExchangeType, Queue, Topology
@@ -247,7 +248,8 @@ class MessageQueueClient:
             data=Raw(_to_json(event_data)),
         )
         check_event_type(event.event_type)
-        self._publish(self._events_exchange, routing_key, Message(encode(event), type="event"), mandatory=False)
+        with sending(event, self._events_exchange):
+            self._publish(self._events_exchange, routing_key, Message(encode(event), type="event"), mandatory=False)
 
     def publish_task(self, queue_name: str, task_data: Any, task_type: str | None = None, priority: int = 5) -> str:
         """Submit a task to a `TaskQueue` or a plain queue. Plain queues receive the `Task.from_dict` format.
@@ -275,6 +277,11 @@ class MessageQueueClient:
             created=datetime.now(UTC),
         )
         check_task_type(task.name)
+        with sending(task, queue_name):
+            self._publish_task(queue_name, task, task_data, priority)
+        return task.id
+
+    def _publish_task(self, queue_name: str, task: messages.TaskMessage, task_data: Any, priority: int) -> None:
         message = Message(encode(task), type="task", priority=priority)
         if queues := self._task_queues(queue_name):
             self._publish("", queues[task.priority], message)
@@ -289,7 +296,6 @@ class MessageQueueClient:
         else:
             self._declare(work_topology(queue_name))
             self._publish(TASK_QUEUES, work_queue(queue_name, task.priority), message)
-        return task.id
 
     def _publish(self, exchange: str, key: str, message: Message, *, mandatory: bool = True) -> None:
         if exchange:

@@ -45,6 +45,7 @@ from fogactors.tasks.flows.advance import Advancer
 from fogactors.tasks.flows.define import Flow
 from fogactors.tasks.flows.submit import Submission
 from fogactors.tasks.history import HistoryWriter
+from fogactors.tasks.interception import sending
 from fogactors.tasks.placement import place
 from fogactors.tasks.retry import step_for
 from fogactors.tasks.routes import TaskRoutes
@@ -52,7 +53,7 @@ from fogactors.tasks.slot import waiting
 from fogactors.tasks.task import TaskCall, TaskDef
 from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import check_deadline, delay_error, longest_s, time_limit_error
-from fogactors.tasks.tracing import causation_id, correlation_id, sending
+from fogactors.tasks.tracing import causation_id, correlation_id
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import RETRY_STEPS_S, retry_exchange
@@ -309,6 +310,14 @@ class Submitter:
         message = TaskMessage(id=id_, name=name, args=args, tier=tier or "", **times, **fields)
         return Handle(await self._send(_correlate(message), deadline_s), None, self, name=name)
 
+    def new_id(self) -> str:
+        """Reserve a task ID.
+
+        Returns:
+            An unused ID, which you can pass to `submit_raw` as `task_id`.
+        """
+        return next(self._ids)
+
     def _prepare(self, task: TaskMessage) -> TaskMessage:
         """Check that a task can run, and fill in its tier and queue."""
         self._require_supported()
@@ -515,13 +524,17 @@ class Submitter:
     async def _send(self, task: TaskMessage, deadline_s: float | None = None) -> str:
         """Publish a task and return its ID. If another task has the same idempotency key, return that task's ID."""
         self._prepare(task)
-        if not self._routes.is_fixed(task.tier):
-            await self._placements.prepare(task.tier)
-        if task.idempotency_key is not None:
-            return await self._keys.publish(task, task.idempotency_key)
-        # If this client does not share a clock with the workers, let the broker enforce the deadline.
-        await self._publish(task, deadline_s if task.deadline is None and not task.wait_s else None)
-        return task.id
+        async with sending(task, task.origin or "") as outgoing:
+            if not self._routes.is_fixed(task.tier):
+                await self._placements.prepare(task.tier)
+            if task.idempotency_key is not None:
+                task_id = await self._keys.publish(task, task.idempotency_key)
+                if outgoing is not None:
+                    outgoing.id = task_id
+                return task_id
+            # If this client does not share a clock with the workers, let the broker enforce the deadline.
+            await self._publish(task, deadline_s if task.deadline is None and not task.wait_s else None)
+            return task.id
 
     async def _publish(self, task: TaskMessage, expires_s: float | None = None) -> None:
         exchange, key, queue = self._route(task.priority, task.tier)
@@ -534,15 +547,14 @@ class Submitter:
                 self._routes.retry_routing_key(queue),
                 None,
             )
-        with sending(task, queue):
-            message = Message(
-                encode(task), type="task", correlation_id=task.correlation_id, priority=level, expiration=expires_s
-            )
-            size = len(message.body)
-            if self._max_body is not None and size > self._max_body:
-                text = f"task {task.name} is {size} bytes, over the limit of {self._max_body} (max_body)"
-                raise MessageTooLarge(f"{text}; submit a reference to the data instead", unsent=message)
-            await self._bus.publish(exchange, key, message, mandatory=True, timeout=self._publish_timeout_s)
+        message = Message(
+            encode(task), type="task", correlation_id=task.correlation_id, priority=level, expiration=expires_s
+        )
+        size = len(message.body)
+        if self._max_body is not None and size > self._max_body:
+            text = f"task {task.name} is {size} bytes, over the limit of {self._max_body} (max_body)"
+            raise MessageTooLarge(f"{text}; submit a reference to the data instead", unsent=message)
+        await self._bus.publish(exchange, key, message, mandatory=True, timeout=self._publish_timeout_s)
         if self._history is not None:
             self._history.add(task, queue, "queued", task.created)
 

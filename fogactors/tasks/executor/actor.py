@@ -27,7 +27,7 @@ from fogactors.tasks.context import current_node
 from fogactors.tasks.data_loss import LossWatcher
 from fogactors.tasks.events import TaskIsolated, TaskStarted, ThreadAbandoned
 from fogactors.tasks.executor.admission import Admission, Rejection, waited_s
-from fogactors.tasks.executor.attempt import Attempt, error_of
+from fogactors.tasks.executor.attempt import Attempt, intercept_task
 from fogactors.tasks.executor.cancellations import Cancellations, Loader
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.crashes import RECYCLE_AFTER, CrashCounter, possible_crashes
@@ -39,7 +39,6 @@ from fogactors.tasks.executor.intake import Intake
 from fogactors.tasks.executor.jobs import Job, Jobs, TimeLimits
 from fogactors.tasks.executor.limiter import Limiter
 from fogactors.tasks.executor.outcomes import (
-    AttemptOutcome,
     Cancelled,
     Crashed,
     Duplicate,
@@ -64,6 +63,7 @@ from fogactors.tasks.executor.watchdog import Watchdog
 from fogactors.tasks.flows.advance import Advancer
 from fogactors.tasks.flows.results import current_results
 from fogactors.tasks.history import HistoryWriter
+from fogactors.tasks.middleware import installed
 from fogactors.tasks.process.lifetime import current_deadline
 from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.requests import (
@@ -84,7 +84,6 @@ from fogactors.tasks.steps import StepClient, current_store
 from fogactors.tasks.task import Registry
 from fogactors.tasks.threads import ThreadPool
 from fogactors.tasks.tiers import Tiers
-from fogactors.tasks.tracing import NO_SPAN, Span, handling
 from fogactors.wire.topology import Topology
 
 KILL_S = 3.0
@@ -477,14 +476,20 @@ class TierExecutor(Actor[Any]):
                 wait_s=waited_s(task, now),
             )
         )
+        if installed:
+            held.interceptor = intercept_task(task, source.queue, held.definition, is_started=True)
         try:
-            span = handling(task, source.queue)
             # A task that declares no memory requirement may use up to the worker's whole capacity.
             memory_mb = task.memory_mb or self._capacity.size.memory_mb
-            attempt = self._attempt.run(
-                cast("Job", held.job), task, held.definition, slot.abandon_thread, memory_mb=memory_mb
+            outcome = await self._attempt.run(
+                cast("Job", held.job),
+                task,
+                held.definition,
+                slot.abandon_thread,
+                queue=source.queue,
+                interceptor=held.interceptor,
+                memory_mb=memory_mb,
             )
-            outcome = await (attempt if span is NO_SPAN else _in_span(span, attempt, held))
         except asyncio.CancelledError:
             if held.outcome is None:  # The executor itself is exiting.
                 raise
@@ -494,6 +499,8 @@ class TierExecutor(Actor[Any]):
         finally:
             held.job = None
             held.finished = config.now()
+            if held.interceptor is not None:
+                held.interceptor.abandon()
         # An interrupted attempt may have failed only because of the interruption.
         return outcome if held.outcome is None or isinstance(outcome, Succeeded) else held.outcome
 
@@ -707,12 +714,3 @@ def _split_batch(
         else:
             skipped.append(each)
     return batch, skipped + succeeded[RESULT_BATCH:]
-
-
-async def _in_span(span: Span, attempt: Awaitable[AttemptOutcome], held: HeldTask) -> AttemptOutcome:
-    """Run an attempt inside a tracing span, and record any failure on the span."""
-    with span as record_error:
-        outcome = await attempt
-        if not isinstance(outcome, (Succeeded, Cancelled)) and held.outcome is None:
-            record_error(error_of(outcome))
-        return outcome

@@ -10,6 +10,7 @@ import asyncio
 import inspect
 import random
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 import anyio
@@ -28,6 +29,7 @@ from fogactors.errors import (
 )
 from fogactors.messages import ErrorInfo, Reason, TaskMessage
 from fogactors.tasks.context import AttemptInfo
+from fogactors.tasks.executor.flows import flow_of
 from fogactors.tasks.executor.jobs import Job, TimeLimits
 from fogactors.tasks.executor.outcomes import (
     AttemptOutcome,
@@ -38,7 +40,8 @@ from fogactors.tasks.executor.outcomes import (
     RetryLater,
     Succeeded,
 )
-from fogactors.tasks.process.frames import Done, Failed, Mismatched
+from fogactors.tasks.interception import NO_RETRIES, Interceptor, intercept
+from fogactors.tasks.process.frames import DeliveryInfo, Done, Failed, Mismatched
 from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, next_delay, unwrap_step_outage
 from fogactors.tasks.task import TaskDef
@@ -48,17 +51,12 @@ from fogactors.tasks.tracing import join
 _NULL: Final = Raw(b"null")
 
 
-def error_of(outcome: RetryLater | FailedPermanently | Crashed | NotRun | Mismatch) -> ErrorInfo:
-    """Return the error that describes an unsuccessful attempt."""
-    match outcome:
-        case Crashed(text):
-            return ErrorInfo(type=ChildCrashed.__name__, message=text)
-        case NotRun(text):
-            return ErrorInfo(type=StartFailed.__name__, message=text)
-        case Mismatch(text):
-            return ErrorInfo(type=TaskArgumentError.__name__, message=text)
-        case _:
-            return outcome.error
+def intercept_task(
+    task: TaskMessage, queue: str, definition: TaskDef[..., Any] | None, *, is_started: bool
+) -> Interceptor | None:
+    """Return the interceptor for an attempt of a task, or `None` if there is no middleware."""
+    policy, mode = (definition.settings.retry, definition.mode) if definition else (NO_RETRIES, "async")
+    return intercept(task, queue, policy, is_started=is_started, mode=mode, flow_id=flow_of(task))
 
 
 def _bind(definition: TaskDef[..., Any], task: TaskMessage) -> tuple[tuple[Any, ...], dict[str, Any]]:
@@ -106,6 +104,8 @@ class Attempt:
         definition: TaskDef[..., Any],
         on_abandoned: Callable[[], Callable[[], None]],
         *,
+        queue: str = "",
+        interceptor: Interceptor | None = None,
         memory_mb: float | None = None,
     ) -> AttemptOutcome:
         """Run a task once and return the outcome.
@@ -116,18 +116,22 @@ class Attempt:
             definition: The task's definition.
             on_abandoned: Called if the task's thread keeps running after a timeout or cancellation. It returns a
                 function to call when the thread exits.
+            queue: The queue that delivered the task.
+            interceptor: The attempt's middleware, if there is any.
             memory_mb: The memory limit for a task in a child process, in MiB.
         """
         limit_s = task.time_limit or definition.settings.time_limit or self._time_limit_s
+        join(task.correlation_id or task.id, task.id, task.traceparent)
         try:
             if definition.mode == "process":
-                return await self._in_process(task, definition, limit_s, memory_mb)
-            args, kwargs = _bind(definition, task)
-            join(task.correlation_id or task.id, task.id)
+                return await self._in_process(task, definition, limit_s, memory_mb, queue)
+            fn, (args, kwargs) = definition.fn, _bind(definition, task)
+            if interceptor is not None:
+                fn, args, kwargs = interceptor.wrap(partial(fn, *args, **kwargs), limit_s), (), {}
             if definition.mode == "thread":
-                returned = await self._in_thread(job, definition.fn, args, kwargs, limit_s, on_abandoned)
+                returned = await self._in_thread(job, fn, args, kwargs, limit_s, on_abandoned)
             else:
-                returned = await self._in_loop(job, definition.fn, args, kwargs, limit_s)
+                returned = await self._in_loop(job, fn, args, kwargs, limit_s)
         except Skip:
             return Succeeded(_NULL)
         except ChildCrashed as error:
@@ -138,6 +142,10 @@ class Attempt:
             return FailedPermanently("bad_arguments", error_info(error))
         except _Remote as remote:
             failed = remote.failed
+            if interceptor is not None:
+                interceptor.reported = failed.reported
+            if failed.error.type == TaskArgumentError.__name__:
+                return FailedPermanently("bad_arguments", failed.error)
             return self._failed(task, definition.settings.retry, failed.error, failed.retryable, failed.retry_after_s)
         except (TimeLimitExceeded, MemoryLimitExceeded) as error:
             reason: Reason = "time_limit" if isinstance(error, TimeLimitExceeded) else "memory_limit"
@@ -237,7 +245,7 @@ class Attempt:
         return returned
 
     async def _in_process(
-        self, task: TaskMessage, definition: TaskDef[..., Any], limit_s: float, memory_mb: float | None
+        self, task: TaskMessage, definition: TaskDef[..., Any], limit_s: float, memory_mb: float | None, queue: str
     ) -> Succeeded | Mismatch:
         outcome = await self._pool.run(
             definition.module,
@@ -248,6 +256,7 @@ class Attempt:
             about=AttemptInfo.of(task),
             resources=[each.name for each in definition.resources.values()],
             service=definition.service,
+            delivery=DeliveryInfo(queue, flow_of(task), task.headers),
         )
         match outcome:
             case Done(value, note):
@@ -255,8 +264,6 @@ class Attempt:
             case Mismatched(reason):
                 return Mismatch(reason)
             case Failed():
-                if outcome.error.type == TaskArgumentError.__name__:
-                    raise TaskArgumentError(outcome.error.message)
                 raise _Remote(outcome)
 
 

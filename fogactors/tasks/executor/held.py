@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     import anyio
 
     from fogactors.tasks.client.handle import Handle
+    from fogactors.tasks.interception import Interceptor
     from fogactors.tasks.process.lifetime import PermitDeadline
     from fogactors.tasks.task import TaskDef
 
@@ -39,6 +40,7 @@ class HeldTask(Entry, kw_only=True):
         job: The asyncio task that runs the function, while it is running.
         started: When the attempt started, or `None` if it has not.
         finished: When the attempt finished, or `None` if it has not.
+        interceptor: The attempt's middleware, if there is any.
         result: The result of a successful attempt, once it has been sent to the store.
         read_results: Reads the input of a flow step that takes a `Results` argument.
         permit_deadline: When to kill the task's process unless its permit is renewed.
@@ -60,6 +62,7 @@ class HeldTask(Entry, kw_only=True):
     job: Job | None = None
     started: datetime | None = None
     finished: datetime | None = None
+    interceptor: Interceptor | None = None
     result: TaskResult | None = None
     read_results: Callable[[], AsyncIterator[Any]] | None = None
     permit_deadline: PermitDeadline | None = None

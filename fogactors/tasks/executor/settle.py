@@ -29,8 +29,8 @@ import anyio
 from fogactors.bus.base import UNCOUNTED_REQUEUE, Bus, Delivery, Message, fits_property
 from fogactors.bus.consuming import retry_publish
 from fogactors.calls import brief, error_info
-from fogactors.errors import BusError, QueueFull, TaskArgumentError
-from fogactors.messages import DeadLetter, ErrorInfo, TaskMessage, TaskResult, TaskState
+from fogactors.errors import BusError, ChildCrashed, QueueFull, TaskArgumentError
+from fogactors.messages import DeadLetter, ErrorInfo, Reason, TaskMessage, TaskResult, TaskState
 from fogactors.store import Recorded as RecordReply
 from fogactors.store.flows import FLOW_CANCELLED
 from fogactors.tasks.deadletter import from_task, publish_dead_letter, result_of, unhandled
@@ -44,6 +44,7 @@ from fogactors.tasks.events import (
     WorkerCrashed,
 )
 from fogactors.tasks.executor.admission import expired_outcome
+from fogactors.tasks.executor.attempt import intercept_task
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.crashes import RECYCLE_DELAY_S, CrashCounter
 from fogactors.tasks.executor.flows import FlowSteps
@@ -68,6 +69,7 @@ from fogactors.tasks.executor.outcomes import (
 from fogactors.tasks.executor.passed_on import PassedOn
 from fogactors.tasks.executor.store import GuardedStore
 from fogactors.tasks.history import HistoryWriter, State
+from fogactors.tasks.interception import reason_of, report_unreadable
 from fogactors.tasks.retry import MAX_DELAY_S, backoff_for_hops, retry_traceback, step_for
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.unknown import next_delay_s, unmatched
@@ -138,6 +140,10 @@ class Settler:
 
     async def reject(self, delivery: Delivery, dead_letter: DeadLetter, task: TaskMessage | None) -> None:
         """Dead-letter a message that no worker could run."""
+        if task is None:
+            await report_unreadable("task", dead_letter, delivery.queue)
+        elif dead_letter.error and (interceptor := intercept_task(task, delivery.queue, None, is_started=False)):
+            await interceptor.report(dead_letter.error, dead_letter.reason, is_final=True)
         if not await self._persist(delivery, partial(self._reject, delivery, dead_letter, task)):
             await delivery.requeue()
 
@@ -188,6 +194,7 @@ class Settler:
             case Recorded():
                 pass
             case Crashed(error):
+                await _report(held, ErrorInfo(type=ChildCrashed.__name__, message=error), "worker_lost", is_final=False)
                 self._emit(WorkerCrashed(**self._event_fields(held), error=error))
                 self._add_history(held, "crashed", ErrorInfo(type="WorkerCrashed", message=error))
                 return await self._requeue_as_crash(held)
@@ -224,6 +231,7 @@ class Settler:
             self._announce_result(held, result)
 
     async def _retry_later(self, held: HeldTask, outcome: RetryLater) -> None:
+        await _report(held, outcome.error, reason_of(outcome.error.type), is_final=False)
         due = self._now() + timedelta(seconds=outcome.delay_s)
         changes = {
             "attempt": held.task.attempt + 1,
@@ -247,6 +255,7 @@ class Settler:
             # The dead letter outlives the flow, so include the previous step's result in the arguments for a replay.
             dead_letter.body = amend(dead_letter.body, {"args": held.task.args}, dead_letter.content_type)
         await self._dead_letter(dead_letter)
+        await _report(held, outcome.error, outcome.reason, is_final=True)
         result = result_of(dead_letter, held.task)
         if result is not None:
             result.started = held.started
@@ -411,6 +420,15 @@ class Settler:
 
     def _event_fields(self, held: HeldTask) -> dict[str, Any]:
         return held.event_fields(self._worker, self._now())
+
+
+async def _report(held: HeldTask, error: ErrorInfo, reason: Reason, *, is_final: bool) -> None:
+    """Pass a failure to the middleware, unless it has already received it."""
+    held.interceptor = held.interceptor or intercept_task(
+        held.task, held.delivery.queue, held.definition, is_started=False
+    )
+    if held.interceptor is not None:
+        await held.interceptor.report(error, reason, is_final=is_final)
 
 
 def _copy(held: HeldTask, changes: dict[str, Any], level: int | None = None) -> Message:

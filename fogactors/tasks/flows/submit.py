@@ -18,8 +18,9 @@ from fogactors.store.flows import END, PAGE, PAGE_BYTES, FlowHead, FlowNode
 from fogactors.tasks.flows.advance import Advancer, as_task, failure_of
 from fogactors.tasks.flows.define import Flow, Plan, Planned
 from fogactors.tasks.flows.handle import FlowClient, FlowHandle
+from fogactors.tasks.interception import sending
 from fogactors.tasks.task import TaskDef
-from fogactors.tasks.tracing import causation_id, correlation_id, sending
+from fogactors.tasks.tracing import causation_id, correlation_id
 from fogactors.wire.codec import encode
 
 R = TypeVar("R")
@@ -32,7 +33,7 @@ MAX_STEP_BYTES: Final = 512 * 1024
 class Submission(Generic[R]):
     """A flow submission that is in progress.
 
-    Call `add` for each batch that `batches` yields, and call `abort` if an error occurs.
+    Inside `with submission.hooks`, call `add` for each batch that `batches` yields, and `abort` if an error occurs.
 
     `batches` does not need an event loop, so a blocking caller can consume the flow's generators in its own thread.
 
@@ -59,9 +60,9 @@ class Submission(Generic[R]):
             correlation_id=correlation_id() or id_,
             causation_id=causation_id(),
         )
-        # Use one span for all steps. If no trace is active, separate spans would each start a new trace.
-        with sending(whole := as_task(head), flow.name):
-            self._head = replace(head, traceparent=whole.traceparent)
+        self._head, self._whole = head, as_task(head)
+        self.hooks = sending(self._whole, flow.name, is_flow=True)
+        """The submit middleware. It runs once for the whole flow, because workers publish most of the steps."""
         self._flow = flow
         self._plan = Plan(flow)
         self._draft = draft
@@ -73,15 +74,17 @@ class Submission(Generic[R]):
 
     async def run(self, batch_size: int = PAGE) -> None:
         """Submit the whole flow. Raises the same errors as `Flow.submit`."""
-        try:
-            for batch in self.batches(batch_size):
-                await self.add(batch)
-        except BaseException as error:
-            await self.abort(error)
-            raise
+        async with self.hooks:
+            try:
+                for batch in self.batches(batch_size):
+                    await self.add(batch)
+            except BaseException as error:
+                await self.abort(error)
+                raise
 
     def batches(self, batch_size: int = PAGE) -> Iterator[list[FlowNode]]:
         """Yield the flow's nodes in batches. Stop early if the flow has already finished."""
+        self._head = replace(self._head, traceparent=self._whole.traceparent, headers=self._whole.headers)
         for _ in Plan(self._flow, is_trial=True):
             pass
         batch, size, until = list[FlowNode](), 0, time.monotonic() + self._advancer.timings.flow_batch_s
@@ -154,7 +157,7 @@ class Submission(Generic[R]):
         self._new_placements.add(task.tier)
         task.correlation_id, task.causation_id = self._head.correlation_id, self._head.id
         task.after, task.parameter = node.after or None, parameter
-        task.traceparent = self._head.traceparent
+        task.traceparent, task.headers = self._head.traceparent, self._head.headers
         if node.slot == END:
             self._head = replace(self._head, result_ttl=task.result_ttl)
         body = encode(task)

@@ -11,6 +11,8 @@ import os
 import signal
 import sys
 from contextlib import ExitStack, suppress
+from contextvars import copy_context
+from datetime import UTC, datetime
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -19,7 +21,9 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, cast
 from fogactors.calls import error_info, release_locals
 from fogactors.errors import StartFailed, TaskArgumentError, TaskResultError, UnknownTask
 from fogactors.tasks.context import Context
+from fogactors.tasks.interception import Interceptor
 from fogactors.tasks.logs import configure_logging
+from fogactors.tasks.middleware import Execution, installed
 from fogactors.tasks.process.channel import channel
 from fogactors.tasks.process.frames import (
     ChildReady,
@@ -40,10 +44,11 @@ from fogactors.tasks.process.frames import (
 from fogactors.tasks.resources import ProcessResources
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, unwrap_step_outage
 from fogactors.tasks.task import TaskDef
-from fogactors.tasks.tracing import correlated, traced
+from fogactors.tasks.tracing import join
 
 if TYPE_CHECKING:
     import io
+    from collections.abc import Callable
     from types import FrameType
 
 _DESCRIPTORS: Final = 65_536
@@ -190,7 +195,7 @@ def _open(command: OpenResource, resources: ProcessResources) -> ChildReady | Fa
 
 
 def _run(job: RunTask, resources: ProcessResources) -> Outcome | ResourceFailed:
-    policy = RetryPolicy()
+    policy, interceptor = RetryPolicy(), None
     try:
         definition = _find(job.module, job.name)
         policy = definition.settings.retry
@@ -204,21 +209,50 @@ def _run(job: RunTask, resources: ProcessResources) -> Outcome | ResourceFailed:
             kwargs.update({name: resources.get(each) for name, each in definition.resources.items()})
         except StartFailed as error:
             return ResourceFailed(str(error))
-        with correlated(job.about.correlation_id, job.about.id), traced(job.traceparent):
-            returned = definition.fn(*args, **kwargs)
-            if inspect.iscoroutine(returned):  # A synchronous decorator can wrap an async function.
-                import asyncio
-
-                returned = asyncio.run(returned)
+        context = copy_context()  # Do not let context variables leak into the next task.
+        context.run(join, job.about.correlation_id, job.about.id, job.traceparent)
+        call, interceptor = partial(_call, definition.fn, args, kwargs), _intercept(job, policy)
+        returned = context.run(call) if interceptor is None else context.run(interceptor.call, call)
     except Skip as skip:
         release_locals(skip)
         return Done()
     except BaseException as error:  # Even SystemExit and KeyboardInterrupt must not terminate this process.
-        return _failed(error, policy)
+        return _failed(error, policy, interceptor and interceptor.reported)
     try:
         return Done(bytes(definition.encode_result(returned)))
     except TaskResultError as error:
         return Done(note=str(error))
+
+
+def _call(fn: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    returned = fn(*args, **kwargs)
+    if inspect.iscoroutine(returned):  # A synchronous decorator can wrap an async function.
+        import asyncio
+
+        return asyncio.run(returned)
+    return returned
+
+
+def _intercept(job: RunTask, policy: RetryPolicy) -> Interceptor | None:
+    if not installed or job.delivery is None:
+        return None
+    execution = Execution(
+        kind="task",
+        id=job.about.id,
+        name=job.name,
+        queue=job.delivery.queue,
+        attempt=job.about.attempt,
+        max_attempts=job.about.max_attempts,
+        flow_id=job.delivery.flow_id,
+        correlation_id=job.about.correlation_id,
+        traceparent=job.traceparent,
+        headers=job.delivery.headers or {},
+        mode="process",
+        started=datetime.now(UTC),
+        _args=job.args,
+        _policy=policy,
+    )
+    return Interceptor(execution)
 
 
 def _find(module: str, name: str) -> TaskDef[..., Any]:
@@ -229,10 +263,10 @@ def _find(module: str, name: str) -> TaskDef[..., Any]:
     raise UnknownTask(f"module {module!r} has no task named {name!r}")
 
 
-def _failed(error: BaseException, policy: RetryPolicy) -> Failed:
+def _failed(error: BaseException, policy: RetryPolicy, reported: bool | None = None) -> Failed:
     release_locals(error)
     error = unwrap_step_outage(error)
-    return Failed(error_info(error), policy.retries(error), error.delay if isinstance(error, Retry) else None)
+    return Failed(error_info(error), policy.retries(error), error.delay if isinstance(error, Retry) else None, reported)
 
 
 if __name__ == "__main__":

@@ -18,6 +18,7 @@ from fogactors import errors
 from fogactors.calls import error_info
 from fogactors.messages import ErrorInfo
 from fogactors.tasks.context import AttemptInfo
+from fogactors.tasks.interception import Stamp
 from fogactors.tasks.logs import LogStyle
 
 HEADER: Final = struct.Struct("!I")
@@ -59,6 +60,14 @@ class OpenResource(Struct, frozen=True, array_like=True, tag="open"):
     resource: str
 
 
+class DeliveryInfo(Struct, frozen=True, array_like=True):
+    """The details of a task's message that only middleware needs."""
+
+    queue: str
+    flow_id: str | None
+    headers: dict[str, str] | None
+
+
 class RunTask(Struct, frozen=True, array_like=True, tag="run"):
     """The command to run a task.
 
@@ -66,6 +75,7 @@ class RunTask(Struct, frozen=True, array_like=True, tag="run"):
         args: The arguments as JSON, in the format of `TaskMessage.args`.
         traceparent: The trace context of the attempt.
         step_bytes: The maximum size of a step's result.
+        delivery: The details for middleware, or `None` if the caller is not an executor.
     """
 
     module: str
@@ -74,6 +84,7 @@ class RunTask(Struct, frozen=True, array_like=True, tag="run"):
     about: AttemptInfo = AttemptInfo()
     traceparent: str | None = None
     step_bytes: int = MAX_FRAME
+    delivery: DeliveryInfo | None = None
 
 
 class ChildReady(Struct, frozen=True, array_like=True, tag="ready"):
@@ -110,11 +121,13 @@ class Failed(Struct, frozen=True, array_like=True, tag="failed"):
         retryable: Whether the retry policy allows a retry for this exception. The child process decides, because the
             parent does not have access to the exception class.
         retry_after_s: The delay that the task requested by raising `Retry`.
+        reported: The value of `Interceptor.reported`, so that the parent does not report the failure again.
     """
 
     error: ErrorInfo
     retryable: bool
     retry_after_s: float | None = None
+    reported: bool | None = None
 
 
 class Progress(Struct, frozen=True, array_like=True, tag="progress"):
@@ -140,11 +153,22 @@ class PutStep(Struct, frozen=True, array_like=True, tag="put step"):
 
 
 class RelayedCall(Struct, frozen=True, array_like=True):
-    """A task to submit, represented by the arguments to pass to `Submitter.submit_raw`."""
+    """A task to submit, represented by the arguments to pass to `Submitter.submit_raw`.
+
+    `stamp` is set if submit middleware has run in the child.
+    """
 
     name: str
     args: bytes
     options: dict[str, Any]
+    stamp: Stamp | None = None
+
+
+class ReserveTasks(Struct, frozen=True, array_like=True, tag="reserve"):
+    """The operation that returns an ID and a queue for each call, because submit middleware needs them in advance."""
+
+    service: str
+    options: list[dict[str, Any]]
 
 
 class SubmitTasks(Struct, frozen=True, array_like=True, tag="submit"):
@@ -155,11 +179,13 @@ class SubmitTasks(Struct, frozen=True, array_like=True, tag="submit"):
 
 
 class PublishEvent(Struct, frozen=True, array_like=True, tag="publish"):
-    """The operation that publishes an event. `data` is JSON."""
+    """The operation that publishes an event. `data` is JSON. See `RelayedCall` for `stamp`."""
 
     service: str
     event_type: str
     data: bytes
+    event_id: str
+    stamp: Stamp | None = None
 
 
 class CancelTask(Struct, frozen=True, array_like=True, tag="cancel"):
@@ -177,7 +203,7 @@ class GetTaskStatus(Struct, frozen=True, array_like=True, tag="status"):
     task_id: str
 
 
-ServiceOperation = SubmitTasks | PublishEvent | CancelTask | GetTaskStatus
+ServiceOperation = ReserveTasks | SubmitTasks | PublishEvent | CancelTask | GetTaskStatus
 Operation = GetStep | PutStep | ServiceOperation
 
 

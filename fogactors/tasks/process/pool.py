@@ -29,6 +29,7 @@ from fogactors.tasks.process.frames import (
     HEADER,
     MAX_FRAME,
     Command,
+    DeliveryInfo,
     Failed,
     ImportModule,
     Initialize,
@@ -46,6 +47,7 @@ from fogactors.tasks.process.guard import ProcessGroup
 from fogactors.tasks.process.lifetime import Guard, current_deadline
 from fogactors.tasks.process.memory import MemoryWatch, ProcessTree
 from fogactors.tasks.process.relay import Relay, RelayTarget
+from fogactors.tasks.process.setup import preloaded
 from fogactors.tasks.resources import CLOSE_S
 from fogactors.tasks.steps import current_store
 from fogactors.tasks.tracing import traceparent
@@ -205,7 +207,7 @@ class ProcessPool:
         size: The maximum number of processes.
         idle_limit: The limits on idle processes. By default, only `size` limits them.
         recycle_after: The number of tasks after which a process is replaced, in case its libraries leak memory.
-        start_s: The timeout in seconds for starting a process. It also applies separately to importing a task's module.
+        start_s: The timeout in seconds for starting a process. It also applies separately to importing each module.
         timings: Internal timeouts and intervals.
     """
 
@@ -255,6 +257,7 @@ class ProcessPool:
         about: AttemptInfo = AttemptInfo(),
         resources: Sequence[str] = (),
         service: RelayTarget | None = None,
+        delivery: DeliveryInfo | None = None,
     ) -> Outcome:
         """Run a task in a worker process, waiting for a free process if necessary.
 
@@ -270,6 +273,7 @@ class ProcessPool:
             about: Information about the attempt.
             resources: The names of the resources to open before the time limit starts.
             service: The task's service.
+            delivery: The details of the task's message, for middleware.
 
         Raises:
             TimeLimitExceeded, MemoryLimitExceeded: The task exceeded a limit and was killed.
@@ -279,7 +283,7 @@ class ProcessPool:
             TaskError: The pool is closed.
         """
         steps = current_store.get()
-        job = RunTask(module, name, args, about, traceparent(), steps.max_bytes if steps else MAX_FRAME)
+        job = RunTask(module, name, args, about, traceparent(), steps.max_bytes if steps else MAX_FRAME, delivery)
         async with self._slots:
             child = await self._lease(name, resources, memory_mb)
             try:
@@ -395,17 +399,20 @@ class ProcessPool:
         return child
 
     async def _load(self, child: _Child, job: RunTask, memory_mb: float | None) -> Failed | None:
-        if job.module in child.loaded:
-            return None
-        before_mb = child.measure()
-        with anyio.move_on_after(self._start_s):
-            reply = await child.ask(ImportModule(job.module), _watch(child, job, memory_mb))
+        """Import the application's setup modules, and then the task's module."""
+        for module in (*preloaded, job.module):
+            if module in child.loaded:
+                continue
+            before_mb, reply = child.measure(), None
+            with anyio.move_on_after(self._start_s):
+                reply = await child.ask(ImportModule(module), _watch(child, job, memory_mb))
+            if reply is None:
+                raise TimeLimitExceeded(f"importing {module} took longer than {self._start_s:g} s")
             if isinstance(reply, Failed):
                 return reply
-            child.loaded.add(job.module)
+            child.loaded.add(module)
             child.fresh_mb += child.measure() - before_mb
-            return None
-        raise TimeLimitExceeded(f"importing {job.module} took longer than {self._start_s:g} s")
+        return None
 
     async def _open(
         self, child: _Child, job: RunTask, resources: Sequence[str], timeout: float | None, memory_mb: float | None

@@ -430,8 +430,8 @@ class Scheduler:
                 published.add(due)
                 self.emit(RunSubmitted(schedule=claimed.id, task_id=task_id, due=due.isoformat()))
             self._publish_errors.pop(claimed.id, None)
-        except FogError as error:
-            failure = self._publish_errors[claimed.id] = str(error)
+        except Exception as error:  # Submit middleware may raise any exception.
+            failure = self._publish_errors[claimed.id] = str(error) if isinstance(error, FogError) else repr(error)
             if failure != claimed.error:
                 self.emit(ScheduleFailed(schedule=claimed.id, error=failure))
 

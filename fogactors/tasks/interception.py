@@ -1,0 +1,384 @@
+"""Call the middleware hooks. `sending` wraps a submission, and an `Interceptor` wraps an attempt.
+
+Worker processes import this module at startup, so anyio and asyncio are imported only where they are used.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import math
+import sys
+import threading
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import AsyncExitStack, ExitStack, contextmanager, nullcontext
+from contextvars import ContextVar, copy_context
+from datetime import UTC, datetime
+from functools import partial
+from types import FrameType, TracebackType
+from typing import Any, Final, Literal
+
+from fogactors import errors
+from fogactors.messages import DeadLetter, ErrorInfo, EventMessage, Reason, RpcRequest, TaskMessage
+from fogactors.tasks.middleware import Execution, Failure, Middleware, Outgoing, installed
+from fogactors.tasks.retry import RetryPolicy, Skip, unwrap_step_outage
+from fogactors.tasks.tracing import correlated, traced, traceparent
+
+MAX_HEADERS: Final = 16_384
+"""The maximum total length of a message's header names and values, in characters."""
+REPORT_S: Final = 10.0
+"""How long a worker waits for the `on_failure` hooks that it runs in a separate thread, in seconds."""
+INTERNAL: Final = "fogactors."
+"""The name prefix of internal calls, such as the queue statistics requests to `fogactors up`. They have no hooks."""
+
+Envelope = TaskMessage | EventMessage | RpcRequest
+Stamp = tuple[dict[str, str] | None, str | None]
+"""The headers and the `traceparent` that submit middleware has chosen for a message."""
+
+NO_RETRIES: Final = RetryPolicy()
+_UNUSED: Final = nullcontext()
+_relayed: Final[ContextVar[Stamp | None]] = ContextVar("fogactors relayed stamp", default=None)
+
+
+def _describe(message: Envelope) -> dict[str, Any]:
+    """Return the fields that `Outgoing` and `Execution` share."""
+    if isinstance(message, TaskMessage):
+        kind, id_, name, args = "task", message.id, message.name, message.args
+    elif isinstance(message, EventMessage):
+        kind, id_, name, args = "event", message.event_id, message.event_type, message.data
+    else:
+        kind, id_, name, args = "call", message.id, message.service, message.args
+    return {
+        "kind": kind,
+        "id": id_,
+        "name": name,
+        "correlation_id": message.correlation_id or id_,
+        "traceparent": message.traceparent,
+        "headers": dict(message.headers or ()),
+        "_args": args,
+    }
+
+
+def _is_internal(message: Envelope) -> bool:
+    return isinstance(message, RpcRequest) and message.service.startswith(INTERNAL)
+
+
+def _log_error(middleware: Middleware, hook: str, about: Outgoing | Execution) -> None:
+    logging.getLogger("fogactors.middleware").exception(
+        "%s.%s failed for %s %s; the outcome is unchanged", type(middleware).__qualname__, hook, about.kind, about.name
+    )
+
+
+class _Guard:
+    """A wrapper for a hook's context manager. It keeps the hook from hiding an exception or undoing a success."""
+
+    def __init__(self, middleware: Middleware, hook: str, about: Outgoing | Execution) -> None:
+        self._names = middleware, hook, about
+        self._may_replace = hook != "submit"  # The caller needs the original error to tell whether a message was sent.
+        self._manager: Any = getattr(middleware, hook)(about)
+        if inspect.isgenerator(self._manager) or inspect.isasyncgen(self._manager):
+            decorator = "contextmanager" if inspect.isgenerator(self._manager) else "asynccontextmanager"
+            name = f"{type(middleware).__qualname__}.{hook}"
+            raise errors.ConfigError(f"{name} must return a context manager; decorate it with @{decorator}")
+
+    def __enter__(self) -> None:
+        self._manager.__enter__()
+
+    def __exit__(self, *exc_info: Any) -> None:
+        try:
+            self._manager.__exit__(*exc_info)
+        except Exception as raised:
+            if self._propagates(raised, exc_info[1]):
+                raise
+
+    async def __aenter__(self) -> None:
+        await self._manager.__aenter__()
+
+    async def __aexit__(self, *exc_info: Any) -> None:
+        try:
+            await self._manager.__aexit__(*exc_info)
+        except Exception as raised:
+            if self._propagates(raised, exc_info[1]):
+                raise
+
+    def _propagates(self, raised: Exception, original: BaseException | None) -> bool:
+        is_failure = isinstance(original, Exception) and not isinstance(original, Skip)
+        if raised is original or (self._may_replace and is_failure):
+            return True
+        _log_error(*self._names)
+        return False
+
+
+# -- submitting
+
+
+def sending(message: Envelope, destination: str, *, is_flow: bool = False) -> Sending | nullcontext[None]:
+    """Return a context manager in which to encode and publish a message. It sets the `traceparent` and the headers."""
+    message.traceparent = message.traceparent or traceparent()
+    if (stamp := _relayed.get()) is not None:
+        message.headers, message.traceparent = stamp
+    elif installed and not _is_internal(message):
+        return Sending(message, destination, is_flow=is_flow)
+    return _UNUSED
+
+
+@contextmanager
+def relayed(stamp: Stamp | None) -> Generator[None]:
+    """Within the block, apply `stamp` instead of the submit hooks, because a worker process has already run them."""
+    token = _relayed.set(stamp)
+    try:
+        yield
+    finally:
+        _relayed.reset(token)
+
+
+class Sending:
+    """A context manager that runs the submit hooks for one message.
+
+    With `async with`, the hooks run in the thread that is waiting for the blocking API, if there is one. They have a
+    dedicated context, because the hooks of a batch overlap in that thread.
+    """
+
+    def __init__(self, message: Envelope, destination: str, *, is_flow: bool = False) -> None:
+        self._message = message
+        self._outgoing = Outgoing(**_describe(message), destination=destination)
+        if is_flow:
+            self._outgoing.kind = "flow"
+        self._context = copy_context()
+        self._stack = ExitStack()
+
+    def __enter__(self) -> Outgoing:
+        self._context.run(self._enter)
+        return self._outgoing
+
+    def __exit__(self, *exc_info: Any) -> None:
+        self._context.run(self._stack.__exit__, *exc_info)
+
+    async def __aenter__(self) -> Outgoing:
+        from fogactors.bridge import run_in_calling_thread
+
+        return await run_in_calling_thread(self.__enter__)
+
+    async def __aexit__(self, *exc_info: Any) -> None:
+        from fogactors.bridge import run_in_calling_thread
+
+        await run_in_calling_thread(partial(self.__exit__, *exc_info))
+
+    def _enter(self) -> None:
+        outgoing, message = self._outgoing, self._message
+        with ExitStack() as stack:
+            for each in tuple(installed):
+                stack.enter_context(_Guard(each, "submit", outgoing))
+            _check_headers(outgoing)
+            message.headers, message.traceparent = dict(outgoing.headers) or None, outgoing.traceparent
+            self._stack = stack.pop_all()
+
+
+def _check_headers(outgoing: Outgoing) -> None:
+    """Raise `WireError` if a consumer would reject the message as malformed."""
+    subject, headers = f"{outgoing.kind} {outgoing.name}", dict[Any, Any](outgoing.headers)
+    for name, value in headers.items():
+        if type(name) is not str or type(value) is not str:
+            raise errors.WireError(
+                f"{subject}: header {name!r:.60} has a value of type {type(value).__name__}; "
+                "header names and values must be strings"
+            )
+    if (size := sum(len(name) + len(value) for name, value in headers.items())) > MAX_HEADERS:
+        raise errors.WireError(
+            f"{subject}: the headers have {size} characters, over the limit of {MAX_HEADERS}; "
+            "pass large values as arguments"
+        )
+    parent: Any = outgoing.traceparent
+    if parent is not None and (type(parent) is not str or len(parent) > 1000):
+        raise errors.WireError(f"{subject}: traceparent must be a string of at most 1000 characters or None")
+
+
+# -- executing
+
+
+def intercept(
+    message: Envelope, queue: str, policy: RetryPolicy = NO_RETRIES, *, is_started: bool = True, **fields: Any
+) -> Interceptor | None:
+    """Return an interceptor for one attempt, or `None` if there is no middleware. `fields` go to `Execution`."""
+    if not installed or _is_internal(message):
+        return None
+    if isinstance(message, TaskMessage):
+        fields |= {"attempt": message.attempt, "max_attempts": max(1, message.max_attempts)}
+    elif isinstance(message, EventMessage):
+        fields |= {"attempt": message.attempt, "max_attempts": policy.attempts}
+    started = datetime.now(UTC) if is_started else None
+    return Interceptor(Execution(**_describe(message), queue=queue, started=started, _policy=policy, **fields))
+
+
+async def report_unreadable(kind: Literal["task", "event"], dead_letter: DeadLetter, queue: str) -> None:
+    """Call the `on_failure` hooks for a message that could not be decoded."""
+    if installed and dead_letter.error is not None:
+        execution = Execution(kind=kind, id=dead_letter.id, name=dead_letter.name or "", queue=queue)
+        await Interceptor(execution).report(dead_letter.error, dead_letter.reason, is_final=True)
+
+
+class Interceptor:
+    """The middleware of one attempt.
+
+    A failure can be noticed in two places. The wrapped function reports its own exception, while the exception still
+    has its local variables. The worker calls `report` for every failure, which covers those that the function cannot
+    report. The first report wins, unless it announced a retry that does not happen.
+    """
+
+    def __init__(self, execution: Execution) -> None:
+        self.execution = execution
+        self._chain = tuple(installed)
+        self._lock = threading.Lock()
+        self.reported: bool | None = None
+        """Whether the reported failure was final, or `None` if no failure has been reported."""
+        self._is_abandoned = False
+        self._thread: int | None = None
+        self._interrupted: BaseException | None = None
+        """The exception that shows where the function was interrupted."""
+
+    def wrap(self, call: Callable[[], Any], limit_s: float) -> Callable[[], Any]:
+        """Return a function that runs `call` inside the hooks. Call this method just before the time limit starts."""
+        import asyncio
+
+        run_async = partial(self._call_async, asyncio.get_running_loop().time() + limit_s, limit_s)
+        if self.execution.mode == "async":
+            return partial(run_async, call)
+
+        def run() -> Any:
+            value = self.call(call)
+            # A synchronous decorator may return a coroutine, which then runs in the event loop.
+            return run_async(lambda: value) if inspect.iscoroutine(value) else value
+
+        return run
+
+    def call(self, call: Callable[[], Any]) -> Any:
+        """Run a synchronous function inside the hooks, in the current thread."""
+        self._thread = threading.get_ident()
+        try:
+            with ExitStack() as stack:
+                for each in self._chain:
+                    stack.enter_context(_Guard(each, "execute", self.execution))
+                return call()
+        except BaseException as error:
+            if not self._is_abandoned and (failure := self._failure_of(error)) is not None:
+                self._notify(failure)
+                del failure  # Break the reference cycle between the exception and this frame.
+            raise
+        finally:
+            self._thread = None
+
+    async def _call_async(self, deadline: float, limit_s: float, call: Callable[[], Awaitable[Any]]) -> Any:
+        import asyncio
+
+        timeout = None
+        try:
+            async with AsyncExitStack() as stack:
+                for each in self._chain:
+                    await stack.enter_async_context(_Guard(each, "execute_async", self.execution))
+                try:
+                    return await call()
+                except asyncio.CancelledError as error:
+                    if asyncio.get_running_loop().time() < deadline:
+                        raise
+                    # Let the hooks tell a time limit, which is a failure, from a cancellation, which is not.
+                    timeout = errors.TimeLimitExceeded(f"the attempt exceeded its time limit of {limit_s:g} s")
+                    raise timeout.with_traceback(error.__traceback__) from None
+        except BaseException as error:
+            job = asyncio.current_task()
+            if isinstance(error, (asyncio.CancelledError, GeneratorExit)) or (job is not None and job.cancelling()):
+                self._interrupted = error  # Only the worker knows whether an interrupted attempt has failed.
+            elif (failure := self._failure_of(error)) is not None:
+                await self._notify_in_thread(failure)
+                del failure
+            if error is timeout:
+                raise asyncio.CancelledError from None
+            raise
+        finally:
+            del timeout
+
+    def abandon(self) -> None:
+        """Record that the worker has stopped waiting for the function. Its thread then reports no failure."""
+        self._is_abandoned = True
+        if (thread := self._thread) is not None:
+            frame = sys._current_frames().get(thread)  # pyright: ignore[reportPrivateUsage]
+            self._interrupted = errors.TimeLimitExceeded().with_traceback(_stack_of(frame))
+
+    async def report(self, error: ErrorInfo, reason: Reason, *, is_final: bool) -> None:
+        """Call the `on_failure` hooks for a failure that the worker has noticed, unless it was already reported."""
+        if not self._is_new(is_final):
+            return
+        exception, interrupted = _exception_of(error), self._interrupted
+        if interrupted is not None and reason == "time_limit":
+            exception.__traceback__ = interrupted.__traceback__
+        elif interrupted is not None and type(interrupted).__name__ == error.type:
+            exception = interrupted
+        await self._notify_in_thread(Failure(exception, reason, is_final))
+
+    def _failure_of(self, error: BaseException) -> Failure | None:
+        """Describe the function's exception. Return `None` if the exception does not count as a failed attempt."""
+        kind = self.execution.kind
+        if isinstance(error, Skip) and kind != "call":
+            return None
+        if kind == "task" and isinstance(unwrap_step_outage(error), (errors.StepStoreUnavailable, errors.StartFailed)):
+            return None
+        return Failure(error, reason_of(type(error).__name__), not self.execution.will_retry(error))
+
+    def _is_new(self, is_final: bool) -> bool:
+        return self.reported is None or (is_final and not self.reported)
+
+    def _notify(self, failure: Failure) -> None:
+        with self._lock:
+            if not self._is_new(failure.is_final):
+                return
+            self.reported = failure.is_final
+        execution = self.execution
+        with correlated(execution.correlation_id, execution.id), traced(execution.traceparent):
+            for each in self._chain:
+                try:
+                    each.on_failure(execution, failure)
+                except BaseException:  # Not even `sys.exit()` may keep the worker from settling the message.
+                    _log_error(each, "on_failure", execution)
+
+    async def _notify_in_thread(self, failure: Failure) -> None:
+        import anyio.to_thread
+
+        if all(type(each).on_failure is Middleware.on_failure for each in self._chain):
+            return
+        log, name = logging.getLogger("fogactors.middleware"), self.execution.name
+        try:
+            with anyio.fail_after(REPORT_S):
+                limiter = anyio.CapacityLimiter(math.inf)  # The application may be using all of the default threads.
+                await anyio.to_thread.run_sync(self._notify, failure, abandon_on_cancel=True, limiter=limiter)
+        except TimeoutError:
+            log.warning("on_failure for %s has not returned within %g s; continuing without it", name, REPORT_S)
+        except RuntimeError as error:  # No more threads can be started.
+            log.warning("cannot call on_failure for %s: %s", name, error)
+
+
+_REASONS: Final[dict[str, Reason]] = {
+    errors.TaskArgumentError.__name__: "bad_arguments",
+    errors.TimeLimitExceeded.__name__: "time_limit",
+    errors.MemoryLimitExceeded.__name__: "memory_limit",
+}
+
+
+def reason_of(error_type: str) -> Reason:
+    """Return the category of a failed attempt, given the name of its exception class."""
+    return _REASONS.get(error_type, "failed")
+
+
+def _exception_of(error: ErrorInfo) -> BaseException:
+    """Recreate a fogactors error with its original class, and any other exception as a `RemoteError`."""
+    kind = vars(errors).get(error.type)
+    if isinstance(kind, type) and issubclass(kind, errors.FogError) and kind.__init__ is errors.FogError.__init__:
+        return kind(error.message)
+    return errors.RemoteError(error.type, error.message, traceback=error.traceback)
+
+
+def _stack_of(frame: FrameType | None) -> TracebackType | None:
+    """Return a traceback that leads from `Interceptor.call` to a running frame."""
+    stack = None
+    while frame is not None and frame.f_code is not Interceptor.call.__code__:
+        stack = TracebackType(stack, frame, frame.f_lasti, frame.f_lineno or 0)
+        frame = frame.f_back
+    return stack
