@@ -125,6 +125,7 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
         after: The preceding node, if the task is a step in a flow.
         parameter: The parameter that receives the preceding node's result.
         sequence: The position of a flow step among the steps that were published to its queue.
+        binary: The paths of the `bytes` values in the arguments and the result (see `fogactors.tasks.binary`).
     """
 
     schema: str = _schema("task/1")
@@ -159,6 +160,7 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
     after: Annotated[int, Meta(ge=-(2**31), le=2**31)] | None = None
     parameter: Text | None = None
     sequence: Annotated[int, Meta(ge=0, le=2**53)] | None = None
+    binary: tuple[str, ...] = ()
     result_ttl: Seconds | None = None
     headers: Headers | None = None
 

@@ -27,6 +27,7 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime
+from functools import cached_property
 from typing import Any, Final, Generic, Literal, TypedDict, TypeVar, Unpack
 
 import anyio
@@ -42,6 +43,7 @@ from fogactors.messaging import compat
 from fogactors.messaging.session import Connected, Session
 from fogactors.store import RESULT_TTL_S, Store
 from fogactors.store.connect import NO_STORE, Storeless, close_store, create_store
+from fogactors.tasks.binary import binary_paths
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S
 from fogactors.tasks.client.submitter import Submitter
@@ -603,6 +605,10 @@ class _Handler(TaskDef[[QueueTask[Any]], Any]):
 
     def ready(self) -> None:
         self._data.ready()
+
+    @cached_property
+    def binary(self) -> tuple[str, ...]:
+        return binary_paths(self._data, self._result)
 
     def decode_args(self, raw: Raw | bytes) -> tuple[tuple[Any, ...], dict[str, Any]]:
         try:

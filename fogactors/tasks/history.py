@@ -23,6 +23,7 @@ from fogactors.ranges import Count as Positive
 from fogactors.ranges import Delay
 from fogactors.store import Store
 from fogactors.store.history import CHUNK_BYTES, KEEP_S, MAX_MB
+from fogactors.tasks.binary import with_sizes
 
 WRITE_EVERY_S: Final = 0.5
 CLOSE_S: Final = 1.0
@@ -53,8 +54,8 @@ class Record(Struct, array_like=True, gc=False):
     Records are encoded as arrays, so a new field must be added at the end and have a default.
 
     Attributes:
-        args: The task's arguments as JSON, truncated to `JSON_BYTES`.
-        value: The task's result as JSON, truncated to `JSON_BYTES`.
+        args: The task's arguments as JSON, with sizes in place of binary values, truncated to `JSON_BYTES`.
+        value: The task's result in the same form.
         due: The earliest start time of this attempt, if it was delayed.
         parent: The ID of the task, event or call that submitted the task.
         worker: The executor, as `node/tier`. It is empty in records written by a submitter.
@@ -113,6 +114,8 @@ class HistoryWriter:
         """Record that a task has entered a state. See `Record` for the meaning of the arguments."""
         # Concatenating with `b""` is twice as fast as `bytes(...)[:JSON_BYTES]`.
         args, result = b"" + task.args, b"" if value is None else b"" + value
+        if task.binary:
+            args, result = with_sizes(args, task.binary), with_sizes(result, task.binary, is_result=True)
         self._records.append(
             Record(
                 task.id,

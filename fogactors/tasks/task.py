@@ -18,6 +18,7 @@ import re
 import sys
 from collections.abc import Collection, Mapping
 from contextlib import suppress
+from functools import cached_property
 from importlib import import_module
 from pathlib import Path
 from types import FunctionType
@@ -48,6 +49,7 @@ from fogactors.errors import (
     WireError,
 )
 from fogactors.messages import PRIORITIES
+from fogactors.tasks.binary import binary_paths
 from fogactors.tasks.context import AttemptInfo, Context, step_decoder
 from fogactors.tasks.placement import Placement, check_label
 from fogactors.tasks.process.relay import RelayTarget
@@ -539,6 +541,11 @@ class TaskDef(Generic[P, R]):
     def returns(self) -> Any:
         """The type of the task's result."""
         return self._result.ready()
+
+    @cached_property
+    def binary(self) -> tuple[str, ...]:
+        """The paths of the `bytes` values in the task's arguments and result, which the console shows as sizes."""
+        return binary_paths(self._arguments, self._result)
 
     def encode_args(self, *args: P.args, **kwargs: P.kwargs) -> Raw:
         """Encode a call's arguments as a JSON object keyed by parameter name.

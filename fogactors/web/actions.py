@@ -20,6 +20,7 @@ from fogactors.messages import PRIORITIES, Command
 from fogactors.ops.dlq import Operator, Selection, edited, find, task_of
 from fogactors.ops.queues import set_paused
 from fogactors.runtime.connect import create_submitter
+from fogactors.tasks.binary import with_values
 from fogactors.tasks.executor.inspection import Kind, ParameterInfo
 from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.web.index import FAILURES, FINAL_STATES, STATES, TaskFilter
@@ -270,7 +271,8 @@ async def edit(monitor: Monitor, user: str, form: Query) -> str:
     dead_letter = await operator.read(entry)
     task = task_of(dead_letter)
     try:
-        args = monitor.redactor.restored(task.name, form.get("args", "").encode(), bytes(task.args))
+        args = with_values(form.get("args", "").encode(), bytes(task.args), task.binary)
+        args = monitor.redactor.restored(task.name, args, bytes(task.args))
         by_name = msgspec.json.decode(args, type=dict[str, Raw])
         new = edited(dead_letter, msgspec.json.format(args, indent=-1))
     except BAD_VALUE as error:

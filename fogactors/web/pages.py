@@ -14,6 +14,7 @@ from fogactors.errors import ConfigError, StoreError, WireError
 from fogactors.messages import Reason
 from fogactors.ops.dlq import Operator, task_of
 from fogactors.ops.queues import unfolded
+from fogactors.tasks.binary import with_sizes
 from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.web.charts import charts_of
 from fogactors.web.index import FINAL_STATES, ROWS, Paged, TaskFilter
@@ -111,8 +112,8 @@ async def letter(monitor: Monitor, query: Query) -> Values:
     values: Values = {"entry": entry, "letter": found, "args": None, "body": None}
     try:
         its = task_of(found)
-        shown = monitor.redactor.shown(its.name, bytes(its.args)[:BODY_BYTES])
-        values["args" if len(its.args) <= BODY_BYTES else "body"] = shown
+        args = with_sizes(bytes(its.args), its.binary)
+        values["args" if len(args) <= BODY_BYTES else "body"] = monitor.redactor.shown(its.name, args[:BODY_BYTES])
     except WireError:
         if found.content_type.startswith("application/json"):  # Only JSON can be redacted.
             values["body"] = monitor.redactor.shown(found.name or "", found.body[:BODY_BYTES])

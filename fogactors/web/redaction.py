@@ -10,10 +10,10 @@ from functools import lru_cache
 from typing import Final
 
 import msgspec
-from msgspec import Raw
 
 from fogactors.calls import BAD_VALUE
 from fogactors.ops.formats import MAX_DEPTH
+from fogactors.tasks.binary import join_json, split_json
 
 HIDDEN: Final = b'"(hidden)"'
 _STRING: Final = re.compile(rb'("(?:[^"\\]|\\.)*+"?)(\s*:)?')
@@ -56,17 +56,17 @@ class Redactor:
     def _masked(self, task: str, raw: bytes, depth: int = 0) -> bytes:
         if depth > MAX_DEPTH:  # Limit memory use, because each nesting level copies the data.
             raise RecursionError
-        parts = _split(raw)
+        parts = split_json(raw)
         for key, part in parts.items():
             is_hidden = isinstance(key, str) and self.hides(task, key)
             parts[key] = HIDDEN if is_hidden else self._masked(task, part, depth + 1)
-        return _joined(parts, raw)
+        return join_json(parts, raw)
 
     def restored(self, task: str, edited: bytes, old: bytes) -> bytes:
         """Replace each `(hidden)` placeholder in edited arguments with its original value. Raises `BAD_VALUE`."""
         if HIDDEN not in edited:
             return edited
-        parts, before = _split(edited), _split(old)
+        parts, before = split_json(edited), split_json(old)
         if 0 in parts:  # List items can be identified only by their position.
             changed = sum(self.shown(task, parts[at]) != self.shown(task, before.get(at, b"")) for at in parts)
             if changed > 1 or len(parts) != len(before):
@@ -83,7 +83,7 @@ class Redactor:
                 raise ValueError(
                     f"the (hidden) placeholder at {key!r} does not stand for a hidden value; enter the actual value"
                 )
-        return _joined(parts, edited)
+        return join_json(parts, edited)
 
 
 def _respelled(string: re.Match[bytes]) -> bytes:
@@ -91,23 +91,3 @@ def _respelled(string: re.Match[bytes]) -> bytes:
         return msgspec.json.encode(msgspec.json.decode(string[1])) + (string[2] or b"")
     except BAD_VALUE:
         return string[0]
-
-
-def _split(raw: bytes) -> dict[str | int, bytes]:
-    """Split a JSON object or array into its raw members. Return an empty dictionary for a scalar.
-
-    The members are not decoded, because decoding could alter numbers.
-    """
-    match raw.lstrip()[:1]:
-        case b"{":
-            return {key: bytes(part) for key, part in msgspec.json.decode(raw, type=dict[str, Raw]).items()}
-        case b"[":
-            return {at: bytes(part) for at, part in enumerate(msgspec.json.decode(raw, type=list[Raw]))}
-        case _:
-            msgspec.json.decode(raw, type=Raw)  # This raises an error for invalid JSON.
-            return {}
-
-
-def _joined(parts: dict[str | int, bytes], whole: bytes) -> bytes:
-    raws = {key: Raw(part) for key, part in parts.items()}
-    return msgspec.json.encode(list(raws.values()) if 0 in raws else raws) if raws else whole

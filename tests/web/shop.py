@@ -42,6 +42,14 @@ async def refund(order: str) -> None:
     raise LookupError(f"no payment for {order}")
 
 
+@shop.task(name="shop.scan")
+async def scan(page: bytes, order: str = "") -> bytes:
+    """Compress a scanned delivery note."""
+    if not order:
+        raise LookupError("the note belongs to no order")
+    return page[: len(page) // 10]
+
+
 @shop.every("30 2 29 2 *", tz="Europe/Berlin")
 @shop.task(name="shop.report")
 async def report() -> None:

@@ -190,6 +190,15 @@ async def test_invalid_edit_is_rejected_and_preserves_user_input(up, operator):
     await operator.sees(f"/letter?id={id_}", '"order": "edit-1"')
 
 
+async def test_binary_argument_is_shown_as_size_and_survives_an_edit(up, operator):
+    (id_,) = await up.submit(shop.scan, bytes(200 * 1024))
+    for path in ("/tasks?name=shop.scan", f"/task?id={id_}", f"/letter?id={id_}"):
+        assert "AAAA" not in await operator.sees(path, '"(binary, 200.0 KiB)"')
+    args = '{"page": "(binary, 200.0 KiB)", "order": "AAAA"}'
+    await operator.post("/letter", data={"id": id_, "version": "0.0", "args": args, "replay": "yes"})
+    await operator.sees(f"/task?id={id_}", '"order": "AAAA" } Result "(binary, 20.0 KiB)"')
+
+
 async def test_sentinel_event_appears_on_cluster_page(up, operator):
     await operator.sees("/cluster", "the broker is available")
     change = ClusterChange(what="node_down", on=True, node="rabbit@a", seen_by="rabbit@b", at=datetime.now(UTC))

@@ -67,6 +67,7 @@ MESSAGES = {
     "task-of-a-queue": TaskMessage(
         id="a-1", name="paper", priority="high", level=7, created=AT, origin="work.research.tasks.high"
     ),
+    "task-in-a-window": TaskMessage(id="a-1.flow.3", name="scan", created=AT, sequence=7, binary=("pages.*",)),
     "task-of-a-flow": TaskMessage(id="a-1.flow.3", name="total", created=AT, after=-1, parameter="sizes"),
     "result-minimal": TaskResult(task_id="a-1", name="files.digest", state="succeeded", finished=AT),
     "result-full": TaskResult(
@@ -265,6 +266,10 @@ GOLDEN_JSON = {
         b'{"schema":"task/1","id":"a-1","name":"paper","priority":"high","level":7,"created":"2026-01-02T03:04:05Z",'
         b'"origin":"work.research.tasks.high"}'
     ),
+    "task-in-a-window": (
+        b'{"schema":"task/1","id":"a-1.flow.3","name":"scan","created":"2026-01-02T03:04:05Z",'
+        b'"sequence":7,"binary":["pages.*"]}'
+    ),
     "task-of-a-flow": (
         b'{"schema":"task/1","id":"a-1.flow.3","name":"total","created":"2026-01-02T03:04:05Z",'
         b'"after":-1,"parameter":"sizes"}'
@@ -410,6 +415,10 @@ GOLDEN_MSGPACK = {
     "task-of-a-queue": (
         "de0007a6736368656d61a67461736b2f31a26964a3612d31a46e616d65a57061706572a87072696f72697479a468696768a56c65"
         "76656c07a763726561746564d6ff695735a5a66f726967696eb8776f726b2e72657365617263682e7461736b732e68696768"
+    ),
+    "task-in-a-window": (
+        "de0006a6736368656d61a67461736b2f31a26964aa612d312e666c6f772e33a46e616d65a47363616ea763726561746564d6"
+        "ff695735a5a873657175656e636507a662696e61727991a770616765732e2a"
     ),
     "task-of-a-flow": (
         "de0006a6736368656d61a67461736b2f31a26964aa612d312e666c6f772e33a46e616d65a5746f74616ca763726561746564"

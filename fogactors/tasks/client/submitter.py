@@ -261,6 +261,7 @@ class Submitter:
             id=next(self._ids),
             name=task.name,
             args=call.args,
+            binary=task.binary,
             idempotency_key=task.key_for(call.args),
             unique_s=settings.unique_s,
             unique_until=settings.held_until,

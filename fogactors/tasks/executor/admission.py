@@ -100,6 +100,8 @@ class Admission:
     ) -> HeldTask:
         definition, tier, is_step = self._definition(task), subscription.source.tier, FLOW in task.id
         limit_s = task.time_limit or definition.settings.time_limit or self._time_limit_s
+        if definition.binary:  # Schedules and other clients do not set this field.
+            task.binary = definition.binary
         outcome: Outcome | None = None
         if definition is UNKNOWN_TASK:
             outcome = Mismatch("")
