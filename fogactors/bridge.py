@@ -7,12 +7,12 @@ loop is blocked, starting a call waits with no timeout.
 from __future__ import annotations
 
 import asyncio
+import queue
 import threading
 from collections.abc import Awaitable, Callable, Generator
 from concurrent.futures import CancelledError, Future
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from queue import SimpleQueue
 from typing import Any, Final, Generic, TypeVar
 
 import anyio
@@ -28,7 +28,7 @@ class _CallingThread:
     """A thread that runs functions for a `LoopCall` while it waits for that call's result."""
 
     def __init__(self) -> None:
-        self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()  # gevent replaces this class.
         self._lock = threading.Lock()
         self._is_waiting = True
 
@@ -185,6 +185,24 @@ class LoopCall(Generic[T]):
                     "synchronous test client, to a thread",
                     code="deadlock",
                 ) from None
+
+
+async def in_new_thread(function: Callable[[], T]) -> T:
+    """Call a function, such as a DNS lookup, in a daemon thread that exits as soon as the function returns.
+
+    The idle threads of a pool cause errors after a fork, or if gevent patches `threading` after they have started.
+    """
+    future: Future[T] = Future()
+
+    def run() -> None:
+        if future.set_running_or_notify_cancel():
+            try:
+                future.set_result(function())
+            except Exception as error:
+                future.set_exception(error)
+
+    threading.Thread(target=run, name="fogactors lookup", daemon=True).start()
+    return await asyncio.wrap_future(future)
 
 
 def in_event_loop() -> bool:

@@ -20,6 +20,7 @@ from typing import Any, Final, Protocol, TypeVar, Unpack
 from fogactors.blocking.compat.arguments import also_accepts
 from fogactors.blocking.compat.client import MessageQueueClient, check_durable
 from fogactors.blocking.facade import Facade, options_of
+from fogactors.blocking.loop import check_can_consume
 from fogactors.blocking.program import broker_url, program_name
 from fogactors.calls import Function
 from fogactors.errors import ConfigError
@@ -179,6 +180,7 @@ class EventBus(Facade[AsyncEventBus], EventBusOptions):
         """
         check_pattern(pattern)
         check_plain(handler)
+        check_can_consume("subscribe")
         if group == "" and options.get("queue") is None:
             group = self._default_group
             active = {each.queue: each for each in self._subscriptions}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import atexit
 import contextvars
 import logging
-import os
+import queue
 import threading
 import time
 from collections.abc import Awaitable, Callable
@@ -13,17 +13,17 @@ from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import fields
 from functools import update_wrapper
-from queue import Empty, SimpleQueue
 from types import TracebackType
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
 from weakref import WeakSet
 
 import anyio
 
-from fogactors.blocking.loop import LoopThread, after_fork, check_thread, current
+from fogactors.blocking.loop import LoopThread, check_can_consume, check_thread, current, leak_unused_loops
 from fogactors.bridge import LoopCall
 from fogactors.core.signals import stopped_by_signals
 from fogactors.errors import ActorError, BusUnavailable, ConfigError, FogError, leaves
+from fogactors.forks import Process, current_process
 
 EXIT_S: Final = 20.0
 """The timeout, in seconds, for disconnecting at program exit. It includes 10 seconds for running handlers to finish."""
@@ -68,10 +68,16 @@ class _OpenContext(Generic[A]):
         self._call = contextvars.Context().run(loop.start, self._hold)
         self._call.future.add_done_callback(self._on_exit)
         try:
-            self.inner = self._opened.result()
+            with loop.running():
+                self.inner = self._opened.result()
         except BaseException:
             self._call.cancel()  # The user may have pressed Ctrl-C while connecting.
             raise
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether the context was opened before a fork, and therefore belongs to the parent process."""
+        return self.loop.process != current_process()
 
     @property
     def error(self) -> BaseException | None:
@@ -125,13 +131,18 @@ class Facade(Generic[A]):
     """
 
     def __init__(self) -> None:
-        self._lock = threading.RLock()
+        self._locks: dict[Process, threading.RLock] = {}
         self._held: _OpenContext[A] | None = None
         # Unlike an event or a condition, a `SimpleQueue` is safe to use in a signal handler.
-        self._waits: set[SimpleQueue[str]] = set()
+        self._waits: set[queue.SimpleQueue[str]] = set()
         self._stop_reason: str | None = None
         self._is_disconnected = False
         _facades.add(self)
+
+    @property
+    def _lock(self) -> threading.RLock:
+        """This process's lock. An inherited lock may be held by a thread that no longer exists, or predate gevent."""
+        return self._locks.setdefault(current_process(), threading.RLock())
 
     def _create(self) -> AbstractAsyncContextManager[A]:
         """Return a new asynchronous object that has not been opened yet."""
@@ -154,8 +165,8 @@ class Facade(Generic[A]):
             held = self._held
             if held is not None and held.loop is loop and held.error is None and not held.is_closing:
                 return
-            if held is not None and held.loop.pid != os.getpid():
-                _inherited.append(held)
+            if held is not None and held.is_inherited:
+                self._waits.clear()
             self._held = self._stop_reason = None
             self._is_disconnected = False
             self._held = _OpenContext(loop, self._create(), self)
@@ -174,13 +185,14 @@ class Facade(Generic[A]):
         with self._lock:
             held = self._held
             self._is_disconnected = True
-            if held is None or held.loop.pid != os.getpid():
+            if held is None or held.is_inherited:
                 self._held = None
                 return
             closed = held.close()
         self.stop("disconnect() was called")
         try:
-            closed.result()
+            with held.loop.running():
+                closed.result()
         except BusUnavailable:
             if held.loop.is_alive:
                 raise  # Ignore the error only if the loop's thread has exited, which also closes the connection.
@@ -227,13 +239,14 @@ class Facade(Generic[A]):
 
         `method` is the name of the calling method, for error messages.
         """
+        check_can_consume(method)
         held = self._connected()
         if _within.get() is self:
             raise ConfigError(
                 f"{self!r}: calling {method}() from a handler would deadlock; call it from the main thread",
                 code="deadlock",
             )
-        wait = SimpleQueue[str]()
+        wait: queue.SimpleQueue[str] = queue.SimpleQueue()  # gevent may replace this class after it is imported.
         with stopped_by_signals(wait.put):
             self._waits.add(wait)
             try:
@@ -259,7 +272,7 @@ class Facade(Generic[A]):
     def _connected(self) -> _OpenContext[A]:
         """Return the open context, connecting on first use. Raises `ConfigError` after `disconnect()`."""
         held = self._held
-        if (held is None and not self._is_disconnected) or (held is not None and held.loop.pid != os.getpid()):
+        if (held is None and not self._is_disconnected) or (held is not None and held.is_inherited):
             self.connect()
             held = self._held
         if held is None or (held.is_closing and held.error is not None):
@@ -300,18 +313,14 @@ class Facade(Generic[A]):
                 raise self._not_connected() from error
             raise
 
-    def _forked(self) -> None:
-        self._lock = threading.RLock()
-        self._waits.clear()
 
-
-def _wait_for_stop(reasons: SimpleQueue[str]) -> str:
+def _wait_for_stop(reasons: queue.SimpleQueue[str]) -> str:
     """Block until a stop is requested, and return the reason."""
     main = threading.main_thread()
     while True:
         try:
             return reasons.get(timeout=None if threading.current_thread() is main else POLL_S)
-        except Empty:
+        except queue.Empty:
             if not main.is_alive():  # Python is waiting for this thread to exit.
                 return "the main thread has exited"
 
@@ -323,15 +332,13 @@ def _unwrap(error: BaseException) -> BaseException:
 
 
 _facades: WeakSet[Facade[Any]] = WeakSet()
-_inherited: list[object] = []
-"""The connections inherited from the parent process after a fork.
-
-They are kept alive so that their finalizers do not close the parent's sockets.
-"""
 
 
 def _at_exit() -> None:
     """Disconnect all blocking clients at program exit, and give their running handlers time to finish."""
+    leak_unused_loops()
+    if current_process().is_preloading:
+        return  # No handlers are running, and the broker has usually closed the idle connections long ago.
     deadline = time.monotonic() + EXIT_S
     loops: set[LoopThread] = set()
     closing: list[tuple[Facade[Any], LoopCall[None]]] = []
@@ -349,10 +356,4 @@ def _at_exit() -> None:
         loop.stop(LOOP_STOP_S)
 
 
-def _forked() -> None:
-    for facade in tuple(_facades):
-        facade._forked()  # pyright: ignore[reportPrivateUsage]
-
-
 atexit.register(_at_exit)
-after_fork(_forked)

@@ -6,6 +6,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from typing import Any, Generic, Self, TypeVar, cast, overload
 
 from fogactors.blocking.facade import Facade
+from fogactors.forks import Process, current_process
 from fogactors.messages import TaskResult
 from fogactors.store.flows import StepStatus
 from fogactors.tasks.client import handle as tasks
@@ -84,12 +85,11 @@ class BlockingHandle(str, Generic[R]):
 
     def progress(self) -> Generator[TaskStatus]:
         """Yield the task's current status, and then each change until the task finishes."""
-        updates: AsyncGenerator[TaskStatus] | None = None
+        # A forked process must not resume its parent's generator, which uses the parent's connection.
+        updates: dict[Process, AsyncGenerator[TaskStatus]] = {}
 
         async def following(handle: tasks.Handle[R]) -> TaskStatus | None:
-            nonlocal updates
-            updates = updates or handle.progress()
-            return await anext(updates, None)
+            return await anext(updates.setdefault(current_process(), handle.progress()), None)
 
         while (status := self._ask(following)) is not None:
             yield status

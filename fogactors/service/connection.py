@@ -15,6 +15,7 @@ from anyio.lowlevel import RunVar
 
 from fogactors.bridge import LoopCall
 from fogactors.errors import ConfigError
+from fogactors.forks import Process, current_process
 from fogactors.tasks.process import is_worker_process
 from fogactors.tasks.tracing import correlation_id, traced
 from fogactors.timings import DEFAULT_TIMINGS
@@ -97,7 +98,7 @@ class ServiceConnection:
         self._name = name
         self._open_link = open_link
         self._states: RunVar[_LoopState] = RunVar(f"fogactors service {name}")
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self._pinned: dict[Process, asyncio.AbstractEventLoop | None] = {}
         self.timings = DEFAULT_TIMINGS
 
     @property
@@ -119,11 +120,12 @@ class ServiceConnection:
     @contextmanager
     def pinned(self) -> Generator[None]:
         """Within the `with` block, forward calls made in other threads to the running event loop."""
-        previous, self._loop = self._loop, asyncio.get_running_loop()
+        process = current_process()
+        previous, self._pinned[process] = self._loop, asyncio.get_running_loop()
         try:
             yield
         finally:
-            self._loop = previous
+            self._pinned[process] = previous
 
     async def acquire(self, link: AbstractAsyncContextManager[Link] | None = None) -> None:
         """Increment the connection's reference count, and open the connection if this is the first reference.
@@ -187,6 +189,11 @@ class ServiceConnection:
         if creates_work:
             state.link.check()
         return await function(state.link)
+
+    @property
+    def _loop(self) -> asyncio.AbstractEventLoop | None:
+        """The loop that `pinned` selected in this process. A forked process must not use its parent's loop."""
+        return self._pinned.get(current_process()) if self._pinned else None
 
     @property
     def _state(self) -> _LoopState:

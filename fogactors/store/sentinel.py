@@ -30,6 +30,7 @@ from redis.backoff import NoBackoff
 from redis.exceptions import AuthenticationError, RedisError, ResponseError
 from redis.retry import Retry
 
+from fogactors.bridge import in_new_thread
 from fogactors.errors import StoreError, StoreRejected, StoreUnreachable, StoreUnsupported
 from fogactors.store.login import blocking_login
 from fogactors.store.mismatch import tls_mismatch
@@ -303,8 +304,7 @@ class _Connection(Connection):
         if not self.is_connected:
             lookup = partial(socket.getaddrinfo, self.host, self.port, type=socket.SOCK_STREAM)
             try:
-                # Without a separate limiter, the lookup could wait for the application's threads.
-                await anyio.to_thread.run_sync(lookup, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(1))
+                await in_new_thread(lookup)
             except OSError as error:
                 raise redis.ConnectionError(f"cannot resolve {self.host}: {error}") from error
         await super().connect_check_health(check_health, retry_socket_connect)

@@ -17,6 +17,7 @@ import anyio
 
 from fogactors.bridge import LoopCall
 from fogactors.errors import TaskError
+from fogactors.forks import at_fork
 from fogactors.tasks.process import is_worker_process
 
 if TYPE_CHECKING:
@@ -28,6 +29,8 @@ T = TypeVar("T")
 
 current: Final[ContextVar[TaskSlot | None]] = ContextVar("fogactors place", default=None)
 """The slot of the current task, or `None` outside a task."""
+
+at_fork(after_in_child=lambda: current.set(None))  # A process that a task forks cannot reach the executor.
 
 
 class TaskSlot:

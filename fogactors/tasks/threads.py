@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import math
+import queue
 import threading
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
-from queue import Empty, SimpleQueue
 from typing import Any, Final, Literal, TypeVar
 
 import anyio
@@ -116,7 +116,8 @@ class ThreadPool:
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._context = copy_context()
-        self._calls: SimpleQueue[tuple[Context, ThreadCall, asyncio.Future[None]] | None] = SimpleQueue()
+        # Look up the class now, because gevent may have replaced it since this module was imported.
+        self._calls: queue.SimpleQueue[tuple[Context, ThreadCall, asyncio.Future[None]] | None] = queue.SimpleQueue()
         """The queue of pending calls. A `None` item tells one thread to exit."""
         self._threads: set[asyncio.Task[None]] = set()
         self._free = 0
@@ -154,7 +155,7 @@ class ThreadPool:
         except RuntimeError as error:  # No more threads can be started.
             try:
                 call = self._calls.get_nowait()
-            except Empty:  # Another thread has already taken the call.
+            except queue.Empty:  # Another thread has already taken the call.
                 self._free -= 1
                 return
             if call is not None and not call[2].done():

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+import queue as queues
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import cached_property
 from itertools import count
-from queue import Empty, SimpleQueue
+from queue import Empty
 from types import SimpleNamespace
 from typing import Any, Final, Self, TypeVar
 from uuid import uuid4
@@ -18,6 +19,7 @@ from msgspec import Raw
 
 from fogactors import messages
 from fogactors.blocking.facade import POLL_S, Facade
+from fogactors.blocking.loop import check_can_consume
 from fogactors.blocking.program import broker_url, program_name
 from fogactors.bus.base import Bus, Delivery, Message
 from fogactors.bus.consuming import ConsumerActor
@@ -336,7 +338,9 @@ class MessageQueueClient:
         """
         if not 1 <= prefetch_count <= 65_535:
             raise ConfigError(f"prefetch_count must be from 1 to 65535, not {prefetch_count}")
-        channel, inbox, actor_id = PikaChannel(self), SimpleQueue[Delivery](), f"consumer-{uuid4().hex}"
+        check_can_consume("consume")
+        channel, actor_id = PikaChannel(self), f"consumer-{uuid4().hex}"
+        inbox: queues.SimpleQueue[Delivery] = queues.SimpleQueue()  # gevent may replace this class after the import.
 
         async def start(session: Session) -> None:
             spec = ChildSpec(id=actor_id, factory=lambda: _Consumer(session.bus, queue_name, prefetch_count, inbox))
@@ -456,7 +460,7 @@ class _Connection(Facade[Session]):
 class _Consumer(ConsumerActor):
     """An actor that passes deliveries to the thread that called `consume`. It is restarted after a reconnect."""
 
-    def __init__(self, bus: Bus, queue: str, prefetch: int, inbox: SimpleQueue[Delivery]) -> None:
+    def __init__(self, bus: Bus, queue: str, prefetch: int, inbox: queues.SimpleQueue[Delivery]) -> None:
         super().__init__(bus)
         self._queue, self._prefetch, self._inbox = queue, prefetch, inbox
 
