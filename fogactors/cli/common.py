@@ -38,6 +38,9 @@ state = _State()
 Imports = Annotated[
     list[str] | None, typer.Option("--import", "-i", metavar="MODULE", help="Import a task module; repeatable.")
 ]
+ServiceTarget = Annotated[
+    str | None, typer.Option("--service", "-s", metavar="MODULE:NAME", help="The task's service, such as shop:shop.")
+]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 Arguments = Annotated[
     list[str] | None, typer.Argument(metavar="[KEY=VALUE]...", help="Task arguments, as JSON values or plain text.")
@@ -70,15 +73,17 @@ def load_settings(
     return settings
 
 
-def remote_settings(imports: list[str] | None = None) -> Settings:
+def remote_settings(
+    imports: list[str] | None = None, urls: Mapping[str, str | None] | None = None, service: str = ""
+) -> Settings:
     """Load settings for a command that connects to the configured broker or to the project's `fogactors up`.
 
     Raises:
         ConfigError: The settings are invalid, or there is no broker to connect to.
         BusUnavailable: The project's `fogactors up` is stopped.
     """
-    settings = load_settings(imports)
-    if settings.is_unconfigured and (link := find_for_command()):
+    settings = load_settings(imports, urls)
+    if settings.is_unconfigured and (link := find_for_command(service)):
         return with_instance(settings, use(link).url)
     if settings.bus.is_embedded:
         raise ConfigError(

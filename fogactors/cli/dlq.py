@@ -8,7 +8,7 @@ import shlex
 import subprocess
 import sys
 import tempfile
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator, Iterable, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal, cast, get_args
@@ -23,6 +23,7 @@ from fogactors.cli.common import (
     Imports,
     Json,
     OutFile,
+    ServiceTarget,
     in_loop,
     output_file,
     print_json,
@@ -35,16 +36,17 @@ from fogactors.cli.common import run as run_main
 from fogactors.cli.dlq_output import as_json, print_dead_letter, print_json_array, print_table
 from fogactors.config.settings import Settings
 from fogactors.core.scopes import background
-from fogactors.errors import BusError, ConfigError, DeadLetterMissing, FogError, TaskArgumentError
+from fogactors.errors import BusError, ConfigError, DeadLetterMissing, FogError, TaskArgumentError, UnknownTask
 from fogactors.messages import DeadLetter, DeadLetterState, Reason, TaskMessage
 from fogactors.ops.dlq import Operator, Selection, Tally, edited, find, missing, task_of
 from fogactors.runtime.boot import Stopping, run_loop
 from fogactors.runtime.connect import connect
 from fogactors.store import Store
 from fogactors.store.dlq import DeadLetterEntry
-from fogactors.tasks.task import default_registry
+from fogactors.tasks.task import Registry, TaskDef, default_registry
 from fogactors.text import printable, printable_json
 from fogactors.wire.codec import encode
+from fogactors.wire.topology import WORK_PREFIX
 
 EXIT_FAILED: Final = 1
 LAG_S: Final = 3.0
@@ -169,27 +171,42 @@ def edit(
     id: Id,  # noqa: A002
     arguments: Arguments = None,
     args: ArgumentsJson = None,
+    files: Annotated[
+        list[str] | None,
+        typer.Option("--file", metavar="KEY=PATH", help="Set a bytes argument to the contents of a file; repeatable."),
+    ] = None,
+    unset: Annotated[list[str] | None, typer.Option(metavar="KEY", help="Remove an argument; repeatable.")] = None,
     replay: Annotated[bool, typer.Option("--replay", help="Replay the task after editing it.")] = False,
+    service: ServiceTarget = None,
     imports: Imports = None,
     json: Json = False,
 ) -> None:
     """Edit the arguments of a dead-lettered task, on the command line or in $EDITOR.
 
-    If the arguments do not match the task's parameter types, they are rejected and nothing is changed."""
-    settings, values = remote_settings(imports), task_arguments(arguments, args)
+    Specify the task's code with --service or --import. If the arguments do not match the task's parameters, they are
+    rejected and nothing is changed."""
+    from fogactors.service.loading import find_service, services_in  # The other commands start faster without this.
+
+    values = task_arguments(arguments, args) | _file_arguments(files or ())
     if args is not None:
+        if unset:
+            raise ConfigError("dlq edit: --args replaces all arguments, so it cannot be combined with --unset")
         change: Change = lambda task: msgspec.json.encode(values)  # noqa: E731
-    elif arguments:
-        change = lambda task: merged(task, values)  # noqa: E731
+    elif values or unset:
+        change = lambda task: merged(task, values, unset or ())  # noqa: E731
     elif sys.stdin.isatty() and sys.stdout.isatty():
         change = in_editor
     else:
         raise ConfigError("dlq edit: cannot open an editor without a terminal; use KEY=VALUE or --args")
+    found = find_service(service) if service else None
+    urls = {"bus": found.url, "store": found.store} if found else None
+    settings = remote_settings(imports, urls, found.name if found else "")
     default_registry.import_modules(settings.tasks.modules)
     entry, dead_letter = run_loop(lambda: _read(settings, id))
+    registries = {each.name: each.registry for each in ([found] if found else services_in(settings.tasks.modules))}
     # Run the editor outside the event loop, which it would otherwise block. A thread is not suitable either, because
     # waiting for the thread would ignore Ctrl-C.
-    new = _changed(dead_letter, change)
+    new = _changed(dead_letter, definition_of(dead_letter, registries), change)
     run_main(lambda: _store(settings, entry, new, replay, json))
 
 
@@ -418,16 +435,53 @@ async def _read(settings: Settings, id_: str) -> tuple[DeadLetterEntry, DeadLett
         return entry, await operator.read(entry)
 
 
-def _changed(dead_letter: DeadLetter, change: Change) -> DeadLetter:
+def definition_of(dead_letter: DeadLetter, services: Mapping[str, Registry]) -> TaskDef[..., Any]:
+    """Find a dead letter's task in the service that owns its queue, or else among the `@task` functions.
+
+    Raises:
+        UnknownTask: The task has not been imported.
+    """
+    name, queue = task_of(dead_letter).name, dead_letter.origin or ""
+    if not queue.startswith(WORK_PREFIX):
+        return default_registry.get(name)
+    service = queue.removeprefix(WORK_PREFIX).partition(".")[0]
+    if service not in services:
+        raise UnknownTask(
+            f"task {name} belongs to the service {service}, whose code is needed to check the arguments; "
+            "specify it with --service MODULE:NAME"
+        )
+    if name not in services[service].names():
+        raise UnknownTask(
+            f"the service {service} has no task named {name!r}; if the task was renamed, restore its name with "
+            "@task(name=...), or submit it again and purge the dead letter"
+        )
+    return services[service].get(name)
+
+
+def _file_arguments(pairs: Iterable[str]) -> dict[str, bytes]:
+    contents: dict[str, bytes] = {}
+    for pair in pairs:
+        key, _, path = pair.partition("=")
+        if not key or not path:
+            raise ConfigError(f"--file must have the form KEY=PATH, got {pair!r}")
+        try:
+            contents[key] = Path(path).read_bytes()
+        except OSError as error:
+            raise ConfigError(f"--file {pair} cannot be read: {error.strerror or error}") from error
+    return contents
+
+
+def _changed(dead_letter: DeadLetter, definition: TaskDef[..., Any], change: Change) -> DeadLetter:
     task = task_of(dead_letter)
-    definition = default_registry.get(task.name)
     while True:
         text = change(task)
         try:
             return edited(dead_letter, text, definition)
         except TaskArgumentError as error:
             if change is not in_editor:
-                raise
+                known = ", ".join(definition.parameters) or "(none)"
+                text = f"its parameters are: {known}; nothing was changed (--unset KEY removes an old argument)"
+                raise TaskArgumentError(f"{error}; {text}") from error
             print_stderr(str(error))
             typer.confirm("Edit again?", default=True, abort=True)
             task = msgspec.structs.replace(task, args=msgspec.Raw(text))
@@ -444,13 +498,16 @@ async def _store(settings: Settings, entry: DeadLetterEntry, new: DeadLetter, re
     return 0
 
 
-def merged(task: TaskMessage, values: dict[str, Any]) -> bytes:
-    """Return the task's arguments, updated with `values`."""
+def merged(task: TaskMessage, values: dict[str, Any], unset: Collection[str] = ()) -> bytes:
+    """Return the task's arguments, without those in `unset` and updated with `values`."""
     try:
         old = msgspec.json.decode(task.args, type=dict[str, msgspec.Raw])
     except msgspec.MsgspecError as error:
         raise ConfigError(f"the arguments of {task.id} are not a JSON object; replace them with --args") from error
-    return msgspec.json.encode({**old, **values})
+    for key in unset:
+        if key not in old:
+            raise ConfigError(f"--unset {key}: {task.id} has no such argument; it has: {', '.join(old) or '(none)'}")
+    return msgspec.json.encode({key: value for key, value in old.items() if key not in unset} | values)
 
 
 def in_editor(task: TaskMessage) -> bytes:

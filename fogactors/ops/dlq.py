@@ -26,7 +26,7 @@ import msgspec
 from msgspec.structs import replace
 
 from fogactors.bus.base import PUBLISH_TIMEOUT_S, Bus, Consumer, Delivery, Message
-from fogactors.calls import brief
+from fogactors.calls import BAD_VALUE, brief, from_json, is_json, reason
 from fogactors.core import Backoff
 from fogactors.errors import (
     AccessRefused,
@@ -36,6 +36,7 @@ from fogactors.errors import (
     FogError,
     QueueFull,
     StoreError,
+    TaskArgumentError,
     Unroutable,
     WireError,
 )
@@ -303,18 +304,44 @@ def task_of(dead_letter: DeadLetter) -> TaskMessage:
 def edited(dead_letter: DeadLetter, arguments: bytes, definition: TaskDef[..., Any] | None = None) -> DeadLetter:
     """Return the next revision of a dead letter, with the task's arguments replaced by the JSON object `arguments`.
 
-    The rest of the task is preserved byte for byte.
+    The rest of the task is preserved byte for byte, except for the fields that depend on the arguments.
 
     Raises:
         TaskArgumentError: The arguments do not match `definition`.
     """
+    task, changes = task_of(dead_letter), dict[str, Any]()
+    if task.unique_until is not None:
+        changes["unique_until"] = None  # The replay must not take the key of the old arguments.
     if definition is not None:
-        definition.decode_args(arguments)
+        if task.parameter is not None and task.parameter not in definition.parameters:
+            changes["parameter"] = None  # The step's signature has changed, so the arguments must include its input.
+        if definition.binary != task.binary:
+            changes["binary"] = definition.binary
+        _check_arguments(definition, arguments, task.parameter)
     # Avoid decoding and re-encoding the JSON, which could alter numbers that do not fit in 64 bits.
-    is_json = dead_letter.content_type.partition(";")[0].strip().lower() != MSGPACK
-    value = msgspec.Raw(arguments) if is_json else msgspec.json.decode(arguments)
-    body = amend(dead_letter.body, {"args": value}, dead_letter.content_type)
+    is_msgpack = dead_letter.content_type.partition(";")[0].strip().lower() == MSGPACK
+    value = msgspec.json.decode(arguments) if is_msgpack else msgspec.Raw(arguments)
+    body = amend(dead_letter.body, changes | {"args": value}, dead_letter.content_type)
     return replace(dead_letter, body=body, revision=dead_letter.revision + 1)
+
+
+def _check_arguments(definition: TaskDef[..., Any], arguments: bytes, flow_input: str | None) -> None:
+    """Raise `TaskArgumentError` if the arguments are invalid. A step may omit the input that its flow provides."""
+    parameters = definition.parameters
+    given = from_json(arguments, dict[str, msgspec.Raw]) if is_json(arguments, dict) else None
+    if given is None or flow_input in given or flow_input not in parameters:
+        definition.decode_args(arguments)
+        return
+    for name in sorted((given.keys() | parameters.keys()) - {flow_input}):
+        try:
+            if name not in parameters:
+                raise ValueError("the task has no such parameter")
+            if name in given:
+                from_json(given[name], parameters[name].type)
+            elif parameters[name].is_required:
+                raise ValueError("it is missing")
+        except BAD_VALUE as error:
+            raise TaskArgumentError(f"task {definition.name}: argument {name!r}: {reason(error)}") from error
 
 
 # -- Replaying, purging and exporting

@@ -53,7 +53,7 @@ def unrunnable(settings: Settings, tiers: Tiers, services: Iterable[Service] = (
         services: Services to check in addition to those in the task modules.
     """
     yield from _unrunnable_tasks("tasks.modules", default_registry, tiers)
-    for service in dict.fromkeys([*services, *_services_in(settings.tasks.modules)]):
+    for service in dict.fromkeys([*services, *services_in(settings.tasks.modules)]):
         key = f"service {service.name}"
         yield from _unrunnable_tasks(key, service.registry, tiers)
         yield from overlong(settings, service.registry)
@@ -62,7 +62,8 @@ def unrunnable(settings: Settings, tiers: Tiers, services: Iterable[Service] = (
         yield from _failure(key, partial(service.schedules.declared, settings.schedules))
 
 
-def _services_in(modules: Iterable[str]) -> Iterator[Service]:
+def services_in(modules: Iterable[str]) -> Iterator[Service]:
+    """Yield the services that imported modules refer to, directly or through a task. A service may occur twice."""
     for module in filter(None, map(sys.modules.get, modules)):
         for value in list(vars(module).values()):
             # Avoid `isinstance`, because it would evaluate lazy proxies such as Django's settings.

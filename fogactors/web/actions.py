@@ -280,7 +280,8 @@ async def edit(monitor: Monitor, user: str, form: Query) -> str:
     known = [each for each in signatures.values() if each.name == task.name]
     # The signature is unknown if no worker is running, and ambiguous if two services use the same task name.
     if len(known) == 1:
-        _check(known[0].parameters, by_name)
+        # A step may omit the input that its flow provides.
+        _check([each for each in known[0].parameters if each.name != task.parameter or each.name in by_name], by_name)
     await operator.save(entry, new, replay=bool(form.get("replay")))
     return new.id
 

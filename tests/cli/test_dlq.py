@@ -9,12 +9,13 @@ import pytest
 import typer
 from msgspec.structs import replace
 
+from fogactors import Service
 from fogactors.cli import dlq as commands
 from fogactors.cli import dlq_output as letters
 from fogactors.cli.common import task_arguments
 from fogactors.cli.dlq import select
 from fogactors.cli.dlq_output import print_dead_letter, print_json_array, print_table
-from fogactors.errors import ConfigError
+from fogactors.errors import ConfigError, UnknownTask
 from fogactors.messages import ErrorInfo
 from fogactors.ops.dlq import HistoryEntry, task_of
 from fogactors.tasks.deadletter import entry_of
@@ -212,3 +213,21 @@ def test_editing_some_arguments_leaves_the_others_unchanged():
 def test_editing_non_object_arguments_by_key_fails_and_suggests_args_option():
     with pytest.raises(ConfigError, match="--args"):
         commands.merged(task_of(letter_of("a", args=b"[1]")), {"b": 1})
+
+
+def test_unsetting_an_argument_that_the_task_lacks_is_an_error():
+    with raises(ConfigError, "--unset", "user"):
+        commands.merged(task_of(letter_of("a")), {}, ["user"])
+
+
+def test_task_is_looked_up_in_the_service_that_owns_its_queue():
+    services = {name: Service(name) for name in ("mail", "shop")}
+    tasks = {name: service.task(name="shop.add")(lambda: None) for name, service in services.items()}
+    registries = {name: service.registry for name, service in services.items()}
+    assert commands.definition_of(letter_of("a", origin="work.shop.light@gpu.high"), registries) is tasks["shop"]
+
+
+@pytest.mark.parametrize(("imported", "fix"), [([], "--service"), (["shop"], "renamed")])
+def test_error_for_unknown_task_of_service_suggests_fix(imported, fix):
+    with raises(UnknownTask, "shop.add", fix):
+        commands.definition_of(letter_of("a", origin="work.shop"), {name: Service(name).registry for name in imported})

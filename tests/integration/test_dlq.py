@@ -13,6 +13,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from uuid import uuid4
 
 import anyio
 import pytest
@@ -388,3 +389,40 @@ def test_bulk_purge_removes_all_dead_letters(command, services):
     done = command("dlq", "purge", "--all", "--yes", services=services)
     assert (done.code, done.out) == (0, "purged 4500\n")
     assert command("dlq", "list", "--state", "all", "--json", services=services).out == "[]\n"
+
+
+SERVICE = """
+from fogactors import Service
+
+service = Service("{name}")
+
+
+@service.task
+async def greet({parameter}: str, avatar: bytes) -> str:
+    return {parameter} + avatar.decode()
+"""
+
+
+@pytest.mark.also_up
+@pytest.mark.asyncio
+async def test_task_of_service_can_be_edited_to_match_new_signature(fog):
+    name = f"app_{uuid4().hex[:8]}"
+    target, module = f"{name}:service", fog.folder / f"{name}.py"
+    module.write_text(SERVICE.format(name=name, parameter="user"))
+    await fog.role("dlq-reaper")
+    task_id = (await fog.run("submit", "greet", "user=ann", "avatar=", "-s", target, "--no-wait")).out.strip()
+    module.write_text(SERVICE.format(name=name, parameter="customer"))
+    fog.start("worker", target, "--tier", "light", TASKS__UNKNOWN_FOR_S="0")
+    await indexed(fog.services, **{task_id: "parked"})
+
+    (fog.folder / "avatar").write_bytes(b"!")
+    changes = ("--unset", "user", "customer=bob", "--file", "avatar=avatar")
+    done = await fog.run("dlq", "edit", task_id, "-s", target, *changes, "--replay")
+    assert (done.code, done.err) == (0, "")
+    async with open_store(fog.services) as store:
+
+        async def succeeded() -> bool:
+            record = await store.result(task_id)
+            return record is not None and bytes(record.value or b"") == b'"bob!"'
+
+        await eventually(succeeded, "the edited task")

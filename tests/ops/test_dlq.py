@@ -284,6 +284,28 @@ async def test_invalid_edit_reports_wrong_argument(arguments, text):
     assert str(refused.value) == Mentions(text)
 
 
+def letter_with(**fields):
+    return letter_of("a", body=encode(TaskMessage(id="a", name="shop.add", created=NOW, **fields)))
+
+
+async def test_edited_step_may_omit_input_from_its_flow():
+    assert task_of(edited(letter_with(parameter="a"), b'{"b": 2}', add)).parameter == "a"
+
+
+@pytest.mark.parametrize(("flow_input", "arguments"), [("a", b'{"b": "x"}'), ("a", b'{"c": 1}'), ("b", b"{}")])
+async def test_other_arguments_of_step_are_checked(flow_input, arguments):
+    with raises(TaskArgumentError, "shop.add", "argument"):
+        edited(letter_with(parameter=flow_input), arguments, add)
+
+
+async def test_edited_step_does_not_receive_input_under_old_parameter_name():
+    assert task_of(edited(letter_with(parameter="old"), b'{"a": 2}', add)).parameter is None
+
+
+async def test_edited_task_is_no_longer_unique():
+    assert task_of(edited(letter_with(unique_until="window"), b'{"a": 2}', add)).unique_until is None
+
+
 async def test_dead_letter_that_is_not_a_task_cannot_be_edited():
     with raises(WireError, "'a'"):
         task_of(letter_of("a", body=b"\xff"))
