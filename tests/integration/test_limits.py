@@ -137,13 +137,10 @@ async def test_concurrency_limit_of_one_holds_for_a_large_backlog_of_short_tasks
     assert max(count for _, count in app.running({})) == 1
 
 
-async def test_unique_submits_create_one_task_until_window_expires(fog: Fog):
+async def test_unique_submits_create_one_task_until_it_is_cancelled(fog: Fog):
     code = Limited(fog, "unique='args'").code
     async with code.service as service:
         assert len(set(await service.submit_many(code.limited.call(number % 2) for number in range(20)))) == 2
-        first = await code.limited.options(unique_s=0.2).submit(7)
-
-        async def makes_another() -> bool:
-            return await code.limited.submit(7) != first
-
-        await eventually(makes_another, "the end of the window")
+        first = await code.limited.submit(7)
+        await first.cancel()
+        assert await code.limited.submit(7) != first

@@ -178,6 +178,8 @@ class Settler:
     # -- outcomes
 
     async def _settle(self, held: HeldTask, outcome: Outcome) -> None:
+        if held.task.unique_until is not None and isinstance(outcome, RetryLater | Postponed | Returned):
+            await self._store.renew_unique(held.task, 0.0 if isinstance(outcome, Returned) else outcome.delay_s)
         match outcome:
             case Succeeded():
                 # Reuse the result that was sent earlier, because the store may have saved it without replying.
@@ -218,8 +220,6 @@ class Settler:
                     return await self._settle(held, instead)
             case _:
                 assert_never(outcome)
-        if held.task.unique_until is not None and isinstance(outcome, RetryLater | Postponed):
-            await self._store.renew_unique(held.task, outcome.delay_s)
         return await held.delivery.ack()
 
     async def _cancel(self, held: HeldTask, outcome: Cancelled) -> None:

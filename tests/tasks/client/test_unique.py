@@ -148,6 +148,18 @@ async def test_task_holds_key_during_long_retry_delay():
         assert await index.submit(7) == first
 
 
+async def test_task_that_is_returned_while_waiting_for_a_permit_renews_key():
+    export = Export(at_once=1)
+    async with export.service.testing(skip_delays=False, drain_s=0.01) as fog:
+        await export.start(fog)
+        waiting = await export.task.submit(8)
+        await eventually(lambda: fog.store.keys(f"fog:status:{waiting.id}"), "the delivery of the task")
+        fog.advance(QUEUED_S)
+        await fog.stop()
+        fog.advance(QUEUED_S)
+        assert await export.task.submit(8) == waiting
+
+
 async def test_lost_task_eventually_releases_key():
     async with shop.testing(**NO_WORKER) as fog:
         first = await index.submit(7)
