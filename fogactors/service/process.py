@@ -86,6 +86,10 @@ class ProcessLink:
             raise PartiallySubmitted(text, handles) from error
         return handles
 
+    async def reserve(self, call: TaskCall[Any]) -> str:
+        ((task_id, _),) = await _request(ReserveTasks(self._service, [_relayed(call).options]), list[tuple[str, str]])
+        return task_id
+
     async def wait(self, task_id: str, timeout: float) -> TaskResult:
         raise cannot_wait()
 
@@ -169,6 +173,7 @@ async def _request(operation: ServiceOperation, returns: Any) -> Any:
 def _relayed(call: TaskCall[Any]) -> RelayedCall:
     settings = call.task.settings
     options = {
+        "task_id": call.reserved_id,
         "idempotency_key": call.task.key_for(call.args),
         "unique_s": settings.unique_s,
         "unique_until": settings.held_until,
@@ -192,7 +197,7 @@ async def perform(operation: ServiceOperation, link: Link) -> object:
 
     def reserve(options: dict[str, Any]) -> tuple[str, str]:
         queue = link.submitter.queue_for(options["priority"], options["tier"], options["cpu"], options["memory_mb"])
-        return link.submitter.new_id(), queue
+        return options["task_id"] or link.submitter.new_id(), queue
 
     match operation:
         case ReserveTasks():

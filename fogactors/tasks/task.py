@@ -631,11 +631,12 @@ class TaskDef(Generic[P, R]):
 class TaskCall(Generic[R]):
     """A task call that has not been submitted yet. It holds the task, its options and the JSON-encoded arguments."""
 
-    __slots__ = ("args", "task")
+    __slots__ = ("args", "reserved_id", "task")
 
-    def __init__(self, task: TaskDef[..., R], args: Raw) -> None:
+    def __init__(self, task: TaskDef[..., R], args: Raw, reserved_id: str | None = None) -> None:
         self.task = task
         self.args = args
+        self.reserved_id = reserved_id
 
     def __repr__(self) -> str:
         return f"<call of {self.task.name}>"
@@ -671,6 +672,8 @@ class Registry:
 
     def __init__(self) -> None:
         self._tasks: dict[str, TaskDef[..., Any]] = {}
+        self.import_missing: Callable[[str], None] = lambda name: None
+        """A function that `get` calls with an unknown name. It may import the module that defines the task."""
 
     def add(self, definition: TaskDef[..., Any]) -> None:
         """Register a task, replacing any earlier definition of the same function so that modules can be reloaded.
@@ -691,7 +694,11 @@ class Registry:
         try:
             return self._tasks[name]
         except KeyError:
-            raise self._unknown(name) from None
+            pass
+        self.import_missing(name)
+        if name not in self._tasks:
+            raise self._unknown(name)
+        return self._tasks[name]
 
     def definitions(self) -> tuple[TaskDef[..., Any], ...]:
         """Return all tasks, sorted by name."""

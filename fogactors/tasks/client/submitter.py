@@ -255,10 +255,30 @@ class Submitter:
         return submitted
 
     async def _submit(self, call: TaskCall[R]) -> Handle[R]:
+        task, message = call.task, _correlate(self._message(call))
+        return Handle(await self._send(message, task.settings.deadline_s), task, self, name=task.name)
+
+    async def reserve(self, call: TaskCall[Any]) -> str:
+        """Check a call and reserve an ID for it, without submitting it.
+
+        Args:
+            call: The call.
+
+        Returns:
+            An ID to use as the call's `reserved_id`.
+
+        Raises:
+            FogError: An error that `submit` would raise before it contacts the broker or the store.
+        """
+        task = self._prepare(self._message(call))
+        self._check_size(task, Message(encode(task), type="task"))
+        return task.id
+
+    def _message(self, call: TaskCall[Any]) -> TaskMessage:
         task, settings = call.task, call.task.settings
         self._check_name(task)
-        message = TaskMessage(
-            id=next(self._ids),
+        return TaskMessage(
+            id=call.reserved_id or next(self._ids),
             name=task.name,
             args=call.args,
             binary=task.binary,
@@ -268,7 +288,6 @@ class Submitter:
             **self._times(task.name, settings.not_before, settings.delay_s, settings.deadline_s),
             **settings.message_fields(),
         )
-        return Handle(await self._send(_correlate(message), settings.deadline_s), task, self, name=task.name)
 
     def _check_name(self, task: TaskDef[..., Any]) -> None:
         if task.name.startswith("__main__.") and not isinstance(self._bus, MemoryBus):
@@ -551,13 +570,15 @@ class Submitter:
         message = Message(
             encode(task), type="task", correlation_id=task.correlation_id, priority=level, expiration=expires_s
         )
-        size = len(message.body)
-        if self._max_body is not None and size > self._max_body:
-            text = f"task {task.name} is {size} bytes, over the limit of {self._max_body} (max_body)"
-            raise MessageTooLarge(f"{text}; submit a reference to the data instead", unsent=message)
+        self._check_size(task, message)
         await self._bus.publish(exchange, key, message, mandatory=True, timeout=self._publish_timeout_s)
         if self._history is not None:
             self._history.add(task, queue, "queued", task.created)
+
+    def _check_size(self, task: TaskMessage, message: Message) -> None:
+        if self._max_body is not None and (size := len(message.body)) > self._max_body:
+            text = f"task {task.name} is {size} bytes, over the limit of {self._max_body} (max_body)"
+            raise MessageTooLarge(f"{text}; submit a reference to the data instead", unsent=message)
 
     async def _read_clock(self, is_checked: bool) -> None:
         """Read the store's clock periodically.

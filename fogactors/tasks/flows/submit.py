@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any, Final, Generic, TypeVar
 
@@ -65,6 +65,7 @@ class Submission(Generic[R]):
         """The submit middleware. It runs once for the whole flow, because workers publish most of the steps."""
         self._flow = flow
         self._plan = Plan(flow)
+        self._nodes: Iterable[Planned] = self._plan
         self._draft = draft
         self._prepare = prepare
         self._new_placements: set[str] = set()
@@ -82,13 +83,19 @@ class Submission(Generic[R]):
                 await self.abort(error)
                 raise
 
+    def load(self) -> None:
+        """Read the whole flow into memory and check every step now, instead of during the submission."""
+        self._nodes = list(self._plan)
+        for planned in self._nodes:
+            self._with_task(planned)
+
     def batches(self, batch_size: int = PAGE) -> Iterator[list[FlowNode]]:
         """Yield the flow's nodes in batches. Stop early if the flow has already finished."""
         self._head = replace(self._head, traceparent=self._whole.traceparent, headers=self._whole.headers)
         for _ in Plan(self._flow, is_trial=True):
             pass
         batch, size, until = list[FlowNode](), 0, time.monotonic() + self._advancer.timings.flow_batch_s
-        for node in map(self._with_task, self._plan):
+        for node in map(self._with_task, self._nodes):
             batch.append(node)
             size += len(node.task)
             if len(batch) == batch_size or size >= PAGE_BYTES or time.monotonic() > until:

@@ -1,0 +1,90 @@
+"""Split a blocking submission in two, so that it can be validated inside a transaction and sent after the commit."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+
+from fogactors.blocking.handle import BlockingFlowHandle, BlockingHandle
+from fogactors.errors import ConfigError, PartiallySubmitted, TaskDefinitionError
+from fogactors.tasks.flows.define import Flow
+from fogactors.tasks.task import TaskCall, TaskDef
+
+if TYPE_CHECKING:
+    from fogactors.service.service import Service
+
+R = TypeVar("R")
+
+
+class Prepared(Generic[R]):
+    """A validated task or flow that is submitted when a transaction commits."""
+
+    def __init__(self, id_: str | None, send: Callable[[], BlockingHandle[R]]) -> None:
+        self._id = id_
+        self._send = send
+        self._handle: BlockingHandle[R] | None = None
+
+    def submit(self) -> None:
+        """Submit the work, unless it has been submitted already. Raises the same errors as `Service.submit`."""
+        if self._handle is None:
+            self._handle = self._send()
+            self._id = self._handle.id
+
+    @property
+    def id(self) -> str:
+        """The ID of the task or flow, which is available before the commit.
+
+        A task with `unique` or an idempotency key may receive the ID of an earlier task. For such a task, reading this
+        attribute before the commit raises `ConfigError`.
+        """
+        if self._id is None:
+            raise ConfigError("a task with `unique` or an idempotency key has no ID yet; read it after the commit")
+        return self._id
+
+    @property
+    def handle(self) -> BlockingHandle[R]:
+        """The handle of the task or flow. Reading this attribute before the commit raises `ConfigError`."""
+        if self._handle is None:
+            raise ConfigError("the work has not been submitted, so it has no handle; read it after the commit")
+        return self._handle
+
+
+def prepare(work: TaskCall[R] | Flow[R]) -> Prepared[R]:
+    """Validate a task or a flow and reserve its ID, without submitting it. This connects the work's service."""
+    if isinstance(work, Flow):
+        return _prepare_flow(work)
+    if not isinstance(work, TaskCall):  # pyright: ignore[reportUnnecessaryIsInstance]
+        raise TaskDefinitionError(f"expected a flow or a call, such as task.call(...), not {work!r:.80}")
+    return _prepare_task(work)
+
+
+def _prepare_task(call: TaskCall[R]) -> Prepared[R]:
+    service, has_key = _service_of(call.task), call.task.key_for(call.args) is not None
+    task_id = service.blocking.ask(lambda _: service.connection.run(lambda link: link.submitter.reserve(call)))
+
+    def send() -> BlockingHandle[R]:
+        try:
+            return service.blocking.submit_many([TaskCall(call.task, call.args, task_id)])[0]
+        except PartiallySubmitted as error:
+            cause = error.__cause__ or error
+        raise cause
+
+    return Prepared(None if has_key else task_id, send)
+
+
+def _prepare_flow(flow: Flow[R]) -> Prepared[R]:
+    service = _service_of(flow.first)
+    submission = service.blocking.ask(lambda _: service.submission(flow))
+    submission.load()  # Read the generators here, because they may depend on the calling thread and its transaction.
+
+    def send() -> BlockingHandle[R]:
+        service.blocking.ask(lambda _: service.connection.run(lambda _: submission.run()))
+        return BlockingFlowHandle(service.blocking, submission.handle(service))
+
+    return Prepared(submission.handle(service).id, send)
+
+
+def _service_of(task: TaskDef[..., Any]) -> Service:
+    if task.service is None:
+        raise TaskDefinitionError(f"task {task.name} is not registered with a service; use `@service.task`")
+    return cast("Service", task.service)

@@ -1,0 +1,58 @@
+"""Submissions that are validated first and sent later, as `submit_on_commit` does with a transaction."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from fogactors import Service, chain, gather
+from fogactors.errors import ConfigError, MessageTooLarge, NoTierFits, TaskDefinitionError
+from fogactors.service.prepared import prepare
+
+shop = Service("prepared", url="memory://")
+
+
+@shop.task
+def echo(text: str) -> str:
+    return text
+
+
+@pytest.fixture(scope="module", autouse=True)
+def connected() -> Iterator[None]:
+    with shop.blocking:
+        yield
+
+
+def test_handle_is_unavailable_before_submission():
+    with pytest.raises(ConfigError):
+        _ = prepare(echo.call("a")).handle
+
+
+def test_duplicate_task_receives_the_earlier_id_on_submission():
+    keyed = echo.options(idempotency_key="key")
+    first, second = shop.blocking.submit(keyed, "a"), prepare(keyed.call("b"))
+    with pytest.raises(ConfigError):
+        _ = second.id
+    second.submit()
+    assert second.id == first.id
+
+
+def test_generator_is_read_before_submission():
+    texts = ["a", "b"]
+    prepared = prepare(gather(echo.call(text) for text in texts))
+    texts.clear()
+    prepared.submit()
+    assert prepared.handle.result(timeout=30) == ["a", "b"]
+
+
+@pytest.mark.parametrize("wrap", [lambda call: call, chain], ids=["task", "flow"])
+def test_unsendable_work_is_rejected_before_submission(wrap):
+    with pytest.raises(NoTierFits):
+        prepare(wrap(echo.options(tier="none").call("a")))
+    with pytest.raises(MessageTooLarge):
+        prepare(wrap(echo.call("a" * 20_000_000)))
+
+
+def test_failed_submission_raises_the_original_error():
+    prepared = prepare(echo.options(idempotency_key="k" * 201).call("a"))
+    with pytest.raises(TaskDefinitionError):
+        prepared.submit()
