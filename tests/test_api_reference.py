@@ -14,7 +14,7 @@ import pytest
 
 ROOT = Path(__file__).parent.parent
 REFERENCE = "".join(page.read_text() for page in (ROOT / "docs/api").glob("*.rst"))
-# This module requires Django 6, which does not support Python 3.11, so the tests read it without importing it.
+# Django is not installed in this environment, so the tests read this package without importing it.
 DJANGO = "fogactors.contrib.django"
 CONTRIB = [f"fogactors.contrib.{path.stem}" for path in sorted(ROOT.glob("fogactors/contrib/[!_]*.py"))]
 MODULES = [f"fogactors{name}" for name in ("", ".core", ".errors", ".testing", ".blocking", ".messaging", ".telemetry")]
@@ -43,6 +43,8 @@ def documented() -> list[str]:
 
 def is_documented(name: str) -> bool:
     """Return whether the reference covers an object, possibly under another module that exports it."""
+    if name.startswith(DJANGO):
+        return name in documented()
     value = resolve_name(name)
     return any(resolve_name(other) is value for other in documented() if not other.startswith(DJANGO))
 
@@ -50,13 +52,14 @@ def is_documented(name: str) -> bool:
 def has_docstring(name: str) -> bool:
     """Return whether the source code has a docstring for a name. Inherited and generated docstrings do not count."""
     module, _, attribute = name.rpartition(".")
-    if module != DJANGO:
-        value = inspect.unwrap(resolve_name(name))
-        if not (inspect.isclass(value) or inspect.isfunction(value)):
-            # The docstring of a constant or type alias follows its assignment.
-            assignment = re.compile(rf'^{attribute}\b.*=.*\n(?:[ )\]].*\n)*"""', re.MULTILINE)
-            return any(assignment.search(path.read_text()) for path in ROOT.glob("fogactors/**/*.py"))
-        module, attribute = value.__module__, value.__name__
+    if module == DJANGO:
+        return any(attribute in definitions_with_docstrings(f"{DJANGO}.{each}") for each in ("__init__", "backend"))
+    value = inspect.unwrap(resolve_name(name))
+    if not (inspect.isclass(value) or inspect.isfunction(value)):
+        # The docstring of a constant or type alias follows its assignment.
+        assignment = re.compile(rf'^{attribute}\b.*=.*\n(?:[ )\]].*\n)*"""', re.MULTILINE)
+        return any(assignment.search(path.read_text()) for path in ROOT.glob("fogactors/**/*.py"))
+    module, attribute = value.__module__, value.__name__
     return attribute in definitions_with_docstrings(module)
 
 

@@ -94,7 +94,7 @@ def test_documentation_code_block_is_valid(kind, text, files, name, tmp_path):
         case "python-pika":  # needs a broker
             assert text in test_foreign.SCRIPT, "tests/integration/test_foreign.py does not run it"
         case "python-django":  # needs a newer Python
-            assert text.partition("\n")[2] in test_django.FILES.values(), (
+            assert text.partition("\n")[2] in (content for _, content in test_django.FILES), (
                 "tests/integration/test_django.py does not use it"
             )
         case _:

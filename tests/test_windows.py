@@ -31,7 +31,7 @@ for name in "fcntl grp pty pwd resource syslog termios tty uvloop".split():
 import fogactors
 
 for module in pkgutil.walk_packages(fogactors.__path__, "fogactors."):
-    if not module.name.endswith(("__main__", ".django")):
+    if not module.name.endswith("__main__") and ".django" not in module.name:
         importlib.import_module(module.name)
 
 from fogactors import EventBus, task

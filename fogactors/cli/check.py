@@ -8,6 +8,7 @@ from typing import Annotated, Any
 import msgspec
 import typer
 
+from fogactors.cli.application import find_service
 from fogactors.cli.common import Imports, Json, in_loop, load_settings, print_json, print_line
 from fogactors.cli.control import NodeOption, WaitOption, ask_roles, print_replies
 from fogactors.config.check import check as find
@@ -19,7 +20,7 @@ from fogactors.observe.trees import tree_live, tree_spec
 from fogactors.roles import ROLES, UP, up_tree
 from fogactors.runtime.connect import connect, tiers_of
 from fogactors.runtime.program import role_context
-from fogactors.service.loading import find_service, unrunnable
+from fogactors.service.loading import unrunnable
 from fogactors.tasks.commands import COMMAND_WAIT_S
 from fogactors.text import printable
 

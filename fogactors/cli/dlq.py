@@ -185,7 +185,9 @@ def edit(
 
     Specify the task's code with --service or --import. If the arguments do not match the task's parameters, they are
     rejected and nothing is changed."""
-    from fogactors.service.loading import find_service, services_in  # The other commands start faster without this.
+    # The other commands start faster without these imports.
+    from fogactors.cli.application import find_service
+    from fogactors.service.loading import services_in
 
     values = task_arguments(arguments, args) | _file_arguments(files or ())
     if args is not None:

@@ -19,6 +19,7 @@ import typer
 
 from fogactors.bus.connect import sharing_connections
 from fogactors.bus.embedded.registry import embedded_broker
+from fogactors.cli.application import find_service
 from fogactors.cli.common import (
     Imports,
     Json,
@@ -51,7 +52,6 @@ from fogactors.runtime.instance import INSTANCE_FILE, running_instance
 from fogactors.runtime.program import Program, runs_scripts
 from fogactors.runtime.workers import stop_with
 from fogactors.service.connection import hosting
-from fogactors.service.loading import find_service
 from fogactors.service.service import Service
 from fogactors.service.worker import serve
 from fogactors.store.connect import embedded_store

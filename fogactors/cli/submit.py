@@ -14,6 +14,7 @@ import msgspec
 import typer
 from msgspec import Raw
 
+from fogactors.cli.application import find_service
 from fogactors.cli.common import (
     Arguments,
     ArgumentsJson,
@@ -40,7 +41,6 @@ from fogactors.runtime.boot import Stopping
 from fogactors.runtime.program import Program
 from fogactors.service.connection import hosting
 from fogactors.service.link import discover
-from fogactors.service.loading import find_service
 from fogactors.service.service import Service
 from fogactors.tasks.client.submitter import Handle, Submitter
 from fogactors.tasks.task import TaskDef, default_registry

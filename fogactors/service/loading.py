@@ -18,8 +18,12 @@ from fogactors.tasks.task import Registry, TaskDef, default_registry
 from fogactors.tasks.tiers import Tiers
 
 
-def find_service(target: str) -> Service:
+def find_service(target: str, load: Callable[[str], object] = import_module) -> Service:
     """Import and return the service identified by a target string such as `shop.jobs:shop`.
+
+    Args:
+        target: The module and the name of the service.
+        load: The function that imports the module.
 
     Raises:
         ConfigError: The target cannot be imported, is not a `Service`, or has no tasks or handlers.
@@ -30,7 +34,7 @@ def find_service(target: str) -> Service:
     if "" not in sys.path:  # An installed script does not have the working directory on its import path.
         sys.path.insert(0, "")
     try:
-        found = getattr(import_module(module), name, None)
+        found = getattr(load(module), name, None)
     except (Exception, SystemExit) as error:  # A script without `if __name__ == "__main__"` may exit on import.
         frame = extract_tb(error.__traceback__)[-1]
         where = "" if frame.filename.startswith("<") else f" ({frame.filename}, line {frame.lineno})"

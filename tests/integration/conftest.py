@@ -14,8 +14,9 @@ import redis
 
 from fogactors import cli
 from fogactors.cli.common import state
+from tests.integration.django_environments import PYTHONS, make_environment
 from tests.integration.fog import Done, Fog, Services, apply_topology, own_vhost
-from tests.services import ServiceUnavailable, service_url, skip_or_fail
+from tests.services import PostgreSQL, ServiceUnavailable, service_url, skip_or_fail
 from tests.services.archive import ensure_tools
 
 VARIABLES = ("FOGACTORS_TEST_AMQP_URL", "FOGACTORS_TEST_MANAGEMENT_URL", "FOGACTORS_TEST_REDIS_URL")
@@ -87,6 +88,24 @@ def command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capt
         return Done(int(left.value.code or 0), printed.out, printed.err)
 
     return run
+
+
+@pytest.fixture
+def postgresql() -> Iterator[PostgreSQL]:
+    """Provide a dedicated PostgreSQL server, which the test may restart."""
+    server = PostgreSQL()
+    try:
+        anyio.run(server.start)
+    except ServiceUnavailable as missing:
+        skip_or_fail(missing)
+    yield server
+    anyio.run(server.stop, 0)
+
+
+@pytest.fixture(params=PYTHONS)
+def django_python(request: pytest.FixtureRequest) -> Path:
+    """Return an interpreter for each supported Django version in turn."""
+    return anyio.run(make_environment, request.param)
 
 
 @pytest.fixture(scope="module")

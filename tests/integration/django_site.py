@@ -18,6 +18,7 @@ from django.tasks.exceptions import TaskResultDoesNotExist
 from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.test import SimpleTestCase, TransactionTestCase
 from django.utils import timezone
+from mysite.jobs import jobs
 from shop.orders import order
 from shop.tasks import charge
 
@@ -183,3 +184,10 @@ class Database(TransactionTestCase):
         order("order-9")
         task_enqueued.disconnect(dispatch_uid="seen")
         assert [end_of(result).return_value for result in seen] == ["order-9: 12.50 paid"]
+
+
+class ServiceExample(TransactionTestCase):
+    async def test_view_submits_task_on_commit(self):
+        async with jobs.testing():
+            task_id = (await self.async_client.post("/sign-up", {"name": "ada"})).json()["task"]
+            assert await jobs.handle(task_id).result(timeout=20) == "Welcome, ada"

@@ -1,4 +1,4 @@
-"""Test the Django tasks backend with the site from docs/django.md, on a Python version that Django 6 supports."""
+"""Test the site from docs/django.md, and in particular the tasks backend, on Django 6."""
 
 from __future__ import annotations
 
@@ -6,42 +6,37 @@ import os
 import re
 import shutil
 import subprocess
-import tomllib
 from pathlib import Path
 
 import anyio
 import pytest
 
 from tests.cli.test_up import running
+from tests.integration.django_environments import make_environment
 from tests.integration.fog import Command, Services
-from tests.pythons import find_python
-from tests.support.cache import cached, environment
 from tests.support.errors import Mentions
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/django.md").read_text()
-FILES = dict(re.findall(r"^```python-django\n# (\S+)\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL))
+FILES = re.findall(r"^```python-django\n# (\S+)\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
 URLS = """
 from django.urls import path
 
+from accounts.views import sign_up
 from shop import views
 
-urlpatterns = [path("pay/<order>", views.pay), path("receipt/<payment>", views.receipt)]
+urlpatterns = [path("pay/<order>", views.pay), path("receipt/<payment>", views.receipt), path("sign-up", sign_up)]
 """
 MORE_SETTINGS = """
-INSTALLED_APPS += ["shop", "checks"]
+INSTALLED_APPS += ["accounts", "shop", "checks"]
 DATABASES["default"]["TEST"] = {"NAME": "test.sqlite3"}  # Django closes none that is in memory
 TASKS["patient"] = {**TASKS["default"], "OPTIONS": {"service": "mysite", "retry": 1}}
 """
+EXPORTS = "from django.tasks import task\n@task\ndef export(): return 'exported'"
+OUTSIDE_TASKS_MODULE = (
+    "from checks.tasks import end_of; from shop.exports import export; print(end_of(export.enqueue()).return_value)"
+)
 CHECKS = ("manage.py", "test", "--pattern", "tasks.py")
-
-
-async def make_environment() -> Path:
-    """Return the Python of an environment that has Django and the dependencies of fogactors, but not fogactors."""
-    python = await find_python("3.14", "3.13", "3.12")  # Django 6 does not support 3.11.
-    packages = ["django>=6.0", *tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]]
-    made = await cached("django", "\n".join((python, *packages)), lambda to: environment(to, packages, python))
-    return made / "bin/python"
 
 
 class Site:
@@ -53,15 +48,14 @@ class Site:
 
     def make(self) -> None:
         self.run("-m", "django", "startproject", "mysite", ".")
-        settings = self.folder / "mysite/settings.py"
-        for app in ("shop", "checks"):
+        for app in ("accounts", "shop", "checks"):
             (self.folder / app).mkdir()
             (self.folder / app / "__init__.py").touch()
-        for name, text in FILES.items():
-            if name != "mysite/settings.py":
-                (self.folder / name).write_text(text)
-        settings.write_text(settings.read_text() + FILES["mysite/settings.py"] + MORE_SETTINGS)
+        for name, text in (*FILES, ("mysite/settings.py", MORE_SETTINGS)):
+            with (self.folder / name).open("a") as file:
+                file.write(text)
         (self.folder / "mysite/urls.py").write_text(URLS)
+        (self.folder / "shop/exports.py").write_text(EXPORTS)
         shutil.copyfile(Path(__file__).with_name("django_site.py"), self.folder / "checks/tasks.py")
 
     def _environment(self, services: Services | None, **more: str) -> dict[str, str]:
@@ -94,7 +88,7 @@ class Site:
 
 @pytest.fixture(scope="module")
 def made(tmp_path_factory: pytest.TempPathFactory) -> Site:
-    site = Site(anyio.run(make_environment), tmp_path_factory.mktemp("site"))
+    site = Site(anyio.run(make_environment, "6"), tmp_path_factory.mktemp("site"))
     site.make()
     return site
 
@@ -130,6 +124,7 @@ async def test_workers_run_site_tasks(site: Site, services: Services):
         await worker.line(" is up ")
         assert "OK" in site.run(*CHECKS, services=services)
         assert site.shell(f"print(charge.get_result({task_id!r}).return_value)", services) == "a: 1.00 paid\n"
+        assert site.shell(OUTSIDE_TASKS_MODULE, services) == "exported\n"
         assert (await worker.stop()).code == 0
     finally:
         worker.clean_up()

@@ -1,20 +1,5 @@
-"""A backend for the tasks framework in Django 6.0 and later.
-
-Define and enqueue tasks as described in Django's documentation, and select the backend in your settings::
-
-    TASKS = {
-        "default": {
-            "BACKEND": "fogactors.contrib.django.FogactorsBackend",
-            "OPTIONS": {"service": "mysite"},
-        }
-    }
-
-To run the tasks of `TASKS["default"]`, set `DJANGO_SETTINGS_MODULE` and run
-`fogactors worker fogactors.contrib.django:default`. If no broker is configured, each task runs in the process that
-enqueued it.
-"""
+"""A backend for the tasks framework in Django 6.0 and later."""
 # pyright: basic, reportMissingImports=false
-# Type checking is relaxed, because Django 6 has no type annotations and requires a newer Python than fogactors does.
 
 from __future__ import annotations
 
@@ -26,12 +11,9 @@ from datetime import UTC, datetime
 from functools import cache
 from typing import Any, Final
 
-import django
 import msgspec
 from anyio import CancelScope, from_thread
-from django.apps import apps
 from django.conf import settings
-from django.db import close_old_connections
 from django.tasks import Task, TaskContext, TaskResult, TaskResultStatus, task_backends
 from django.tasks.backends.base import BaseTaskBackend
 from django.tasks.base import TaskError
@@ -40,13 +22,14 @@ from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.utils import timezone
 from django.utils.asyncio import async_unsafe
 from django.utils.json import normalize_json
-from django.utils.module_loading import autodiscover_modules, import_string
+from django.utils.module_loading import import_string
 from msgspec import Raw, Struct
 
 from fogactors import Context, RetryPolicy, Service, messages, use
 from fogactors.blocking.facade import Facade
 from fogactors.calls import brief, error_info, from_json, read_signature, to_json
 from fogactors.config.settings import Settings
+from fogactors.contrib.django.startup import discover, install, setup
 from fogactors.errors import StoreError, TaskCancelled, TaskExpired, TaskFailed, WorkerLost
 from fogactors.messages import Priority
 from fogactors.roundtrip import check_unchanged
@@ -173,7 +156,7 @@ class States:
             finished=self._store.clock.now(),
         )
         try:
-            # Shield the write so that the task's thread can still close its database connections after a cancellation.
+            # Shield the write so that the task's thread can still save its state and send signals after a cancellation.
             # The store's own timeout still applies.
             with CancelScope(shield=True):
                 await self._store.record(record, ttl_s=keep_s, is_provisional=state.status in ("READY", "RUNNING"))
@@ -200,6 +183,7 @@ class Site(Facade[States]):
 
     def __init__(self, name: str, url: str | None, store: str | None) -> None:
         super().__init__()
+        install()
         self.service = Service(name, url=url, store=store)
         self._states = self.service.resource(self._open_states)
         self._tasks: dict[str, TaskDef[..., Any]] = {}
@@ -253,10 +237,8 @@ def _as_json(name: str, value: Any) -> Any:
 def _run(task: Task, state: State, ctx: Context, states: States) -> Any:
     """Run a task in the current thread, as Django's built-in backends do.
 
-    This sends Django's signals, closes stale database connections, and provides an event loop for an `async` function.
+    This sends Django's signals, and provides an event loop for an `async` function.
     """
-
-    close_old_connections()
     with suppress(StoreError):
         if ctx.attempt > 1 and (earlier := from_thread.run(states.find, ctx.id)) is not None:
             state = earlier[1]
@@ -282,7 +264,6 @@ def _run(task: Task, state: State, ctx: Context, states: States) -> Any:
         if state.status != "READY":
             outcome.finished = datetime.now(UTC)
             task_finished.send_robust(FogactorsBackend, task_result=state.result(task, ctx.id, outcome))
-        close_old_connections()
     return value
 
 
@@ -402,16 +383,13 @@ class FogactorsBackend(BaseTaskBackend):
         return state.result(import_string(path), result_id, outcome)
 
 
-def __getattr__(name: str) -> Service:
-    """Return the service for `TASKS[name]`, so that `fogactors worker fogactors.contrib.django:<name>` can load it."""
-    if name.startswith("_") or name not in task_backends.settings:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    if not apps.ready:
-        django.setup()  # pyright: ignore[reportCallIssue] - pyright mistakes this module for Django.
-    autodiscover_modules("tasks")
-    backend = task_backends[name]
+def service_of(alias: str) -> Service:
+    """Return the service that runs the tasks of `TASKS[alias]`, after importing the project's tasks."""
+    setup()
+    discover()
+    backend = task_backends[alias]
     if not isinstance(backend, FogactorsBackend):
-        raise InvalidTaskBackend(f"the BACKEND of TASKS[{name!r}] must be fogactors.contrib.django.FogactorsBackend")
+        raise InvalidTaskBackend(f"the BACKEND of TASKS[{alias!r}] must be fogactors.contrib.django.FogactorsBackend")
     if not backend.site.service.registry.names():
-        raise InvalidTaskBackend(f"no tasks found for TASKS[{name!r}]; define a @task in an installed app's tasks.py")
+        raise InvalidTaskBackend(f"no tasks found for TASKS[{alias!r}]; define a @task in an installed app's tasks.py")
     return backend.site.service

@@ -1,0 +1,60 @@
+"""Load the service that a command names, and enable the Django integration if the service is part of a project."""
+
+from __future__ import annotations
+
+import os
+import sys
+from importlib import import_module
+from importlib.util import find_spec
+from types import ModuleType
+
+from fogactors.service import loading
+from fogactors.service.service import Service
+from fogactors.tasks.process.setup import preloaded
+
+
+def find_service(target: str) -> Service:
+    """Import and return a service. See `fogactors.service.loading.find_service`."""
+    service = loading.find_service(target, _import_application)
+    if _uses_django():
+        from fogactors.contrib.django.startup import import_task
+
+        service.registry.import_missing = import_task
+    return service
+
+
+def _import_application(name: str) -> ModuleType:
+    """Import a module, and then set up Django. The module goes first because it may choose or affect the settings."""
+    position = len(preloaded)
+    try:
+        module = import_module(name)
+    except Exception as error:
+        if not _uses_django() or not _needs_setup(error):
+            raise
+        _set_up_django()
+        return import_module(name)
+    if _uses_django():
+        if name not in preloaded:  # Child processes must use the same order.
+            preloaded.insert(position, name)
+        _set_up_django()
+    return module
+
+
+def _uses_django() -> bool:
+    # It is not enough that Django has been imported, because libraries such as the Sentry SDK import it if they can.
+    if (conf := sys.modules.get("django.conf")) is not None and conf.settings.configured:
+        return True
+    return bool(os.environ.get("DJANGO_SETTINGS_MODULE")) and find_spec("django") is not None
+
+
+def _needs_setup(error: Exception) -> bool:
+    from fogactors.contrib.django.startup import needs_setup
+
+    return needs_setup(error)
+
+
+def _set_up_django() -> None:
+    from fogactors.contrib.django.startup import discover, setup
+
+    setup()
+    discover()
