@@ -24,6 +24,7 @@ from fogactors.cli.common import (
     Imports,
     Json,
     checked_settings,
+    load_settings,
     print_json,
     print_line,
     print_stderr,
@@ -32,6 +33,7 @@ from fogactors.cli.common import (
 )
 from fogactors.cli.common import run as run_main
 from fogactors.cli.listen import Endpoint, listening, parse_address
+from fogactors.cli.reload import Reload, run_with_reloader
 from fogactors.cli.unit import OPTION, unit_file
 from fogactors.config.container import capacity_of, low_memory_warning, memory_limit_mb
 from fogactors.config.load import masked
@@ -146,10 +148,13 @@ def worker(
     memory: Memory = None,
     concurrency: Concurrency = None,
     labels: Labels = None,
+    reload: Reload = False,
 ) -> None:
     """Start a worker for a service's tasks, events and calls.
 
     Runs until SIGTERM or SIGINT, then shuts down gracefully."""
+    if reload:
+        run_with_reloader([service])
     found = find_service(service)
     settings = _with_labels(checked_settings(urls={"bus": found.url, "store": found.store}), labels)
     settings = _with_capacity(with_discovered(settings, found.name), cpu, memory, concurrency)
@@ -179,6 +184,7 @@ def up(
         str | None,
         typer.Option("--listen", metavar="HOST:PORT", help="The broker address. Defaults to a port on 127.0.0.1."),
     ] = None,
+    reload: Reload = False,
     no_live: Annotated[bool, typer.Option("--no-live", hidden=True)] = False,
     service_file: Annotated[
         bool, typer.Option(OPTION, help="Print a systemd unit file that runs this command, and exit.")
@@ -188,9 +194,21 @@ def up(
 
     Runs until SIGTERM or SIGINT, then shuts down gracefully."""
     del no_live  # This option is ignored. It is accepted because existing unit files and scripts pass it.
-    found = [find_service(each) for each in dict.fromkeys(services or ())]
-    _check_services(found)
-    settings = _with_labels(checked_settings(imports, is_client=False), labels)
+    if reload and service_file:
+        raise ConfigError(f"--reload is for development, and cannot be combined with {OPTION}")
+    scratch = run_with_reloader([*(services or ()), *(imports or ())], data) if reload else None
+    try:
+        found = [find_service(each) for each in dict.fromkeys(services or ())]
+        _check_services(found)
+        settings, is_loaded = checked_settings(imports, is_client=False), True
+    except ConfigError as error:
+        if not reload:
+            raise
+        # Run the broker and the store anyway, so that clients can submit tasks while the developer fixes the error.
+        settings, is_loaded, found = load_settings(is_client=False), False, []
+        settings = replace(settings, tasks=replace(settings.tasks, modules=()))
+        print_stderr(f"{error}; running without workers, and waiting for a change")
+    settings = _with_labels(settings, labels)
     address = None if listen is None else parse_address(listen)
     if (data is not None or memory or address) and not settings.bus.is_embedded:
         raise ConfigError(
@@ -210,12 +228,12 @@ def up(
     default_registry.import_modules(settings.tasks.modules)
     _preload(*services or (), *settings.tasks.modules)
     # An executor with no registered tasks would only delay tasks that are meant for other executors.
-    roles = UP if default_registry.names() else tuple(role for role in UP if role != "tier-executor")
+    roles = UP if is_loaded and default_registry.names() else tuple(role for role in UP if role != "tier-executor")
 
     async def main() -> int:
         if not settings.bus.is_embedded:
             return await _serve(settings, roles, size, "up", others=found)
-        async with _without_data() if memory else _with_data(data, found, sync) as (directory, journal):
+        async with _without_data(scratch) if memory else _with_data(data, found, sync) as (directory, journal):
             endpoint = Endpoint(directory / INSTANCE_FILE, address, settings.up.password)
             return await _serve(settings, roles, size, "up", others=found, journal=journal, at=endpoint)
 
@@ -269,14 +287,18 @@ def backup(
 
 
 @asynccontextmanager
-async def _without_data() -> AsyncGenerator[tuple[Path, None]]:
-    """Yield `(directory, None)`, where `directory` holds the instance file. With `--memory`, there is no journal."""
+async def _without_data(scratch: Path | None) -> AsyncGenerator[tuple[Path, Journal | None]]:
+    """Yield the directory for the instance file of `--memory`, and a journal if there is one.
+
+    Only `--reload` needs a journal, to keep the data across restarts. It is stored in the `scratch` directory.
+    """
     directory = memory_directory()
     if other := running_instance(directory / INSTANCE_FILE):
         raise ConfigError(
             f"`fogactors up --memory` is already running in this directory as process {other.pid}", code="in_use"
         )
-    yield directory, None
+    async with Journal.open(scratch, sync="normal") if scratch else nullcontext() as journal:
+        yield directory, journal
 
 
 @asynccontextmanager

@@ -25,7 +25,7 @@ import pytest
 from tests.integration.fog import Command, Fog, Services
 from tests.support.cache import ROOT, cached, environment
 from tests.support.errors import Mentions
-from tests.support.polling import TIMEOUT_S, eventually_sync
+from tests.support.polling import TIMEOUT_S, eventually_sync, have_exited
 
 pytestmark = pytest.mark.services
 
@@ -129,10 +129,6 @@ def site(home: Path, folder: Path, services: Services) -> Iterator[Site]:
         if site.server is not None:
             site.server.process.send_signal(signal.SIGSTOP)  # Otherwise, it would replace the killed workers.
             site.server.clean_up()
-
-
-def have_exited(processes: list[psutil.Process]) -> bool:
-    return all(each.status() == psutil.STATUS_ZOMBIE for each in psutil.wait_procs(processes, timeout=0)[1])
 
 
 @pytest.mark.parametrize("name", [*SERVERS, *(pytest.param(name, marks=pytest.mark.slow) for name in MORE_SERVERS)])

@@ -1,7 +1,10 @@
 """Polling for conditions that no event announces, with a timeout that suits real services and processes."""
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+
+import psutil
 
 from fogactors import testing
 
@@ -19,3 +22,12 @@ def eventually_sync(condition: Callable[[], object], what: str) -> None:
     while not condition():
         assert time.monotonic() < deadline, f"not within {TIMEOUT_S:g} s: {what}"
         time.sleep(0.01)
+
+
+def have_exited(processes: Iterable[psutil.Process]) -> bool:
+    """Return whether all processes have exited, even if they have not been reaped yet."""
+    for process in processes:
+        with suppress(psutil.NoSuchProcess):
+            if process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
+                return False
+    return True
