@@ -12,10 +12,9 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Final
 
+from fogactors import Execution, Failure, Middleware, Outgoing, Skip, add_middleware, remove_middleware, traced
 from fogactors.calls import brief, error_info
-from fogactors.tasks.middleware import Execution, Failure, Middleware, Outgoing, add_middleware, remove_middleware
-from fogactors.tasks.retry import Skip
-from fogactors.tasks.tracing import trace_id, traced
+from fogactors.tasks.tracing import trace_id
 
 try:
     from opentelemetry import context, trace

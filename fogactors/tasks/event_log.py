@@ -35,6 +35,8 @@ REPEAT_S: Final = 60.0
 _LINKS: Final = "*/link"
 """The key under which broker outages are tracked. All connections share this key, so an outage is logged only once."""
 _ACTORS: Final = "fogactors.actors"
+_PERMANENT: Final = ("TaskDeadLettered", "EventDeadLettered")
+"""The events that have `exc_info` even if there is no traceback, so that error trackers treat them as exceptions."""
 _LEVELS: Final = {name.lower(): number for name, number in logging.getLevelNamesMapping().items()}
 _FIELD_NAMES: Final = {"worker": "actor", "task_id": "message_id", "event_id": "message_id", "request_id": "message_id"}
 
@@ -149,8 +151,9 @@ def _log(logger: logging.Logger, level: int, event: object, **extra: float) -> N
     with traced(getattr(event, "traceparent", None)), suppress(Exception):
         record = logger.makeRecord(logger.name, level, __file__, 0, f"{name} %s", (format_fields(fields),), None)
         record.event, record.fields = name, fields
-        if error is not None and trace:
+        if error is not None and (trace or name in _PERMANENT):
             record.exc_info = (type(error), error, error.__traceback__)
+        if error is not None and trace:
             record.exc_text = printable(trace.rstrip(), keep="\n\t")  # Formatters use this instead of `exc_info`.
         logger.handle(record)
 
@@ -185,7 +188,7 @@ def describe(event: object) -> tuple[dict[str, Any], BaseException | None]:
             name = "actor"
         if value is not None and name != "at":
             fields[_FIELD_NAMES.get(name, name)] = value
-    if error is None and "traceback" in fields:
+    if error is None and ("traceback" in fields or type(event).__name__ in _PERMANENT):
         kind, _, detail = fields.get("error", "").partition(": ")
-        error = RemoteError(kind, detail, traceback=fields["traceback"])
+        error = RemoteError(kind, detail, traceback=fields.get("traceback"))
     return fields, error

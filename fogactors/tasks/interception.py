@@ -141,7 +141,8 @@ class Sending:
 
     def __init__(self, message: Envelope, destination: str, *, is_flow: bool = False) -> None:
         self._message = message
-        self._outgoing = Outgoing(**_describe(message), destination=destination)
+        due = message.due if isinstance(message, TaskMessage) else None
+        self._outgoing = Outgoing(**_describe(message), destination=destination, due=due)
         if is_flow:
             self._outgoing.kind = "flow"
         self._context = copy_context()

@@ -100,7 +100,9 @@ class _FieldFormatter(logging.Formatter):
             fields |= {
                 key: _plain(value) for key, value in vars(record).items() if key not in _NO_EXTRA and value != ""
             }
-        exception = record.exc_text or (record.exc_info and self.formatException(record.exc_info))
+        # A telemetry event without `exc_text` has no traceback, and its error is already among the fields.
+        exc_info = record.exc_info if event == _RECORD else None
+        exception = record.exc_text or (exc_info and self.formatException(exc_info))
         if trace := "\n".join(filter(None, (exception, record.stack_info))):
             fields["traceback"] = _plain(trace)
         return event, fields

@@ -36,6 +36,7 @@ class Outgoing:
         name: The task name, flow name, event type or name of the remote function.
         destination: The queue of a task, the exchange of an event, or the name of a flow or remote function.
         correlation_id: The ID that related messages share.
+        due: The time at which the run is due, if a schedule is submitting the task.
         traceparent: The W3C trace context to send, if any.
         headers: The headers to send. Names and values must be strings, with at most 16,384 characters in total.
     """
@@ -45,6 +46,7 @@ class Outgoing:
     name: str
     destination: str
     correlation_id: str
+    due: datetime | None = None
     traceparent: str | None = None
     headers: dict[str, str] = field(default_factory=dict[str, str], repr=False)
     _args: Raw | bytes = field(default=b"{}", repr=False)
@@ -129,25 +131,8 @@ class Failure:
 class Middleware:
     """The base class for code that runs around every submission and every attempt in a process.
 
-    Override the hooks that you need, and pass an instance to `add_middleware`::
-
-        import time
-        from contextlib import contextmanager
-
-        from fogactors import Middleware, add_middleware
-
-
-        class Timing(Middleware):
-            @contextmanager
-            def execute(self, execution):
-                started = time.monotonic()
-                try:
-                    yield
-                finally:
-                    print(execution.name, time.monotonic() - started)
-
-
-        add_middleware(Timing())
+    Override the hooks that you need, and pass an instance to `add_middleware`. Write the hooks that
+    return a context manager as generators with `contextlib.contextmanager`. See docs/middleware.md for examples.
 
     One instance serves all threads, so keep the state of an operation in local variables. A hook cannot suppress an
     exception. If a hook raises an exception after the operation has succeeded, the exception is only logged.

@@ -368,6 +368,25 @@ async def test_rejected_submission_is_not_sent(install, send):
 
 
 @pytest.mark.asyncio
+async def test_schedule_submits_a_rejected_run_again(install):
+    def reject_once(outgoing):
+        ran.append(outgoing.id)
+        if len(ran) == 1:
+            raise PermissionError
+        yield
+
+    install(hook("submit", reject_once))
+    async with shop.testing() as fog:
+        await shop.schedules.add("hourly", skip.call(), hours=1)
+        while len(ran) < 2:
+            fog.advance(300)
+            await fog.scheduler.tick()
+            if len(ran) == 1:
+                assert "PermissionError" in (await shop.schedules.list())[0].error
+    assert ran[0] == ran[1]
+
+
+@pytest.mark.asyncio
 async def test_submit_hook_learns_the_id_of_the_original_task(install):
     ids: list[tuple[str, str]] = []
 
