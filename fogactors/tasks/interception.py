@@ -309,6 +309,7 @@ class Interceptor:
         if not self._is_new(is_final):
             return
         exception, interrupted = _exception_of(error), self._interrupted
+        self._interrupted = None  # Its frames refer to this object, and the cycle would keep their variables alive.
         if interrupted is not None and reason == "time_limit":
             exception.__traceback__ = interrupted.__traceback__
         elif interrupted is not None and type(interrupted).__name__ == error.type:

@@ -18,11 +18,14 @@ from msgspec import Raw
 from sentry_sdk.integrations.logging import LoggingIntegration
 
 from fogactors import Context, Event, Service, Skip, chain
+from fogactors.bus.base import Message
 from fogactors.contrib.sentry import FogactorsIntegration
 from fogactors.errors import RemoteError
+from fogactors.tasks.events import TaskDeadLettered
 from fogactors.tasks.middleware import installed
 from fogactors.tasks.process import is_worker_process
 from fogactors.testing import eventually
+from fogactors.wire.topology import DLX
 
 pytestmark = pytest.mark.asyncio
 
@@ -277,6 +280,13 @@ async def test_tasks_that_never_start_send_one_event_each(sent):
         fog.advance(64)
         await handle.outcome(30)
     assert [exception(event)["type"] for event in sent()] == ["TaskArgumentError", "TaskExpired"]
+
+
+async def test_message_that_only_the_reaper_sees_is_reported_through_the_log(sent):
+    async with shop.testing() as fog:
+        await fog.bus.publish(DLX, "", Message(b"not a task"), timeout=30)
+        await fog.recorder.wait_for(TaskDeadLettered)
+    assert [exception(event)["mechanism"]["type"] for event in sent()] == ["logging"]
 
 
 async def test_failure_is_logged_as_an_exception_without_the_integration(sent):
