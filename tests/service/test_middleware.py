@@ -71,7 +71,7 @@ class Tenants(Middleware):
         yield
 
 
-if is_worker_process():
+if is_worker_process() and "WITH_TENANTS" in os.environ:
     add_middleware(Tenants())
 
 
@@ -94,7 +94,7 @@ def hook(name: str, function: Callable[[Any], Iterator[None]]) -> Middleware:
 
 
 @pytest.fixture
-def install() -> Iterator[Callable[..., Any]]:
+def install(monkeypatch) -> Iterator[Callable[..., Any]]:
     added: list[Middleware] = []
 
     def install(middleware):
@@ -102,6 +102,7 @@ def install() -> Iterator[Callable[..., Any]]:
         add_middleware(middleware)
         return middleware
 
+    monkeypatch.setenv("WITH_TENANTS", "1")
     ran.clear()
     released.clear()
     yield install
