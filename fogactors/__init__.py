@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from fogactors.tasks.context import Context
     from fogactors.tasks.flows.define import Flow, chain, gather
     from fogactors.tasks.flows.handle import FlowHandle
-    from fogactors.tasks.flows.results import Outcome, Results
+    from fogactors.tasks.flows.results import FlowFailure, Outcome, Results
     from fogactors.tasks.middleware import Execution, Failure, Middleware, Outgoing, add_middleware, remove_middleware
     from fogactors.tasks.process.setup import preload
     from fogactors.tasks.resources import use
@@ -61,6 +61,7 @@ __all__ = [
     "use",
     # flows
     "Flow",
+    "FlowFailure",
     "FlowHandle",
     "Outcome",
     "Results",
@@ -103,6 +104,7 @@ _HOME = {
     "Execution": "tasks.middleware",
     "Failure": "tasks.middleware",
     "Flow": "tasks.flows.define",
+    "FlowFailure": "tasks.flows.results",
     "FlowHandle": "tasks.flows.handle",
     "FogError": "errors",
     "Handle": "tasks.client.handle",

@@ -257,6 +257,10 @@ class FlowDefinitionError(TaskDefinitionError):
     """The steps do not form a valid flow."""
 
 
+class FlowNotResumable(TaskError):
+    """The store no longer has the flow, or does not have all of it."""
+
+
 class UnknownTask(TaskError):
     """No task is registered under this name; specify its module with --import or in [tasks] modules."""
 

@@ -126,6 +126,9 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
         parameter: The parameter that receives the preceding node's result.
         sequence: The position of a flow step among the steps that were published to its queue.
         binary: The paths of the `bytes` values in the arguments and the result (see `fogactors.tasks.binary`).
+        flow_generation: The generation in which the step's flow last started it. If `generation` is higher, the
+            message is the replay of a dead letter.
+        is_optional: Whether the step's flow continues if the step fails.
     """
 
     schema: str = _schema("task/1")
@@ -161,6 +164,8 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
     parameter: Text | None = None
     sequence: Annotated[int, Meta(ge=0, le=2**53)] | None = None
     binary: tuple[str, ...] = ()
+    flow_generation: AttemptCount = 0
+    is_optional: bool = False
     result_ttl: Seconds | None = None
     headers: Headers | None = None
 
@@ -169,6 +174,7 @@ class TaskResult(Struct, kw_only=True, omit_defaults=True):
     """The outcome of a task.
 
     Attributes:
+        skipped: Whether the task raised `Skip`.
         value: The task's return value, if it succeeded.
         note: An explanation of why a successful task has no stored return value, or of why a task was cancelled.
         error: The error, if the task did not succeed.
@@ -181,6 +187,7 @@ class TaskResult(Struct, kw_only=True, omit_defaults=True):
     name: Text
     state: TaskState
     generation: Count = 0
+    skipped: bool = False  # `store.flows` expects `state`, `generation` and this field in this order.
     value: MaybeRaw = None
     note: str | None = None
     error: ErrorInfo | None = None

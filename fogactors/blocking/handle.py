@@ -116,3 +116,7 @@ class BlockingFlowHandle(BlockingHandle[R]):
             return [step async for step in cast("flows.FlowHandle[R]", handle).steps()]
 
         return self._ask(read)
+
+    def resume(self) -> bool:
+        """Continue a failed flow from the steps that failed, and return whether this call resumed it."""
+        return self._ask(lambda handle: cast("flows.FlowHandle[R]", handle).resume())

@@ -151,11 +151,16 @@ def replay(
     newer_than: NewerThan = None,
     limit: Limit = None,
     rate: Annotated[float, typer.Option(min=0, metavar="N", help="Replays per second; 0 means no limit.")] = 100.0,
-    again: Annotated[bool, typer.Option("--again", help="Include dead letters that were already replayed.")] = False,
+    again: Annotated[
+        bool,
+        typer.Option(
+            "--again", help="Include dead letters that were already replayed, and steps whose flows are gone."
+        ),
+    ] = False,
     dry_run: DryRun = False,
     json: Json = False,
 ) -> None:
-    """Republish dead letters to their original queues.
+    """Republish dead letters to their original queues. A step of a flow resumes its flow.
 
     Exits 1 if a message cannot be published. If the command is interrupted, run it again to continue."""
     states = "all" if again else "parked"

@@ -8,6 +8,8 @@ Dead letters are processed one at a time, and each is immediately marked in both
 interrupted command therefore resumes where it stopped. If the process is killed between publishing a dead letter and
 marking it, the message is published twice. Both copies have the same task ID and generation, so the result is recorded
 only once.
+
+A step of a flow is not republished directly. Its flow is resumed instead, and then publishes the step.
 """
 
 from __future__ import annotations
@@ -33,6 +35,7 @@ from fogactors.errors import (
     BusError,
     BusUnavailable,
     DeadLetterMissing,
+    FlowNotResumable,
     FogError,
     QueueFull,
     StoreError,
@@ -43,6 +46,7 @@ from fogactors.errors import (
 from fogactors.messages import DeadLetter, DeadLetterState, DeadLetterUpdate, Reason, TaskMessage
 from fogactors.store import RESULT_TTL_S, Store
 from fogactors.store.dlq import DeadLetterEntry
+from fogactors.store.flows import node_of
 from fogactors.tasks.deadletter import (
     DEAD_LETTER_KEY,
     DEAD_LETTER_TYPE,
@@ -52,9 +56,13 @@ from fogactors.tasks.deadletter import (
     publish_update,
     replay_of,
     stream_offset,
+    try_decode_task,
 )
+from fogactors.tasks.event_log import log_event
+from fogactors.tasks.flows.advance import Advancer
 from fogactors.tasks.history import HistoryWriter
 from fogactors.tasks.task import TaskDef
+from fogactors.timings import DEFAULT_TIMINGS
 from fogactors.wire.codec import MSGPACK, amend, decode, encode
 from fogactors.wire.topology import DLQ, DLQ_STREAM, TASKS
 
@@ -301,6 +309,13 @@ def task_of(dead_letter: DeadLetter) -> TaskMessage:
         raise WireError(text) from error
 
 
+def _step_of(dead_letter: DeadLetter) -> tuple[str, int] | None:
+    """Return the flow ID and the step number if a dead letter contains a step of a flow."""
+    node = node_of(dead_letter.task_id or "")
+    task = node and try_decode_task(dead_letter)
+    return node if node and task and task.causation_id == node[0] else None
+
+
 def edited(dead_letter: DeadLetter, arguments: bytes, definition: TaskDef[..., Any] | None = None) -> DeadLetter:
     """Return the next revision of a dead letter, with the task's arguments replaced by the JSON object `arguments`.
 
@@ -427,6 +442,7 @@ class Operator:
         self._on_progress = on_progress
         self._backoff = Backoff(first_s=0.2, max_s=5.0)
         self._full: set[str] = set()
+        self._flows = Advancer(bus, store, store.clock.now, result_ttl_s, by, log_event, history, DEFAULT_TIMINGS)
 
     async def get(self, id_: str) -> DeadLetterEntry:
         """Return a dead letter's index entry. Raises `DeadLetterMissing`."""
@@ -458,7 +474,7 @@ class Operator:
 
         Args:
             rate: The maximum number of replays per second, or 0 for no limit.
-            again: Whether to include dead letters that were already replayed.
+            again: Whether to include dead letters that were already replayed, and steps whose flows are gone.
         """
         due = anyio.current_time()
 
@@ -517,6 +533,8 @@ class Operator:
         if replay:
             await self.replay_one(entry, new)
             return
+        if (step := _step_of(new)) is not None:  # The flow may be resumed through its handle or another step.
+            await self.store.flows.edit(*step, new.generation, replay_of(new).message.body)
         with anyio.move_on_after(timeout):
             while (current.generation, current.revision) < (new.generation, new.revision):
                 await anyio.sleep(0.05)
@@ -527,15 +545,32 @@ class Operator:
             "use the old arguments"
         )
 
-    async def replay_one(self, entry: DeadLetterEntry, dead_letter: DeadLetter) -> None:
-        """Republish a dead letter's message, and mark the dead letter as replayed. Raises `FogError`."""
+    async def replay_one(self, entry: DeadLetterEntry, dead_letter: DeadLetter, *, alone: bool = False) -> None:
+        """Republish a dead letter's message or resume its flow, and mark the dead letter as replayed.
+
+        Pass `alone=True` to republish a step whose flow cannot be resumed. Raises `FogError`.
+        """
         replay = replay_of(dead_letter)
-        await self._publish(replay)
-        if replay.is_task and self._history is not None:
-            task = replace(task_of(dead_letter), generation=dead_letter.generation + 1, attempt=1, not_before=None)
-            self._history.add(task, dead_letter.origin, "queued", self.store.clock.now())
+        if not await self._resume_flow(dead_letter, replay, alone=alone):
+            await self._publish(replay)
+            if replay.is_task and self._history is not None:
+                task = replace(task_of(dead_letter), generation=dead_letter.generation + 1, attempt=1, not_before=None)
+                self._history.add(task, dead_letter.origin, "queued", self.store.clock.now())
         again = dead_letter.generation + 1 if dead_letter.generation != entry.generation else None
         await self._mark(entry, "replayed", replayed_as=again)
+
+    async def _resume_flow(self, dead_letter: DeadLetter, replay: Replay, *, alone: bool) -> bool:
+        """Resume the flow of a step. Return false if the message must be republished without a flow."""
+        if (step := _step_of(dead_letter)) is None:
+            return False
+        reply = await self._flows.replay(*step, replay.message.body, dead_letter.generation + 1)
+        if reply in ("gone", "incomplete") and not (alone or task_of(dead_letter).is_optional):
+            why = "has expired or was evicted" if reply == "gone" else "is incomplete"
+            raise FlowNotResumable(
+                f"dead letter {dead_letter.id!r} was not replayed, because its flow {why} and cannot be resumed; "
+                "submit the flow again, or run only this step with `fogactors dlq replay --again`"
+            )
+        return reply in ("resumed", "unchanged")
 
     async def _each(
         self, selection: Selection, act: Callable[[StreamReader, DeadLetterEntry], Awaitable[None]]
@@ -591,7 +626,7 @@ class Operator:
             record = await self.store.result(dead_letter.task_id)
             last = max(record.generation if record is not None else 0, now.latest_generation)
             dead_letter = replace(dead_letter, generation=max(last, dead_letter.generation))
-        await self.replay_one(now, dead_letter)
+        await self.replay_one(now, dead_letter, alone=again)
 
     async def _mark(self, entry: DeadLetterEntry, state: DeadLetterState, *, replayed_as: int | None = None) -> None:
         # Update the stream first, because the index can be rebuilt from it.

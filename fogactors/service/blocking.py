@@ -12,8 +12,10 @@ from fogactors.bridge import LoopCall
 from fogactors.calls import from_json
 from fogactors.errors import FogError
 from fogactors.messaging.event import Event
+from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.context import step_decoder
 from fogactors.tasks.flows.define import Flow
+from fogactors.tasks.flows.handle import FlowHandle
 from fogactors.tasks.middleware import installed
 
 if TYPE_CHECKING:
@@ -82,8 +84,10 @@ class BlockingService(Facade["Service"]):
         return call.result(start_timeout=self._service.connection.start_timeout_s)
 
     def _restore_handle(self, stored: bytes, call: partial[Any]) -> BlockingHandle[Any]:
-        handle = call.args[0].restore_handle(from_json(stored, str), self._service)
-        return BlockingFlowHandle(self, handle) if isinstance(call.args[0], Flow) else BlockingHandle(self, handle)
+        return self._wrap(call.args[0].restore_handle(from_json(stored, str), self._service))
+
+    def _wrap(self, handle: Handle[R]) -> BlockingHandle[R]:
+        return BlockingFlowHandle(self, handle) if isinstance(handle, FlowHandle) else BlockingHandle(self, handle)
 
     @overload
     def submit(self, task: Flow[R], /) -> BlockingFlowHandle[R]: ...
@@ -101,8 +105,8 @@ class BlockingService(Facade["Service"]):
         Returns:
             A blocking handle for the task or flow.
         """
-        if not isinstance(task, Flow):
-            return BlockingHandle(self, self.ask(lambda service: service.submit(task, *args, **kwargs)))
+        if not isinstance(task, Flow) or task.first is None:
+            return self._wrap(self.ask(lambda service: service.submit(task, *args, **kwargs)))
         submission = self.ask(lambda service: service.submission(task, *args, **kwargs))
         with submission.hooks:
             try:

@@ -549,7 +549,7 @@ class Service:
             **kwargs: Keyword arguments for the task.
 
         Returns:
-            A `Handle` for a task, or a `FlowHandle` for a flow.
+            A `Handle` for a task, or a `FlowHandle` for a flow and for a task that is annotated to return one.
 
         Raises:
             TaskArgumentError: The arguments do not match the task's signature.
@@ -560,7 +560,13 @@ class Service:
             MessageTooLarge: The message exceeds `[bus] max_body_bytes` or the broker's size limit.
             ConfigError: The service is not connected.
         """
+        if isinstance(task, TaskDef) and task.returns_flow:  # Only a step can be replaced by a flow.
+            from fogactors.tasks.flows.define import chain
+
+            return await self.submit(chain(task.call(*args, **kwargs)))
         if not isinstance(task, TaskDef) and _is_flow(task):
+            if task.first is None:
+                return await task.submit()
             submission = await self.submission(task, *args, **kwargs)
             await self.connection.run(lambda _: submission.run())
             return submission.handle(self)
@@ -726,8 +732,8 @@ class Service:
         """
         if args or kwargs:
             raise TaskDefinitionError(f"{flow.name} takes no arguments; pass them to its first step with .call(...)")
-        self._check(flow.first)
-
+        if flow.first is not None:
+            self._check(flow.first)
         return await self._send(lambda link: link.submitter.submission(flow))
 
     async def read_flows(self, question: Callable[[FlowStore], Awaitable[T]]) -> T:
@@ -744,6 +750,17 @@ class Service:
             ConfigError: The service is not connected.
         """
         return await self.connection.run(lambda link: question(link.submitter.flows))
+
+    async def resume_flow(self, flow_id: str) -> bool:
+        """Resume a failed flow. `FlowHandle.resume` uses this method, and lists its errors.
+
+        Args:
+            flow_id: The ID of the flow.
+
+        Returns:
+            Whether this call resumed the flow.
+        """
+        return await self._send(lambda link: link.submitter.resume_flow(flow_id))
 
     # -- events and calls
 

@@ -79,6 +79,7 @@ if type(known) == 'string' then -- Anything that is not a result is replaced.
   end
 end
 if is_open_flow(ARGV[5]) then
+  if is_resumed_since(ARGV[5], ARGV[2]) then return 0 end
   ignore_memory_limit() -- Finishing a flow frees its memory.
 elseif ARGV[6] == '1' and flow_must_wait(ARGV[5], ARGV[1]) then
   return {_FLOW_MUST_WAIT}

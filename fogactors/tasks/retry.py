@@ -110,6 +110,8 @@ _NON_RETRYABLE: Final = (PermanentError, TaskArgumentError, TaskDefinitionError,
 class Skip(Exception):
     """An exception that a task raises when it has nothing to do. The task succeeds without a return value.
 
+    In a flow, the remaining steps of the task's chain do not run.
+
     Args:
         reason: An explanation of why the task was skipped.
     """

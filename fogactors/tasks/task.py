@@ -18,10 +18,10 @@ import re
 import sys
 from collections.abc import Collection, Mapping
 from contextlib import suppress
-from functools import cached_property
+from functools import cache, cached_property
 from importlib import import_module
 from pathlib import Path
-from types import FunctionType
+from types import FunctionType, UnionType
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -32,7 +32,10 @@ from typing import (
     Protocol,
     TypedDict,
     TypeVar,
+    Union,
     cast,
+    get_args,
+    get_origin,
     overload,
 )
 
@@ -305,6 +308,8 @@ class TaskDef(Generic[P, R]):
     """The limit defined by the `at_once`, `rate` and `per` options, if any."""
     _args_shape: Any = dict
     """The type used to check that the JSON arguments are well-formed."""
+    _returns_flow: Callable[[], bool] = bool
+    """The function that computes `returns_flow`. The default is for subclasses that skip `__init__`."""
     _key_suffix = ""
     """The text that `for_node` appends to a key that is derived from the arguments."""
 
@@ -318,7 +323,10 @@ class TaskDef(Generic[P, R]):
         self._contexts = tuple(function.pop_injected(Context))
         self._uses = function.pop_injected(Use)
         self._arguments = Arguments(function)
-        self._result = Decoder(function, lambda: function.typed("the result", function.hint(function.returns)))
+        self._result = Decoder(
+            function, lambda: function.typed("the result", _awaited(function.hint(function.returns)))
+        )
+        self._returns_flow = cache(lambda: _awaited(hint := function.hint(function.returns)) is not hint)
         # Like functools.update_wrapper, this lets help() and inspect.signature() describe the wrapped function.
         self.__name__: str = getattr(self.fn, "__name__", function.name)
         self.__doc__ = self.fn.__doc__
@@ -471,6 +479,10 @@ class TaskDef(Generic[P, R]):
         """Rebuild the handle of an earlier submission from its ID. `Context.step` uses this method internally."""
         from fogactors.tasks.client.handle import Handle  # Imported lazily so that worker processes start faster.
 
+        if self.returns_flow:
+            from fogactors.tasks.flows.handle import FlowHandle
+
+            return FlowHandle(task_id, cast("Any", submitter), name=self.name, returns=self.returns)
         return Handle(task_id, self, submitter, name=self.name)
 
     def options(self, **options: Unpack[SubmitOptions]) -> Self:
@@ -539,13 +551,19 @@ class TaskDef(Generic[P, R]):
 
     @property
     def returns(self) -> Any:
-        """The type of the task's result."""
+        """The type of the task's result. If the function returns a `Flow[R]` or a `TaskCall[R]`, this is `R`."""
         return self._result.ready()
 
     @cached_property
     def binary(self) -> tuple[str, ...]:
         """The paths of the `bytes` values in the task's arguments and result, which the console shows as sizes."""
         return binary_paths(self._arguments, self._result)
+
+    @property
+    def returns_flow(self) -> bool:
+        """Whether the return annotation allows a flow or a call."""
+        self._result.ready()
+        return self._returns_flow()
 
     def encode_args(self, *args: P.args, **kwargs: P.kwargs) -> Raw:
         """Encode a call's arguments as a JSON object keyed by parameter name.
@@ -613,6 +631,14 @@ class TaskDef(Generic[P, R]):
             kwargs.update(dict.fromkeys(self._contexts, context.of(about, self.name)))
         return args, kwargs
 
+    def outline(self, returned: object) -> object:
+        """Convert a returned flow or call to an `Outline`, and return any other value unchanged."""
+        if not isinstance(returned, Work):
+            return returned
+        from fogactors.tasks.flows.returned import outline  # Imported lazily so that worker processes start faster.
+
+        return outline(self, cast("Work[Any]", returned))
+
     def encode_result(self, value: object) -> Raw:
         """Encode a result as JSON. Raises `TaskResultError` if the result cannot be encoded and then decoded again."""
         try:
@@ -628,7 +654,29 @@ class TaskDef(Generic[P, R]):
             raise WireError(f"task {self.name}: the result does not match the return annotation: {error}") from error
 
 
-class TaskCall(Generic[R]):
+class Work(Generic[R]):
+    """A call or a flow. A step can return one, which then runs in its place and produces its result."""
+
+    __slots__ = ()
+
+
+class Outline(Struct, frozen=True):
+    """The `Work` that a task has returned, as the JSON of each `FlowNode`. See `fogactors.tasks.flows.returned`."""
+
+    nodes: list[bytes]
+
+
+def _awaited(hint: Any) -> Any:
+    """Replace each `Work[R]` in a return annotation with `R`. Return the same object if there is none."""
+    origin, args = get_origin(hint) or hint, get_args(hint)
+    if isinstance(origin, type) and issubclass(origin, Work):
+        return _awaited(args[0]) if args else Any
+    if origin in (Union, UnionType) and (choices := tuple(map(_awaited, args))) != args:
+        return Any if Any in choices else Union[choices]  # noqa: UP007
+    return hint
+
+
+class TaskCall(Work[R]):
     """A task call that has not been submitted yet. It holds the task, its options and the JSON-encoded arguments."""
 
     __slots__ = ("args", "reserved_id", "task")

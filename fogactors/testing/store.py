@@ -7,8 +7,9 @@ from collections.abc import Callable
 from typing import Any, Literal
 
 from fogactors.messages import TaskResult
-from fogactors.store import Keyspace, flows, limits
+from fogactors.store import Keyspace, limits
 from fogactors.store.embedded.protocol import to_bytes
+from fogactors.store.flows.outbox import DEFER
 from fogactors.store.idempotency import claim_key
 from fogactors.store.leases import fence_key
 from fogactors.store.results import attempt_key, result_key
@@ -101,7 +102,7 @@ class KitKeyspace(Keyspace):
 
     def execute(self, *command: Argument) -> Any:
         match to_bytes(command[:4]):
-            case [b"EVALSHA", sha, *_] if not self.defers_steps and sha.decode() == flows.DEFER.sha:
+            case [b"EVALSHA", sha, *_] if not self.defers_steps and sha.decode() == DEFER.sha:
                 return 0
             case [b"EVALSHA", sha, key_count, key] if int(key_count):
                 self._age(key.decode())

@@ -139,7 +139,7 @@ _RECORD: Final = (
     _SCRIPTS,
     "&fog:done:* +publish",
     "~fog:attempt:* +pexpire +pttl +unlink",
-    "~fog:flow:* +exists +hexists +hget +hmget +zscore +hdel +hincrby +hset +hsetnx +pexpire +zadd +zrem",
+    "~fog:flow:* +exists +hexists +hget +hmget +zscore +hdel +hincrby +hset +hsetnx +persist +pexpire +zadd +zrem",
     # This pattern excludes `fog:flow:due`, because that key would reveal the IDs of all flows.
     "~fog:flow:*:* +zcard +zcount +zrange +unlink +zpopmin +zremrangebyscore",
     "~fog:window:* +hmget +zcard +zrank +zscore +hset +pexpire +unlink +zadd +zrem",
@@ -189,7 +189,7 @@ _PLACEMENTS: Final = "~fog:placements:* +smembers +sadd"
 _ADMINISTER: Final = (
     # These selectors allow every command that the other roles use, plus inspection and backup commands. No role may
     # run FLUSHALL, CONFIG or ACL.
-    "~* +del +exists +keys +memory|usage +pexpire +pttl +scan +ttl +type +unlink +get +incr +mget +set",
+    "~* +del +exists +keys +memory|usage +persist +pexpire +pttl +scan +ttl +type +unlink +get +incr +mget +set",
     "~* +hdel +hexists +hget +hgetall +hincrby +hlen +hmget +hset +hsetnx +lindex +llen +lpop +lrange +rpush",
     "~* +sadd +scard +sismember +smembers +srem +xadd +xlen +xrange +xtrim",
     "~* +zadd +zcard +zcount +zpopmin +zrange +zrank +zrem +zremrangebyrank +zremrangebyscore +zscan +zscore",
@@ -227,6 +227,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
             "~fog:cancelled +zcard +zrange +zrem",
             "~fog:dlq:* +hexists +set",
             "~fog:flow:due +zrange +zscan",
+            "~fog:flow:resumed +zrange",
             "~fog:loss:survivors +sadd",
             "~fog:history:limits +hset",
         ),

@@ -132,8 +132,8 @@ async def test_replay_all_skips_tasks_dead_lettered_again_during_the_replay(monk
         operator = here.operator()
         replay_one = operator.replay_one
 
-        async def replay_and_fail(entry, letter):
-            await replay_one(entry, letter)
+        async def replay_and_fail(entry, letter, **options):
+            await replay_one(entry, letter, **options)
             await here.park(letter_of("a-0", generation=1), letter_of("a-1", generation=1))
 
         monkeypatch.setattr(operator, "replay_one", replay_and_fail)

@@ -214,6 +214,15 @@ async def test_eviction_removes_attempts_steps_and_flows(store, keyspace):
     assert await store.cancelled() == {flows.ID: 0}
 
 
+async def test_failed_flow_is_evicted_as_a_whole(store, keyspace):
+    await store.flows.add(flows.HEAD, flows.joined(), 60)
+    await store.record(flows.result(1, "failed"))
+    await store.flows.close(flows.ID, 1, 0, failed_ttl_s=900)
+    assert (await store.budget.usage()).kinds["flows"] == 0
+    await overflow(store, keyspace)
+    assert keyspace.keys("*.flow*") == []
+
+
 async def test_unattainable_limit_evicts_nothing(store, keyspace):
     await store.record(result("a-1"))
     keyspace.now, keyspace.max_memory = 100, 1

@@ -10,7 +10,18 @@ from fogactors.errors import StoreError
 from fogactors.journal import Journal
 from fogactors.messages import TaskResult
 from fogactors.store import Keyspace, Store, local_store
-from fogactors.store.flows import END, PAGE, START, FlowHead, FlowNode, FlowState, FlowWork, ReadyStep, ResultPage
+from fogactors.store.flows import (
+    END,
+    FLOW_FAILED,
+    PAGE,
+    START,
+    FlowHead,
+    FlowNode,
+    FlowState,
+    FlowWork,
+    ReadyStep,
+    ResultPage,
+)
 
 pytestmark = pytest.mark.asyncio
 
@@ -102,10 +113,10 @@ async def test_first_failure_or_cancellation_ends_flow(store, number):
     await store.cancel(result(number, "cancelled"))
     await store.record(result(2, "failed"))
     assert await store.flows.take(ID, 10, 60) == FlowWork(is_finished=True)
-    assert await store.flows.state(ID) == FlowState(HEAD, 3, 1 + bool(number), number)
-    assert await store.flows.results(ID, number, 0) == ResultPage([result(number, "cancelled")])
+    assert await store.flows.state(ID) == FlowState(HEAD, 3, 1 + bool(number), number, has_failed=bool(number))
+    assert await store.flows.results(ID, number, 0) == ResultPage([result(number, "cancelled")], is_gather=False)
     assert await states(store) == ["cancelled", "failed", "cancelled"]
-    assert not await store.flows.add(HEAD, [step(4)], 60)
+    assert await store.flows.add(HEAD, [step(4)], 60) == bool(number)  # A failed flow can still be resumed.
 
 
 async def test_gather_member_reports_the_error_of_its_failed_step(store):
@@ -133,7 +144,7 @@ async def test_flow_and_its_results_expire_only_after_the_flow_is_closed(store, 
     await store.flows.add(HEAD, joined(), 60)
     await store.record(result(1, "failed"), ttl_s=0.05)
     await harness.advance(0.1)
-    assert await store.flows.results(ID, 1, 0) == ResultPage([result(1, "failed")])
+    assert await store.flows.results(ID, 1, 0) == ResultPage([result(1, "failed")], is_gather=False)
     await store.flows.close(ID, 0.05)
     await store.record(result(2))
     assert (await store.flows.due(10), await store.flows.take(ID, 10, 60)) == ([], FlowWork())
@@ -150,6 +161,92 @@ async def test_pages_are_limited_by_count_and_by_size(store):
     large = b'"%b"' % (b"x" * 60_000)
     await store.record_new([result(n, value=large if n > PAGE else b"1") for n in range(1, PAGE + 11)])
     assert [len((await store.flows.results(ID, -1, start)).items) for start in (0, PAGE, PAGE + 9)] == [PAGE, 5, 1]
+
+
+async def test_later_run_of_a_step_discards_the_staged_nodes_of_an_earlier_run(store):
+    flows = store.flows
+    await flows.add(HEAD, [step(1, slot=END)], 60)
+    assert await take(store) == [1]
+
+    def returned(reserved):
+        return [step(reserved.steps + 1, parent=1, after=reserved.gate, slot="1:0")]
+
+    early = returned(await flows.reserve(ID, 1, 0, "early", [step(1)]))
+    assert await flows.stage(ID, 1, 0, "early", early, is_last=False) == "staged"
+    assert (await take(store), await states(store)) == ([], ["submitted"])
+    late = returned(await flows.reserve(ID, 1, 0, "late", [step(1)]))
+    assert await flows.stage(ID, 1, 0, "early", early, is_last=True) == "wait"
+    assert await flows.stage(ID, 1, 0, "late", late, is_last=True) == "replaced"
+    assert await flows.reserve(ID, 1, 0, "third", [step(1)]) == "replaced"
+    await store.record(result(1, "failed"))
+    assert await take(store) == [3]
+    await store.record(result(3))
+    assert await flows.state(ID) == FlowState(HEAD, 2, 2, 3)
+
+
+async def test_result_of_a_step_discards_the_nodes_that_another_run_has_staged(store):
+    await store.flows.add(HEAD, [step(1), step(2, after=1, slot=END)], 60)
+    size = (await store.budget.usage()).kinds["flows"]
+    nodes = [step(3, parent=1, after=(await store.flows.reserve(ID, 1, 0, "a", [step(1)])).gate, slot="1:0")]
+    await store.flows.stage(ID, 1, 0, "a", nodes, is_last=False)
+    await store.record(result(1))
+    assert await store.flows.stage(ID, 1, 0, "a", nodes, is_last=True) == "obsolete"
+    assert (await take(store), (await store.budget.usage()).kinds["flows"]) == ([2], size)
+
+
+async def test_handler_is_taken_again_until_it_is_confirmed(store, harness):
+    await store.flows.add(HEAD, [step(-1, handles="flow"), step(1, handler=-1, slot=END)], 60)
+    await store.record(result(1, "failed"))
+    for is_repeat in (False, True):
+        [run] = (await store.flows.take(ID, 10, 0.05)).handlers
+        assert run.is_repeat == is_repeat
+        await store.flows.close(ID, 60, 0)
+        await harness.advance(0.1)
+    await store.flows.confirm_handlers(ID, [run.name])
+    assert await store.flows.take(ID, 10, 60) == FlowWork(is_finished=True)
+
+
+async def resumed(store) -> None:
+    await store.flows.add(HEAD, joined(), 60)
+    await take(store)
+    await store.record(result(1, "failed"))
+    assert await store.flows.resume(ID) == "resumed"
+
+
+async def test_outcomes_from_before_a_resume_are_ignored(store):
+    await resumed(store)
+    await store.record(result(1, "failed"))
+    assert await store.record(result(START, "failed")) == "duplicate"
+    await store.flows.close(ID, 60, 0)
+    assert (await store.result(ID), await take(store)) == (None, [1])
+
+
+async def test_step_that_is_cancelled_just_after_a_resume_runs_again(store):
+    await resumed(store)
+    await store.record(result(2, "cancelled", note=FLOW_FAILED))
+    assert [(each.number, each.generation) for each in (await store.flows.take(ID, 10, 60)).steps] == [(1, 1), (2, 1)]
+
+
+async def test_resumed_flow_no_longer_expires(store):
+    await store.flows.add(HEAD, joined(), 60)
+    await store.record(result(1, "failed"))
+    await store.flows.close(ID, 0, 0, failed_ttl_s=60)
+    assert await store.flows.resume(ID) == "resumed"
+    for key in ("", ":open", ":pending", ":ready"):
+        assert await store.transport.command("read a TTL", "PTTL", f"fog:flow:{ID}{key}") == -1
+
+
+async def test_partially_submitted_flow_cannot_be_resumed(store):
+    await store.flows.add(HEAD, joined()[:2], 60)
+    await store.record(result(START, "failed"))
+    assert await store.flows.resume(ID) == "incomplete"
+
+
+async def test_flow_cannot_be_resumed_if_an_earlier_version_recorded_a_later_result(store):
+    await store.flows.add(HEAD, joined(), 60)
+    await store.record(result(1, "failed"))
+    await store.transport.command("count a result", "HINCRBY", f"fog:flow:{ID}", "ended", 1)
+    assert await store.flows.resume(ID) == "incomplete"
 
 
 async def test_journal_keeps_flow_until_it_expires(tmp_path):

@@ -19,13 +19,13 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 from msgspec import Raw
 
-from fogactors.errors import LeaseLost, StoreUnavailable
+from fogactors.errors import LeaseLost, StoreUnavailable, TaskResultError
 from fogactors.messages import DeadLetterUpdate, Heartbeat, TaskMessage, TaskResult
 from fogactors.store import CLUSTER_MEMBERS, AttemptStart, DeadLetterEntry, Lease, Store
 from fogactors.store.budget import Backpressure
 from fogactors.store.embedded import keyspace
 from fogactors.store.embedded.commands import COMMANDS
-from fogactors.store.flows import END, FlowHead, FlowNode, Turn
+from fogactors.store.flows import END, FlowHead, FlowNode, ResumedStep, Turn
 from fogactors.store.limits import Permit
 from fogactors.store.loss import marked_flow_id
 from fogactors.store.statuses import StatusUpdate
@@ -77,6 +77,13 @@ GATHER = [
     FlowNode(number=-1, members=2, returns_errors=True),
     FlowNode(number=3, queue="r", after=-1, slot=END),
 ]
+GUARDED = [
+    FlowNode(number=-1, handles="flow"),
+    FlowNode(number=1, handler=-1, skip_slot=END),
+    FlowNode(number=-2, after=1),
+    FlowNode(number=2, handler=-1, after=-2, slot=END),
+]
+RETURNED = [FlowNode(number=3, parent=1, after=-3, slot="1:0")]
 
 name, task, flow = one("a", "é b"), one("a-1", "é-2"), one(FLOW)
 small, count, seconds = one(0, 1, 2), one(10, 1, 2), one(60, 2, 0.5)
@@ -159,6 +166,22 @@ FEATURES = [
         for nodes in (CHAIN, GATHER)
     ),
     [
+        call("flows.add", head, one(GUARDED), seconds),
+        call("flows.take", flow, count, seconds),
+        call("flows.confirm_handlers", flow, one(["1.0"], ["1.1"])),
+        call("flows.reserve", flow, one(1), one(0, 1), one("x", "y"), one(RETURNED)),
+        call("flows.stage", flow, one(1), one(0, 1), one("x", "y"), one(RETURNED), is_last=st.booleans()),
+        call("flows.close", flow, seconds, one(0, 1), seconds),
+        call("flows.resume", flow, one(0, 1), one(1, 2)),
+        call("flows.edit", flow, one(1, 2), one(0, 1), copy),
+        call("flows.resumed"),
+        call("flows.forget_resumed", one(ResumedStep(f"{FLOW}.1", 0, 0))),
+        call("flows.generation", flow, small),
+        call("flows.results", flow, one(-2, 1), one(0)),
+        call("flows.steps", flow, one(1)),
+        call("record", results(step, "failed", "succeeded")),
+    ],
+    [
         call("claim", name, task, ttl_s=seconds),
         call("confirm", name, task, ttl_s=seconds),
         call("steps.put", task, name, one("1", '"é"'), seconds),
@@ -235,7 +258,7 @@ FEATURES = [
 async def perform(store: Store, calls) -> None:
     store.writer = store.heartbeat_writer()
     for method, args, kwargs in calls:
-        with suppress(Backpressure, LeaseLost, StoreUnavailable):
+        with suppress(Backpressure, LeaseLost, TaskResultError, StoreUnavailable):
             returned = attrgetter(method)(store)(*args, **kwargs)
             if inspect.isasyncgen(returned):
                 _ = [each async for each in returned]
@@ -311,7 +334,7 @@ WORDS = {
     "id": one("1-0", "1-1", "2", "3-0", "4-0"),
     "pattern": one("*", "k*", "?the[r]"),
 }
-GENERIC = ["DEL key key", "PEXPIRE key ms", "SET other text", "SLEEP"]
+GENERIC = ["DEL key key", "PEXPIRE key ms", "PERSIST key", "SET other text", "SLEEP"]
 TEMPLATES = [
     ["SET key text", "SET key text condition PX ms", "SET key text EX count", "SET key integer KEEPTTL", "GET key",
      "MGET key key", "INCR key", "EXISTS key key", "PTTL key", "TTL key", "UNLINK key", "SADD key text"],

@@ -21,7 +21,7 @@ EVICTORS = f"{EXECUTORS} dlq-reaper"
 PURGERS = "operator dlq-reaper"
 RELEASE = "exists lpop smembers srem unlink"
 PROCESSES = f"{EXECUTORS} dlq-reaper metrics-sink node-sentinel heartbeat operator"
-FLOW = "exists hdel hexists hget hincrby hmget hset hsetnx pexpire zadd zrem zscore"
+FLOW = "exists hdel hexists hget hincrby hmget hset hsetnx persist pexpire zadd zrem zscore"
 LOSS = "del get pexpire sismember type zadd zcard zcount zrange zremrangebyrank zscore"
 
 # A key or channel of each family, then roles and their commands.
@@ -64,6 +64,7 @@ ALLOWED = {
         RECORDERS: f"{FLOW} unlink zcard zcount zpopmin zrange zremrangebyscore",
         f"{EVICTORS} {PURGERS}": "pttl",
     },
+    "fog:flow:resumed": {RECORDERS: FLOW, EVICTORS: "pttl unlink", PURGERS: "pttl", "dlq-reaper": "zrange"},
     "fog:flow:due": {RECORDERS: FLOW, EVICTORS: "pttl unlink zcard", PURGERS: "pttl", "dlq-reaper": "zrange zscan"},
     "fog:window:waiting:a": {
         RECORDERS: "hmget hset pexpire unlink zadd zcard zrank zrem zscore",

@@ -74,13 +74,13 @@ async def test_flow_uses_result_ttl_of_its_last_step():
 
 
 @pytest.mark.parametrize(("last", "expected_s"), [(report.call(), HOUR), (gather([report.call()]), 900)])
-async def test_failed_flow_is_kept_as_long_as_a_successful_one(last, expected_s):
+async def test_result_of_failed_flow_is_kept_as_long_as_a_successful_one(last, expected_s):
     async with shop.testing() as fog:
         flow = await chain(report.options(result_ttl=60).call(fails=True), last).submit()
         assert (await flow.outcome(30)).state == "failed"
         await eventually(lambda: not fog.store.keys("fog:flow:due"), "the flow to be closed", 30)
         ttls = [ttl_s(fog, flow), fog.store.execute("TTL", f"fog:flow:{flow}")]
-        assert ttls == pytest.approx([expected_s] * 2, abs=60)
+        assert ttls == pytest.approx([expected_s, 7 * 86_400], abs=60)
 
 
 @pytest.mark.parametrize("value", [0, -1, "60", True, float("nan")])

@@ -1,4 +1,7 @@
-"""Resume flows that were stalled by a crash, an outage, a full queue or a restore. This is part of `dlq-reaper`."""
+"""Advance flows that were stalled by a crash, an outage, a full queue or a restore. This is part of `dlq-reaper`.
+
+It also marks the dead letters of resumed steps as replayed, because applications may not write to the stream.
+"""
 
 from __future__ import annotations
 
@@ -10,12 +13,14 @@ import anyio
 from fogactors.bus.base import Bus
 from fogactors.core import Actor
 from fogactors.core.scopes import move_on_when
-from fogactors.errors import StoreError, WireError
+from fogactors.errors import BusError, StoreError, WireError
+from fogactors.messages import DeadLetterUpdate
 from fogactors.roles.base import RoleContext
 from fogactors.store.breaker import is_corrupt, within
 from fogactors.store.loss import DataLoss, mark_of, time_of
 from fogactors.tasks.data_loss import LossWatcher
-from fogactors.tasks.flows.advance import Advancer
+from fogactors.tasks.deadletter import publish_update
+from fogactors.tasks.flows.advance import PUBLISH_S, Advancer
 from fogactors.tasks.history import HistoryWriter
 
 CONCURRENCY: Final = 8
@@ -23,10 +28,12 @@ CONCURRENCY: Final = 8
 
 The limit keeps some store connections free for processing dead letters.
 """
+INDEX_LAG_S: Final = 600.0
+"""How long to wait for the dead letter of a resumed step to replace its predecessor in the index, in seconds."""
 
 
 class FlowRepairer(Actor[None]):
-    """The actor that periodically resumes stalled flows. Several instances can safely run at the same time."""
+    """The actor that periodically advances stalled flows. Several instances can safely run at the same time."""
 
     def __init__(self, context: RoleContext, bus: Bus, history: HistoryWriter | None) -> None:
         self._store = context.store
@@ -41,6 +48,7 @@ class FlowRepairer(Actor[None]):
             lambda event: self.ctx.emit(event),
             history,
             context.timings,
+            context.dlq.retention_s,
         )
         self._watcher = LossWatcher(
             context.store, self._advancer.worker, lambda event: self.ctx.emit(event), context.timings
@@ -58,11 +66,29 @@ class FlowRepairer(Actor[None]):
         async with move_on_when(self.ctx.wait_stop), anyio.create_task_group() as group:
             for flow_id in (due := await self._due()):
                 group.start_soon(self._advancer.advance, flow_id)
+            with suppress(StoreError, BusError):
+                await self._mark_resumed()
             if self.ctx.now() >= self._check_at:
                 self._check_at = self.ctx.now() + self._timings.loss_poll_s
                 with suppress(StoreError):
                     await self._reopen_restored()
         self.ctx.send_after(0.0 if len(due) == CONCURRENCY else self._timings.flow_repair_s, None)
+
+    async def _mark_resumed(self) -> None:
+        """Mark the dead letters of resumed steps as replayed. Raises `StoreError` and `BusError`."""
+        store, now = self._store, self._advancer.now()
+        for step in await within(self._timings.store_timeout_s, store.flows.resumed()) if self._bus.is_open else ():
+            entry = await store.dlq.get(step.task_id)
+            # The index accepts an update that precedes its dead letter, unless it holds an earlier generation.
+            if entry is not None and entry.generation < step.generation and step.age_s < INDEX_LAG_S:
+                continue
+            if entry is None or (entry.generation, entry.state) == (step.generation, "parked"):
+                update = DeadLetterUpdate(
+                    id=step.task_id, generation=step.generation, state="replayed", at=now, by="resuming its flow"
+                )
+                await publish_update(self._bus, update, timeout=PUBLISH_S)
+                await store.dlq.mark(update)
+            await store.flows.forget_resumed(step)
 
     async def _reopen_restored(self) -> None:
         """Reopen the flows that survived a data loss, so that their steps are republished. Raises `StoreError`.

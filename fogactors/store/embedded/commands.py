@@ -128,6 +128,11 @@ def pexpire(db: Database, key: bytes, ms: bytes, *words: bytes) -> int:
     return 1
 
 
+@_command("writes")
+def persist(db: Database, key: bytes) -> int:
+    return int(db.persist(key))
+
+
 @_command("reads")
 def pttl(db: Database, key: bytes) -> int:
     if not db.exists(key):

@@ -233,6 +233,18 @@ class Database:
         if journal := self._journal_for(key):
             journal.put("expiry", key.decode("latin-1"), repr(self._system_time(at)).encode())
 
+    def persist(self, key: bytes) -> bool:
+        """Remove the expiry time of a key, and return whether it had one."""
+        if not self.exists(key) or key not in self.expiries:
+            return False
+        if isinstance(value := self.get(key), bytes):
+            self.set_string(key, value, None)
+            return True
+        del self.expiries[key]
+        if journal := self._journal_for(key):
+            journal.drop("expiry", key.decode("latin-1"))
+        return True
+
     def _system_time(self, at: float) -> float:
         """Convert a time from the store's clock to the system clock, so that it is still valid after a restart.
 

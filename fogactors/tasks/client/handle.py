@@ -135,7 +135,7 @@ class Handle(str, Generic[R]):
                 handle that was created from an ID. Defaults to the task's return annotation, if it is known.
 
         Returns:
-            The decoded return value of the task.
+            The decoded return value of the task, or `None` if the task raised `Skip`.
 
         Raises:
             TaskFailed: The task raised an exception and will not be retried. The error includes the type, message and
@@ -150,7 +150,9 @@ class Handle(str, Generic[R]):
             SubmitterClosed: The connection was closed during the wait.
             ConfigError: The task belongs to a task queue that has no store, and therefore keeps no results.
         """
-        value = await self._value_of(await self.outcome(timeout))
+        if (outcome := await self.outcome(timeout)).skipped:
+            return None
+        value = await self._value_of(outcome)
         if self._task is not None and returns is None:
             return self._task.decode_result(value)
         try:

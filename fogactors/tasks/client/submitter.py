@@ -43,6 +43,7 @@ from fogactors.tasks.context import step_decoder
 from fogactors.tasks.event_log import log_event
 from fogactors.tasks.flows.advance import Advancer
 from fogactors.tasks.flows.define import Flow
+from fogactors.tasks.flows.returned import Replacer
 from fogactors.tasks.flows.submit import Submission
 from fogactors.tasks.history import HistoryWriter
 from fogactors.tasks.interception import sending
@@ -276,7 +277,7 @@ class Submitter:
 
     def _message(self, call: TaskCall[Any]) -> TaskMessage:
         task, settings = call.task, call.task.settings
-        self._check_name(task)
+        self._check_name(task.name)
         return TaskMessage(
             id=call.reserved_id or next(self._ids),
             name=task.name,
@@ -289,10 +290,10 @@ class Submitter:
             **settings.message_fields(),
         )
 
-    def _check_name(self, task: TaskDef[..., Any]) -> None:
-        if task.name.startswith("__main__.") and not isinstance(self._bus, MemoryBus):
+    def _check_name(self, name: str) -> None:
+        if name.startswith("__main__.") and not isinstance(self._bus, MemoryBus):
             raise TaskDefinitionError(
-                f"task {task.name}: executors cannot import a task defined in an interactive session or a piped "
+                f"task {name}: executors cannot import a task defined in an interactive session or a piped "
                 "script; move the task into a module, or use @task(name=...) to match its name on the executors"
             )
 
@@ -382,26 +383,31 @@ class Submitter:
             StoreUnavailable: The store is unavailable.
         """
         id_ = marked_flow_id(next(self._ids), await self._store.loss.mark())
-        return Submission(flow, id_, self._step_message, self._placements.prepare, self._advancer)
+        return Submission(flow, id_, self._route_step, self._placements.prepare, self._advancer)
 
-    def _step_message(self, task: TaskDef[..., Any], args: Raw, id_: str) -> TaskMessage:
-        """Build a step's message, which `Advancer` publishes when the step is ready. This method is thread-safe."""
-        self._check_name(task)
-        settings, now = task.settings, self._now()
+    @property
+    def replacer(self) -> Replacer:
+        """The client with which an executor stores the flows that its steps return."""
+        return Replacer(self._store.flows, self._route_step, self._placements.prepare, self._timings)
+
+    def _route_step(self, task: TaskMessage) -> TaskMessage:
+        """Check that a step of a flow can run, and fill in its tier and queue. This method is thread-safe."""
+        self._check_name(task.name)
         # A step may become ready immediately, so `not_before` is measured from now.
-        delay_s = (settings.not_before - now).total_seconds() if settings.not_before else settings.delay_s
-        check_deadline(task.name, delay_s, settings.deadline_s)
-        message = TaskMessage(
-            id=id_,
-            name=task.name,
-            args=args,
-            created=now,
-            not_before=settings.not_before,
-            wait_s=settings.delay_s,
-            deadline=now + timedelta(seconds=settings.deadline_s) if settings.deadline_s else None,
-            **settings.message_fields(),
-        )
-        return self._prepare(message)
+        delay_s = (task.not_before - self._now()).total_seconds() if task.not_before else task.wait_s
+        check_deadline(task.name, delay_s, task.deadline and (task.deadline - task.created).total_seconds())
+        return self._prepare(task)
+
+    async def resume_flow(self, flow_id: str) -> bool:
+        """Resume a failed flow by ID. See `FlowHandle.resume` for details.
+
+        Args:
+            flow_id: The ID of the flow.
+
+        Returns:
+            Whether this call resumed the flow.
+        """
+        return await self._advancer.resume(flow_id)
 
     async def resubmit(self, unsent: Message) -> Handle[Any]:
         """Retry a submission that failed with a `BusError`.

@@ -24,7 +24,7 @@ from fogactors.errors import BusError, ConfigError, StoreError, StoreUnavailable
 from fogactors.messages import UTC, Command, ControlReply, TaskResult, TaskState
 from fogactors.store import CANCEL_KEEP_S, RESULT_TTL_S, Store
 from fogactors.store.breaker import is_corrupt
-from fogactors.store.flows import FLOW
+from fogactors.store.flows import FLOW, node_of
 from fogactors.store.results import RESULT_PREFIX
 from fogactors.tasks.commands import COMMAND_WAIT_S, CommandClient
 from fogactors.tasks.data_loss import LOST, finish_if_lost
@@ -242,6 +242,8 @@ class Tracker:
                     since=record.finished,
                 )
             if task_id.endswith(FLOW) and (flow := await self._store.flows.state(task_id)) is not None:
+                if flow.is_closed and flow.has_failed:  # A failed flow can outlive its result.
+                    return TaskStatus(task_id=task_id, state="failed", name=flow.head.name)
                 return TaskStatus(
                     task_id=task_id,
                     state="running",
@@ -313,7 +315,9 @@ async def has_expired(store: Store, task_id: str) -> bool:
 
 async def _latest_generation(store: Store, task_id: str) -> int:
     dead_letter = await store.dlq.get(task_id)
-    return 0 if dead_letter is None else dead_letter.latest_generation
+    replayed = 0 if dead_letter is None else dead_letter.latest_generation
+    node = node_of(task_id)
+    return replayed if node is None else max(replayed, await store.flows.generation(*node))
 
 
 def _unfinished(task_id: str, held: HeldTaskStatus) -> TaskStatus:

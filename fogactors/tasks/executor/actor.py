@@ -23,6 +23,7 @@ from fogactors.messages import TaskMessage
 from fogactors.store import PAUSED_QUEUES, Store
 from fogactors.store.flows import FLOW
 from fogactors.tasks.capacity import Budget
+from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.context import current_node
 from fogactors.tasks.data_loss import LossWatcher
 from fogactors.tasks.events import TaskIsolated, TaskStarted, ThreadAbandoned
@@ -84,6 +85,7 @@ from fogactors.tasks.steps import StepClient, current_store
 from fogactors.tasks.task import Registry
 from fogactors.tasks.threads import ThreadPool
 from fogactors.tasks.tiers import Tiers
+from fogactors.tasks.times import longest_s
 from fogactors.wire.topology import Topology
 
 KILL_S = 3.0
@@ -196,15 +198,21 @@ class TierExecutor(Actor[Any]):
             time_limit_s=config.time_limit_s,
             rng=self.ctx.system.rng,
             limits=self._limits,
+            replace=lambda task, returned: self._flows.replace(task, returned),
         )
         self._guarded = guarded = GuardedStore(self._store, config, emit)
         self._holds = ResultHolds(self._store, config, emit)
         self._crashes = CrashCounter(guarded, config.worker)
         self._limiter = Limiter(self._store, config, emit=emit, wake=self._on_permit_free, stop=self._on_permit_lost)
+        ttl_s, timings = config.result_ttl_s, config.timings
         advancer = Advancer(
-            self._bus, self._store, config.now, config.result_ttl_s, config.worker, emit, self._history, config.timings
+            self._bus, self._store, config.now, ttl_s, config.worker, emit, self._history, timings, config.step_ttl_s
         )
-        self._flows = FlowSteps(advancer, guarded, self._jobs, self._cancelled.has_flow)
+        longest = longest_s(config.consumer_timeout_s)
+        submitter = Submitter(
+            self._bus, self._store, self._tiers, max_time_limit_s=longest, routes=self._routes, timings=timings
+        )
+        self._flows = FlowSteps(advancer, submitter.replacer, guarded, self._jobs, self._cancelled.has_flow)
         self._settler = Settler(
             self._bus, guarded, self._crashes, self._flows, config, self._routes, emit, self._history
         )
@@ -565,7 +573,8 @@ class TierExecutor(Actor[Any]):
         if held.result is not None:
             must_expire = has_steps
         else:  # A cancelled task may have run steps in an earlier attempt.
-            must_expire = isinstance(held.outcome, Cancelled) and (has_steps or held.may_have_run)
+            is_over = isinstance(held.outcome, Cancelled) and not held.outcome.may_resume
+            must_expire = is_over and (has_steps or held.may_have_run)
         if must_expire:
             self._jobs.start(self._steps.expire(held.task.id, self._config.result_ttl_s))
         if held.has_holds:

@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 import inspect
 import random
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import anyio
 from msgspec import Raw
@@ -44,11 +44,12 @@ from fogactors.tasks.interception import NO_RETRIES, Interceptor, intercept
 from fogactors.tasks.process.frames import DeliveryInfo, Done, Failed, Mismatched
 from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, next_delay, unwrap_step_outage
-from fogactors.tasks.task import TaskDef
+from fogactors.tasks.task import Outline, TaskDef, Work
 from fogactors.tasks.threads import ThreadCall, ThreadPool
 from fogactors.tasks.tracing import join
 
 _NULL: Final = Raw(b"null")
+_FLOWS: Final = (Work, Outline)
 
 
 def intercept_task(
@@ -68,6 +69,11 @@ def _bind(definition: TaskDef[..., Any], task: TaskMessage) -> tuple[tuple[Any, 
         raise _Raised(error) from error
 
 
+def _outlined(definition: TaskDef[..., Any], /, *args: Any, **kwargs: Any) -> object:
+    """Call a function, and read a flow that it returns in the same thread, because its generators may block."""
+    return definition.outline(definition.fn(*args, **kwargs))
+
+
 class Attempt:
     """The part of an executor that calls task functions.
 
@@ -78,6 +84,7 @@ class Attempt:
         time_limit_s: The default time limit, in seconds.
         rng: The random number generator for retry delays.
         limits: The timer that enforces the time limits of coroutines and threads.
+        replace: A function that replaces a task with the flow that it returned.
     """
 
     def __init__(
@@ -89,6 +96,7 @@ class Attempt:
         time_limit_s: float,
         rng: random.Random,
         limits: TimeLimits,
+        replace: Callable[[TaskMessage, Outline], Awaitable[AttemptOutcome]],
     ) -> None:
         self._pool = pool
         self._inline_bytes = inline_bytes
@@ -96,6 +104,7 @@ class Attempt:
         self._rng = rng
         self._threads = threads
         self._limits = limits
+        self._replace = replace
 
     async def run(
         self,
@@ -126,14 +135,18 @@ class Attempt:
             if definition.mode == "process":
                 return await self._in_process(task, definition, limit_s, memory_mb, queue)
             fn, (args, kwargs) = definition.fn, _bind(definition, task)
+            if definition.mode == "thread" and definition.returns_flow:
+                fn = partial(_outlined, definition)
             if interceptor is not None:
                 fn, args, kwargs = interceptor.wrap(partial(fn, *args, **kwargs), limit_s), (), {}
             if definition.mode == "thread":
                 returned = await self._in_thread(job, fn, args, kwargs, limit_s, on_abandoned)
             else:
                 returned = await self._in_loop(job, fn, args, kwargs, limit_s)
+            if isinstance(returned, _FLOWS):
+                return await self._replace(task, cast("Outline", definition.outline(returned)))
         except Skip:
-            return Succeeded(_NULL)
+            return Succeeded(_NULL, skipped=True)
         except ChildCrashed as error:
             return Crashed(str(error))
         except StartFailed as error:  # The worker is at fault, so this must not use up an attempt.
@@ -246,7 +259,7 @@ class Attempt:
 
     async def _in_process(
         self, task: TaskMessage, definition: TaskDef[..., Any], limit_s: float, memory_mb: float | None, queue: str
-    ) -> Succeeded | Mismatch:
+    ) -> AttemptOutcome:
         outcome = await self._pool.run(
             definition.module,
             definition.name,
@@ -259,8 +272,10 @@ class Attempt:
             delivery=DeliveryInfo(queue, flow_of(task), task.headers),
         )
         match outcome:
-            case Done(value, note):
-                return self._bounded(Succeeded(Raw(value), note))
+            case Done(nodes=list(nodes)):
+                return await self._replace(task, Outline(nodes))
+            case Done(value, note, skipped):
+                return self._bounded(Succeeded(Raw(value), note, skipped))
             case Mismatched(reason):
                 return Mismatch(reason)
             case Failed():

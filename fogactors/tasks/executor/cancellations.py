@@ -21,7 +21,7 @@ from fogactors.messages import TaskMessage
 from fogactors.store import Store
 from fogactors.store.flows import FLOW
 from fogactors.store.loss import DataLoss
-from fogactors.tasks.executor.flows import flow_of
+from fogactors.tasks.executor.flows import flow_of, is_replay
 from fogactors.timings import Timings
 
 MAX_NOTIFIED: Final = 100_000
@@ -94,7 +94,7 @@ class Cancellations(Loader):
 
     def has_flow_of(self, task: TaskMessage) -> bool:
         """Return whether a task is a step of a cancelled flow. Replayed steps do not count as part of their flow."""
-        flow_id = flow_of(task) if FLOW in task.id and not task.generation else None
+        flow_id = flow_of(task) if FLOW in task.id and not is_replay(task) else None
         return flow_id is not None and self.has_flow(flow_id)
 
     def has_flow(self, flow_id: str) -> bool:

@@ -1,4 +1,7 @@
-"""The executor's support for flows. It reads a step's input before the step runs, and advances the flow afterward."""
+"""The executor's support for flows.
+
+It reads a step's input before the step runs, stores a flow that the step returns, and advances the flow afterward.
+"""
 
 from __future__ import annotations
 
@@ -6,25 +9,36 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import anyio
 from msgspec import Raw
 from msgspec.structs import replace
 
 from fogactors.calls import BAD_VALUE, error_info, from_json, to_json
-from fogactors.errors import StoreError, StoreUnavailable, TaskResultError, WireError
+from fogactors.errors import FlowDefinitionError, FogError, StoreError, StoreUnavailable, TaskResultError, WireError
 from fogactors.messages import TaskMessage
 from fogactors.store.flows import ResultPage, Turn, node_of
 from fogactors.tasks import slot
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.jobs import Jobs
-from fogactors.tasks.executor.outcomes import Cancelled, FailedPermanently, NotRun, Postponed
+from fogactors.tasks.executor.outcomes import (
+    AttemptOutcome,
+    Cancelled,
+    Duplicate,
+    FailedPermanently,
+    NotRun,
+    Outcome,
+    Postponed,
+    Succeeded,
+)
 from fogactors.tasks.executor.store import GuardedStore
 from fogactors.tasks.flows.advance import Advancer
 from fogactors.tasks.flows.results import paged_type, read_items, read_value
+from fogactors.tasks.flows.returned import Replacer
 from fogactors.tasks.retry import backoff_for_hops
-from fogactors.wire.codec import amend
+from fogactors.tasks.task import Outline
+from fogactors.wire.codec import amend, encode
 
 COLLECT_S: Final = 0.1
 """The delay in seconds before advancing a flow that has a full window in flight. Larger batches are cheaper."""
@@ -32,35 +46,41 @@ TURNS: Final = 8
 """The maximum number of waiting flows per queue that an executor advances concurrently."""
 _PAST_END: Final = 2**32
 """A position after the last result of any gather. Reading from there transfers no results."""
+_REPLACED: Final = "it returned a flow, whose result goes to the next step or to the enclosing flow"
 
 
 class FlowSteps:
     """The part of an executor that prepares flow steps and advances their flows."""
 
     def __init__(
-        self, advancer: Advancer, store: GuardedStore, jobs: Jobs, is_cancelled: Callable[[str], bool]
+        self,
+        advancer: Advancer,
+        replacer: Replacer,
+        store: GuardedStore,
+        jobs: Jobs,
+        is_cancelled: Callable[[str], bool],
     ) -> None:
         self._advancer = advancer
+        self._replacer = replacer
         self._flows = advancer.store.flows
         self._window = advancer.timings.flow_window
         self._store = store
         self._jobs = jobs
         self._is_cancelled = is_cancelled
-        self._finished_cache: dict[str, asyncio.Future[bool]] = {}
+        self._finished_cache: dict[str, asyncio.Future[Cancelled | None]] = {}
         self._advancing: dict[str, bool] = {}
         """Maps each flow that is being advanced to whether another of its steps has finished in the meantime."""
         self._received: dict[str, int] = {}
         """Maps each queue that is being released to the highest sequence number that was received from it."""
 
-    async def prepare(self, held: HeldTask) -> TaskMessage | Cancelled | FailedPermanently | NotRun | Postponed:
+    async def prepare(self, held: HeldTask) -> TaskMessage | Outcome:
         """Return a step with the previous result added to its arguments, or its outcome if it must not run."""
         task = held.task
         if (flow_id := flow_of(task)) is None:
             return task
         self._on_received(task)
-        # A replayed step must run even though the flow finished when that step originally failed.
-        if not task.generation and await self._is_finished(flow_id):
-            return Cancelled()
+        if outcome := await (self._hand_over(task) if is_replay(task) else self._check_flow(task, flow_id)):
+            return outcome
         if task.after is None or task.parameter is None:
             return task
         parameter = held.definition.parameters.get(task.parameter)
@@ -88,6 +108,26 @@ class FlowSteps:
             return NotRun(f"the previous step's result cannot be read: {error}")
         except (TaskResultError, WireError, *BAD_VALUE) as error:
             return FailedPermanently("bad_arguments", error_info(error))
+
+    async def replace(self, task: TaskMessage, returned: Outline) -> AttemptOutcome:
+        """Replace a step with the flow that it returned, and return the outcome of the step's attempt."""
+        try:
+            if (node := node_of(task.id)) is None or node[0] != task.causation_id:
+                raise FlowDefinitionError(
+                    f"task {task.name} returned a flow, but it is not a step of a flow; submit it as "
+                    "chain(task.call(...)), or submit the flow inside the task instead of returning it"
+                )
+            if is_replay(task):
+                raise FlowDefinitionError(
+                    f"step {task.name} returned a flow, but it was replayed without its own flow, which cannot be "
+                    "resumed; submit the whole flow again"
+                )
+            reply = await self._replacer.replace(*node, task, returned)
+        except FogError as error:  # A retry would return the same flow.
+            return FailedPermanently("failed", error_info(error))
+        if reply == "wait":
+            return NotRun("its flow is still being submitted, or the store is unavailable or low on memory")
+        return Succeeded(Raw(b"null"), _REPLACED) if reply == "replaced" else Cancelled()
 
     def forget(self, flow_id: str) -> None:
         """Discard a flow's cached state, so that its next step reads the state from the store."""
@@ -147,19 +187,35 @@ class FlowSteps:
         async def ask() -> bool:
             return await self._flows.results(flow_id, after, _PAST_END) is None
 
-        return not task.generation and bool(await self._store.read(ask))
+        return not is_replay(task) and bool(await self._store.read(ask))
 
-    async def _is_finished(self, flow_id: str) -> bool:
-        """Return whether a flow has finished or expired. Return false if the store does not reply."""
+    async def _hand_over(self, replay: TaskMessage) -> Duplicate | NotRun | None:
+        """Let a replayed step resume its flow, which then publishes the step. Return `None` if it must run alone.
+
+        `fogactors dlq replay` resumes flows itself, so this applies to the automatic replays of the reaper.
+        """
+        flow_id, number = cast("tuple[str, int]", node_of(replay.id))
+        try:
+            reply = await self._advancer.replay(flow_id, number, encode(replay), replay.generation)
+        except StoreError as error:
+            return NotRun(f"its flow cannot be resumed: {error}")
+        return Duplicate() if reply in ("resumed", "unchanged") else None
+
+    async def _check_flow(self, task: TaskMessage, flow_id: str) -> Cancelled | None:
+        """Return a step's outcome if its flow has finished or expired. Return `None` if the store does not reply."""
         if (reply := self._finished_cache.get(flow_id)) is not None:
-            return await asyncio.shield(reply)
+            outcome = await asyncio.shield(reply)
+            if outcome is None or not task.flow_generation:  # The flow may have been resumed since it was cached.
+                return outcome
 
-        async def ask() -> bool:
+        async def ask() -> Cancelled | None:
             state = await self._flows.state(flow_id)
-            return state is None or state.end is not None
+            if state is None:
+                return Cancelled()
+            return None if state.end is None else Cancelled(may_resume=state.has_failed)
 
         reply = self._finished_cache[flow_id] = self._jobs.loop.create_future()
-        reply.set_result(bool(await self._store.read(ask)))
+        reply.set_result(await self._store.read(ask))
         self._jobs.loop.call_later(self._advancer.timings.flow_cache_s, self.forget, flow_id)
         return reply.result()
 
@@ -188,3 +244,8 @@ def flow_of(task: TaskMessage) -> str | None:
     """Return the ID of a step's flow, or `None` for an ordinary task, even if its ID resembles a step's ID."""
     found = node_of(task.id)
     return found[0] if found is not None and found[0] == task.causation_id else None
+
+
+def is_replay(step: TaskMessage) -> bool:
+    """Return whether a step's message was published from a dead letter instead of by its flow."""
+    return step.generation > step.flow_generation

@@ -14,6 +14,7 @@ class Succeeded(Struct, frozen=True):
 
     value: Raw
     note: str | None = None
+    skipped: bool = False
 
 
 class RetryLater(Struct, frozen=True):
@@ -31,9 +32,13 @@ class FailedPermanently(Struct, frozen=True):
 
 
 class Cancelled(Struct, frozen=True):
-    """The task was cancelled. `with_flow` is true if the task is a step of a flow that was cancelled as a whole."""
+    """The task was cancelled. `with_flow` is true if the task is a step of a flow that was cancelled as a whole.
+
+    `may_resume` is true if the task is a step of a flow that has failed, and will run if the flow is resumed.
+    """
 
     with_flow: bool = False
+    may_resume: bool = False
 
 
 class Duplicate(Struct, frozen=True):

@@ -32,7 +32,7 @@ from fogactors.calls import brief, error_info
 from fogactors.errors import BusError, ChildCrashed, QueueFull, TaskArgumentError
 from fogactors.messages import DeadLetter, ErrorInfo, Reason, TaskMessage, TaskResult, TaskState
 from fogactors.store import Recorded as RecordReply
-from fogactors.store.flows import FLOW_CANCELLED
+from fogactors.store.flows import FLOW_CANCELLED, FLOW_FAILED
 from fogactors.tasks.deadletter import from_task, publish_dead_letter, result_of, unhandled
 from fogactors.tasks.events import (
     DuplicateResult,
@@ -224,7 +224,7 @@ class Settler:
 
     async def _cancel(self, held: HeldTask, outcome: Cancelled) -> None:
         result = self._result(held, "cancelled")
-        result.note = FLOW_CANCELLED if outcome.with_flow else None
+        result.note = FLOW_CANCELLED if outcome.with_flow else FLOW_FAILED if outcome.may_resume else None
         if await self._write(result) == "duplicate" and await self._store.earlier_outcome(held.task) != Cancelled():
             self._emit(DuplicateResult(**self._event_fields(held)))
         else:  # The caller of `cancel` may have stored the result, but it has not been published.
@@ -408,6 +408,7 @@ class Settler:
             name=task.name,
             state=state,
             generation=task.generation,
+            skipped=done is not None and done.skipped,
             value=None if done is None or done.note else done.value,
             note=done and done.note,
             attempts=held.attempts,

@@ -1,4 +1,4 @@
-"""Advance a flow by publishing the steps that are ready, or by recording the flow's outcome.
+"""Advance a flow by publishing the steps and error handlers that are ready, or by recording the flow's outcome.
 
 The submitter advances a flow after adding steps, and an executor advances it after a step finishes. The store also
 marks a flow as due when it needs to be advanced, and the reaper advances all due flows. This allows a flow to recover
@@ -7,7 +7,7 @@ from a crash at any of these points:
 - After a step's result is recorded: the flow is already marked as due.
 - After steps are claimed: they are claimed again after `Timings.flow_lease_s`.
 - After steps are published: they are claimed again in the same way, unless they have finished. The duplicates have the
-  same IDs, so each step still has one result.
+  same IDs, so each step still has one result. Error handlers are claimed and published in the same way.
 - After the flow's result is recorded: the flow becomes due again after `Timings.flow_lease_s`, and is then closed.
 """
 
@@ -20,22 +20,23 @@ from datetime import datetime, timedelta
 from typing import Final
 
 import anyio
+from msgspec import Raw
 from msgspec.structs import asdict, replace
 
 from fogactors.bus.base import Bus, Message
-from fogactors.calls import error_info
-from fogactors.errors import BusError, FogError, MessageTooLarge, StoreError, WireError
+from fogactors.calls import error_info, from_json, to_json
+from fogactors.errors import BusError, FlowNotResumable, FogError, MessageTooLarge, StoreError, WireError
 from fogactors.messages import ErrorInfo, TaskMessage, TaskResult
 from fogactors.store import Store
 from fogactors.store.breaker import is_corrupt
-from fogactors.store.flows import FLOW_CANCELLED, START, FlowHead, ReadyStep, Turn
+from fogactors.store.flows import FLOW_CANCELLED, START, FlowHead, HandlerRun, ReadyStep, Resumption, Turn
 from fogactors.tasks.data_loss import LOST, finish_if_lost
 from fogactors.tasks.events import FlowDelayed, FlowLost
-from fogactors.tasks.flows.results import error_of
+from fogactors.tasks.flows.results import FlowFailure, error_of
 from fogactors.tasks.history import HistoryWriter
 from fogactors.timings import Timings
 from fogactors.wire.codec import decode, encode
-from fogactors.wire.topology import TASK_QUEUES, TASKS, WORK_PREFIX
+from fogactors.wire.topology import DLQ_RETENTION_S, TASK_QUEUES, TASKS, WORK_PREFIX
 
 PUBLISH_S: Final = 5.0
 
@@ -62,6 +63,7 @@ class Advancer:
         emit: A function that receives log events.
         history: The writer for history records. The flow is recorded as the parent of its steps.
         timings: Internal timeouts and intervals.
+        failed_ttl_s: How long a failed flow is kept so that it can be resumed, in seconds.
     """
 
     bus: Bus
@@ -72,6 +74,7 @@ class Advancer:
     emit: Callable[[FlowDelayed | FlowLost], None]
     history: HistoryWriter | None
     timings: Timings
+    failed_ttl_s: float = DLQ_RETENTION_S
 
     async def advance(
         self, flow_id: str, turn: Turn | None = None, *, is_cancelled: bool = False, has_step: bool = False
@@ -91,6 +94,8 @@ class Advancer:
                 taken, turn = await self.store.flows.take(flow_id, window, self.timings.flow_lease_s, turn), None
                 if taken.is_finished:
                     await self._finish(flow_id)
+                elif taken.handlers:
+                    await self._publish_handlers(flow_id, taken.handlers)
                 elif taken.steps:
                     await self._publish_all(flow_id, taken.steps)
                 elif not taken.in_flight:
@@ -111,11 +116,46 @@ class Advancer:
                 self.emit(FlowDelayed(at=self.now(), worker=self.worker, flow_id=flow_id, error=text))
             return None
 
+    async def resume(self, flow_id: str) -> bool:
+        """Resume a failed flow, as `FlowHandle.resume` does."""
+        reply = await self._resume(flow_id)
+        if reply == "gone":
+            raise FlowNotResumable(
+                f"cannot resume flow {flow_id}: it has expired or was evicted from the store, or it never existed; "
+                "submit it again, or run `fogactors dlq list` to find the dead letters of its failed steps"
+            )
+        if reply == "incomplete":
+            raise FlowNotResumable(
+                f"cannot resume flow {flow_id}: it was not submitted completely, its data is corrupt, or an earlier "
+                "version of fogactors handled its failure; submit it again"
+            )
+        return reply == "resumed"
+
+    async def replay(self, flow_id: str, number: int, message: bytes, generation: int) -> Resumption:
+        """Resume a flow because a failed step is replayed. `message` is the replay, whose arguments may be edited.
+
+        The flow runs the step if the reply is `resumed` or `unchanged`. Raises `StoreError`.
+        """
+        await self.store.flows.edit(flow_id, number, generation - 1, message)
+        return await self._resume(flow_id, number, generation)
+
+    async def _resume(self, flow_id: str, number: int = START, generation: int = 0) -> Resumption:
+        reply = await self.store.flows.resume(flow_id, number, generation)
+        if reply == "resumed" and self.history is not None:
+            with suppress(StoreError):
+                if (state := await self.store.flows.state(flow_id)) is not None:
+                    flow = as_task(state.head, state.generation)
+                    self.history.add(flow, None, "running", self.now(), flow.created)
+        if reply in ("resumed", "unchanged"):
+            await self.advance(flow_id)
+        return reply
+
     async def _fail_corrupt(self, flow_id: str, error: Exception) -> None:
         info = replace(LOST, message=f"the flow's data in the store is corrupt: {error}")
         self.emit(FlowLost(at=self.now(), worker=self.worker, flow_id=flow_id, error=info.message))
         result = TaskResult(task_id=flow_id, name="", state="failed", error=info, finished=self.now())
         try:
+            result.generation = await self.store.flows.generation(flow_id, START)
             await self.store.record(result, ttl_s=self.result_ttl_s)
         except StoreError as failure:
             if not is_corrupt(failure):  # The script stores the result before it reaches the corrupt data.
@@ -144,7 +184,25 @@ class Advancer:
                 raise error
             step_id, info = f"{flow_id}.{number}", error_info(error)
             failed = TaskResult(task_id=step_id, name="", state="failed", error=info, finished=now)
+            failed.generation = next(step.generation for step in steps if step.number == number)
             await self.store.record(failed, ttl_s=self.result_ttl_s)
+
+    async def _publish_handlers(self, flow_id: str, runs: Sequence[HandlerRun]) -> None:
+        now, done = self.now(), list[str]()
+        try:
+            for run in runs:
+                task = _handler_of(flow_id, run, now)
+                try:
+                    await self._publish(task)
+                except MessageTooLarge as error:  # A retry would fail in the same way.
+                    info = error_info(error)
+                    self.emit(FlowDelayed(at=now, worker=self.worker, flow_id=flow_id, error=f"{task.name}: {error}"))
+                    failed = TaskResult(task_id=task.id, name=task.name, state="failed", error=info, finished=now)
+                    await self.store.record(failed, ttl_s=self.result_ttl_s)
+                done.append(run.name)
+        finally:
+            if done:
+                await self.store.flows.confirm_handlers(flow_id, done)
 
     async def _publish(self, task: TaskMessage) -> None:
         # The exchange is not stored with the step. Otherwise, a submitter could use the reaper's permissions to publish
@@ -163,32 +221,33 @@ class Advancer:
             return
         page = await flows.results(flow_id, state.end, 0) if state.end >= START else None
         last = page.items[0] if page is not None else None
-        result = failure_of(state.head, _ABANDONED, self.now())
+        result = replace(failure_of(state.head, _ABANDONED, self.now()), generation=state.generation)
         if state.end < START:
             result = replace(result, state="succeeded", error=None, note=GATHERED)
         elif isinstance(last, TaskResult):
             if state.end == START or last.state == "succeeded":
                 result = replace(result, state=last.state, error=last.error, value=last.value, note=last.note)
+                result.skipped = last.skipped
             elif last.note == FLOW_CANCELLED:
                 result = replace(result, state="cancelled", error=None)
             else:
                 result = replace(result, error=error_of(last))
             if result.state == "succeeded":  # The head has no `result_ttl` if an earlier version submitted the flow.
-                result.result_ttl = last.result_ttl
+                result.result_ttl = state.head.result_ttl or last.result_ttl
             elif result.state == "cancelled":  # Use the default TTL, as `cancel` does.
                 result.result_ttl = None
         is_new = await self.store.record(result, ttl_s=self.result_ttl_s) == "recorded"
         if self.history is not None and (is_new or state.end == START):
-            flow = as_task(state.head)
+            flow = as_task(state.head, state.generation)
             # Record the value only under the last step. The console redacts values by task name, so a copy recorded
             # under the flow would not be redacted.
             self.history.add(flow, None, result.state, result.finished, flow.created, error=result.error)
-        await flows.close(flow_id, result.result_ttl or self.result_ttl_s)
+        await flows.close(flow_id, result.result_ttl or self.result_ttl_s, state.generation, self.failed_ttl_s)
 
 
-def as_task(head: FlowHead) -> TaskMessage:
+def as_task(head: FlowHead, generation: int = 0) -> TaskMessage:
     """Represent a flow as a task message, for the history and for traces."""
-    return TaskMessage(**asdict(head))
+    return TaskMessage(**asdict(head), generation=generation)
 
 
 def failure_of(head: FlowHead, error: ErrorInfo, now: datetime) -> TaskResult:
@@ -206,12 +265,35 @@ def failure_of(head: FlowHead, error: ErrorInfo, now: datetime) -> TaskResult:
     )
 
 
+def _handler_of(flow_id: str, run: HandlerRun, now: datetime) -> TaskMessage:
+    """Return the task message for a run of an error handler.
+
+    The handler is an ordinary task with its own ID, so it runs although the flow has finished.
+    """
+    task = _task_of(ReadyStep(START, run.task, run.is_repeat), now)
+    task.not_before = task.not_before or now  # As after a gather, only one of several duplicates can start.
+    if task.parameter is not None:
+        failure = FlowFailure(flow_id=flow_id, error=_ABANDONED)
+        if run.failure:
+            result = decode(run.failure, TaskResult)
+            step_id = None if result.task_id in ("", flow_id) else result.task_id
+            error, name = error_of(result) or _ABANDONED, result.name if step_id else ""
+            failure = FlowFailure(flow_id=flow_id, step_id=step_id, name=name, state=result.state, error=error)
+        task.args = Raw(to_json(from_json(task.args, dict[str, Raw]) | {task.parameter: failure}))
+    return replace(task, id=f"{flow_id}.error{run.name}", after=None, parameter=None, is_optional=False)
+
+
 def _task_of(step: ReadyStep, now: datetime) -> TaskMessage:
     """Return the task message for a step, with its delay and deadline measured from `now`.
 
     The message is published immediately, and the executor enforces the delay.
     """
     task = decode(bytes(step.task), TaskMessage)
+    if step.generation > task.flow_generation:  # The flow was resumed, so the step starts over.
+        if task.hops:  # This is a copy of a published message, and its delay has already been served.
+            task.not_before = task.wait_s = task.deadline = None
+        task.generation = task.flow_generation = step.generation
+        task.attempt, task.crashes, task.unknown_s, task.sequence = 1, 0, 0.0, None
     was_deferred, task.sequence = task.sequence is not None, step.sequence or None
     if was_deferred:  # The times were set when the step was first published.
         return task

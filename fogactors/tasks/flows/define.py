@@ -1,31 +1,31 @@
 """The `chain` and `gather` functions, and the plan that converts a flow into nodes for the store.
 
-`chain` and `gather` correspond to Celery's chain and chord. `errors="return"` works like `return_exceptions` in
-`asyncio.gather`.
+`chain`, `gather` and `on_error` correspond to Celery's chain, chord and `link_error`. `errors="return"` works like
+`return_exceptions` in `asyncio.gather`.
 """
 
 from __future__ import annotations
 
 import itertools
 from collections.abc import Generator, Iterable, Iterator, Sequence
-from typing import Any, Final, Generic, Literal, NamedTuple, TypeAlias, TypeVar, cast, overload
+from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar, cast, overload
 
-from fogactors.calls import from_json
+from fogactors.calls import from_json, to_json
 from fogactors.errors import FlowDefinitionError
 from fogactors.store.flows import END, START, FlowNode
 from fogactors.tasks.context import step_decoder
-from fogactors.tasks.flows.handle import FlowClient, FlowHandle
-from fogactors.tasks.flows.results import Outcome, paged_type
+from fogactors.tasks.flows.handle import FlowClient, FlowHandle, empty_flow_id
+from fogactors.tasks.flows.results import FlowFailure, Outcome, paged_type
 from fogactors.tasks.flows.typecheck import fits, type_name
-from fogactors.tasks.task import PartialCall, TaskCall, TaskDef
+from fogactors.tasks.task import PartialCall, TaskCall, TaskDef, Work
 
 R = TypeVar("R")
 
 MAX_DEPTH: Final = 100
-"""The maximum nesting depth of `gather` calls. The depth is limited because nested flows are traversed recursively."""
+"""The maximum nesting depth of `gather` and `on_error`. It is limited because flows are traversed recursively."""
 
 
-class Flow(Generic[R]):
+class Flow(Work[R]):
     """A group of tasks that run in sequence or in parallel. Create one with `chain` or `gather`.
 
     Nothing runs until the flow is submitted::
@@ -34,26 +34,55 @@ class Flow(Generic[R]):
         handle = await flow.submit()
         location = await handle.result(timeout=60)
 
-    A flow can also be a step of another flow. The type parameter `R` is the type of the flow's result.
+    A flow can also be a step of another flow, and a step can return a flow to run in its place. The type parameter `R`
+    is the type of the flow's result.
 
     Args:
         kind: `chain` or `gather`, which is used in the flow's name.
-        first: The first step of the flow.
+        steps: The steps of the flow. They are read only until one of them has a task.
 
     Attributes:
-        first: The task of the first step.
+        first: The task of the first step, or `None` if the flow consists of empty gathers.
         name: The name shown in the flow's result and status, such as `chain(shop.fetch)`.
     """
 
-    def __init__(self, kind: str, first: object) -> None:
-        step = _checked(first)
-        self.first: TaskDef[..., Any] = step.first if isinstance(step, Flow) else step.task
-        self.name = f"{kind}({self.first.name})"
+    def __init__(self, kind: str, steps: Iterable[object]) -> None:
+        tasks = (step.first if isinstance(step, Flow) else step.task for step in map(_checked, steps))
+        self.first: TaskDef[..., Any] | None = next(filter(None, tasks), None)
+        self.name = f"{kind}({self.first.name if self.first else ''})"
 
     def __repr__(self) -> str:
         return f"<flow {self.name}>"
 
-    @step_decoder(lambda self, stored, _: self.restore_handle(from_json(stored, str), self.first.service))
+    def on_error(self, handler: TaskDef[..., Any] | TaskCall[Any] | PartialCall[Any]) -> Flow[R]:
+        """Return a flow that submits an error handler if this flow fails.
+
+        The new flow can be submitted, or used as a step of another flow::
+
+            flow = chain(fetch.call(url), upload).on_error(alert)
+
+        The handler is submitted once, even if several steps fail, and once more if the flow fails again after it was
+        resumed. It does not change the flow's outcome, and does not run if the flow is cancelled.
+
+        Args:
+            handler: A task or a `task.partial(...)`, whose first unbound parameter receives a `FlowFailure`, or a
+                `task.call(...)`.
+
+        Returns:
+            A flow with the same steps and the same result.
+
+        Raises:
+            FlowDefinitionError: The handler is not a task, a call or a partial call.
+        """
+        if isinstance(checked := _checked(handler), Flow):
+            raise FlowDefinitionError(
+                f"an error handler must be a single task, not {checked.name}; submit it in a task"
+            )
+        return _Guarded(self, checked)
+
+    @step_decoder(
+        lambda self, stored, _: self.restore_handle(from_json(stored, str), self.first and self.first.service)
+    )
     async def submit(self) -> FlowHandle[R]:
         """Submit the flow to the service that its tasks belong to.
 
@@ -72,11 +101,13 @@ class Flow(Generic[R]):
             MessageTooLarge: The encoded message of a step, including its arguments, exceeds 512 KiB.
             Exception: Any exception that a generator of `gather` members raises is propagated.
         """
+        if self.first is None:
+            return empty_handle(self)
         if self.first.service is None:
             raise FlowDefinitionError(f"task {self.first.name} is not registered with a service; use `@service.task`")
         return await self.first.service.submit(self)
 
-    def restore_handle(self, flow_id: str, service: FlowClient) -> FlowHandle[R]:
+    def restore_handle(self, flow_id: str, service: FlowClient | None) -> FlowHandle[R]:
         """Rebuild the handle of an earlier submission of this flow. `Context.step` uses this method internally.
 
         Args:
@@ -97,7 +128,7 @@ Step: TypeAlias = TaskDef[..., R] | TaskCall[R] | PartialCall[R] | Flow[R]
 
 class _Chain(Flow[R]):
     def __init__(self, kind: str, steps: tuple[object, ...]) -> None:
-        super().__init__(kind, steps[0])
+        super().__init__(kind, steps)
         self.steps: list[object] = []
         # Flatten nested chains, so that extending a chain in a loop does not increase its depth.
         for step in map(_checked, steps):
@@ -111,14 +142,16 @@ class _Gather(Flow[R]):
     """
 
     def __init__(self, members: Iterable[object], returns_errors: bool) -> None:
-        rest = iter(members)
-        first = list(itertools.islice(rest, 1))
-        if not first:
-            raise FlowDefinitionError(_EMPTY)
-        super().__init__("gather", first[0])
         self.returns_errors = returns_errors
-        # An iterable that is not a sequence, such as a progress bar, may wrap a generator.
-        self.known, self._rest = (members, None) if isinstance(members, Sequence) else (first, rest)
+        self.known: Sequence[object]
+        self._rest: Iterator[object] | None = None
+        if isinstance(members, Sequence):
+            self.known = members
+            super().__init__("gather", members)
+        else:  # An iterable that is not a sequence, such as a progress bar, may wrap a generator.
+            self.known, rest = (known := list[object]()), iter(members)
+            super().__init__("gather", (known.append(member) or member for member in rest))
+            self._rest = rest if self.first else None
         self._is_read = False
 
     def read(self) -> Iterable[object]:
@@ -134,7 +167,25 @@ class _Gather(Flow[R]):
         return itertools.chain(self.known, self._rest)
 
 
-_EMPTY: Final = "cannot create a gather with no members; check for empty input before you create the flow"
+class _Guarded(Flow[R]):
+    """A flow with an error handler."""
+
+    def __init__(self, flow: Flow[R], handler: TaskCall[Any] | PartialCall[Any]) -> None:
+        self.first, self.name = flow.first, flow.name
+        self.flow = flow
+        self.handler = handler
+
+
+def empty_handle(flow: Flow[R]) -> FlowHandle[R]:
+    """Return the handle of a flow that consists of empty gathers, and therefore has nothing to run."""
+
+    def result_of(part: object) -> object:
+        step = _checked(part)
+        if isinstance(step, _Gather):
+            return [Outcome(each) if step.returns_errors else each for each in map(result_of, step.known)]
+        return result_of(step.steps[-1] if isinstance(step, _Chain) else cast("_Guarded[Any]", step).flow)
+
+    return flow.restore_handle(empty_flow_id(to_json(result_of(flow))), None)
 
 
 def chain(*steps: *tuple[*tuple[Step[Any], ...], Step[R]]) -> Flow[R]:
@@ -150,7 +201,8 @@ def chain(*steps: *tuple[*tuple[Step[Any], ...], Step[R]]) -> Flow[R]:
             A nested flow passes the previous result to its own first steps.
 
     Returns:
-        A flow whose result is the result of the last step.
+        A flow whose result is the result of the last step. If a step raises `Skip`, the remaining steps do not run, and
+        the result is `None`.
 
     Raises:
         FlowDefinitionError: There are no steps, or a step is not a task, a call, a partial call or a flow.
@@ -175,9 +227,10 @@ def gather(members: object, *, into: Step[Any] | None = None, errors: str = "rai
 
     Args:
         members: The steps to run, in any form that `chain` accepts. If this is a generator, its first item is read
-            immediately and the rest are read when the flow is submitted.
+            immediately and the rest are read when the flow is submitted. There may be no members.
         into: An optional step that runs after all members have finished. It receives their results in member order,
-            as a list or as `Results`, depending on its annotation.
+            as a list or as `Results`, depending on its annotation. Members that raised `Skip` are left out, unless
+            `errors` is `"return"`.
         errors: How to handle a failed member. With `"raise"` (the default), the whole flow fails. With `"return"`,
             the flow continues, and each result is an `Outcome` that holds either a value or an error.
 
@@ -185,7 +238,7 @@ def gather(members: object, *, into: Step[Any] | None = None, errors: str = "rai
         A flow whose result is the result of `into`, or the list of member results if `into` is omitted.
 
     Raises:
-        FlowDefinitionError: There are no members, or an argument is invalid.
+        FlowDefinitionError: An argument is invalid.
     """
     if errors not in ("raise", "return"):
         raise FlowDefinitionError(f"errors must be 'raise' or 'return', not {errors!r}")
@@ -195,10 +248,10 @@ def gather(members: object, *, into: Step[Any] | None = None, errors: str = "rai
     return gathered if into is None else _Chain("gather", (gathered, into))
 
 
-def _checked(step: object) -> TaskCall[Any] | PartialCall[Any] | _Chain[Any] | _Gather[Any]:
+def _checked(step: object) -> TaskCall[Any] | PartialCall[Any] | _Chain[Any] | _Gather[Any] | _Guarded[Any]:
     if isinstance(step, TaskDef):
         return cast("TaskDef[..., Any]", step).partial()
-    if not isinstance(step, (TaskCall, PartialCall, _Chain, _Gather)):
+    if not isinstance(step, (TaskCall, PartialCall, _Chain, _Gather, _Guarded)):
         raise FlowDefinitionError(f"{step!r:.80} is not a valid flow step; use a task, a task.call(...) or a flow")
     return cast("Any", step)
 
@@ -209,8 +262,8 @@ def _checked(step: object) -> TaskCall[Any] | PartialCall[Any] | _Chain[Any] | _
 class Planned(NamedTuple):
     """A flow node whose message has not been built yet.
 
-    If the node is a step, `call` is its task call, and `parameter` is the parameter that receives the previous result,
-    if any.
+    If the node is a step or a handler, `call` is its task call, and `parameter` is the parameter that receives the
+    previous result or the failure, if any.
     """
 
     node: FlowNode
@@ -221,11 +274,22 @@ class Planned(NamedTuple):
 class _Output(NamedTuple):
     """The final node of a subflow.
 
-    `types` maps each possible result type to the name of a step that returns that type.
+    `types` maps each possible result type to the name of a step that returns that type. `may_be_gather` is true for
+    a gather, and for a step that may return one.
     """
 
     node: int
     types: dict[Any, str]
+    may_be_gather: bool = False
+
+
+class _Exits(NamedTuple):
+    """What follows a subflow if it succeeds, fails or is skipped. The fields match those of `FlowNode`."""
+
+    slot: str = END
+    error_slot: str = END
+    skip_slot: str = END
+    handler: int = 0
 
 
 class Plan:
@@ -238,34 +302,90 @@ class Plan:
         is_trial: Whether to read only the first member of each generator. This finds errors before any step runs.
 
     Attributes:
-        returns: The type of the flow's result. It is set once the iteration is complete.
+        types: The possible types of the flow's result, each with the name of a step that returns it. They are set once
+            the iteration is complete.
 
     Raises:
         FlowDefinitionError: The iteration reached an invalid step.
     """
 
     def __init__(self, flow: Flow[Any], *, is_trial: bool = False) -> None:
-        self.returns: Any = Any
+        self.types: dict[Any, str] = {}
         self._flow = flow
         self._is_dry_run = is_trial
         self._steps = itertools.count(1)
         self._gathers = itertools.count(-1, -1)
         self._inside: list[Flow[Any]] = []
 
-    def __iter__(self) -> Iterator[Planned]:
-        output = yield from self._part(self._flow, _Output(START, {}), END, END)
-        if len(output.types) == 1:
-            (self.returns,) = output.types
+    @property
+    def returns(self) -> Any:
+        """The type of the flow's result, or `Any` if it has several or the iteration is incomplete."""
+        return next(iter(self.types)) if len(self.types) == 1 else Any
 
-    def _part(self, part: object, before: _Output, slot: str, error_slot: str) -> Generator[Planned, None, _Output]:
+    def __iter__(self) -> Iterator[Planned]:
+        self.types = (yield from self._part(self._flow, _Output(START, {}), _Exits())).types
+
+    def _part(self, part: object, before: _Output, exits: _Exits) -> Generator[Planned, None, _Output]:
         step = _checked(part)
-        if isinstance(step, _Gather):
-            return (yield from self._gather(step, before, slot, error_slot))
         if isinstance(step, _Chain):
             for each in step.steps[:-1]:
-                before = yield from self._part(each, before, "", error_slot)
-            return (yield from self._part(step.steps[-1], before, slot, error_slot))
-        task, first = step.task, self._flow.first
+                before = yield from self._part(each, before, exits._replace(slot=""))
+            return (yield from self._part(step.steps[-1], before, exits))
+        if isinstance(step, Flow):
+            if step in self._inside:
+                raise FlowDefinitionError(f"{step.name} contains itself, so it would never finish; remove the cycle")
+            if len(self._inside) == MAX_DEPTH:
+                raise FlowDefinitionError(f"{step.name} is nested inside {MAX_DEPTH} other flows; flatten the flow")
+            self._inside.append(step)
+            nested = (
+                self._gather(step, before, exits) if isinstance(step, _Gather) else self._guard(step, before, exits)
+            )
+            output = yield from nested
+            self._inside.pop()
+            return output
+        node = FlowNode(
+            number=next(self._steps),
+            slot=exits.slot,
+            error_slot=exits.error_slot,
+            skip_slot="" if exits.skip_slot == exits.slot else exits.skip_slot,
+            after=before.node,
+            handler=exits.handler,
+            name=step.task.name,
+        )
+        yield self._planned(node, step, before)
+        return _Output(node.number, {step.task.returns: node.name}, step.task.returns_flow)
+
+    def _guard(self, flow: _Guarded[Any], before: _Output, exits: _Exits) -> Generator[Planned, None, _Output]:
+        node = FlowNode(
+            number=next(self._gathers),
+            error_slot=exits.error_slot,
+            handler=exits.handler,
+            name=flow.handler.task.name,
+            handles="flow" if (before.node, exits.slot) == (START, END) else "part",
+        )
+        if flow.handler.task.returns_flow:
+            raise FlowDefinitionError(f"error handler {node.name} cannot return a flow; submit the flow in the handler")
+        yield self._planned(node, flow.handler, _Output(node.number, {FlowFailure: "on_error"}))
+        return (yield from self._part(flow.flow, before, exits._replace(handler=node.number)))
+
+    def _gather(self, flow: _Gather[Any], before: _Output, exits: _Exits) -> Generator[Planned, None, _Output]:
+        number, members, types = next(self._gathers), 0, dict[Any, str]()
+        for member in flow.known if self._is_dry_run else flow.read():
+            own = f"{number}:{members}"
+            # A failure that the gather returns as a value does not reach the enclosing handlers.
+            inner = _Exits(own, own, own) if flow.returns_errors else exits._replace(slot=own, skip_slot=own)
+            types |= (yield from self._part(member, before, inner)).types
+            members += 1
+        after, returns_errors = START if members else before.node, flow.returns_errors
+        yield Planned(
+            FlowNode(number=number, slot=exits.slot, after=after, members=members, returns_errors=returns_errors)
+        )
+        if returns_errors:
+            types = {Outcome[kind]: name for kind, name in types.items()}
+        return _Output(number, {list[kind]: f"gather({name})" for kind, name in types.items()}, may_be_gather=True)
+
+    def _planned(self, node: FlowNode, call: TaskCall[Any] | PartialCall[Any], before: _Output) -> Planned:
+        task, first = call.task, self._flow.first or call.task
         if task.service is not first.service:
             raise FlowDefinitionError(f"a flow cannot mix tasks from different services: {first.name}, {task.name}")
         if task.settings.unique or task.settings.idempotency_key is not None:
@@ -273,30 +393,7 @@ class Plan:
                 f"step {task.name} cannot use an idempotency key or the unique option; "
                 "use .options() to set idempotency_key and unique to None"
             )
-        node = FlowNode(number=next(self._steps), slot=slot, error_slot=error_slot, after=before.node, name=task.name)
-        yield Planned(node, step, _parameter(step, before) if isinstance(step, PartialCall) else None)
-        return _Output(node.number, {task.returns: task.name})
-
-    def _gather(
-        self, flow: _Gather[Any], before: _Output, slot: str, error_slot: str
-    ) -> Generator[Planned, None, _Output]:
-        if flow in self._inside:
-            raise FlowDefinitionError(f"{flow.name} contains itself, so it would never finish; remove the cycle")
-        if len(self._inside) == MAX_DEPTH:
-            raise FlowDefinitionError(f"{flow.name} is nested inside {MAX_DEPTH} other gathers; flatten the flow")
-        self._inside.append(flow)
-        number, members, types = next(self._gathers), 0, dict[Any, str]()
-        for member in flow.known if self._is_dry_run else flow.read():
-            own = f"{number}:{members}"
-            types |= (yield from self._part(member, before, own, own if flow.returns_errors else error_slot)).types
-            members += 1
-        if not members:
-            raise FlowDefinitionError(_EMPTY)
-        self._inside.pop()
-        yield Planned(FlowNode(number=number, slot=slot, members=members, returns_errors=flow.returns_errors))
-        if flow.returns_errors:
-            types = {Outcome[kind]: name for kind, name in types.items()}
-        return _Output(number, {list[kind]: f"gather({name})" for kind, name in types.items()})
+        return Planned(node, call, _parameter(call, before) if isinstance(call, PartialCall) else None)
 
 
 def _parameter(step: PartialCall[Any], before: _Output) -> str | None:
@@ -314,7 +411,7 @@ def _parameter(step: PartialCall[Any], before: _Output) -> str | None:
         return None
     declared = wanted = task.parameters[receiver].type
     if (item := paged_type(declared)) is not None:
-        if before.node > START or task.mode != "async":
+        if not before.may_be_gather or task.mode != "async":
             raise FlowDefinitionError(
                 f"step {task.name}: a Results parameter requires an async task that directly follows a gather; "
                 f"annotate {receiver!r} as a list instead"

@@ -8,10 +8,10 @@ from typing import Any, Final, Generic, TypeVar, get_args, get_origin
 
 from msgspec import Raw, Struct
 
-from fogactors.calls import to_json
+from fogactors.calls import from_json, to_json
 from fogactors.errors import TaskResultError
-from fogactors.messages import ErrorInfo, TaskResult
-from fogactors.store.flows import START, ResultPage
+from fogactors.messages import ErrorInfo, TaskResult, TaskState
+from fogactors.store.flows import ResultPage
 
 T = TypeVar("T")
 
@@ -33,10 +33,31 @@ class Outcome(Struct, Generic[T], frozen=True):
     Attributes:
         value: The member's return value, or `None` if the member failed.
         error: The `type`, `message` and `traceback` of the failure, or `None` if the member succeeded.
+        skipped: Whether a step of the member raised `Skip`. `value` and `error` are then both `None`.
     """
 
     value: T | None = None
     error: ErrorInfo | None = None
+    skipped: bool = False
+
+
+class FlowFailure(Struct, frozen=True, kw_only=True):
+    """The description of a failure that an error handler receives. See `Flow.on_error`.
+
+    Attributes:
+        flow_id: The ID of the flow.
+        step_id: The task ID of the step that failed, which is also the ID of its dead letter. It is `None` if the flow
+            itself failed, for example because it exceeded its memory limit.
+        name: The name of the step's task, or an empty string if it is not known.
+        state: The step's final state: `failed`, `expired`, `worker_lost` or `cancelled`.
+        error: The `type`, `message` and `traceback` of the failure.
+    """
+
+    flow_id: str
+    step_id: str | None = None
+    name: str = ""
+    state: TaskState = "failed"
+    error: ErrorInfo
 
 
 class Results(Struct, Generic[T], frozen=True):
@@ -77,36 +98,51 @@ async def read_value(read: ReadPage, node: int) -> bytes:
 
     Raises the same errors as `read_items`.
     """
-    items = bytearray()
-    async for item in read_items(read, node):
-        items += b"," + item if items else item
-    return b"[%b]" % items if node < START else bytes(items)
+    page = await _read(read, node, 0)
+    items = b",".join([item async for item in _read_from(read, node, page)])
+    return b"[%b]" % items if page.is_gather else items
 
 
 async def read_items(read: ReadPage, node: int) -> AsyncGenerator[bytes]:
-    """Yield each of a node's results as JSON.
+    """Yield each item of a node's result as JSON.
 
     Raises:
         TaskResultError: A value could not be stored, or the flow has expired.
         StoreError: The store is unavailable.
     """
-    position, total = 0, 1
-    while position < total:
-        page = await read(node, position)
-        if page is None:
-            raise TaskResultError("the flow's results have expired; submit the flow again")
+    page = await _read(read, node, 0)
+    async for item in _read_from(read, node, page):
+        if page.is_gather:
+            yield item
+        else:  # A step that could have returned a gather has returned a list.
+            for each in from_json(item, list[Raw]):
+                yield bytes(each)
+
+
+async def _read(read: ReadPage, node: int, position: int) -> ResultPage:
+    if (page := await read(node, position)) is None:
+        raise TaskResultError("the flow's results have expired; submit the flow again")
+    return page
+
+
+async def _read_from(read: ReadPage, node: int, page: ResultPage) -> AsyncGenerator[bytes]:
+    """Yield the values in the first page of a node's results, and then those in the following pages."""
+    position = 0
+    while True:
         for item in page.items:
             if isinstance(item, int):
-                value, error = await read_value(read, item), None
+                value, error, skipped = await read_value(read, item), None, False
             else:
-                value, error = bytes(item.value or b"null"), error_of(item)
+                value, error, skipped = bytes(item.value or b"null"), error_of(item), item.skipped
             if page.returns_errors:
-                yield to_json(Outcome(Raw(value), error))
-            elif error is None:
-                yield value
-            else:
+                yield to_json(Outcome(Raw(value), error, skipped))
+            elif error is not None:
                 raise TaskResultError(error.message)
-        position, total = position + len(page.items), page.total
+            elif not (skipped and page.is_gather):
+                yield value
+        if (position := position + len(page.items)) >= page.total:
+            return
+        page = await _read(read, node, position)
 
 
 def error_of(result: TaskResult) -> ErrorInfo | None:

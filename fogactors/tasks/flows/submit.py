@@ -5,7 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import Any, Final, Generic, TypeVar
+from datetime import datetime, timedelta
+from typing import Final, Generic, TypeVar
 
 import anyio
 from msgspec import Raw
@@ -19,7 +20,6 @@ from fogactors.tasks.flows.advance import Advancer, as_task, failure_of
 from fogactors.tasks.flows.define import Flow, Plan, Planned
 from fogactors.tasks.flows.handle import FlowClient, FlowHandle
 from fogactors.tasks.interception import sending
-from fogactors.tasks.task import TaskDef
 from fogactors.tasks.tracing import causation_id, correlation_id
 from fogactors.wire.codec import encode
 
@@ -40,7 +40,7 @@ class Submission(Generic[R]):
     Args:
         flow: The flow to submit.
         id_: The flow's ID.
-        draft: A function that builds a step's message from its task, arguments and ID.
+        route: A function that checks a step's message, and fills in its tier and queue.
         prepare: A function that creates the queues for a placement, if they do not exist.
         advancer: The advancer that publishes the first steps.
     """
@@ -49,7 +49,7 @@ class Submission(Generic[R]):
         self,
         flow: Flow[R],
         id_: str,
-        draft: Callable[[TaskDef[..., Any], Raw, str], TaskMessage],
+        route: Callable[[TaskMessage], TaskMessage],
         prepare: Callable[[str], Awaitable[None]],
         advancer: Advancer,
     ) -> None:
@@ -66,7 +66,7 @@ class Submission(Generic[R]):
         self._flow = flow
         self._plan = Plan(flow)
         self._nodes: Iterable[Planned] = self._plan
-        self._draft = draft
+        self._route = route
         self._prepare = prepare
         self._new_placements: set[str] = set()
         self._advancer = advancer
@@ -90,15 +90,17 @@ class Submission(Generic[R]):
             self._with_task(planned)
 
     def batches(self, batch_size: int = PAGE) -> Iterator[list[FlowNode]]:
-        """Yield the flow's nodes in batches. Stop early if the flow has already finished."""
+        """Yield the flow's nodes in batches. Stop early if the flow has finished and cannot be resumed."""
         self._head = replace(self._head, traceparent=self._whole.traceparent, headers=self._whole.headers)
         for _ in Plan(self._flow, is_trial=True):
             pass
         batch, size, until = list[FlowNode](), 0, time.monotonic() + self._advancer.timings.flow_batch_s
+        has_step = False  # The first step creates the flow.
         for node in map(self._with_task, self._nodes):
+            has_step = has_step or node.number > 0
             batch.append(node)
             size += len(node.task)
-            if len(batch) == batch_size or size >= PAGE_BYTES or time.monotonic() > until:
+            if has_step and (len(batch) >= batch_size or size >= PAGE_BYTES or time.monotonic() > until):
                 yield batch
                 if self._is_finished:
                     return
@@ -157,20 +159,43 @@ class Submission(Generic[R]):
         return FlowHandle(self._head.id, service, name=self._head.name, returns=self._plan.returns)
 
     def _with_task(self, planned: Planned) -> FlowNode:
-        node, call, parameter = planned
-        if call is None:
-            return node
-        task = self._draft(call.task, call.args, f"{self._head.id}.{node.number}")
-        self._new_placements.add(task.tier)
-        task.correlation_id, task.causation_id = self._head.correlation_id, self._head.id
-        task.after, task.parameter = node.after or None, parameter
-        task.traceparent, task.headers = self._head.traceparent, self._head.headers
-        if node.slot == END:
+        if (task := draft(planned, self._advancer.now())) is None:
+            return planned.node
+        self._new_placements.add(self._route(task).tier)
+        if planned.node.slot == END:
             self._head = replace(self._head, result_ttl=task.result_ttl)
-        body = encode(task)
-        if len(body) > MAX_STEP_BYTES:
-            raise MessageTooLarge(
-                f"the message for step {task.name} is {len(body)} bytes, over the limit of {MAX_STEP_BYTES}; "
-                "pass a reference to the data instead"
-            )
-        return replace(node, queue=task.origin or "", task=Raw(body))
+        return with_task(planned.node, task, self._head)
+
+
+def draft(planned: Planned, now: datetime) -> TaskMessage | None:
+    """Return the part of a node's message that does not depend on its flow or its queue, or `None` for a gather."""
+    if planned.call is None:
+        return None
+    settings = planned.call.task.settings
+    return TaskMessage(
+        id="",
+        name=planned.call.task.name,
+        args=planned.call.args,
+        created=now,
+        not_before=settings.not_before,
+        wait_s=settings.delay_s,
+        deadline=now + timedelta(seconds=settings.deadline_s) if settings.deadline_s else None,
+        after=planned.node.after or None,
+        parameter=planned.parameter,
+        binary=planned.call.task.binary,
+        **settings.message_fields() | {"tier": settings.placement or ""},
+    )
+
+
+def with_task(node: FlowNode, task: TaskMessage, head: FlowHead) -> FlowNode:
+    """Complete a node's message, and add it to the node. `Advancer` publishes the message when the node is ready."""
+    task.id, task.causation_id = f"{head.id}.{node.number}", head.id
+    task.correlation_id, task.traceparent, task.headers = head.correlation_id, head.traceparent, head.headers
+    task.is_optional = node.error_slot != END
+    body = encode(task)
+    if len(body) > MAX_STEP_BYTES:
+        raise MessageTooLarge(
+            f"the message for step {task.name} is {len(body)} bytes, over the limit of {MAX_STEP_BYTES}; "
+            "pass a reference to the data instead"
+        )
+    return replace(node, queue=task.origin or "", task=Raw(body))

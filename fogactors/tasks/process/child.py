@@ -43,12 +43,11 @@ from fogactors.tasks.process.frames import (
 )
 from fogactors.tasks.resources import ProcessResources
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, unwrap_step_outage
-from fogactors.tasks.task import TaskDef
+from fogactors.tasks.task import Outline, TaskDef
 from fogactors.tasks.tracing import join
 
 if TYPE_CHECKING:
     import io
-    from collections.abc import Callable
     from types import FrameType
 
 _DESCRIPTORS: Final = 65_536
@@ -75,7 +74,8 @@ def main() -> None:
             try:
                 frame = encode(reply)
             except (ValueError, MemoryError) as error:  # The task succeeded, but its result is too large.
-                frame = encode(Done(note=error_info(error).message))
+                info, is_flow = error_info(error), isinstance(reply, Done) and reply.nodes is not None
+                frame = encode(Failed(info, retryable=False) if is_flow else Done(note=info.message))
             channel.send(frame)
 
 
@@ -211,11 +211,13 @@ def _run(job: RunTask, resources: ProcessResources) -> Outcome | ResourceFailed:
             return ResourceFailed(str(error))
         context = copy_context()  # Do not let context variables leak into the next task.
         context.run(join, job.about.correlation_id, job.about.id, job.traceparent)
-        call, interceptor = partial(_call, definition.fn, args, kwargs), _intercept(job, policy)
+        call, interceptor = partial(_call, definition, args, kwargs), _intercept(job, policy)
         returned = context.run(call) if interceptor is None else context.run(interceptor.call, call)
+        if isinstance(returned, Outline):
+            return Done(nodes=returned.nodes)
     except Skip as skip:
         release_locals(skip)
-        return Done()
+        return Done(skipped=True)
     except BaseException as error:  # Even SystemExit and KeyboardInterrupt must not terminate this process.
         return _failed(error, policy, interceptor and interceptor.reported)
     try:
@@ -224,13 +226,13 @@ def _run(job: RunTask, resources: ProcessResources) -> Outcome | ResourceFailed:
         return Done(note=str(error))
 
 
-def _call(fn: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    returned = fn(*args, **kwargs)
+def _call(definition: TaskDef[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    returned = definition.fn(*args, **kwargs)
     if inspect.iscoroutine(returned):  # A synchronous decorator can wrap an async function.
         import asyncio
 
-        return asyncio.run(returned)
-    return returned
+        returned = asyncio.run(returned)
+    return definition.outline(returned)
 
 
 def _intercept(job: RunTask, policy: RetryPolicy) -> Interceptor | None:

@@ -92,10 +92,15 @@ class ChildReady(Struct, frozen=True, array_like=True, tag="ready"):
 
 
 class Done(Struct, frozen=True, array_like=True, tag="done"):
-    """The reply when a task returns or raises `Skip`. `value` is JSON, and `note` becomes `TaskResult.note`."""
+    """The reply when a task returns or raises `Skip`. `value` is JSON, and `note` becomes `TaskResult.note`.
+
+    If the task returned a flow, `nodes` holds its `Outline`.
+    """
 
     value: bytes = b"null"
     note: str | None = None
+    skipped: bool = False
+    nodes: list[bytes] | None = None
 
 
 class ResourceFailed(Struct, frozen=True, array_like=True, tag="resource_failed"):

@@ -9,11 +9,12 @@ from pathlib import Path
 
 import anyio
 
-from fogactors import Context, Outcome, Results, Service, chain
+from fogactors import Context, Flow, FlowFailure, Outcome, Results, Service, Skip, chain, gather
 from fogactors.errors import ChildCrashed
 
 shop = Service("flows")
 seen: list[str] = []
+failures: list[FlowFailure] = []
 
 
 @dataclass
@@ -70,6 +71,11 @@ async def fail() -> int:
 
 
 @shop.task
+async def nothing() -> int:
+    raise Skip
+
+
+@shop.task
 async def crash() -> int:
     raise ChildCrashed("killed by SIGKILL")
 
@@ -122,3 +128,33 @@ async def start_once(number: int, ctx: Context = Context()) -> int:
     if ctx.attempt == 1:
         raise OSError("not yet")
     return await shop.flow(flow_id).result(30)
+
+
+@shop.task
+async def alert(failure: FlowFailure, label: str = "alert") -> None:
+    failures.append(failure)
+    seen.append(label)
+
+
+@shop.task
+async def guarded(number: int, gate: str) -> int:
+    """Fail unless `open <gate>` is in `seen`."""
+    seen.append(f"{gate} {number}")
+    if f"open {gate}" not in seen:
+        raise ConnectionError(f"{gate} is closed")
+    return number
+
+
+@shop.task
+async def fan_out(count: int) -> Flow[list[int]]:
+    return gather(map(times.call, range(count)))
+
+
+@shop.task(process=True)
+def fan_out_in_process(count: int) -> Flow[list[int]]:
+    return gather(map(times.call, range(count)))
+
+
+@shop.task(process=True)
+def nothing_in_process() -> int:
+    raise Skip

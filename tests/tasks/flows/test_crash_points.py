@@ -1,4 +1,7 @@
-"""Crash the submitter, executor and reaper before and after each call. No flow may hang or join twice."""
+"""Crash the submitter, executor and reaper before and after each call. No flow may hang or join twice.
+
+Nor may a flow lose an error handler, run two returned flows for one step, or repeat a step when it is resumed.
+"""
 
 from contextlib import suppress
 from dataclasses import replace
@@ -6,7 +9,7 @@ from dataclasses import replace
 import anyio
 import pytest
 
-from fogactors import Outcome, Submitter, chain, gather, task
+from fogactors import Flow, FlowFailure, Outcome, Submitter, chain, gather, task
 from fogactors.bus import MemoryBus
 from fogactors.errors import FogError
 from fogactors.store import local_store
@@ -19,6 +22,7 @@ from tests.tasks.crash_tasks import dies, fails, flaky, works
 pytestmark = pytest.mark.system
 
 joining: list[str] = []
+repaired: list[bool] = []
 
 
 @task(registry=crash_tasks.registry)
@@ -40,6 +44,31 @@ async def errors(outcomes: list[Outcome[str | None]]) -> str:
     return " ".join(each.error.type for each in outcomes if each.error)
 
 
+@task(registry=crash_tasks.registry)
+async def cleans_up(failure: FlowFailure) -> None:
+    await crash_tasks.run(f"handled {failure.error.type}")
+
+
+@task(registry=crash_tasks.registry)
+async def expands() -> Flow[list[str]]:
+    """Return a different flow in each run."""
+    number = await crash_tasks.run("expands")
+    return gather([works.call(f"run {number}")] * 2)
+
+
+@task(registry=crash_tasks.registry)
+async def agrees(parts: list[str]) -> bool:
+    return len(parts) == 2 and parts[0] == parts[1]
+
+
+@task(registry=crash_tasks.registry)
+async def needs_repair(name: str) -> str:
+    await crash_tasks.run("needs repair")
+    if not repaired:
+        raise ConnectionError("not yet")
+    return name
+
+
 AB = gather([works.call("a"), chain(flaky.call("f"), works.call("b"))], into=join.partial(name="join"))
 SCENES = {
     "joins": (chain(AB, gather([works, works]), join.partial(name="last")), b'"abab"'),
@@ -48,6 +77,9 @@ SCENES = {
     "returns_errors": (gather([works.call("a"), fails.call("b")], into=errors, errors="return"), b'"ValueError"'),
     "fails": (gather([works.call("a"), fails.call("b")], into=works.call("never")), "ValueError"),
     "poisoned": (gather([dies.call("b")], into=works.call("never")), "WorkerLost"),
+    "handled": (chain(fails.options(retry=0).call("b"), works.call("never")).on_error(cleans_up), "ValueError"),
+    "returned": (chain(expands, agrees), b"true"),
+    "resumed": (chain(works.call("once"), needs_repair, works.call("c")), b'"c"'),
 }
 
 
@@ -56,7 +88,7 @@ TIMINGS = Timings(flow_batch_s=1e9, flow_submit_s=0.0, flow_abandoned_s=20.0)
 
 
 async def submit_mortally(world: World, flow) -> tuple[str, bool]:
-    """Return the id of the flow, and whether its submitter has crashed."""
+    """Submit a flow, and resume it if the scene requires that. Return its ID, and whether the submitter has crashed."""
     points, calls = dict(world.schedule.crashes.get("submitter", ())), world.calls.setdefault("submitter", [])
 
     async def plan(call):
@@ -74,12 +106,28 @@ async def submit_mortally(world: World, flow) -> tuple[str, bool]:
         submission = await submitter.submission(flow)
         flow_id = submission.handle(submitter).id
         await submission.run(batch_size=2)
-    return flow_id, process.dead
+    has_crashed = process.dead
+    if world.schedule.scenes == ("resumed",):
+        await settle(world)
+        repaired.append(True)
+        with suppress(FogError):
+            await submitter.resume_flow(flow_id)
+        with suppress(FogError):  # The operator tries again, because the first call may have crashed.
+            await Submitter(world.bus, local_store(world.store), TIERS, now=world.now).resume_flow(flow_id)
+    return flow_id, has_crashed
+
+
+async def settle(world: World) -> None:
+    with anyio.move_on_after(300):
+        while world.store.keys("fog:flow:due") + world.store.keys("fog:flow:resumed") or not world.quiet():  # noqa: ASYNC110
+            await anyio.sleep(1)
 
 
 def play(schedule: Schedule) -> World:
     timings = Timings(flow_window=1) if schedule.scenes == ("windowed",) else Timings()
     world, (flow, expected) = World(schedule, timings=timings), SCENES[schedule.scenes[0]]
+
+    most_runs = 1 + len(schedule.crashes.get("tier-executor", ()))
 
     async def main() -> None:
         async with world.open():
@@ -88,22 +136,28 @@ def play(schedule: Schedule) -> World:
             is_stored = world.store.execute("EXISTS", f"fog:flow:{flow_id}")
             await anyio.sleep(3)
             world.cut = False
-            with anyio.move_on_after(300):
-                while world.store.keys("fog:flow:due") or not world.quiet():  # noqa: ASYNC110
-                    await anyio.sleep(1)
+            await settle(world)
             assert not world.store.keys("fog:flow:due"), f"it hangs: {schedule}"
             if is_stored:
                 result = world.store.result(flow_id)
                 found = result.error.type if result.error else bytes(result.value)
                 assert found == expected or (has_crashed and found == "PartiallySubmitted"), str(schedule)
+                if schedule.scenes == ("handled",):
+                    assert 1 <= world.runs[f"handled {found}"] <= most_runs, str(schedule)
+                if schedule.scenes == ("resumed",) and found == expected:
+                    entry = await local_store(world.store).dlq.get(f"{flow_id}.2")
+                    assert entry.state == "replayed", str(schedule)
             assert set(world.store.written.values()) <= {1}, str(schedule)
 
     joining.clear()
+    repaired.clear()
     run_virtual(main())
     assert "twice" not in joining, str(schedule)
     assert not world.runs["never"], str(schedule)
     # Like any task, a join runs again if its executor crashes.
-    assert max(world.runs["join"], world.runs["last"]) <= 1 + len(schedule.crashes.get("tier-executor", ())), schedule
+    assert max(world.runs["join"], world.runs["last"]) <= most_runs, schedule
+    assert len([name for name in world.runs if name.startswith("run ")]) <= 1, schedule
+    assert world.runs["once"] <= 1 + sum(map(len, schedule.crashes.values())), schedule
     return world
 
 
@@ -113,6 +167,7 @@ IDLE = {
     "bus.consume",
     "bus.inspect",
     "flows.due",
+    "flows.resumed",
     "dlq.position",
     "loss.check",
     "loss.mark",

@@ -16,7 +16,7 @@ from fogactors.errors import TaskError
 from fogactors.tasks.flows.define import MAX_DEPTH
 from fogactors.tasks.flows.typecheck import fits
 from tests.support.errors import Mentions
-from tests.tasks.flows.shop import Size, note, paged_total, shop, text, times, total
+from tests.tasks.flows.shop import Size, fan_out, note, paged_total, shop, text, times, total
 
 other = Service("other")
 
@@ -40,7 +40,10 @@ REFUSED = {
     ("async", "Results"): lambda: chain(times.call(1), paged_total),
     ("gather(times)", "cycle"): cycle,
     MAX_DEPTH: lambda: reduce(lambda flow, _: gather([flow]), range(500), times.call(1)),
-    "gather": lambda: gather(iter(()), into=total),
+    ("fan_out", "list[int]", "number: int"): lambda: chain(fan_out.call(1), times),
+    ("on_error", "FlowFailure", "number: int"): lambda: chain(times.call(1)).on_error(times),
+    ("handler", "single task"): lambda: chain(times.call(1)).on_error(chain(note.call("a"))),
+    ("handler", "fan_out"): lambda: chain(times.call(1)).on_error(fan_out.call(1)),
     "chain": chain,
     ("list", "generator"): lambda: gather(times.call(1)),
     ("errors", "'ignore'"): lambda: gather([times], errors="ignore"),

@@ -33,6 +33,7 @@ from tests.tasks.flows.shop import (
     in_turn,
     measure,
     note,
+    nothing,
     paged_total,
     report,
     seen,
@@ -46,11 +47,6 @@ from tests.tasks.flows.shop import (
 from tests.tasks.test_history import records
 
 pytestmark = pytest.mark.asyncio
-
-
-@pytest.fixture(autouse=True)
-def clear_seen():
-    seen.clear()
 
 
 async def run(flow):
@@ -355,10 +351,9 @@ async def test_flow_larger_than_its_queue_waits_in_store():
         await eventually(lambda: fog.ready("tasks.normal") == Timings().flow_window, "one window of steps")
 
 
-async def test_generator_is_consumed_lazily_until_step_fails():
+async def test_generator_is_consumed_lazily_until_flow_finishes():
     async with shop.testing():
-        with pytest.raises(TaskFailed, match="no luck"):
-            await run(gather(itertools.chain([fail.options(retry=0)], map(times.call, itertools.count()))))
+        assert await run(chain(nothing, gather(map(times.call, itertools.count())))) is None
 
 
 async def test_generator_wrapped_in_progress_bar_is_consumed_once():

@@ -210,7 +210,13 @@ async def attempt(number: int) -> Outcome:
     )
     async with ProcessPool(1) as pool:
         attempts = Attempt(
-            pool, ThreadPool(), inline_bytes=1000, time_limit_s=20, rng=random.Random(1), limits=TimeLimits()
+            pool,
+            ThreadPool(),
+            inline_bytes=1000,
+            time_limit_s=20,
+            rng=random.Random(1),
+            replace=None,
+            limits=TimeLimits(),
         )
         job = cast("Job", asyncio.current_task())
         return await attempts.run(job, task, tasks.eat, lambda: pytest.fail("abandoned"), memory_mb=128)

@@ -1,0 +1,175 @@
+"""Replace a step with the flow that it returned.
+
+`outline` runs in the thread or process of the step's function, where the flow's generators belong. The executor then
+stores the outline with a `Replacer`. Nothing starts until all of it is stored, so a run that crashes or loses a race
+with another run has no effect.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, cast
+
+import anyio
+import anyio.lowlevel
+from msgspec import Raw
+from msgspec.structs import replace
+
+from fogactors.errors import BusUnavailable, FlowDefinitionError, StoreUnavailable
+from fogactors.messages import TaskMessage
+from fogactors.store.flows import END, PAGE, PAGE_BYTES, START, FlowHead, FlowNode, FlowStore, Replacement, Reservation
+from fogactors.tasks import slot
+from fogactors.tasks.flows.define import Flow, Plan, chain
+from fogactors.tasks.flows.submit import draft, with_task
+from fogactors.tasks.flows.typecheck import fits, type_name
+from fogactors.tasks.task import Outline, TaskDef, Work
+from fogactors.tasks.times import utc_now
+from fogactors.timings import Timings
+from fogactors.wire.codec import decode, encode
+
+
+def outline(definition: TaskDef[..., Any], work: Work[Any]) -> Outline:
+    """Check the flow or call that a task has returned, and convert it to nodes.
+
+    Raises:
+        FlowDefinitionError: The flow is invalid, or does not match the task's service or return annotation.
+        Exception: Any exception that a generator of `gather` members raises is propagated.
+    """
+    flow = chain(cast("Flow[Any]", work))
+    if flow.first is not None and flow.first.service is not definition.service:
+        raise FlowDefinitionError(f"step {definition.name} cannot return a task of another service: {flow.first.name}")
+    plan, now = Plan(flow), utc_now()
+    nodes = [replace(each.node, task=Raw(encode(task))) if (task := draft(each, now)) else each.node for each in plan]
+    for given, source in plan.types.items():
+        if not fits(given, definition.returns):
+            raise FlowDefinitionError(
+                f"step {definition.name} must produce {type_name(definition.returns)}, but it returned {source}, "
+                f"which returns {type_name(given)}; change one of the annotations"
+            )
+    return Outline([encode(node) for node in nodes])
+
+
+@dataclass(frozen=True, slots=True)
+class Replacer:
+    """A client that stores returned flows.
+
+    Args:
+        flows: The store operations.
+        route: A function that checks a step's message, and fills in its tier and queue.
+        prepare: A function that creates the queues for a placement, if they do not exist.
+        timings: Internal timeouts and intervals.
+    """
+
+    flows: FlowStore
+    route: Callable[[TaskMessage], TaskMessage]
+    prepare: Callable[[str], Awaitable[None]]
+    timings: Timings
+
+    async def replace(self, flow_id: str, number: int, step: TaskMessage, returned: Outline) -> Replacement:
+        """Store the flow that a step has returned.
+
+        If the store or the flow is not ready, the task releases its slot and retries for `Timings.flow_submit_s`. The
+        reply is `wait` if that time has elapsed.
+
+        Raises:
+            FogError: The flow cannot be stored, for example because it is too large or a step fits no tier.
+        """
+        head = FlowHead(
+            id=flow_id,
+            name=step.name,
+            created=step.created,
+            correlation_id=step.correlation_id or flow_id,
+            traceparent=step.traceparent,
+            headers=step.headers,
+        )
+        nodes, placements = list[FlowNode](), set[str]()
+        for each in returned.nodes:
+            node = decode(each, FlowNode)
+            if node.name:
+                task = self.route(decode(bytes(node.task), TaskMessage))
+                placements.add(task.tier)
+                node = with_task(node, task, head)  # Check and measure the message before anything is stored.
+            nodes.append(node)
+            if len(nodes) % PAGE == 0:
+                await anyio.lowlevel.checkpoint()
+        token, deadline = secrets.token_hex(8), anyio.current_time() + self.timings.flow_submit_s
+
+        async def attempt() -> Replacement:
+            with suppress(StoreUnavailable, BusUnavailable):
+                for placement in placements:
+                    await self.prepare(placement)
+                return await self._store(head, number, step.generation, token, nodes)
+            return "wait"
+
+        async def retry() -> Replacement:
+            while anyio.current_time() < deadline:
+                await anyio.sleep(self.timings.retry_s)
+                if (reply := await attempt()) != "wait":
+                    return reply
+            return "wait"
+
+        reply = await attempt()
+        return await slot.waiting(retry) if reply == "wait" else reply
+
+    async def _store(
+        self, head: FlowHead, number: int, generation: int, token: str, nodes: list[FlowNode]
+    ) -> Replacement:
+        reserved = await self.flows.reserve(head.id, number, generation, token, nodes)
+        if not isinstance(reserved, Reservation):
+            return reserved
+        stage = partial(self.flows.stage, head.id, number, generation, token)
+        reply: Replacement = "staged"
+        remaining = len(nodes)
+        for batch in _batches(_moved(node, reserved, head) for node in nodes):
+            remaining -= len(batch)
+            if (reply := await stage(batch, is_last=not remaining)) != "staged":
+                break
+        return reply
+
+
+def _moved(node: FlowNode, reserved: Reservation, head: FlowHead) -> FlowNode:
+    """Renumber a node, and connect the exits of its flow to those of the step that it replaces."""
+    step, own = reserved.step, f"{reserved.step.number}:0"
+
+    def number_of(number: int) -> int:
+        return number + (reserved.steps if number > START else reserved.gate)  # `START` becomes the gate.
+
+    def slot_of(slot: str, end: str) -> str:
+        gather, _, position = slot.partition(":")
+        return end if slot == END else slot and f"{number_of(int(gather))}:{position}"
+
+    is_step, is_empty_gather = node.number > START, not node.name and not node.members
+    filled = slot_of(node.slot, own)
+    skip_slot = slot_of(node.skip_slot or node.slot, step.skip_slot or step.slot or own) if is_step else filled
+    inherited = step.handler if node.name and node.error_slot == END else 0
+    moved = replace(
+        node,
+        number=number_of(node.number),
+        slot=filled,
+        error_slot=slot_of(node.error_slot, step.error_slot),
+        skip_slot="" if skip_slot == filled else skip_slot,
+        after=number_of(node.after) if is_step or is_empty_gather else START,
+        handler=number_of(node.handler) if node.handler else inherited,
+        handles=node.handles and "part",
+        parent=step.number,
+    )
+    if not node.name:
+        return moved
+    task = decode(bytes(node.task), TaskMessage)
+    task.after = task.after and moved.after
+    return with_task(moved, task, head)
+
+
+def _batches(nodes: Iterator[FlowNode]) -> Iterator[list[FlowNode]]:
+    batch, size = list[FlowNode](), 0
+    for node in nodes:
+        if len(batch) == PAGE or size >= PAGE_BYTES:
+            yield batch
+            batch, size = [], 0
+        batch.append(node)
+        size += len(node.task)
+    yield batch
