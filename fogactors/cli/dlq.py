@@ -457,12 +457,13 @@ def definition_of(dead_letter: DeadLetter, services: Mapping[str, Registry]) -> 
             f"task {name} belongs to the service {service}, whose code is needed to check the arguments; "
             "specify it with --service MODULE:NAME"
         )
-    if name not in services[service].names():
+    try:
+        return services[service].get(name)
+    except UnknownTask:
         raise UnknownTask(
             f"the service {service} has no task named {name!r}; if the task was renamed, restore its name with "
             "@task(name=...), or submit it again and purge the dead letter"
-        )
-    return services[service].get(name)
+        ) from None
 
 
 def _file_arguments(pairs: Iterable[str]) -> dict[str, bytes]:
