@@ -159,12 +159,15 @@ def notify_ready() -> None:
 
 
 def _on_stray_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """Handle an exception that the event loop could not deliver to any task. Ignore failed DNS lookups.
+    """Log an exception that the event loop could not deliver to any task, unless it is from an abandoned connection.
 
-    uvloop does not cancel a lookup when its connection attempt is canceled, so a store outage would otherwise log a
-    traceback every few seconds.
+    uvloop does not cancel a DNS lookup when its connection attempt is canceled, so a store outage would otherwise log a
+    traceback every few seconds. A connection that is reset while it is being discarded can also leave its error in a
+    future. That error has no traceback, because it was never raised, and the outage is reported separately.
     """
-    if not isinstance(context.get("exception"), socket.gaierror):
+    error = context.get("exception")
+    is_unobserved_reset = isinstance(error, ConnectionResetError) and error.__traceback__ is None
+    if not (is_unobserved_reset or isinstance(error, socket.gaierror)):
         loop.default_exception_handler(context)
 
 

@@ -103,9 +103,14 @@ async def stop_soon(stop: anyio.Event) -> None:
 
 
 @pytest.mark.parametrize(
-    ("error", "told"), [(socket.gaierror(-3, "Temporary failure in name resolution"), False), (ValueError("x"), True)]
+    ("error", "told"),
+    [
+        (socket.gaierror(-3, "Temporary failure in name resolution"), False),
+        (ConnectionResetError(104, "Connection reset by peer"), False),
+        (ValueError("x"), True),
+    ],
 )
-def test_abandoned_dns_lookup_error_is_not_logged(error, told, caplog):
+def test_error_of_abandoned_connection_is_not_logged(error, told, caplog):
     async def main() -> int:
         asyncio.get_running_loop().create_future().set_exception(error)
         gc.collect()
@@ -113,3 +118,16 @@ def test_abandoned_dns_lookup_error_is_not_logged(error, told, caplog):
 
     assert run(main) == 0
     assert bool(caplog.records) is told
+
+
+def test_connection_error_raised_by_a_forgotten_task_is_logged(caplog):
+    async def fail() -> None:
+        raise ConnectionResetError(104, "Connection reset by peer")
+
+    async def main() -> int:
+        await asyncio.wait([asyncio.create_task(fail())])
+        gc.collect()
+        return 0
+
+    assert run(main) == 0
+    assert "Connection reset by peer" in caplog.text
