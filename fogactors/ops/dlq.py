@@ -545,6 +545,10 @@ class Operator:
             "use the old arguments"
         )
 
+    async def resume_flow(self, flow_id: str) -> bool:
+        """Resume a failed flow, as `FlowHandle.resume` does."""
+        return await self._flows.resume(flow_id)
+
     async def replay_one(self, entry: DeadLetterEntry, dead_letter: DeadLetter, *, alone: bool = False) -> None:
         """Republish a dead letter's message or resume its flow, and mark the dead letter as replayed.
 

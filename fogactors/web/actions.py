@@ -15,11 +15,12 @@ import msgspec
 from msgspec import Raw
 
 from fogactors.calls import BAD_VALUE, reason
-from fogactors.errors import ConfigError, FogError, ScheduleError, TaskResultError, leaves
+from fogactors.errors import ConfigError, FlowNotResumable, FogError, ScheduleError, TaskResultError, leaves
 from fogactors.messages import PRIORITIES, Command
 from fogactors.ops.dlq import Operator, Selection, edited, find, task_of
 from fogactors.ops.queues import set_paused
 from fogactors.runtime.connect import create_submitter
+from fogactors.store.flows import FLOW
 from fogactors.tasks.binary import with_values
 from fogactors.tasks.executor.inspection import Kind, ParameterInfo
 from fogactors.tasks.schedules.manage import ScheduleClient
@@ -137,6 +138,18 @@ async def _on_dead_letters(
         job.done += operator.tally.done
 
 
+async def _resume_flows(monitor: Monitor, job: BulkJob, ids: Sequence[str]) -> None:
+    operator = _operator(monitor, job.user)
+    for id_ in ids:
+        try:
+            if await operator.resume_flow(id_):
+                job.done += 1
+            else:
+                job.note(f"{id_} is running, has succeeded or was cancelled")
+        except FlowNotResumable as error:
+            job.note(str(error))
+
+
 async def _pause_queues(monitor: Monitor, job: BulkJob, ids: Sequence[str], *, paused: bool) -> None:
     known = await _queues(monitor, {})
     for name in set(ids).difference(known):
@@ -171,6 +184,10 @@ async def _tasks(states: Sequence[str], monitor: Monitor, query: Query) -> list[
     return await monitor.index.ids(parsed(query, TaskFilter), monitor.now(), states)
 
 
+async def _flows(states: Sequence[str], monitor: Monitor, query: Query) -> list[str]:
+    return [id_ for id_ in await _tasks(states, monitor, query) if id_.endswith(FLOW)]
+
+
 async def _dead_letters(monitor: Monitor, query: Query) -> list[str]:
     selection = parsed(query, DeadLetterFilter).selection(monitor.now())
     return [each.id async for batch in find(monitor.store, selection) for each in batch]
@@ -194,6 +211,8 @@ _REPLAYED: Final = "Each message will be requeued with its attempt count reset. 
 
 _OPEN_TASKS: Final = Subject("task", "/tasks", partial(_tasks, _OPEN))
 _FAILED_TASKS: Final = Subject("failed task", "/tasks", partial(_tasks, FAILURES))
+_OPEN_FLOWS: Final = Subject("flow", "/tasks", partial(_flows, _OPEN))
+_FAILED_FLOWS: Final = Subject("flow", "/tasks", partial(_flows, FAILURES))
 _DEAD_LETTERS: Final = Subject("dead letter", "/letters", _dead_letters)
 _QUEUES: Final = Subject("queue", "/queues", _queues)
 _EXECUTORS: Final = Subject("executor", "/workers", _executors)
@@ -201,6 +220,13 @@ _SCHEDULES: Final = Subject("schedule", "/schedules", _schedules)
 
 ACTIONS: Final = {
     "cancel": Action("Cancel", _OPEN_TASKS, "Queued tasks will not run, and running tasks will be stopped.", _cancel),
+    "cancel-flows": Action("Cancel", _OPEN_FLOWS, "Running steps will be stopped, and no others will start.", _cancel),
+    "resume-flows": Action(
+        "Resume",
+        _FAILED_FLOWS,
+        "The failed and cancelled steps will run again. Steps that succeeded keep their results.",
+        _resume_flows,
+    ),
     "replay-tasks": Action("Replay", _FAILED_TASKS, _REPLAYED, _replay),
     "replay": Action("Replay", _DEAD_LETTERS, _REPLAYED, _replay),
     "purge": Action(

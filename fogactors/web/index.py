@@ -105,6 +105,18 @@ _RUNNING_FLOWS: Final = f"""
 SELECT id FROM tasks AS flow WHERE rank < 2 AND state IN ('running', 'unknown') AND id GLOB '*{FLOW}'
     AND EXISTS (SELECT 1 FROM tasks WHERE parent = flow.id AND state != 'unknown' AND (rank < 2 OR at >= ?))
 """
+# The steps and error handlers of a flow. A handler's number is 0.
+_OF_FLOW: Final = """(
+SELECT *, CAST(substr(id, length(parent) + 2) AS INTEGER) AS number,
+    CASE state WHEN 'running' THEN ?2 ELSE at END - started AS run_s
+FROM tasks WHERE parent = ?1 AND substr(id, 1, length(parent) + 1) = parent || '.'
+)"""
+_STEP_GROUPS: Final = f"""
+SELECT name, count(*) AS steps, total(state = 'succeeded') AS succeeded, total(state IN {FAILURES}) AS failed,
+    total(rank < 2 AND state != 'unknown') AS unfinished, avg(run_s) AS run_s, max(run_s) AS max_run_s,
+    min(created) AS created, min(started) AS started, max(at) AS at, max(number) AS last
+FROM {_OF_FLOW} WHERE number > 0 GROUP BY name ORDER BY min(created), min(number)
+"""
 _AMONG: Final = "IN (SELECT value FROM json_each(?))"
 
 
@@ -152,6 +164,21 @@ class TaskFilter(Paged, frozen=True):
             terms.append(f"NOT ({either})" if excludes else f"({either})")
             values += texts
         return " AND ".join(terms) or "1", values
+
+
+class StepFilter(Paged, frozen=True):
+    """A selection of the steps of the flow `id`, parsed from a URL query."""
+
+    id: Text = ""
+    name: Text = ""
+    state: Literal["", State, "unknown"] = ""
+    sort: Literal["", "longest"] = ""
+
+    @property
+    def numbers(self) -> range | None:
+        """The step numbers on this page, or `None` if the steps are filtered or sorted."""
+        is_plain = not (self.name or self.state or self.sort)
+        return range((self.page - 1) * ROWS + 1, self.page * ROWS + 1) if is_plain else None
 
 
 def _condition(word: str) -> tuple[str, list[str]]:
@@ -301,6 +328,30 @@ class Index:
         """Return the latest record for each of a task's attempts, oldest first."""
         rows = await self._rows("SELECT * FROM attempts WHERE id = ? ORDER BY at DESC LIMIT 400", id_)
         return list({row["started"] or row["at"]: row for row in reversed(rows)}.values())
+
+    async def steps(self, wanted: StepFilter, now: float) -> list[Row]:
+        """Return one page of a flow's steps."""
+        if numbers := wanted.numbers:
+            query = f"SELECT * FROM {_OF_FLOW} WHERE number BETWEEN ?3 AND ?4 ORDER BY number"
+            return await self._rows(query, wanted.id, now, numbers[0], numbers[-1])
+        where, order = "number > 0 AND ?3 IN ('', name) AND ?4 IN ('', state)", "run_s DESC," if wanted.sort else ""
+        query = f"SELECT * FROM {_OF_FLOW} WHERE {where} ORDER BY {order} number LIMIT {ROWS} OFFSET ?5"
+        return await self._rows(query, wanted.id, now, wanted.name, wanted.state, (wanted.page - 1) * ROWS)
+
+    async def step_counts(self, wanted: StepFilter, now: float) -> dict[str, int]:
+        """Return the number of a flow's matching steps in each state, ignoring any state given in the filter."""
+        query = f"SELECT state, count(*) FROM {_OF_FLOW} WHERE number > 0 AND ?3 IN ('', name) GROUP BY state"
+        rows = await self._rows(query, wanted.id, now, wanted.name)
+        return {row[0]: row[1] for row in sorted(rows, key=lambda row: STATES.index(row[0]))}
+
+    async def step_groups(self, flow_id: str, now: float) -> list[Row]:
+        """Return the counts and times of a flow's steps for each task, earliest first."""
+        return await self._rows(_STEP_GROUPS, flow_id, now)
+
+    async def handlers(self, flow_id: str, now: float) -> list[Row]:
+        """Return the latest runs of a flow's error handlers, oldest first."""
+        query = f"SELECT * FROM {_OF_FLOW} WHERE number = 0 ORDER BY created DESC LIMIT {ROWS}"
+        return (await self._rows(query, flow_id, now))[::-1]
 
     async def totals(self, since: float, *, by: Literal["name", "tier", "NULL"] = "NULL", step_s: int = 0) -> list[Row]:
         """Return counts, wait times and run times, grouped by the column `by` and by intervals of `step_s` seconds."""

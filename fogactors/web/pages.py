@@ -4,21 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import chain
 from typing import Any, Final, TypeVar, get_args
 
 import anyio
 import msgspec
 from starlette.exceptions import HTTPException
 
+from fogactors.calls import brief
 from fogactors.errors import ConfigError, StoreError, WireError
-from fogactors.messages import Reason
+from fogactors.messages import Reason, TaskResult
 from fogactors.ops.dlq import Operator, task_of
 from fogactors.ops.queues import unfolded
+from fogactors.store.breaker import within
+from fogactors.store.flows import FLOW, FlowState, StepStatus
 from fogactors.tasks.binary import with_sizes
 from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.web.charts import charts_of
-from fogactors.web.index import FINAL_STATES, ROWS, Paged, TaskFilter
+from fogactors.web.index import FAILURES, FINAL_STATES, ROWS, Paged, Row, StepFilter, TaskFilter
 from fogactors.web.monitor import DeadLetterFilter, Monitor
+from fogactors.web.timeline import Axis, Lane, group_bars_of, lane_of
 from fogactors.wire.topology import EVENTS_PREFIX, LIVE_PREFIX, RPC_PREFIX
 
 T = TypeVar("T")
@@ -29,6 +35,8 @@ View = Callable[[Monitor, Query], Awaitable[Values]]
 WINDOWS_S: Final = {"5m": 300, "15m": 900, "1h": 3600, "6h": 6 * 3600, "24h": 24 * 3600}
 STORE_S: Final = 1.0
 """The timeout in seconds for optional store queries. On timeout, the page is rendered without the store's data."""
+FLOW_STORE_S: Final = 3.0
+"""The same timeout for the page of a flow, which needs more queries."""
 BODY_BYTES: Final = 65_536
 """The display limit for the body of a dead letter, in bytes. Larger arguments cannot be edited in the console."""
 
@@ -39,6 +47,12 @@ def parsed(query: Query, kind: type[T]) -> T:
         return msgspec.convert({key: value for key, value in query.items() if value}, kind, strict=False)
     except msgspec.ValidationError as error:
         raise ConfigError(f"the URL contains an invalid filter: {error}") from None
+
+
+def flow_of(task_id: str) -> str:
+    """Return the flow ID in the ID of a flow, a step or an error handler, or an empty string for any other ID."""
+    start, found, rest = task_id.rpartition(FLOW)
+    return start + found if found and rest[:1] in ("", ".") else ""
 
 
 async def overview(monitor: Monitor, query: Query) -> Values:
@@ -83,6 +97,98 @@ async def task(monitor: Monitor, query: Query) -> Values:
         "children": await index.search(children, now),
         "child_count": sum((await index.counts(children, now)).values()),
     }
+
+
+async def flow(monitor: Monitor, query: Query) -> Values:
+    wanted, index, now = parsed(query, StepFilter), monitor.index, monitor.now()
+    if not wanted.id.endswith(FLOW):
+        raise HTTPException(404, "the URL is missing a flow ID")
+    # Read the history first, so that the store's states are never older than its records.
+    row, groups = await index.task(wanted.id), await index.step_groups(wanted.id, now)
+    tasks, handlers = await index.steps(wanted, now), await index.handlers(wanted.id, now)
+    counts, stored = await index.step_counts(wanted, now), await _read_flow(monitor, wanted, [*tasks, *handlers])
+    values = _flow_summary(row, groups, stored, now)
+
+    async def lanes(rows: list[Row], steps: Mapping[str, StepStatus]) -> list[Lane]:
+        known = {each["id"]: each for each in rows}
+        ids = sorted({*known, *steps}, key=lambda id_: (len(id_), id_)) if steps else list(known)
+        return [lane_of(id_, steps.get(id_), known.get(id_), await index.attempts(id_), now) for id_ in ids]
+
+    step_lanes, handler_lanes = await lanes(tasks, stored.steps), await lanes(handlers, {})
+    group_bars = [group_bars_of(each, now) for each in groups]
+    everything = sum(counts.values())
+    if wanted.numbers:  # This view also lists the steps that are not in the history.
+        everything = max(everything, stored.state.steps if stored.state else 0)
+        total = max([everything, *(each["last"] for each in groups)])
+    else:
+        total = counts.get(wanted.state, 0) if wanted.state else everything
+    return values | {
+        "id": wanted.id,
+        "filter": wanted,
+        "flow": row,
+        "stored": stored.state,
+        "store_error": stored.error,
+        "letters": stored.letters,
+        "counts": {"": everything}
+        | ({wanted.state: 0} if wanted.state and wanted.state not in counts else {})
+        | counts,
+        "total": total,
+        "groups": list(zip(groups, group_bars, strict=True))[:ROWS],
+        "group_axis": Axis(values["created"], chain(*group_bars, *(each.bars for each in handler_lanes))),
+        "handlers": handler_lanes,
+        "steps": step_lanes,
+        "axis": Axis(values["created"], chain(*(each.bars for each in step_lanes))),
+    }
+
+
+@dataclass(slots=True)
+class _StoredFlow:
+    """The store's data for a flow's page. `letters` holds the IDs of the listed tasks that have a dead letter."""
+
+    state: FlowState | None = None
+    result: TaskResult | None = None
+    steps: dict[str, StepStatus] = field(default_factory=dict[str, StepStatus])
+    letters: set[str] = field(default_factory=set[str])
+    error: str = ""
+
+
+async def _read_flow(monitor: Monitor, wanted: StepFilter, rows: list[Row]) -> _StoredFlow:
+    store, found = monitor.store, _StoredFlow()
+
+    async def read() -> None:
+        found.state, found.result = await store.flows.state(wanted.id), await store.result(wanted.id)
+        if found.state and (numbers := wanted.numbers):
+            ids = {f"{wanted.id}.{number}" for number in numbers}
+            found.steps = {it.task_id: it for it in await store.flows.steps(wanted.id, numbers[0]) if it.task_id in ids}
+        for row in rows:
+            if row["state"] in FAILURES and await store.dlq.get(row["id"]):
+                found.letters.add(row["id"])
+
+    try:
+        await within(FLOW_STORE_S, read())
+    except (StoreError, WireError) as error:
+        found.error = str(error)
+    return found
+
+
+def _flow_summary(row: Row | None, groups: list[Row], stored: _StoredFlow, now: float) -> Values:
+    """Return a flow's name, state and times from the most reliable source. The state is empty for an unknown flow."""
+    name, state, failure, finished = "", "unknown" if groups else "", "", None
+    created = min((each["created"] for each in groups), default=now)
+    if row:
+        name, state, failure, created = row["name"], row["state"], row["error"], row["created"]
+        finished = row["at"] if state in FINAL_STATES else None
+    if stored.state:
+        name, created = stored.state.head.name, stored.state.head.created.timestamp()
+    if stored.result:
+        state, failure, finished = stored.result.state, brief(stored.result.error), stored.result.finished.timestamp()
+    elif stored.state and stored.state.end is None:
+        state, failure = "running", ""
+    elif stored.state:  # The flow's result is about to be recorded, or has expired.
+        state = "failed" if stored.state.has_failed else state or "unknown"
+    until = now if state == "running" else finished
+    duration_s = None if until is None else until - created
+    return {"name": name, "state": state, "failure": failure, "created": created, "duration_s": duration_s}
 
 
 async def queues(monitor: Monitor, query: Query) -> Values:

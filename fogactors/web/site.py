@@ -92,6 +92,7 @@ class ConsoleApp:
         filters: Any = (formats.clock, formats.indented, formats.number, formats.span, formats.unix, memory_text)
         shared: Any = {
             "url": self._url,
+            "flow_of": pages.flow_of,
             "monitor": monitor,
             "ACTIONS": actions.ACTIONS,
             "FINAL_STATES": FINAL_STATES,
@@ -103,7 +104,7 @@ class ConsoleApp:
     def app(self) -> ASGIApp:
         """Return the ASGI application, wrapped in the access checks."""
         views: list[View] = [
-            *(pages.tasks, pages.task, pages.queues, pages.workers, pages.letters, pages.letter),
+            *(pages.tasks, pages.task, pages.flow, pages.queues, pages.workers, pages.letters, pages.letter),
             *(pages.schedules, pages.messaging, pages.cluster, pages.submit, self.job, self.login),
         ]
         posts = {

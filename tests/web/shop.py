@@ -2,7 +2,7 @@
 
 import anyio
 
-from fogactors import Context, Event, RetryPolicy, Service
+from fogactors import Context, Event, Flow, FlowFailure, RetryPolicy, Service, chain, gather
 
 shop = Service("shop")
 
@@ -48,6 +48,51 @@ async def scan(page: bytes, order: str = "") -> bytes:
     if not order:
         raise LookupError("the note belongs to no order")
     return page[: len(page) // 10]
+
+
+@shop.task(name="shop.find_orders")
+async def find_orders(month: str) -> int:
+    """Count the orders of a month."""
+    await anyio.sleep(0.3)
+    return 8
+
+
+@shop.task(name="shop.bill_orders")
+async def bill_orders(count: int) -> Flow[list[int]]:
+    """Bill each order."""
+    await anyio.sleep(0.1)
+    return gather(bill.call(number) for number in range(count))
+
+
+@shop.task(name="shop.bill", at_once=3, retry=RetryPolicy(attempts=2, first_s=1.0, jitter=False))
+async def bill(number: int, ctx: Context = Context()) -> int:
+    """Bill one order."""
+    await anyio.sleep(0.2 + number * 7 % 5 / 10)
+    if number == 1 and ctx.attempt == 1:
+        raise TimeoutError("the bank did not respond")
+    return 990 * number
+
+
+@shop.task(name="shop.book")
+async def book(cents: list[int]) -> int:
+    """Enter the total in the ledger, which is locked the first time."""
+    await anyio.sleep(0.3)
+    if ledger_locks:
+        raise PermissionError(ledger_locks.pop())
+    return sum(cents)
+
+
+ledger_locks = ["the ledger is locked"]
+
+
+@shop.task(name="shop.alert")
+async def alert(failure: FlowFailure) -> None:
+    """Notify the accountant."""
+    await anyio.sleep(0.2)
+
+
+def close_month(month: str) -> Flow[int]:
+    return chain(find_orders.call(month), bill_orders, book).on_error(alert)
 
 
 @shop.every("30 2 29 2 *", tz="Europe/Berlin")

@@ -16,6 +16,7 @@ import pytest
 import pytest_asyncio
 from msgspec import Raw
 
+from fogactors import chain, gather
 from fogactors.bus import Message
 from fogactors.bus.amqp import AmqpBus
 from fogactors.listener import MAX_PENDING
@@ -40,6 +41,7 @@ PAGES = (
     "/",
     "/tasks",
     "/task",
+    "/flow",
     "/queues",
     "/workers",
     "/letters",
@@ -79,9 +81,9 @@ class Up:
         install_shop(folder)
         (folder / "actors.toml").write_text(USERS)
 
-    async def start(self) -> None:
+    async def start(self, **more: str) -> None:
         folder = self.fog.folder
-        settings = {"RUNTIME_DIR": str(folder), "CONSOLE__TOKEN": TOKEN}
+        settings = {"RUNTIME_DIR": str(folder), "CONSOLE__TOKEN": TOKEN, **more}
         self.process = self.fog.start("up", "app:shop", "--data", "data", "--sync", "normal", **settings)
         await self.process.line("worker-shop is up")
         self.url = (await self.process.line("the console is at")).split()[-1]
@@ -91,6 +93,12 @@ class Up:
     async def submit(self, task, *arguments):
         async with shopping(self.services) as submitter:
             return [(await submitter.submit(task, each)).id for each in arguments]
+
+    async def submit_flow(self, flow) -> str:
+        async with shopping(self.services) as submitter:
+            submission = await submitter.submission(flow)
+            await submission.run()
+            return submission.handle(shop.shop).id
 
 
 @pytest.fixture(scope="module")
@@ -197,6 +205,35 @@ async def test_binary_argument_is_shown_as_size_and_survives_an_edit(up, operato
     args = '{"page": "(binary, 200.0 KiB)", "order": "AAAA"}'
     await operator.post("/letter", data={"id": id_, "version": "0.0", "args": args, "replay": "yes"})
     await operator.sees(f"/task?id={id_}", '"order": "AAAA" } Result "(binary, 20.0 KiB)"')
+
+
+async def test_flow_page_lists_pending_steps_and_cancels_the_flow(up, operator):
+    steps = [shop.invoice.options(on="nowhere").call("a")] * 60
+    id_ = await up.submit_flow(gather(steps, into=shop.report.call()))
+    page = await operator.sees(f"/flow?id={id_}&page=2", "60 shop.invoice queued")
+    assert page == Mentions("0 of 61 steps", "61 shop.report pending", "Page 2 of 2")
+    assert "50 shop.invoice" not in page
+    assert "Done: 1 of 1." in await operator.act("cancel-flows", id=id_)
+    assert "State cancelled" in await operator.sees(f"/flow?id={id_}&page=2", "61 shop.report cancelled")
+
+
+async def test_flow_page_uses_the_history_after_the_flow_is_gone(up, operator):
+    id_ = await up.submit_flow(chain(shop.invoice.call("a"), shop.refund.call("gone")))
+    await operator.sees(f"/task?id={id_}", "State failed")
+    await operator.sees(f"/flow?id={id_}&state=failed", "no payment for gone Dead letter failed")
+    async with open_store(up.services) as store:
+        await store.transport.command("expire a flow", "UNLINK", f"fog:flow:{id_}", f"fog:result:{id_}")
+    page = await operator.sees(f"/flow?id={id_}", "1 shop.invoice succeeded")
+    assert page == Mentions("State failed", "can no longer be resumed")
+    assert await operator.act("resume-flows", id=id_) == Mentions("Done: 0 of 1.", "expired")
+
+
+async def test_resuming_a_flow_is_logged(up, operator):
+    id_ = await up.submit_flow(chain(shop.book.call([1, 2])))
+    await operator.sees(f"/flow?id={id_}", "Resume …")
+    assert "Done: 1 of 1." in await operator.act("resume-flows", id=id_)
+    await operator.sees(f"/flow?id={id_}", "State succeeded")
+    await up.process.line(f'"user":"token","action":"resume flow","count":1,"ids":["{id_}"]')
 
 
 async def test_sentinel_event_appears_on_cluster_page(up, operator):
@@ -394,8 +431,9 @@ async def test_hostile_queries_and_forms_cause_no_server_error(operator, value):
         assert_harmless(
             await operator.get(f"{page}?{urlencode(dict.fromkeys(('id', 'task', 'next', 'window'), value))}")
         )
-    for page, key in ((page, key) for page in ("/tasks", "/letters") for key in KEYS):
-        assert_harmless(await operator.get(f"{page}?{urlencode({key: value})}"))
+    for page, key in ((page, key) for page in ("/tasks", "/letters", "/flow") for key in KEYS):
+        flow = {"id": "a.flow"} if page == "/flow" else {}
+        assert_harmless(await operator.get(f"{page}?{urlencode(flow | {key: value})}"))
     forms = [(path, everything) for path in POSTS]
     forms += [("/submit", {**everything, "task": "shop/shop.checkout"}), ("/login", {"password": TOKEN, "next": value})]
     forms += [

@@ -29,6 +29,7 @@ from tests.support.errors import Mentions
 from tests.support.polling import eventually
 from tests.web import shop
 from tests.web.support import TOKEN, browsing, shopping, start_console, start_worker
+from tests.web.test_console import Up
 
 pytestmark = [pytest.mark.system, pytest.mark.services, pytest.mark.asyncio]
 
@@ -214,3 +215,27 @@ async def look_around(page, submitter):
     await page.get_by_label("cents").fill("5")
     await page.keyboard.press("Enter")
     await expect(page.locator("#state")).to_contain_text("succeeded")
+
+
+async def test_operator_follows_and_resumes_a_flow(tmp_path):
+    up = Up(tmp_path)
+    try:
+        await up.start(NODE__NAME="edge-1")
+        async with browsing(up.url.rstrip("/")) as page:
+            await page.goto(f"/?token={TOKEN}")
+            await page.goto(f"/flow?id={await up.submit_flow(shop.close_month('2030-01'))}")
+            steps = page.get_by_role("region", name="Steps")
+            await expect(page.get_by_role("region", name="Error handlers")).to_contain_text("shop.alert succeeded")
+            await expect(steps.get_by_role("row", name="shop.bill from step 2 succeeded")).to_have_count(8)
+            await expect(steps.locator("rect.retrying")).to_be_visible()
+            await expect(steps.get_by_role("link", name="Dead letter")).to_be_visible()
+            await inspect(page, "flow")
+            await click(page, "Dead letter")
+            await click(page, "shop.book (view all attempts)")
+            await click(page, "View the flow's timeline")
+            await click(page, "Resume …", "button")
+            await click(page, "Resume 1 flow", "button")
+            await page.get_by_role("link", name="chain(shop.find_orders)").click()
+            await expect(page.locator("#state")).to_contain_text("succeeded")
+    finally:
+        up.fog.clean_up()
