@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from fogactors.tasks.process.setup import preload
     from fogactors.tasks.resources import use
     from fogactors.tasks.retry import PermanentError, Retry, RetryableError, RetryPolicy, Skip
-    from fogactors.tasks.task import task
+    from fogactors.tasks.task import TaskCall, task
     from fogactors.tasks.tracing import traced, traceparent
 
 __all__ = [
@@ -56,6 +56,7 @@ __all__ = [
     "Service",
     "Skip",
     "Submitter",
+    "TaskCall",
     "TaskStatus",
     "task",
     "use",
@@ -126,6 +127,7 @@ _HOME = {
     "Stop": "core",
     "Submitter": "tasks.client.submitter",
     "SupervisorSpec": "core",
+    "TaskCall": "tasks.task",
     "TaskQueue": "messaging.taskqueue",
     "TaskStatus": "tasks.client.tracker",
     "add_middleware": "tasks.middleware",

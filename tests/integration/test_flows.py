@@ -12,7 +12,19 @@ from tests.integration.fog import Fog
 from tests.integration.test_up_killed import begin, kill
 from tests.support.errors import raises
 from tests.support.polling import eventually
-from tests.tasks.flows.shop import fail, poison, report, shop, slowly, times, total, write_total
+from tests.tasks.flows.shop import (
+    fail,
+    fan_out_in_process,
+    poison,
+    read_total,
+    report,
+    shop,
+    slowly,
+    times,
+    total,
+    write_error,
+    write_total,
+)
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
@@ -51,6 +63,25 @@ async def test_errors_propagate_and_poison_step_fails_its_flow(fog: Fog):
         assert await nested.result(60) == ["8", "ValueError"]
         with raises(TaskFailed, type="WorkerLost"):
             await poisoned.result(60)
+
+
+@pytest.mark.also_up
+async def test_replay_resumes_a_flow_that_fanned_out_and_ran_its_handler(fog: Fog):
+    fog.start("run", "dlq-reaper")
+    fog.start(*WORKER)
+    needed, error = fog.folder / "needed", fog.folder / "error"
+    flow = chain(fan_out_in_process.call(3), read_total.partial(path=needed)).on_error(write_error.partial(path=error))
+    async with shop:
+        handle = await flow.submit()
+        assert (await handle.outcome(60)).state == "failed"
+        await eventually(lambda: error.exists() and error.read_text() == "FileNotFoundError", "the handler", timeout=60)
+        needed.write_text("10")
+
+        async def is_replayed() -> bool:
+            return (await fog.run("dlq", "replay", f"{handle}.2")).code == 0
+
+        await eventually(is_replayed, "the dead letter", timeout=60)
+        assert await handle.result(60) == 16
 
 
 async def test_step_after_gather_runs_once_even_if_workers_are_killed(fog: Fog):

@@ -194,6 +194,32 @@ async def test_result_of_a_step_discards_the_nodes_that_another_run_has_staged(s
     assert (await take(store), (await store.budget.usage()).kinds["flows"]) == ([2], size)
 
 
+async def test_restored_flow_does_not_reuse_the_numbers_of_returned_steps(store):
+    await store.flows.add(HEAD, [step(1, slot=END)], 60)
+    await store.flows.reopen(ID, "a loss")
+    reserved = await store.flows.reserve(ID, 1, 0, "a", [step(1)])
+    node = step(reserved.steps + 1, parent=1, after=reserved.gate, slot="1:0")
+    await store.flows.stage(ID, 1, 0, "a", [node], is_last=True)
+    await store.record(result(2))  # This step was returned before the loss.
+    assert (await states(store), await store.flows.state(ID)) == (["replaced", "pending"], FlowState(HEAD, 2, 1, None))
+
+
+async def test_returned_flows_can_be_nested_deeply(store):
+    await store.flows.add(HEAD, [step(1, slot=END)], 60)
+    for number in range(1, 251):  # Lua allows only 200 levels for some kinds of calls.
+        gate = (await store.flows.reserve(ID, number, 0, "a", [step(1)])).gate
+        node = step(number + 1, parent=number, after=gate, slot=f"{number}:0")
+        await store.flows.stage(ID, number, 0, "a", [node], is_last=True)
+    await store.record(result(251))
+    assert (await store.flows.state(ID)).end == 251
+
+
+async def test_unreadable_entry_does_not_hide_resumed_steps(store):
+    await store.transport.command("corrupt the list", "ZADD", "fog:flow:resumed", 0, b"x:\xff")
+    await resumed(store)
+    assert [(each.task_id, each.generation) for each in await store.flows.resumed()] == [(f"{ID}.1", 0)]
+
+
 async def test_handler_is_taken_again_until_it_is_confirmed(store, harness):
     await store.flows.add(HEAD, [step(-1, handles="flow"), step(1, handler=-1, slot=END)], 60)
     await store.record(result(1, "failed"))
@@ -247,6 +273,21 @@ async def test_flow_cannot_be_resumed_if_an_earlier_version_recorded_a_later_res
     await store.record(result(1, "failed"))
     await store.transport.command("count a result", "HINCRBY", f"fog:flow:{ID}", "ended", 1)
     assert await store.flows.resume(ID) == "incomplete"
+
+
+async def test_resumed_flow_does_not_expire_after_a_restart(tmp_path):
+    async with Journal.open(tmp_path) as journal:
+        keyspace = Keyspace()
+        keyspace.keep(journal)
+        store = local_store(keyspace)
+        await store.flows.add(HEAD, joined(), 60)
+        await store.record(result(1, "failed"))
+        await store.flows.close(ID, 60, 0)
+        await store.flows.resume(ID)
+    async with Journal.open(tmp_path) as journal:
+        keyspace = Keyspace()
+        keyspace.keep(journal)
+        assert keyspace.execute("PTTL", f"fog:flow:{ID}") == -1
 
 
 async def test_journal_keeps_flow_until_it_expires(tmp_path):

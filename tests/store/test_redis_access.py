@@ -203,6 +203,30 @@ async def test_role_may_choose_the_lead_flow(walled: AclRedis, role: str):
             await store.record(replace(large, task_id="b-1.flow.1"), can_wait=True)
 
 
+@pytest.mark.parametrize("role", ["submitter", "task-submitter", "operator", "task-worker"])
+async def test_role_may_resume_a_flow_that_the_worker_and_the_reaper_have_handled(walled: AclRedis, role: str):
+    async with (
+        redis.asyncio.from_url(walled.url) as raw,
+        client(walled.url_of(role)) as store,
+        client(walled.url_of("task-worker")) as worker,
+        client(walled.url_of("dlq-reaper")) as reaper,
+    ):
+        await raw.delete("none", *await raw.keys())
+        await store.flows.add(flows.HEAD, [flows.step(-1, handles="flow"), flows.step(1, slot="0:0")], 60)
+        await worker.flows.reserve(flows.ID, 1, 0, "discarded", [flows.step(1)])
+        gate = (await worker.flows.reserve(flows.ID, 1, 0, "a", [flows.step(1)])).gate
+        returned = flows.step(3, parent=1, after=gate, slot="1:0", handler=-1)
+        await worker.flows.stage(flows.ID, 1, 0, "a", [returned], is_last=True)
+        await worker.record(flows.result(3, "failed"))
+        [run] = (await reaper.flows.take(flows.ID, 1, 60)).handlers
+        await reaper.flows.confirm_handlers(flows.ID, [run.name])
+        await reaper.flows.close(flows.ID, 60, 0, 60)
+        await store.flows.edit(flows.ID, 3, 0, b"{}")
+        assert await store.flows.resume(flows.ID) == "resumed"
+        [step] = await reaper.flows.resumed()
+        await reaper.flows.forget_resumed(step)
+
+
 async def test_missing_username_or_wrong_password_is_rejected(walled: AclRedis):
     for login in ("", f":{walled.password}@", "default:x@", "operator:wrong@"):
         async with client(f"redis://{login}127.0.0.1:{walled.port}/0") as store:

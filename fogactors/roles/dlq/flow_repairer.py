@@ -66,7 +66,7 @@ class FlowRepairer(Actor[None]):
         async with move_on_when(self.ctx.wait_stop), anyio.create_task_group() as group:
             for flow_id in (due := await self._due()):
                 group.start_soon(self._advancer.advance, flow_id)
-            with suppress(StoreError, BusError):
+            with suppress(StoreError, BusError, WireError):
                 await self._mark_resumed()
             if self.ctx.now() >= self._check_at:
                 self._check_at = self.ctx.now() + self._timings.loss_poll_s

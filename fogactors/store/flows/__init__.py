@@ -70,6 +70,7 @@ A closed flow counts as a result, and can be evicted.
 | `<gather>:<position>` | The node that filled a slot |
 | `node:<n>`, `task:<n>`, `result:<n>`, `ok:<n>` | A node, its message, its result, and whether it has succeeded |
 | `staged:<n>` | The token, the number ranges and the size of the nodes that are staged for a step |
+| `gap`, `gap:<n>` | Whether the next returned flow must skip step numbers, and where a skipped range ends |
 | `handler`, `fired:<n>`, `failure:<run>` | The flow's innermost handler, when each handler last fired, and why |
 | `generation:<n>` | The generation of a resumed step, or of the flow for `START` |
 | `halted`, `halted:<i>` | The list of halted steps |

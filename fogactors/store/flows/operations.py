@@ -31,6 +31,12 @@ from fogactors.store.flows.rules import STEP_BYTES, script
 from fogactors.store.transport import LuaScript, Operations, ttl_ms
 from fogactors.wire.codec import decode, encode
 
+RESTORE_GAP: Final = 1_000_000
+"""The number of step numbers that a restored flow skips before it adds returned steps.
+
+The broker may still have steps that were returned after the backup. Their results must not count for different steps.
+"""
+
 _ADDING: Final = """
 -- Each of the nodes is a pair of strings: the node without its task, and the task. Returns the highest new step number.
 local function add_nodes(nodes)
@@ -97,6 +103,11 @@ if staged_for(flow, step) ~= ARGV[4] then
   if must_wait(flow, id, bytes) then return 'wait' end
   grow(flow, bytes)
   local steps, gate = number_at(flow, 'steps'), number_at(flow, 'gathers') - 1
+  if redis.call('HDEL', flow, 'gap') == 1 then
+    redis.call('HSET', flow, 'gap:' .. steps + 1, steps + 1 + {RESTORE_GAP})
+    redis.call('HINCRBY', flow, 'unused', {RESTORE_GAP})
+    steps = steps + {RESTORE_GAP}
+  end
   while has(flow, 'node:' .. gate) do gate = gate - 1 end
   local staged = table.concat({{ARGV[4], steps + 1, steps + ARGV[5], gate, gate - ARGV[6], bytes}}, ' ')
   redis.call('HSET', flow, 'staged:' .. step, staged, 'steps', steps + ARGV[5], 'gathers', gate - ARGV[6])
@@ -154,9 +165,17 @@ return 'resumed'
 """)
 
 _LIST_RESUMED: Final = script("""
-local found, now = redis.call('ZRANGE', KEYS[1], 0, PAGE - 1, 'WITHSCORES'), now_ms()
-for i = 2, #found, 2 do found[i] = now - found[i] end
-return found
+-- Returns the fields of each `ResumedStep`, with the age in ms.
+local found, steps, now = redis.call('ZRANGE', KEYS[1], 0, PAGE - 1, 'WITHSCORES'), {}, now_ms()
+for i = 1, #found, 2 do
+  local generation, step = string.match(found[i], '^(%d+):([!-~]+)$')
+  if step and tostring(tonumber(generation)) == generation then
+    steps[#steps + 1] = {step, tonumber(generation), now - found[i + 1]}
+  else -- An unreadable entry must not block the others.
+    redis.call('ZREM', KEYS[1], found[i])
+  end
+end
+return steps
 """)
 
 _EDIT: Final = script("""
@@ -207,7 +226,7 @@ _REOPEN: Final = script("""
 -- Attempt records are deleted, because the executor would otherwise reject the republished steps as duplicates.
 if not redis.call('ZSCORE', DUE, id) or redis.call('HGET', flow, 'reopened') == ARGV[2] then return end
 ignore_memory_limit()
-redis.call('HSET', flow, 'reopened', ARGV[2])
+redis.call('HSET', flow, 'reopened', ARGV[2], 'gap', 1)
 for _, step in ipairs(redis.call('ZRANGE', taken, 0, -1)) do
   redis.call('ZADD', taken, 0, step)
   redis.call('PEXPIRE', 'fog:attempt:' .. number_at(flow, 'generation:' .. step) .. ':' .. id .. '.' .. step, 0)
@@ -242,16 +261,16 @@ return {items, gather.members or 0, gather.returns_errors and 1 or 0, 1}
 
 _STEPS: Final = script("""
 -- ARGV: start. Returns the number, the name, the state and the parent of each step.
-local steps, is_running = {}, not has(flow, END)
-for number = tonumber(ARGV[2]), number_at(flow, 'steps') do
+local steps, is_running, number, last = {}, not has(flow, END), tonumber(ARGV[2]), number_at(flow, 'steps')
+while number <= last and #steps < PAGE do
   local node = node_of(flow, number)
   if node and (not node.parent or is_replaced(flow, node.parent)) then -- Other nodes are staged or were discarded.
     local result, lease = redis.call('HGET', flow, 'result:' .. number), redis.call('ZSCORE', taken, number)
     local is_submitted = lease and (is_running or tonumber(lease) == math.huge)
     local state = result and state_of(result) or is_submitted and 'submitted' or is_running and 'pending' or 'cancelled'
     steps[#steps + 1] = {number, node.name or '', state, node.parent or 0}
-    if #steps == PAGE then break end
   end
+  number = not node and tonumber(redis.call('HGET', flow, 'gap:' .. number)) or number + 1
 end
 return steps
 """)
@@ -387,11 +406,7 @@ class FlowStore(Operations):
     async def resumed(self) -> list[ResumedStep]:
         """Return a page of the failed steps that `resume` has restarted, oldest first."""
         found = await self._run("list the resumed steps", _LIST_RESUMED, "resumed", durable=False)
-        names = (each.decode().partition(":") for each in found[::2])
-        return [
-            ResumedStep(step_id, int(generation), age_ms / 1000)
-            for (generation, _, step_id), age_ms in zip(names, found[1::2], strict=True)
-        ]
+        return [ResumedStep(step.decode(), generation, age_ms / 1000) for step, generation, age_ms in found]
 
     async def forget_resumed(self, step: ResumedStep) -> None:
         """Remove a step from those that `resumed` returns."""

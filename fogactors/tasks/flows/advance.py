@@ -188,21 +188,29 @@ class Advancer:
             await self.store.record(failed, ttl_s=self.result_ttl_s)
 
     async def _publish_handlers(self, flow_id: str, runs: Sequence[HandlerRun]) -> None:
-        now, done = self.now(), list[str]()
-        try:
-            for run in runs:
-                task = _handler_of(flow_id, run, now)
-                try:
-                    await self._publish(task)
-                except MessageTooLarge as error:  # A retry would fail in the same way.
-                    info = error_info(error)
-                    self.emit(FlowDelayed(at=now, worker=self.worker, flow_id=flow_id, error=f"{task.name}: {error}"))
-                    failed = TaskResult(task_id=task.id, name=task.name, state="failed", error=info, finished=now)
-                    await self.store.record(failed, ttl_s=self.result_ttl_s)
-                done.append(run.name)
-        finally:
-            if done:
-                await self.store.flows.confirm_handlers(flow_id, done)
+        now, done, errors = self.now(), list[str](), list[FogError]()
+
+        async def publish(name: str, task: TaskMessage) -> None:
+            try:
+                await self._publish(task)
+            except MessageTooLarge as error:  # This error is permanent, and must not keep the flow from finishing.
+                done.append(name)
+                errors.append(MessageTooLarge(f"error handler {task.name} will not run: {error}"))
+            except BusError as error:
+                errors.append(error)
+            else:
+                done.append(name)
+
+        tasks = {run.name: _handler_of(flow_id, run, now) for run in runs}
+        async with anyio.create_task_group() as group:
+            for name, task in tasks.items():
+                group.start_soon(publish, name, task)
+        if done:
+            await self.store.flows.confirm_handlers(flow_id, done)
+        for error in errors:
+            if not isinstance(error, MessageTooLarge):
+                raise error
+            self.emit(FlowDelayed(at=now, worker=self.worker, flow_id=flow_id, error=str(error)))
 
     async def _publish(self, task: TaskMessage) -> None:
         # The exchange is not stored with the step. Otherwise, a submitter could use the reaper's permissions to publish

@@ -172,6 +172,8 @@ def draft(planned: Planned, now: datetime) -> TaskMessage | None:
     if planned.call is None:
         return None
     settings = planned.call.task.settings
+    fields = settings.message_fields()
+    fields["tier"] = settings.placement or ""
     return TaskMessage(
         id="",
         name=planned.call.task.name,
@@ -183,7 +185,7 @@ def draft(planned: Planned, now: datetime) -> TaskMessage | None:
         after=planned.node.after or None,
         parameter=planned.parameter,
         binary=planned.call.task.binary,
-        **settings.message_fields() | {"tier": settings.placement or ""},
+        **fields,
     )
 
 

@@ -158,3 +158,13 @@ def fan_out_in_process(count: int) -> Flow[list[int]]:
 @shop.task(process=True)
 def nothing_in_process() -> int:
     raise Skip
+
+
+@shop.task
+def read_total(numbers: list[int], path: Path) -> int:
+    return sum(numbers) + int(path.read_text())
+
+
+@shop.task
+def write_error(failure: FlowFailure, path: Path) -> None:
+    path.write_text(failure.error.type)

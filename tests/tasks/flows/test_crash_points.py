@@ -147,7 +147,8 @@ def play(schedule: Schedule) -> World:
                 if schedule.scenes == ("resumed",) and found == expected:
                     entry = await local_store(world.store).dlq.get(f"{flow_id}.2")
                     assert entry.state == "replayed", str(schedule)
-            assert set(world.store.written.values()) <= {1}, str(schedule)
+            resumed = {flow_id, f"{flow_id}.2"} if schedule.scenes == ("resumed",) else set()
+            assert all(count <= 1 + (id_ in resumed) for id_, count in world.store.written.items()), str(schedule)
 
     joining.clear()
     repaired.clear()

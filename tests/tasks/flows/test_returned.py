@@ -4,11 +4,10 @@ import threading
 
 import pytest
 
-from fogactors import Flow, Service, chain, gather
+from fogactors import Flow, Service, TaskCall, chain, gather
 from fogactors.errors import TaskCancelled, TaskFailed
 from fogactors.store.flows import PAGE
 from fogactors.tasks.events import TaskRequeued
-from fogactors.tasks.task import TaskCall
 from fogactors.testing import eventually
 from fogactors.timings import Timings
 from tests.support.errors import raises
