@@ -57,6 +57,8 @@ Headers = dict[str, str]
 Priority = Literal["high", "normal", "low"]
 PRIORITIES: Final[tuple[Priority, ...]] = ("high", "normal", "low")
 """The priorities, from highest to lowest."""
+GUARANTEE_EVERY: Final = 10
+"""Each priority that has waiting tasks is guaranteed roughly one start in every `GUARANTEE_EVERY`."""
 
 TaskState = Literal["succeeded", "failed", "cancelled", "expired", "worker_lost"]
 """The five terminal task states. Every task reaches exactly one of them, and the outcome is recorded only once."""
@@ -408,6 +410,28 @@ class StoreMemory(Struct, kw_only=True, frozen=True):
     has_flow_backpressure: bool = False
 
 
+class LimitBacklog(Struct, kw_only=True, frozen=True):
+    """The tasks that are waiting for one task function's limit, across all of its keys.
+
+    Attributes:
+        service: The name of the service, or an empty string for a task that is defined with `@task`.
+        task: The name of the task.
+        at_once: The concurrency limit that is in effect, if any.
+        interval_s: The minimum time between starts that is in effect, if any.
+        waiting: The number of waiting tasks.
+        is_partial: Whether more tasks are waiting than the store has memory to count.
+        wait_s: The estimated time until the last waiting task starts, or `None` if no run has finished yet.
+    """
+
+    service: Text
+    task: Text
+    at_once: int | None = None
+    interval_s: float | None = None
+    waiting: Count
+    is_partial: bool = False
+    wait_s: float | None = None
+
+
 class ProcessTotals(Struct, kw_only=True, omit_defaults=True):
     """A process's metric counters. They are cumulative since startup, so no data is lost if a report is dropped.
 
@@ -424,6 +448,7 @@ class ProcessTotals(Struct, kw_only=True, omit_defaults=True):
         broker_exits: The number of times the broker managed by this sentinel exited unexpectedly.
         queues: The number of ready messages in selected queues.
         store_memory: The memory usage of the store, as seen by a reaper.
+        limits: The backlog of each limit that has waiting tasks, as seen by a reaper.
         bounds_s: The bucket bounds of all histograms, in seconds.
     """
 
@@ -443,6 +468,7 @@ class ProcessTotals(Struct, kw_only=True, omit_defaults=True):
     broker_exits: Count = 0
     queues: dict[Text, Count] = {}
     store_memory: StoreMemory | None = None
+    limits: tuple[LimitBacklog, ...] = ()
     bounds_s: list[Number] = []
     queue_totals: list[QueueTotals] = field(default=[], name="lanes")
 

@@ -40,6 +40,8 @@ class Timings:
 
     Polling is needed in case a wake-up notification was lost.
     """
+    limit_renew_s: float = 10.0
+    """Interval in seconds at which a worker announces its limits and renews the tickets of its waiting tasks."""
     step_wait_s: float = 60.0
     """Maximum time in seconds that `ctx.step` waits for an unavailable store. The task is then requeued."""
     stuck_grace_s: float = 15.0

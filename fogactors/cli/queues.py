@@ -9,8 +9,9 @@ import typer
 from msgspec.structs import asdict
 
 from fogactors.cli.common import Json, in_loop, print_json, print_line, print_stderr, remote_settings
+from fogactors.messages import LimitBacklog
 from fogactors.observe.terminal import PlainTable, create_console
-from fogactors.ops.formats import number, span
+from fogactors.ops.formats import limit_text, number, span
 from fogactors.ops.queues import QueueState, read_queues, unfolded
 from fogactors.runtime.connect import connect
 
@@ -28,16 +29,19 @@ async def queues(
 ) -> int:
     """Show queue lengths, consumers, rates and wait times.
 
-    Exits 1 if no queue matches the given names."""
+    Without names, also shows how many tasks are waiting for each limit. Exits 1 if no queue matches the given names."""
     async with connect(remote_settings(), "queues") as clients:
         found = await read_queues(clients, names or ())
     if json:
-        print_json({"queues": [as_json(each) for each in found.queues], "delayed": found.delayed, "note": found.note})
+        listed = [as_json(each) for each in found.queues]
+        print_json({"queues": listed, "delayed": found.delayed, "limits": found.limits, "note": found.note})
     else:
         shown = found.queues if everything or names else unfolded(found.queues)
         create_console().print(queue_table(shown, found.delayed))
         for line in consumer_lines(shown):
             print_line(line)
+        if found.limits:
+            create_console().print("", limit_table(found.limits))
         if hidden := len(found.queues) - len(shown):
             print_stderr(f"{hidden} idle queues are hidden; use --all to show them")
     if found.note:
@@ -69,6 +73,15 @@ def queue_table(queues: Sequence[QueueState], delayed: int) -> PlainTable:
         )
     if delayed:
         table.add_row("(delays and retries)", "", "", f"{delayed:,}")
+    return table
+
+
+def limit_table(backlogs: Sequence[LimitBacklog]) -> PlainTable:
+    """Return a table with a row for each limit that has waiting tasks."""
+    table = PlainTable("limited task", "service", "limit", "waiting", "done in", numbers=("waiting", "done in"))
+    for each in backlogs:
+        waiting = f"{each.waiting:,}{'+' if each.is_partial else ''}"
+        table.add_row(each.task, each.service, limit_text(each), waiting, span(each.wait_s) or "?")
     return table
 
 

@@ -16,7 +16,7 @@ from rich.text import Text
 from fogactors.cli.common import Json, in_loop, print_json, remote_settings
 from fogactors.cli.dlq_output import age
 from fogactors.cli.nodes import heartbeat_table
-from fogactors.cli.queues import consumer_lines, queue_table
+from fogactors.cli.queues import consumer_lines, limit_table, queue_table
 from fogactors.observe.terminal import create_console
 from fogactors.ops.problems import Problem, count_of, memory_text, problems_of
 from fogactors.ops.queues import unfolded
@@ -68,6 +68,8 @@ def view(snapshot: SystemStatus) -> RenderableType:
         parts += [Text(), queue_table(shown, snapshot.queues.delayed), *map(_line, consumer_lines(shown))]
         if snapshot.queues.note:
             parts.append(_line(snapshot.queues.note))
+        if snapshot.queues.limits:
+            parts += [Text(), limit_table(snapshot.queues.limits)]
     return Group(*parts)
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from typing import Final, get_args
+from typing import Final, cast, get_args
 
 from prometheus_client import CollectorRegistry, MetricsHandler
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
@@ -17,6 +17,7 @@ from fogactors.errors import ConfigError
 from fogactors.messages import (
     ClusterCondition,
     Histogram,
+    LimitBacklog,
     NodeMetrics,
     Reason,
     StoreMemory,
@@ -88,8 +89,22 @@ def _nodes(alive: list[ReceivedReport]) -> Iterator[Metric]:
     for queue, ready in sorted(queues.items()):
         depth.add_metric((queue,), ready)
     yield depth
-    if measured := [seen.process.store_memory for seen in in_time if seen.process.store_memory is not None]:
-        yield from _store_memory(measured[-1])
+    if measured := [seen.process for seen in in_time if seen.process.store_memory is not None]:
+        yield from _store_memory(cast("StoreMemory", measured[-1].store_memory))
+        yield from _limits(measured[-1].limits)
+
+
+def _limits(backlogs: tuple[LimitBacklog, ...]) -> Iterator[Metric]:
+    labels = ("service", "task")
+    waiting = GaugeMetricFamily("fogactors_limit_waiting_tasks", "Tasks that are waiting for the limit", labels=labels)
+    wait = GaugeMetricFamily(
+        "fogactors_limit_wait_seconds", "Estimated time until the last waiting task starts", labels=labels
+    )
+    for each in backlogs:
+        waiting.add_metric((each.service, each.task), each.waiting)
+        if each.wait_s is not None:
+            wait.add_metric((each.service, each.task), each.wait_s)
+    yield from (waiting, wait)
 
 
 def _store_memory(memory: StoreMemory) -> Iterator[Metric]:

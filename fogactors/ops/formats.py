@@ -12,6 +12,7 @@ import msgspec
 
 from fogactors.calls import BAD_VALUE
 from fogactors.errors import ConfigError
+from fogactors.messages import LimitBacklog
 from fogactors.text import printable_json
 
 MAX_DEPTH: Final = 32
@@ -56,6 +57,16 @@ def number(value: float | None) -> str:
     if value is None:
         return ""
     return f"{value:,.0f}" if abs(value) >= 10 else f"{round(value, 1):g}"
+
+
+def limit_text(backlog: LimitBacklog) -> str:
+    """Describe the limit that tasks are waiting for, such as `3 at once, 20/min`."""
+    parts = [f"{backlog.at_once} at once"] if backlog.at_once else []
+    if interval_s := backlog.interval_s:
+        periods = (("s", 1), ("min", 60), ("h", 3600), ("d", 86_400))
+        unit, size = next((each for each in periods if each[1] >= interval_s), periods[-1])
+        parts.append(f"{round(size / interval_s, 3):g}/{unit}")
+    return ", ".join(parts)
 
 
 def indented(text: str) -> str:

@@ -24,7 +24,7 @@ from fogactors.calls import BAD_VALUE
 from fogactors.config.settings import Settings
 from fogactors.config.topology import topology_of
 from fogactors.errors import AccessRefused, BusUnavailable, NoSuchService, QueueMissing, StoreError
-from fogactors.messages import PRIORITIES, UTC, Heartbeat
+from fogactors.messages import PRIORITIES, UTC, Heartbeat, LimitBacklog
 from fogactors.messaging.rpc_client import RPCClient
 from fogactors.messaging.rpc_server import RPCServer
 from fogactors.messaging.session import Session
@@ -43,9 +43,9 @@ QUEUES: Final = "fogactors.queues"
 MEASURE_S: Final = 1.0
 REPLY_TIMEOUT_S: Final = 10.0
 STORE_S: Final = 1.0
-"""The timeout for reading the paused queues and the heartbeats from the store.
+"""The timeout for reading the paused queues, the heartbeats and the backlogs of limits from the store.
 
-After a timeout, both are treated as empty.
+After a timeout, they are treated as empty.
 """
 AGED: Final = 20
 """The maximum number of RabbitMQ queues for which the age of the oldest message is estimated.
@@ -126,6 +126,7 @@ class Queues(Struct, frozen=True, kw_only=True):
     Attributes:
         delayed: The number of messages whose delay has not expired. They are in shared delay queues, so their
             destination queues are unknown.
+        limits: The backlog of each limit that has waiting tasks. The queues count these tasks as held or delayed.
         note: The reason why some fields are unknown, or an empty string.
         lacks_dlq: Whether the broker reported that the `dlq` queue does not exist. If true, `note` is also set.
         journal_error: The reason why `fogactors up` rejects messages, such as a full disk, or an empty string.
@@ -133,6 +134,7 @@ class Queues(Struct, frozen=True, kw_only=True):
 
     queues: tuple[QueueState, ...]
     delayed: int = 0
+    limits: tuple[LimitBacklog, ...] = ()
     note: str = ""
     lacks_dlq: bool = False
     journal_error: str = field(default="", name="trouble")
@@ -156,6 +158,7 @@ async def read_queues(clients: Clients, names: Sequence[str] = ()) -> Queues:
         store = await clients.open_store(allow_unsafe=True)
         paused = await store.members(PAUSED_QUEUES)
         beats = await store.heartbeats(prune=False)
+        found = replace(found, limits=() if names else await store.limits.backlogs())
     queues, delayed = merged((replace(queue, is_paused=queue.name in paused) for queue in found.queues), system)
     queues = with_full_workers(queues, Fleet(tiers, tuple(beats)))
     if names:

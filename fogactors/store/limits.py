@@ -1,29 +1,69 @@
 """Concurrency and rate limits for tasks.
 
-A limit consists of permits (which are leases), the time of the next allowed start, and a waiting list. The list holds
-only tickets that identify the waiting tasks. The tasks themselves stay in the broker, so none are lost if the store
-loses its data. Rate limiting uses the generic cell rate algorithm (ITU-T I.371).
+Each limited task function has a *rule* (its `at_once` and its rate) and a waiting list. Each of its keys has permits
+(which are leases) and the time of the next allowed start. Rate limiting uses the generic cell rate algorithm (ITU-T
+I.371).
+
+The waiting list holds only *tickets* that identify the waiting tasks. The tasks themselves stay in the broker, so none
+are lost if the store loses its data, and dropping a ticket never does more harm than changing the order. An entry has
+the form `<hash> <level> <ticket>`, so the entries of one key and priority are adjacent and in submission order. A
+ticket is a lease too: it expires unless a worker requests a permit or renews it, as happens if its message is purged.
+
+A limit's `<name>` is `<service> <task>`. A `<key>` is `<name> <hash>`, where the hash is empty without `per`.
 
 | Key | Type | Content |
 |---|---|---|
-| `fog:limit:state:<key>` | hash | The times described below, in seconds |
+| `fog:limit:rule:<name>` | hash | `at_once`, `interval`, `changed`, `partial_until`; `owner`, `since`, `until` |
+| `fog:limit:waiting:<name>` | sorted set | The entries that take part in the order, all with a score of 0 |
+| `fog:limit:tickets:<name>` | sorted set | All entries, including skipped ones, scored by expiry time |
+| `fog:limit:names` | sorted set | The limits that have had waiting tasks recently, scored by expiry time |
 | `fog:limit:permits:<key>` | sorted set | Permit holders, scored by expiry time |
-| `fog:limit:waiting:<key>` | sorted set | Tickets, all with a score of 0 |
+| `fog:limit:state:<key>` | hash | The fields described below |
 
-`next_start` is the earliest start time that the rate limit allows. `moved` is the last time that a permit was acquired,
-or that a permit became free while all permits were in use. `hurry_until` is the end of the current `HURRY_S` period.
-`run_s` and `lag_s` are described in `PermitWait`.
+`next_start` is the earliest start time that the rate limit allows, and `interval` is the interval that it was computed
+with. `moved` is the last time that a permit was acquired, or that a permit became free while all permits were in use.
+`hurry_until` is the end of the current `HURRY_S` period. `skipped<level>` counts the consecutive starts that passed
+over a priority. `run_s` and `lag_s` are described in `PermitWait`. Times are in seconds.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from itertools import chain
 from typing import Any, Final
 
-from msgspec import Struct
-from msgspec.structs import astuple
+from msgspec import Struct, convert
 
+from fogactors.messages import GUARANTEE_EVERY, PRIORITIES, LimitBacklog
+from fogactors.store.budget import MEMORY
+from fogactors.store.flows import END
+from fogactors.store.results import CANCELLED
 from fogactors.store.transport import LuaScript, Operations, transient
 
+FRONT: Final = 1000
+"""The number of tasks at the front of a key's waiting list that may wait in executors instead of a delay queue."""
+MIN_RECHECK_S: Final = 16.0
+MAX_RECHECK_S: Final = 1024.0
+RECHECK_PER_S: Final = 16.0
+"""A task may spend one second in a delay queue for this many tasks ahead of it, within the range above.
+
+Nothing can recall a task from a delay queue, so it must return early in case the limit is raised or the tasks ahead are
+cancelled. Because the delay grows with the position, the cost of these returns is logarithmic in the backlog.
+"""
+RENEW_WITHIN_S: Final = 30.0
+"""How long a rule or a ticket lasts without being renewed, in seconds. A delayed task's ticket also lasts its delay."""
+PRUNE: Final = 500
+"""The maximum number of dead tickets that one request removes, so that no request blocks the store for long."""
+SAMPLES: Final = 32
+"""The maximum number of keys per limit that are examined to estimate the time to clear a backlog."""
+TICKET_BYTES: Final = 400
+"""The approximate memory that one ticket needs."""
+FRONT_SHARE: Final = 1 / 4
+BACK_SHARE: Final = 1 / 8
+"""The size of a limit's tickets, relative to the free memory, above which new tickets are not stored.
+
+`FRONT_SHARE` applies to positions below `FRONT`. A task without a stored ticket still runs, but it can be overtaken.
+"""
 SKIP_AFTER_S: Final = 2.0
 """How long a free permit is reserved for the first task in the waiting list, in seconds.
 
@@ -65,13 +105,18 @@ class Permit(Struct, frozen=True):
     """A requested or granted permit to run one task under a concurrency or rate limit.
 
     Attributes:
-        key: The name of the limit. It must not contain line breaks.
-        channel: The notification channel. When a waiting task should retry, `<key>\\n<ticket>` is published on it.
-        ticket: The task's entry in the waiting list. Tickets are served in lexicographic order.
+        key: The name of the limit, a space and the hash of the `per` value. It must not contain line breaks.
+        channel: The notification channel. When a waiting task should retry, `<key>\\n<level> <ticket>` is published on
+            it. When the rule changes, the limit's name is published.
+        ticket: The task's identity in the waiting list, in the form `<time> <generation>:<task ID>`. Tickets with the
+            same level are served in lexicographic order.
         holder: An identifier for the delivery.
         at_once: The number of permits. If 0, concurrency is unlimited and no permits are stored.
         interval_s: The minimum time between starts. If 0, the rate is unlimited.
         lease_s: How long a permit lasts without being renewed.
+        level: The index of the task's priority in `PRIORITIES`.
+
+    If a worker has announced a rule for the limit, that rule takes precedence over `at_once` and `interval_s`.
     """
 
     key: str
@@ -81,22 +126,32 @@ class Permit(Struct, frozen=True):
     at_once: int
     interval_s: float
     lease_s: float
+    level: int = PRIORITIES.index("normal")
 
     @property
-    def keep_s(self) -> float:
-        return self.lease_s + self.interval_s + KEEP_S
+    def name(self) -> str:
+        """The name of the limit, which all of its keys share."""
+        return self.key.rpartition(" ")[0]
+
+    @property
+    def entry(self) -> str:
+        """The task's entry in the waiting list."""
+        return f"{self.key.rpartition(' ')[2]} {self.level} {self.ticket}"
 
 
-class PermitWait(Struct, frozen=True):
+class PermitWait(Struct, frozen=True, array_like=True):
     """The reply to a permit request when the task must wait. Times are in seconds.
 
     Attributes:
-        position: The number of tickets ahead of the task's ticket.
+        position: The number of waiting tasks that are expected to start first.
         retry_after_s: The time after which the task should retry, even if it has not been notified.
         rate_s: The time until the rate limit allows the next start.
         run_s: The average run time, or 0 if no run has finished yet.
         lag_s: The average time that a free permit stays unused before the next task acquires it.
         stalled_s: The time since a permit was last acquired or became free.
+        at_once: The number of permits that is in effect.
+        interval_s: The time between starts that is in effect.
+        recheck_s: The longest time that the task may spend in a delay queue.
     """
 
     position: int
@@ -105,31 +160,116 @@ class PermitWait(Struct, frozen=True):
     run_s: float
     lag_s: float
     stalled_s: float
+    at_once: int
+    interval_s: float
+    recheck_s: float
 
 
 STATE: Final = "fog:limit:state:"
 _PERMITS: Final = "fog:limit:permits:"
-_WAITING: Final = transient("fog:limit:waiting:")  # Waiting tasks repeat their requests after a restart.
+# After a restart, workers announce their rules again, and waiting tasks repeat their requests.
+_RULE: Final = transient("fog:limit:rule:")
+_WAITING: Final = transient("fog:limit:waiting:")
+_TICKETS: Final = transient("fog:limit:tickets:")
+_NAMES: Final = transient("fog:limit:names")
 
-_LOAD: Final = """
--- KEYS: state, permits, waiting. ARGV: the fields of `Permit`, and how long to keep the keys in ms.
-local state, permits, waiting = unpack(KEYS)
-local key, channel, ticket, holder = unpack(ARGV)
-local at_once, interval, lease = tonumber(ARGV[5]), tonumber(ARGV[6]), tonumber(ARGV[7])
+_LIMIT: Final = f"""
+local NAMES, KEEP_LIST = '{_NAMES}', {MAX_RECHECK_S + KEEP_S}
 local time = redis.call('TIME')
 local now = time[1] + time[2] / 1e6
-local known = redis.call('HMGET', state, 'next_start', 'moved', 'run_s', 'lag_s', 'hurry_until')
-local next_start, moved, run = tonumber(known[1]) or 0, tonumber(known[2]) or now, tonumber(known[3]) or 0
-local lag, hurry = tonumber(known[4]) or 0, tonumber(known[5]) or 0
+local rule, waiting, tickets
+
+local function select_limit(name)
+  rule, waiting, tickets = '{_RULE}' .. name, '{_WAITING}' .. name, '{_TICKETS}' .. name
+end
+local function first_from(text) return redis.call('ZRANGE', waiting, '[' .. text, '+', 'BYLEX', 'LIMIT', 0, 1)[1] end
+local function rank_from(text)
+  local first = first_from(text)
+  return first and redis.call('ZRANK', waiting, first) or redis.call('ZCARD', waiting)
+end
+local function keep_list(name)
+  redis.call('ZREMRANGEBYSCORE', NAMES, '-inf', now)
+  redis.call('ZADD', NAMES, now + KEEP_LIST, name)
+  for _, each in ipairs({{NAMES, rule, waiting, tickets}}) do redis.call('PEXPIRE', each, KEEP_LIST * 1000) end
+end
+
+-- Converts a key's next start time to the current interval, so that a changed rate counts from the last start.
+local function rescale(next_start, old_interval, interval)
+  if not next_start then return 0 end
+  if old_interval then return next_start + (interval - old_interval) end
+  return math.min(tonumber(next_start), now + interval) -- Earlier versions did not store the interval.
+end
+"""
+
+_LOAD: Final = f"""{_LIMIT}
+-- KEYS: state, permits. ARGV: name, key, entry, channel, holder, at_once, interval, lease.
+local state, permits = unpack(KEYS)
+local name, key, entry, channel, holder = unpack(ARGV)
+local at_once, interval, lease = tonumber(ARGV[6]), tonumber(ARGV[7]), tonumber(ARGV[8])
+local hash = string.match(entry, '^%S*')
+local needs_permit = at_once > 0
+select_limit(name)
+
+local announced = redis.call('HMGET', rule, 'until', 'at_once', 'interval', 'changed')
+local has_rule = now < (tonumber(announced[1]) or 0)
+if has_rule then at_once, interval = tonumber(announced[2]), tonumber(announced[3]) end
+
+local known = redis.call('HMGET', state, 'next_start', 'interval', 'moved', 'run_s', 'lag_s', 'hurry_until',
+  'skipped0', 'skipped1', 'skipped2')
+local next_start, moved = rescale(known[1], known[2], interval), tonumber(known[3]) or now
+local run, lag, hurry = tonumber(known[4]) or 0, tonumber(known[5]) or 0, tonumber(known[6]) or 0
+local LAST_LEVEL, MAX_SKIPS = {len(PRIORITIES) - 1}, {GUARANTEE_EVERY - 1}
+local skipped = {{}}
+for level = 0, LAST_LEVEL do skipped[level] = tonumber(known[7 + level]) or 0 end
 
 local function is_full() return at_once > 0 and redis.call('ZCARD', permits) >= at_once end
 local function save()
-  redis.call('HSET', state, 'next_start', next_start, 'moved', moved, 'run_s', run, 'lag_s', lag, 'hurry_until', hurry)
-  for _, each in ipairs(KEYS) do redis.call('PEXPIRE', each, ARGV[8]) end
+  redis.call('HSET', state, 'next_start', next_start, 'interval', interval, 'moved', moved, 'run_s', run, 'lag_s', lag,
+    'hurry_until', hurry, 'skipped0', skipped[0], 'skipped1', skipped[1], 'skipped2', skipped[2])
+  for _, each in ipairs(KEYS) do redis.call('PEXPIRE', each, math.ceil((lease + interval + {KEEP_S}) * 1000)) end
+end
+
+local function level_of(other) return tonumber(string.sub(other, #hash + 2, #hash + 2)) end
+local function drop(other)
+  redis.call('ZREM', waiting, other)
+  redis.call('ZREM', tickets, other)
+end
+local function is_dead(other)
+  if (tonumber(redis.call('ZSCORE', tickets, other)) or 0) <= now then return true end
+  local task = string.match(other, '^%S* %d %S+ (.+)$') or ''
+  if type(redis.pcall('ZSCORE', '{CANCELLED}', task)) == 'string' then return true end
+  local flow = string.match(task, '^0:(.+%.flow)%.%d+$')
+  return flow and (not redis.call('ZSCORE', 'fog:flow:due', flow) or redis.pcall('HGET', 'fog:flow:' .. flow, '{END}'))
+end
+
+-- Removes another task's entry if that task will never run. Returns whether it did.
+local pruned = 0
+local function prune(other)
+  if other == entry or pruned >= {PRUNE} or not is_dead(other) then return false end
+  drop(other)
+  pruned = pruned + 1
+  return true
+end
+
+-- Returns the entry whose turn it is, and the first entry of each level. As in the queues, the highest priority goes
+-- first unless another one has been skipped too often.
+local function next_entry()
+  local heads, chosen, level = {{}}, nil, 0
+  while level <= LAST_LEVEL do
+    local first = first_from(hash .. ' ' .. level)
+    if not first or string.match(first, '^%S*') ~= hash then break end
+    if not prune(first) then
+      level = level_of(first)
+      heads[level] = first
+      if not chosen or (skipped[level] >= MAX_SKIPS and skipped[level] > skipped[chosen]) then chosen = level end
+      level = level + 1
+    end
+  end
+  return chosen and heads[chosen], heads
 end
 local function call_next()
-  local first = redis.call('ZRANGE', waiting, 0, 0)[1]
-  if first and not is_full() then redis.call('PUBLISH', channel, key .. '\\n' .. first) end
+  local first = not is_full() and next_entry()
+  if first then redis.call('PUBLISH', channel, key .. '\\n' .. string.sub(first, #hash + 2)) end
 end
 
 local was_full = is_full()
@@ -137,29 +277,95 @@ if redis.call('ZREMRANGEBYSCORE', permits, '-inf', now) > 0 and was_full then mo
 local is_held = redis.call('ZSCORE', permits, holder)
 """
 
-# The `#!lua` line makes Redis reject this script when memory is full. The renew and release scripts can still run,
-# because their first write is a deletion.
-ACQUIRE: Final = LuaScript(f"""#!lua{_LOAD}
+# The `#!lua` line makes Redis reject this script when memory is full. The other scripts can still run, because their
+# first write is a deletion.
+ACQUIRE: Final = LuaScript(f"""#!lua{_LOAD}{MEMORY}
+-- ARGV[9]: the time until the task's deadline, or 0.
 -- Returns nil, or the fields of `PermitWait`; times as text, because Redis would truncate numbers to integers.
+local level = level_of(entry)
+
+local function position_of(turn, heads)
+  if turn == entry then return 0 end
+  local start = redis.call('ZRANK', waiting, heads[level])
+  local same, higher = redis.call('ZRANK', waiting, entry) - start, start - rank_from(hash .. ' ')
+  return math.max(1, same + math.min(higher, math.max(0, MAX_SKIPS * (same + 1) - skipped[level])))
+end
+
+-- Dead tickets behind a live one would inflate a position, and send the task to a delay queue for too long.
+local function prune_middle()
+  local first = rank_from(hash .. ' ')
+  repeat
+    local middle = math.floor((first + redis.call('ZRANK', waiting, entry)) / 2)
+  until not prune(redis.call('ZRANGE', waiting, middle, middle)[1])
+end
+
+local function has_room(count, position)
+  if count < {FRONT} then return true end
+  local used, limit = server_memory()
+  return not used or count * {TICKET_BYTES} < (limit - used) * (position < {FRONT} and {FRONT_SHARE} or {BACK_SHARE})
+end
+
+-- Stores the task's ticket, and returns the longest time that the task may spend in a delay queue.
+local function enlist(position)
+  local count = redis.call('ZCARD', tickets)
+  -- A task near the front of its key is delayed only if the workers are holding too many tasks with other keys.
+  local ahead = position < {FRONT} and count or position
+  local recheck = math.min(math.max(ahead / {RECHECK_PER_S}, {MIN_RECHECK_S}), {MAX_RECHECK_S})
+  local ttl, deadline = recheck + {RENEW_WITHIN_S}, tonumber(ARGV[9])
+  if redis.call('ZSCORE', tickets, entry) or has_room(count, position) then
+    redis.call('ZADD', tickets, now + (deadline > 0 and math.min(ttl, deadline) or ttl), entry)
+  else
+    drop(entry)
+    redis.call('HSET', rule, 'partial_until', now + ttl)
+  end
+  if not has_rule then redis.call('HSET', rule, 'at_once', at_once, 'interval', interval) end
+  keep_list(name)
+  return recheck
+end
+
+-- Takes the entries that missed their turn out of the order. They return when their tasks ask again.
+local function skip(turn, heads)
+  local first, other = redis.call('ZRANK', waiting, heads[level]), level_of(turn)
+  redis.call('ZREMRANGEBYRANK', waiting, first, redis.call('ZRANK', waiting, entry))
+  if other ~= level and now < hurry then
+    redis.call('ZREMRANGEBYRANK', waiting, redis.call('ZRANK', waiting, turn), rank_from(hash .. ' ' .. other + 1) - 1)
+  end
+  redis.call('ZREM', waiting, turn)
+  if now >= hurry then hurry = now + {HURRY_S} end
+end
+
 if not is_held then
-  redis.call('ZADD', waiting, 0, ticket)
-  local position, rate = redis.call('ZRANK', waiting, ticket), math.max(0, next_start - now)
-  local again, free = rate, now - math.max(moved, next_start)
-  if is_full() then
+  for _, other in ipairs(redis.call('ZRANGE', tickets, '-inf', now, 'BYSCORE', 'LIMIT', 0, 100)) do drop(other) end
+  redis.call('ZADD', waiting, 0, entry)
+  local turn, heads = next_entry()
+  local position, rate = position_of(turn, heads), math.max(0, next_start - now)
+  if position >= {FRONT} then
+    prune_middle()
+    position = position_of(turn, heads)
+  end
+  local again, free = rate, now - math.max(moved, next_start, tonumber(announced[4]) or 0)
+  if pruned >= {PRUNE} then -- The position is not known yet, so keep the task in its worker and let it ask again.
+    position, again, rate = 0, 0.001, 0
+  elseif is_full() then
     again = redis.call('ZRANGE', permits, 0, 0, 'WITHSCORES')[2] - now
   elseif position > 0 then
     again = (now < hurry and {SKIP_NEXT_S} or {SKIP_AFTER_S}) + {STAGGER_S} * math.log(position) - free
   end
   if again > 0 then
+    local recheck = enlist(position)
     save()
-    return {{position, tostring(again), tostring(rate), tostring(run), tostring(lag), tostring(now - moved)}}
+    if pruned > 0 and turn ~= entry then call_next() end
+    local reply = {{position, again, rate, run, lag, now - moved, at_once, interval, recheck}}
+    for i, number in ipairs(reply) do reply[i] = tostring(number) end
+    return reply
   end
-  redis.call('ZREMRANGEBYRANK', waiting, 0, position)
+  if position > 0 then skip(turn, heads) end
+  drop(entry)
+  for each = 0, LAST_LEVEL do skipped[each] = each ~= level and heads[each] and skipped[each] + 1 or 0 end
   if redis.call('EXISTS', waiting) == 1 then lag = lag + (math.min(free, {LAG_S}) - lag) * {SMOOTHING} end
-  if position > 0 and now >= hurry then hurry = now + {HURRY_S} end
   moved, next_start = now, (now - next_start < {CATCH_UP_S} and next_start or now) + interval
 end
-if at_once > 0 then redis.call('ZADD', permits, now + lease, holder) end
+if needs_permit then redis.call('ZADD', permits, now + lease, holder) end
 save()
 call_next()
 """)
@@ -178,32 +384,111 @@ if is_held then
   redis.call('ZREM', permits, holder)
   if ran > 0 then run = run + (ran - run) * (run > 0 and {SMOOTHING} or 1) end
 else
-  redis.call('ZREM', waiting, ticket)
+  drop(entry)
+  next_entry() -- Tasks are often cancelled together, so remove the dead tickets even if no permit is free.
 end
 save()
 call_next()
 """)
 
+_RENEW_TICKETS: Final = LuaScript(f"""{_LIMIT}
+-- ARGV: name, and then pairs of an entry and its time to live. Returns the entries that have no ticket.
+select_limit(ARGV[1])
+keep_list(ARGV[1])
+local missing = {{}}
+for i = 2, #ARGV, 2 do
+  if redis.call('ZSCORE', tickets, ARGV[i]) then
+    redis.call('ZADD', tickets, now + ARGV[i + 1], ARGV[i])
+    redis.call('ZADD', waiting, 0, ARGV[i])
+  else
+    missing[#missing + 1] = ARGV[i]
+  end
+end
+redis.call('PEXPIRE', waiting, KEEP_LIST * 1000)
+return missing
+""")
+
+_ANNOUNCE: Final = LuaScript(f"""{_LIMIT}
+-- ARGV: channel, owner, the owner's uptime, and then the name, at_once and interval of each task.
+-- Returns the number of tasks that have a limit or a backlog.
+redis.call('ZREMRANGEBYSCORE', NAMES, '-inf', now)
+local owner, since, count = ARGV[2], now - ARGV[3], 0
+for i = 4, #ARGV, 3 do
+  local name, at_once, interval = ARGV[i], tonumber(ARGV[i + 1]), tonumber(ARGV[i + 2])
+  select_limit(name)
+  if at_once > 0 or interval > 0 or redis.call('ZRANGE', tickets, now, '+inf', 'BYSCORE', 'LIMIT', 0, 1)[1] then
+    count = count + 1
+    local old = redis.call('HMGET', rule, 'owner', 'since', 'until', 'at_once', 'interval')
+    if old[1] == owner or since >= (tonumber(old[2]) or 0) or now >= (tonumber(old[3]) or 0) then
+      redis.call('HSET', rule, 'owner', owner, 'since', since, 'until', now + {RENEW_WITHIN_S}, 'at_once', at_once,
+        'interval', interval)
+      redis.call('PEXPIRE', rule, KEEP_LIST * 1000)
+      if old[4] and (tonumber(old[4]) ~= at_once or tonumber(old[5]) ~= interval) then
+        redis.call('HSET', rule, 'changed', now)
+        redis.call('PUBLISH', ARGV[1], name)
+      end
+    end
+  end
+end
+return count
+""")
+
+_BACKLOGS: Final = LuaScript(f"""{_LIMIT}
+-- Returns, for each limit with waiting tasks: its name, their number, whether that is partial, at_once, the interval
+-- and the time until the last one starts (negative if unknown).
+local function time_to_start(key, count, at_once, interval)
+  local known = redis.pcall('HMGET', '{STATE}' .. key, 'next_start', 'interval', 'run_s')
+  local run = at_once > 0 and tonumber(known[3]) or 0
+  if interval == 0 and at_once > 0 and run == 0 then return -1 end
+  local by_rate = math.max(0, rescale(known[1], known[2], interval) - now) + (count - 1) * interval
+  return math.max(by_rate, run > 0 and count * run / at_once or 0)
+end
+
+local reply = {{}}
+for _, name in ipairs(redis.call('ZRANGE', NAMES, now, '+inf', 'BYSCORE')) do
+  select_limit(name)
+  local count = redis.call('ZCOUNT', tickets, now, '+inf')
+  local known = redis.call('HMGET', rule, 'at_once', 'interval', 'partial_until')
+  local at_once, interval = tonumber(known[1]) or 0, tonumber(known[2]) or 0
+  if count > 0 and (at_once > 0 or interval > 0) then
+    -- Evenly spaced samples find every key that has a large part of the backlog, however many keys there are.
+    local length, rank, longest = redis.call('ZCARD', waiting), 0, -1
+    while rank < length do
+      local hash = string.match(redis.call('ZRANGE', waiting, rank, rank)[1], '^%S*')
+      local first, after = rank_from(hash .. ' '), rank_from(hash .. ' ~')
+      local own = hash == '' and count or math.min(after - first, count)
+      longest = math.max(longest, time_to_start(name .. ' ' .. hash, own, at_once, interval))
+      rank = math.max(after, rank + math.ceil(length / {SAMPLES}))
+    end
+    local is_partial = now < (tonumber(known[3]) or 0) and 1 or 0
+    reply[#reply + 1] = {{name, count, is_partial, at_once, tostring(interval), tostring(longest)}}
+  end
+end
+return reply
+""")
+
 
 class LimitStore(Operations):
-    """The permits and waiting lists of all limits.
+    """The rules, permits and waiting lists of all limits.
 
     In the embedded store, renewals and releases do not wait for the journal, so running tasks keep their permits while
     the disk is full.
     """
 
-    async def acquire(self, permit: Permit) -> PermitWait | None:
+    async def acquire(self, permit: Permit, deadline_s: float = 0.0) -> PermitWait | None:
         """Acquire a permit and return `None`, or add the ticket to the waiting list and return a `PermitWait`.
 
-        Only the first ticket in the list can acquire a permit. If that ticket leaves a free permit unused for
-        `SKIP_AFTER_S` seconds, a later ticket acquires the permit. The skipped tickets are removed from the list until
+        Only the ticket whose turn it is can acquire a permit. If that ticket leaves a free permit unused for
+        `SKIP_AFTER_S` seconds, a later ticket acquires the permit. The skipped tickets are removed from the order until
         their tasks retry. Repeating a successful call does not acquire a second permit. If `at_once` is 0, the repeated
         call waits for the next allowed start. This can lower the actual rate, but the limit is never exceeded.
+
+        If `deadline_s` is not 0, the ticket expires after at most that many seconds.
         """
         # A rate limit with an interval under 1 s does not need to survive a restart.
         durable = permit.at_once > 0 or permit.interval_s >= 1
-        reply = await self._run("acquire a permit", ACQUIRE, permit, durable=durable)
-        return None if reply is None else PermitWait(reply[0], *map(float, reply[1:]))
+        reply = await self._run("acquire a permit", ACQUIRE, permit, deadline_s, durable=durable)
+        return None if reply is None else convert([float(each) for each in reply], PermitWait, strict=False)
 
     async def renew(self, permit: Permit) -> bool:
         """Extend a permit, and return whether it is still held. An expired permit is reacquired if the limit allows."""
@@ -216,7 +501,55 @@ class LimitStore(Operations):
         """
         await self._run("release a permit", _RELEASE, permit, run_s, durable=False)
 
+    async def renew_tickets(self, name: str, ttls_s: Mapping[str, float]) -> set[str]:
+        """Set the time to live of some of a limit's tickets, and return skipped ones to the order.
+
+        `ttls_s` is keyed by `Permit.entry`. Returns the entries that the store does not have.
+        """
+        args = [name, *chain(*ttls_s.items())]
+        missing = await self.transport.run("renew waiting tasks", _RENEW_TICKETS, [], args, durable=False)
+        return {each.decode() for each in missing}
+
+    async def announce(self, channel: str, owner: str, uptime_s: float, rules: Mapping[str, tuple[int, float]]) -> bool:
+        """Apply a worker's rules to all workers for `RENEW_WITHIN_S`, unless a newer worker has announced its own.
+
+        The worker that started last has the most recently deployed code, after a rollback as well as after a deploy.
+
+        Args:
+            channel: The channel on which to publish the name of each limit that changes.
+            owner: A unique ID for the worker.
+            uptime_s: The time since the worker started.
+            rules: The `at_once` and the interval for each limit name. Both are 0 for a task without a limit, which
+                releases the tasks that still wait for an earlier limit.
+
+        Returns:
+            Whether any of the tasks has a limit or a backlog. If not, there is nothing to renew.
+        """
+        args = [channel, owner, uptime_s, *chain(*((name, *rule) for name, rule in rules.items()))]
+        return bool(await self.transport.run("announce the limits", _ANNOUNCE, [], args, durable=False))
+
+    async def backlogs(self) -> tuple[LimitBacklog, ...]:
+        """Return the backlog of each limit that has waiting tasks, sorted by service and task."""
+        found: list[LimitBacklog] = []
+        for name, waiting, is_partial, at_once, interval_s, wait_s in sorted(
+            await self.transport.run("read the backlogs of limits", _BACKLOGS, [], [], durable=False)
+        ):
+            service, _, task = name.decode(errors="replace").rpartition(" ")
+            found.append(
+                LimitBacklog(
+                    service=service,
+                    task=task,
+                    at_once=at_once or None,
+                    interval_s=float(interval_s) or None,
+                    waiting=waiting,
+                    is_partial=bool(is_partial),
+                    wait_s=float(wait_s) if float(wait_s) >= 0 else None,
+                )
+            )
+        return tuple(found)
+
     async def _run(self, operation: str, script: LuaScript, permit: Permit, *more: float, durable: bool) -> Any:
-        keys = [prefix + permit.key for prefix in (STATE, _PERMITS, _WAITING)]
-        args = [*astuple(permit), round(permit.keep_s * 1000), *more]
+        keys = [prefix + permit.key for prefix in (STATE, _PERMITS)]
+        names = (permit.name, permit.key, permit.entry, permit.channel, permit.holder)
+        args = [*names, permit.at_once, permit.interval_s, permit.lease_s, *more]
         return await self.transport.run(operation, script, keys, args, durable=durable)

@@ -23,9 +23,10 @@ and idempotency keys follow the system's clock.
 
 from __future__ import annotations
 
+import math
 import random
 import sys
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
@@ -37,10 +38,12 @@ import anyio
 import anyio.lowlevel
 
 from fogactors.bus import Bus, Delivery, MemoryBroker, MemoryBus
+from fogactors.bus.embedded.idle import stays_idle
 from fogactors.bus.embedded.registry import register_broker
 from fogactors.config.settings import Settings
 from fogactors.config.tables import BusSettings, StoreSettings
 from fogactors.core import ActorSystem, Backoff, Events, Intensity, Ref
+from fogactors.core.owner import OwnedTaskGroup
 from fogactors.errors import ActorDead, ActorError
 from fogactors.messages import TaskResult
 from fogactors.role_config import HeartbeatConfig, MetricsConfig
@@ -79,6 +82,8 @@ R = TypeVar("R")
 NODE: Final = "node"
 TIERS: Final = DEFAULT_TIERS
 
+_RATE_POLL_S = 0.02
+"""The interval in seconds at which to check whether the wait for a rate limit can be skipped."""
 _SUBSCRIBE_TURNS = 100
 """The maximum number of event loop iterations to wait for executors to subscribe.
 
@@ -170,6 +175,7 @@ class Fog:
         """
         self.clock.advance(seconds)
         self.broker.clock_moved()
+        self.store.clock_moved()
 
     async def run_schedules(
         self, *, days: float = 0, hours: float = 0, minutes: float = 0, seconds: float = 0, timeout: float = 5.0
@@ -414,8 +420,7 @@ async def fog(
         broker.declare(fog_topology(tuple(tier.name for tier in tiers)))
 
         def skip_for_rate(seconds: float) -> bool:
-            # Skip short waits for a rate limit here. The executor holds the task during such a wait, so the broker
-            # never becomes idle and the clock does not advance automatically.
+            # Skip short waits for a rate limit at once. `_skip_rate_waits` skips longer ones when nothing else can run.
             if not skip_delays or seconds > 2 * AHEAD_S:
                 return False
             clock.advance(seconds)
@@ -479,7 +484,7 @@ async def fog(
                 time_limit_s=context.executor(tiers[0].name).time_limit_s,
             )
             await scheduler.declare()
-            yield Fog(
+            system = Fog(
                 actors,
                 broker,
                 keyspace,
@@ -495,6 +500,10 @@ async def fog(
                 scheduler,
                 runs,
             )
+            async with OwnedTaskGroup("test system") as skipper:
+                if skip_delays:
+                    skipper.start_soon(_skip_rate_waits, system, serve)
+                yield system
     # Check after shutdown, and only if the test succeeded, so that this error never hides an earlier one.
     if unused := failures.unused():
         summary = ", ".join(f"{count} of {name}" for name, count in unused.items())
@@ -505,6 +514,25 @@ def _serve_metrics(config: MetricsConfig, reports: Reports) -> MetricsServer:
     from fogactors.observe.metrics import serve_metrics  # Only tests that use metrics need the Prometheus client.
 
     return serve_metrics(config.host, config.port, reports)
+
+
+async def _skip_rate_waits(system: Fog, tiers: Iterable[str]) -> None:
+    """Advance the clock whenever all delivered tasks are waiting for a limit, until cancelled.
+
+    The broker cannot detect this by itself, because it regards every unsettled delivery as running.
+    """
+    while True:
+        await system.store.has_rate_waits.wait()
+        change, limited = system.broker.next_change(), 0
+        if not await stays_idle(change):
+            continue
+        for tier in tiers:
+            with suppress(ActorError):  # The test may have stopped or killed the executor.
+                limited += (await system.load(tier)).limited
+        seconds = min(system.broker.idle_s(limited), system.store.until_next_start_s())
+        system.advance(seconds if limited and not change.is_set() and seconds < math.inf else 0.0)
+        with anyio.move_on_after(_RATE_POLL_S):
+            await change.wait()
 
 
 async def _wait_for_consumers(broker: MemoryBroker, context: RoleContext, serve: tuple[str, ...]) -> None:

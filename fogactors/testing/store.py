@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import math
 import time
 from collections.abc import Callable
 from typing import Any, Literal
@@ -32,7 +34,7 @@ class KitKeyspace(Keyspace):
         defers_steps: Whether flow steps may wait for their delays in the store, where time cannot be skipped.
     """
 
-    __slots__ = ("_aged_s", "_skip", "_skipped_s", "defers_steps")
+    __slots__ = ("_aged_s", "_monotonic", "_rate_waits", "_skip", "_skipped_s", "defers_steps", "has_rate_waits")
 
     def __init__(
         self,
@@ -44,9 +46,13 @@ class KitKeyspace(Keyspace):
     ) -> None:
         super().__init__(clock)
         self.defers_steps = defers_steps
+        self._monotonic = clock
         self._skipped_s = skipped_s
         self._skip = skip
         self._aged_s: dict[str, float] = {}
+        self._rate_waits: dict[tuple[bytes, bytes], float] = {}
+        """The time of the next allowed start, for the channel and key of each rate limit that a task is waiting for."""
+        self.has_rate_waits = asyncio.Event()
 
     @property
     def away(self) -> bool:
@@ -113,9 +119,29 @@ class KitKeyspace(Keyspace):
                     position, retry_after_s, rate_s = map(float, reply[:3])
                     if position == 0 and retry_after_s == rate_s and self._skip(rate_s):
                         return self.execute(*command)
+                    if rate_s:
+                        _, limit_key, _, channel = to_bytes(command[5:9])
+                        self._rate_waits[channel, limit_key] = self._skewed_now() + rate_s
+                        self.has_rate_waits.set()
                 return reply
             case _:
                 return super().execute(*command)
+
+    def until_next_start_s(self) -> float:
+        """Return the time until a rate limit lets a waiting task start, or infinity if no task is waiting for one."""
+        return max(0.0, min(self._rate_waits.values(), default=math.inf) - self._skewed_now())
+
+    def clock_moved(self) -> None:
+        """Wake the tasks whose rate limit allows a start, because their workers' timers run in real time."""
+        for (channel, key), due in list(self._rate_waits.items()):
+            if due <= self._skewed_now():
+                del self._rate_waits[channel, key]
+                self.execute("PUBLISH", channel, key)
+        if not self._rate_waits:
+            self.has_rate_waits.clear()
+
+    def _skewed_now(self) -> float:
+        return self._monotonic() + self._skipped_s()
 
     def _age(self, key: str) -> None:
         """Backdate a rate limit key or an idempotency key to account for the time that the test has skipped.

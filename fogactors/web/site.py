@@ -90,6 +90,7 @@ class ConsoleApp:
             lstrip_blocks=True,
         )
         filters: Any = (formats.clock, formats.indented, formats.number, formats.span, formats.unix, memory_text)
+        filters += (formats.limit_text,)
         shared: Any = {
             "url": self._url,
             "flow_of": pages.flow_of,

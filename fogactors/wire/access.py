@@ -173,6 +173,7 @@ _EXECUTE: Final = (
     "~fog:cancelled +zadd",  # Executors write back the cancellations that the store has lost.
     *_HEARTBEATS,
 )
+_READ_LIMITS: Final = "~fog:limit:* +hmget +zcard +zcount +zrange +zrank"
 _AWAIT_RESULTS: Final = ("&fog:done:* +subscribe", "~fog:result:* +mget")
 _CLAIM: Final = "~fog:once:* +get +type +set"
 _GET_DEAD_LETTER: Final = "~fog:dlq:* +hget +type +zscore"
@@ -230,6 +231,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
             "~fog:flow:resumed +zrange",
             "~fog:loss:survivors +sadd",
             "~fog:history:limits +hset",
+            _READ_LIMITS,
         ),
     ),
     "metrics-sink": Grant(
@@ -291,6 +293,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
             _PLACEMENTS,
             "~fog:paused +smembers +sadd +srem",
             "~fog:history:log +xrange",
+            _READ_LIMITS,
             "~rabbitmq:cluster:master ~fog:cluster:* +get",
             "&fog:cluster:events +subscribe",
         ),

@@ -20,6 +20,7 @@ from fogactors.messages import (
     StoreMemory,
     TierLoad,
 )
+from fogactors.messages import LimitBacklog
 from fogactors.observe.metrics import serve_metrics
 from fogactors.roles.metrics.reports import Reports
 from fogactors.roles.metrics.totals import Totals
@@ -56,6 +57,7 @@ FULL = NodeMetrics(
         store_memory=StoreMemory(
             used=5, limit=10, pressure=0.5, kinds={"flows": 1}, limits={"flows": 4}, has_flow_backpressure=True
         ),
+        limits=(LimitBacklog(service="shop", task="mail", waiting=12, wait_s=720.0),),
         bounds_s=[0.005, 0.5],
         queue_totals=[
             QueueTotals(
@@ -114,6 +116,8 @@ def test_every_report_value_is_exported_as_series(reports, scrape):
     assert 0 <= age < 60
     mib = 1 << 20
     assert samples == {
+        ("fogactors_limit_waiting_tasks", "shop", "mail"): 12,
+        ("fogactors_limit_wait_seconds", "shop", "mail"): 720,
         ("fogactors_store_used_bytes",): 5,
         ("fogactors_store_limit_bytes",): 10,
         ("fogactors_store_pressure",): 0.5,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from fogactors.cli.queues import consumer_lines, queue_table
-from fogactors.messages import Heartbeat
+from fogactors.cli.queues import consumer_lines, limit_table, queue_table
+from fogactors.messages import Heartbeat, LimitBacklog
 from fogactors.observe.terminal import create_console
 from fogactors.ops.fleet import Fleet
 from fogactors.ops.queues import QueueState, merged, oldest_s_of, state_of_row, unfolded, with_full_workers
@@ -113,3 +113,15 @@ def test_oldest_message_age_is_estimated_from_samples(ready, delivered, oldest_s
 
     row = {"messages_ready_details": samples(ready), "message_stats": {"deliver_get_details": samples(delivered)}}
     assert oldest_s_of(row) == oldest_s
+
+
+@pytest.mark.parametrize(
+    ("fields", "shown"),
+    [
+        ({"interval_s": 3.0, "wait_s": 7200.0}, "20/min 1,200 2 h"),
+        ({"at_once": 3, "is_partial": True}, "3 at once 1,200+ ?"),
+    ],
+)
+def test_limit_row_shows_backlog_and_time_to_clear_it(capsys, fields, shown):
+    create_console().print(limit_table([LimitBacklog(service="shop", task="mail", waiting=1200, **fields)]))
+    assert capsys.readouterr().out.splitlines()[1].split() == ["mail", "shop", *shown.split()]

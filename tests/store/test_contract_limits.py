@@ -10,8 +10,15 @@ pytestmark = pytest.mark.asyncio
 CHANNEL = "fog:limit:shop"
 
 
-def permit(ticket, *, key="k", at_once=1, interval_s=0.0, lease_s=60.0):
-    return Permit(key, CHANNEL, ticket, f"holder of {ticket}", at_once, interval_s, lease_s)
+HIGH, NORMAL, LOW = range(3)
+
+
+def permit(ticket, *, key="k", at_once=1, interval_s=0.0, lease_s=60.0, level=NORMAL):
+    return Permit(f"shop work {key}", CHANNEL, ticket, f"holder of {ticket}", at_once, interval_s, lease_s, level)
+
+
+async def announce(store, owner, uptime_s, at_once=0, interval_s=0.0):
+    return await store.limits.announce(CHANNEL, owner, uptime_s, {"shop work": (at_once, interval_s)})
 
 
 async def test_clients_share_the_permits_for_a_key(store, other):
@@ -39,7 +46,7 @@ async def test_released_permit_goes_to_first_waiter_and_notifies_it(store, other
         await store.limits.release(permit("a"), 0.0)
         assert await store.limits.acquire(permit("c")) is not None
         with anyio.fail_after(10):
-            assert await anext(notices) == "k\nb"
+            assert await anext(notices) == "shop work k\n1 b"
     assert await store.limits.acquire(permit("b")) is None
 
 
@@ -86,7 +93,7 @@ async def test_renewal_restores_permit_lost_by_store(store):
 async def test_rate_limit_spaces_starts_evenly_even_after_idle_period(store, harness):
     assert await store.limits.acquire(permit("a", at_once=0, interval_s=0.05)) is None
     await harness.advance(0.4)
-    assert await store.limits.acquire(permit("b", at_once=0, interval_s=100)) is None
+    assert await store.limits.acquire(permit("b", at_once=0, interval_s=0.05)) is None
     wait = await store.limits.acquire(permit("c", at_once=0, interval_s=100))
     assert wait.retry_after_s == wait.rate_s == pytest.approx(100, abs=10)
 
@@ -97,3 +104,76 @@ async def test_permit_wait_response_includes_average_task_run_time(store):
         await store.limits.release(permit(ticket), run_s)
     await store.limits.acquire(permit("c"))
     assert (await store.limits.acquire(permit("d"))).run_s == pytest.approx(1.1)
+
+
+async def test_position_counts_higher_priorities_of_the_same_key_only(store):
+    for key in "jk":
+        await store.limits.acquire(permit("running", key=key))
+    await store.limits.acquire(permit("a", key="j", level=HIGH))
+    waiters = [permit("b", level=LOW), permit("c"), permit("d", level=HIGH), permit("e", level=HIGH)]
+    for each in waiters:
+        await store.limits.acquire(each)
+    assert [(await store.limits.acquire(each)).position for each in waiters] == [3, 2, 0, 1]
+
+
+async def test_absent_high_priority_does_not_block_low_priority(store, harness):
+    for each in (permit("running"), permit("a", level=HIGH), permit("b", level=LOW)):
+        await store.limits.acquire(each)
+    await store.limits.release(permit("running"), 0.0)
+    await harness.advance(SKIP_AFTER_S + 0.01)
+    assert await store.limits.acquire(permit("b", level=LOW)) is None
+
+
+async def test_raised_rate_counts_from_the_last_start(store):
+    await store.limits.acquire(permit("a", at_once=0, interval_s=86_400))
+    wait = await store.limits.acquire(permit("b", at_once=0, interval_s=100))
+    assert wait.rate_s == pytest.approx(100, abs=10)
+
+
+@pytest.mark.parametrize("order", [("old", "new"), ("new", "old")])
+async def test_rule_of_the_newest_worker_applies_to_all(store, order):
+    for owner in order:
+        await announce(store, owner, *{"old": (1000, 1), "new": (0, 2)}[owner])
+    assert [await store.limits.acquire(permit(each, at_once=1)) is None for each in "abc"] == [True, True, False]
+
+
+async def test_task_without_limit_is_announced_only_while_it_has_a_backlog(store):
+    assert not await announce(store, "new", 0)
+    for ticket in "ab":
+        await store.limits.acquire(permit(ticket))
+    assert await announce(store, "new", 0)
+    assert await store.limits.acquire(permit("b")) is None
+
+
+async def test_ticket_expires_at_its_deadline(store, harness):
+    await store.limits.acquire(permit("a"))
+    await store.limits.acquire(permit("b"), 0.05)
+    await harness.advance(0.1)
+    assert await store.limits.backlogs() == ()
+    assert (await store.limits.acquire(permit("c"))).position == 0
+
+
+async def test_renewal_extends_tickets_and_reports_missing_ones(store, harness):
+    await store.limits.acquire(permit("a"))
+    await store.limits.acquire(permit("b"), 1.0)
+    ttls_s = {permit(each).entry: 60.0 for each in "bc"}
+    assert await store.limits.renew_tickets("shop work", ttls_s) == {permit("c").entry}
+    await harness.advance(1.1)
+    assert [each.waiting for each in await store.limits.backlogs()] == [1]
+
+
+async def test_backlog_counts_all_keys_and_estimates_the_longest(store):
+    for key, count in {**dict.fromkeys(map(str, range(60)), 2), "45x": 11}.items():
+        for number in range(count):
+            await store.limits.acquire(permit(f"{number:02}", key=key, at_once=0, interval_s=1000))
+    [backlog] = await store.limits.backlogs()
+    assert (backlog.service, backlog.task, backlog.waiting, backlog.interval_s) == ("shop", "work", 70, 1000)
+    assert backlog.wait_s == pytest.approx(10_000, abs=100)
+
+
+async def test_backlog_of_concurrency_limit_is_estimated_from_run_times(store):
+    for ticket in "abcd":
+        await store.limits.acquire(permit(ticket))
+    assert [each.wait_s for each in await store.limits.backlogs()] == [None]
+    await store.limits.release(permit("a"), 5.0)
+    assert [each.wait_s for each in await store.limits.backlogs()] == [15.0]

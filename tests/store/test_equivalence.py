@@ -101,7 +101,17 @@ result = results(task, "succeeded", "failed")
 step = one(*(f"{FLOW}.{number}" for number in (1, 2, 3)))
 start = st.builds(AttemptStart, task, one(0, 1), one(1, 2), one("", "m"), one(0, 1), name)
 lease = st.builds(Lease, one("lease"), name, one(1, 2), seconds)
-permit = st.builds(Permit, one("limit"), one("channel"), one(*"abc"), one(*"xyz"), small, one(0, 0.1, 3), seconds)
+permit = st.builds(
+    Permit,
+    one("s t a", "s t b"),
+    one("channel"),
+    one(*"abc"),
+    one(*"xyz"),
+    small,
+    one(0, 0.1, 3),
+    seconds,
+    one(0, 1, 2),
+)
 heartbeat = st.builds(Heartbeat, node=name, role=one("role"), at=date)
 dead_letter = st.builds(
     DeadLetterEntry,
@@ -228,7 +238,25 @@ FEATURES = [
         call("transport.execute", one("SET"), one("fog:loss:restored", "fog:loss:gaps"), one(Mirror.START_S, "x")),
     ],
     [call("statuses.update", st.lists(status, max_size=3), seconds), call("statuses.get", task)],
-    [call("limits.acquire", permit), call("limits.renew", permit), call("limits.release", permit, one(0, 0.3, 1e-7))],
+    [
+        call("limits.acquire", permit),
+        call("limits.renew", permit),
+        call("limits.release", permit, one(0, 0.3, 1e-7)),
+        call("limits.acquire", permit, seconds),
+        call(
+            "limits.renew_tickets",
+            one("s t"),
+            st.dictionaries(permit.map(lambda each: each.entry), seconds, max_size=3),
+        ),
+        call(
+            "limits.announce",
+            one("channel"),
+            name,
+            one(0, 100),
+            st.fixed_dictionaries({"s t": st.tuples(small, one(0, 3))}),
+        ),
+        call("limits.backlogs"),
+    ],
     [
         call("dlq.apply", one(None, 1), st.lists(dead_letter | update, max_size=3), one(1)),
         call("dlq.position"),

@@ -53,7 +53,7 @@ REAPS = LETTERS | {"apply", "sweep", "due_flows"}
 RUNS = ENDS | {
     *("start_attempt", "release_start", "cancelled", "paused", "put_step", "vouch", "withdraw"),
     *("write_status", "read_status"),
-    *("acquire_permit", "renew_permit", "release_permit", "listen_limits"),
+    *("acquire_permit", "renew_permit", "release_permit", "listen_limits", "announce_limits", "renew_tickets"),
 }
 SUBMITS = ENDS | {"cancel", "listen_done", "finished", "read_status", "get", "claim", "confirm"}
 LOOKS = {"holder", "holder_stopping"}
@@ -85,6 +85,7 @@ for operation, roles in {
     "history_append": (*WORKERS, *READERS, "dlq-reaper", "submitter", "task-submitter"),
     "history_limit": ("dlq-reaper", "admin", "redis-admin"),
     "history_read": READERS,
+    "limit_backlogs": (*READERS, "dlq-reaper"),
     "expire_steps": (*WORKERS, *READERS, "dlq-reaper"),
     "swap_schedule": (*READERS, "task-submitter", "task-worker"),
 }.items():
@@ -93,6 +94,11 @@ for operation, roles in {
 
 def operations(store: Store) -> dict[str, Callable[[], Awaitable[object]]]:
     lease = Lease(CLUSTER_MASTER, NODE, 1, 600)
+
+    async def backlogs() -> None:
+        # A role that cannot count tickets would succeed if no limit had any.
+        await store.transport.command("count", "ZCOUNT", "fog:limit:tickets:a", 0, 1)
+        await store.limits.backlogs()
 
     async def listen(channel: str) -> None:
         async with store.listen(channel):
@@ -135,6 +141,9 @@ def operations(store: Store) -> dict[str, Callable[[], Awaitable[object]]]:
         "acquire_permit": lambda: store.limits.acquire(PERMIT),
         "renew_permit": lambda: store.limits.renew(PERMIT),
         "release_permit": lambda: store.limits.release(PERMIT, 0.0),
+        "announce_limits": lambda: store.limits.announce(PERMIT.channel, "owner", 0, {PERMIT.name: (1, 0.0)}),
+        "renew_tickets": lambda: store.limits.renew_tickets(PERMIT.name, {PERMIT.entry: 1.0}),
+        "limit_backlogs": backlogs,
         "listen_limits": lambda: listen(PERMIT.channel),
         "put_step": lambda: store.steps.put("me-1", "charge", "1", 60),
         "expire_steps": lambda: store.steps.expire("parent", 60),

@@ -78,7 +78,8 @@ ALLOWED = {
     "fog:healthy:a:b": {EXECUTORS: "del get set"},
     "fog:limit:state:a": {
         EXECUTORS: "exists hmget hset pexpire publish subscribe "
-        "zadd zcard zrange zrank zrem zremrangebyrank zremrangebyscore zscore"
+        "zadd zcard zrange zrank zrem zremrangebyrank zremrangebyscore zscore",
+        "operator dlq-reaper": "hmget zcard zcount zrange zrank",
     },
     "fog:schedule:ids": {"task-submitter task-worker operator": "del hget hset zadd zrange zrem"},
     "fog:schedule:state:a/b": {

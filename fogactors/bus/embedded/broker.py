@@ -294,6 +294,10 @@ class MemoryBroker:
         """Process the timers that became due because the clock was changed."""
         self._timers.wake()
 
+    def idle_s(self, held: int) -> float:
+        """Return how far a test clock may skip ahead if `held` deliveries are only waiting for time to pass."""
+        return self._idle.idle_s(held)
+
     def next_change(self) -> anyio.Event:
         """Return an event that is set on the next state change: a publish, settlement, expiry or subscription.
 

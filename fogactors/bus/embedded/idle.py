@@ -7,6 +7,7 @@ pending work: unsettled deliveries, and queued messages that have a consumer.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from typing import Final
 
@@ -61,23 +62,31 @@ class IdleSkipper:
             return
         while True:
             change = self._pump.next_change()
-            if self._delay_s() > 0 and await _stays_idle(change) and (delay_s := self._delay_s()) > 0:
+            if self._delay_s() > 0 and await stays_idle(change) and (delay_s := self._delay_s()) > 0:
                 self._skip(delay_s)
                 self._timers.wake()
             # If the clock was advanced, this event is set when the delayed message is released.
             await change.wait()
 
+    def idle_s(self, held: int = 0) -> float:
+        """Return the time until the next delayed message is due, or infinity if there is none.
+
+        Return 0 if the broker is busy, not counting `held` unsettled deliveries that only wait for time to pass.
+        """
+        queues = [each for each in self._queues.values() if isinstance(each, MemoryQueue)]
+        unsettled = sum(each.unsettled for each in queues)
+        if self._publishing or unsettled > held or any(each.is_delivering for each in queues):
+            return 0.0
+        due = [expires for each in queues if (expires := each.next_expiry) is not None]
+        return max(0.0, min(due, default=math.inf) - self._timers.clock())
+
     def _delay_s(self) -> float:
         """Return how many seconds to advance the clock, or 0 if the broker is busy or no message is delayed."""
-        queues = [each for each in self._queues.values() if isinstance(each, MemoryQueue)]
-        # Check the delay queues first, because there are few of them and most are empty.
-        due = [expires for each in queues if (expires := each.next_expiry) is not None]
-        if not due or self._publishing or any(each.has_work for each in queues):
-            return 0.0
-        return max(0.0, min(due) - self._timers.clock())
+        return 0.0 if (idle_s := self.idle_s()) == math.inf else idle_s
 
 
-async def _stays_idle(change: anyio.Event) -> bool:
+async def stays_idle(change: anyio.Event) -> bool:
+    """Wait briefly, and return whether the event that `next_change` returned is still unset."""
     with anyio.move_on_after(IDLE_S):
         await change.wait()
     for _ in range(IDLE_TURNS):

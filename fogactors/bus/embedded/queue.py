@@ -645,9 +645,9 @@ class MemoryQueue(MessageSource):
         return len(self._rejected) + len(self._waiting)
 
     @property
-    def has_work(self) -> bool:
-        """Whether any message is unsettled, or is waiting for a consumer that is busy or expected to reconnect."""
-        return self.unsettled > 0 or (len(self._ready) > 0 and (self._orphaned or bool(self._consumers)))
+    def is_delivering(self) -> bool:
+        """Whether any message is waiting for a consumer that is busy or expected to reconnect."""
+        return len(self._ready) > 0 and (self._orphaned or bool(self._consumers))
 
     @property
     def next_expiry(self) -> float | None:

@@ -1,4 +1,4 @@
-"""Free memory in the store and report its usage. This is part of the `dlq-reaper` role."""
+"""Free memory in the store, and report its usage and the backlogs of limits. This is part of the `dlq-reaper` role."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from msgspec import Struct
 from fogactors.core import Actor
 from fogactors.core.scopes import move_on_when
 from fogactors.errors import StoreError
-from fogactors.messages import StoreMemory
+from fogactors.messages import LimitBacklog, StoreMemory
 from fogactors.roles.base import RoleContext
 
 
@@ -18,6 +18,14 @@ class StoreMemoryMeasured(Struct, frozen=True):
     """The store's memory usage was read. The metrics report includes the latest measurement."""
 
     memory: StoreMemory
+
+    level = "debug"
+
+
+class LimitsMeasured(Struct, frozen=True):
+    """The backlogs of the limits were read. The metrics report includes the latest measurement."""
+
+    backlogs: tuple[LimitBacklog, ...]
 
     level = "debug"
 
@@ -48,6 +56,7 @@ class BudgetKeeper(Actor[None]):
 
     def __init__(self, context: RoleContext) -> None:
         self._budget = context.store.budget
+        self._limits = context.store.limits
         self._interval_s = context.timings.budget_s
         self._is_evicting = False
         self._has_unheld_results = False
@@ -61,6 +70,7 @@ class BudgetKeeper(Actor[None]):
             with anyio.move_on_after(self._interval_s), suppress(StoreError):
                 await self._budget.trim()
                 self._report(await self._budget.usage())
+                self.ctx.emit(LimitsMeasured(await self._limits.backlogs()))
         self.ctx.send_after(self._interval_s, None)
 
     def _report(self, usage: StoreMemory) -> None:

@@ -18,13 +18,14 @@ from fogactors.messages import (
     PRIORITIES,
     ClusterCondition,
     Histogram,
+    LimitBacklog,
     Priority,
     ProcessTotals,
     QueueTotals,
     Reason,
     StoreMemory,
 )
-from fogactors.roles.dlq.budget_keeper import StoreMemoryMeasured
+from fogactors.roles.dlq.budget_keeper import LimitsMeasured, StoreMemoryMeasured
 from fogactors.roles.heartbeat import HeartbeatLost, HeartbeatRecovered, LoopBlocked
 from fogactors.roles.sentinel.state import BrokerExited, ClusterChanged
 from fogactors.tasks.events import (
@@ -79,6 +80,7 @@ class Totals:
         self._cluster: set[tuple[ClusterCondition, str, str]] = set()
         self._broker_exits = 0
         self._store_memory: StoreMemory | None = None
+        self._limits: tuple[LimitBacklog, ...] = ()
         self._seq = 0
 
     def next(self) -> ProcessTotals:
@@ -101,6 +103,7 @@ class Totals:
             cluster=dict(Counter(what for what, _, _ in self._cluster)),
             broker_exits=self._broker_exits,
             store_memory=self._store_memory,
+            limits=self._limits,
             bounds_s=list(BOUNDS_S),
             queue_totals=list(self.queue_totals.values()),
         )
@@ -140,6 +143,8 @@ class Totals:
                 self.store_unavailable.discard(_HEARTBEAT)
             case StoreMemoryMeasured():
                 self._store_memory = event.memory
+            case LimitsMeasured():
+                self._limits = event.backlogs
             case LoopBlocked():
                 self.loop_blocks += 1
             case RunsMissed():

@@ -147,6 +147,7 @@ class TierExecutor(Actor[Any]):
         self._config = config
         self._bus = bus
         self._store = store
+        self._registry = registry
         self._tiers = tiers
         self._routes = config.routes or TaskRoutes(tiers.names)
         self._capacity = config.capacity_in(tiers)
@@ -203,7 +204,9 @@ class TierExecutor(Actor[Any]):
         self._guarded = guarded = GuardedStore(self._store, config, emit)
         self._holds = ResultHolds(self._store, config, emit)
         self._crashes = CrashCounter(guarded, config.worker)
-        self._limiter = Limiter(self._store, config, emit=emit, wake=self._on_permit_free, stop=self._on_permit_lost)
+        self._limiter = Limiter(
+            self._store, config, self._registry, emit=emit, wake=self._on_permit_free, stop=self._on_permit_lost
+        )
         ttl_s, timings = config.result_ttl_s, config.timings
         advancer = Advancer(
             self._bus, self._store, config.now, ttl_s, config.worker, emit, self._history, timings, config.step_ttl_s
@@ -263,7 +266,7 @@ class TierExecutor(Actor[Any]):
         tasks.start_soon(self._placements.search_broker)
         tasks.start_soon(self._follow_connection)
         tasks.start_soon(self._watchdog.run)
-        tasks.start_soon(self._limiter.listen)
+        tasks.start_soon(self._limiter.run)
         tasks.start_soon(self._statuses.run)
         if self._history is not None:
             tasks.start_soon(self._history.run)

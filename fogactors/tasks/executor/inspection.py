@@ -26,6 +26,7 @@ from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.tasks.task import TaskDef
 from fogactors.tasks.tiers import Amount, Tiers
 
+_LIMITED: Final = "waiting for a limit permit"
 MAX_REPORTED_RUNNING: Final = 100
 """The maximum number of running tasks to list in an `Inspection`."""
 
@@ -180,6 +181,8 @@ class Reporter:
                 continue
             if previous is not None and held.stage == "suspended" and not review_suspended:
                 running.setdefault(id_, previous)
+            elif previous is not None and held.stage == "limited" and previous.note == _LIMITED:
+                waiting[id_] = previous  # A backlog can wait for hours, during which its statuses do not change.
             elif _is_running(held):
                 running.setdefault(id_, self._status(held))
             elif not held.outcome:
@@ -188,7 +191,7 @@ class Reporter:
 
     def _status(self, held: HeldTask) -> HeldTaskStatus:
         held.received = held.received or self._config.now() - timedelta(seconds=self._clock() - held.since)
-        progress, note = (None, "waiting for a limit permit") if held.stage == "limited" else progress_of(held.task.id)
+        progress, note = (None, _LIMITED) if held.stage == "limited" else progress_of(held.task.id)
         return HeldTaskStatus(
             state="running" if _is_running(held) else "waiting",
             name=held.task.name,

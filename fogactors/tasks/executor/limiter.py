@@ -4,17 +4,21 @@ A task requests a permit only after it has reserved capacity, so that it can use
 available, the task releases its capacity, and its ticket joins the store's waiting list. Where the task waits depends
 on its position in that list:
 
-* A task near the front stays in the executor, unsettled, until the store sends a notification for its ticket. The
-  shortest delay queue takes a second, which would severely limit the throughput of short tasks.
+* A task near the front stays in the executor, unsettled, until the store sends a notification for its ticket. It
+  therefore reacts at once to a free permit, a changed limit or a cancellation, and causes no broker traffic.
 * Any other task goes to a delay queue and returns before its turn. The delay grows with the position, so a backlog
   neither blocks its queue nor cycles through the broker every second.
+
+Storing the waiting tasks in the store would make all of them available at once, but a data loss would then lose tasks.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from bisect import insort
-from collections.abc import Callable
+from collections import defaultdict
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass, field
@@ -25,25 +29,31 @@ from uuid import uuid4
 import anyio
 
 from fogactors.errors import StoreError, TaskArgumentError
+from fogactors.messages import PRIORITIES
 from fogactors.store import Store
 from fogactors.store.breaker import CircuitBreaker, within
-from fogactors.store.limits import SKIP_NEXT_S, SMOOTHING, Permit, PermitWait
+from fogactors.store.limits import FRONT, RENEW_WITHIN_S, SKIP_NEXT_S, SMOOTHING, Permit, PermitWait
 from fogactors.tasks.events import LimitsUnavailable, PermitLost
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.process.lifetime import PermitDeadline
 from fogactors.tasks.retry import MIN_STEP_S, backoff_for_hops
-from fogactors.tasks.task import Limit
+from fogactors.tasks.task import Limit, Registry
 
 AHEAD_S: Final = 4.0
 """The time in seconds by which a task's return from a delay queue should precede its turn to get a permit.
 
 This is also the minimum delay, because a pass through a delay queue costs as much as running a task.
 """
-FRONT: Final = 500
-"""The number of tasks at the front of a limit's waiting list that may wait in executors instead of a delay queue."""
-MAX_WAITING: Final = 1000
-"""The maximum number of tasks that may wait for permits in one executor."""
+MAX_WAITING: Final = 2 * FRONT
+"""The maximum number of tasks that may wait for permits in one executor.
+
+Tasks whose turn is not imminent may use only half of this, so that a slow limit cannot crowd out a fast one.
+"""
+MAX_ARGS_BYTES: Final = 16 * 1024
+"""The size of the arguments above which a task waits in the executor only if its turn is imminent."""
+LISTS_PER_POLL: Final = 10
+"""The number of local waiting lists above which each one polls less often, so that the total rate stays constant."""
 STORE_TIMEOUT_S: Final = 2.0
 """The timeout for one store request, in seconds."""
 
@@ -59,11 +69,7 @@ SAFE_ESTIMATE_S: Final = 16.0
 Longer delays are a fifth of the estimated wait, because an overestimate leaves permits unused.
 """
 MAX_ESTIMATE_S: Final = 64.0
-MAX_DELAY_S: Final = 1024.0
-"""The maximum delays in seconds: `MAX_ESTIMATE_S` if based on run times, `MAX_DELAY_S` if based on a rate limit.
-
-Delays are capped because the tasks ahead in the list may finish early or be cancelled.
-"""
+"""The maximum delay in seconds that is based on run times, because the tasks ahead in the list may finish early."""
 
 RENEW_AFTER: Final = 0.2
 STOP_AFTER: Final = 0.8
@@ -76,14 +82,14 @@ KILL_AFTER: Final = 0.9
 
 
 def delay_for(permit: Permit, wait: PermitWait) -> float:
-    """Return how many seconds a waiting task should spend in a delay queue, or 0 if it should stay in the executor."""
-    by_rate_s = wait.rate_s + wait.position * permit.interval_s
+    """Return how many seconds a waiting task can spend in a delay queue, or 0 if its turn is imminent."""
+    by_rate_s = wait.rate_s + wait.position * wait.interval_s
     # Ignore a stall shorter than a lease. It may mean that a permit holder crashed, not that tasks are running longer.
     run_s = wait.run_s + SMOOTHING * max(0.0, wait.stalled_s - permit.lease_s) if wait.run_s else wait.stalled_s
-    pace_s = min(max(MIN_INTERVAL_S, wait.lag_s) + (run_s / permit.at_once if permit.at_once else 0.0), MAX_INTERVAL_S)
-    turn_s = (wait.position - permit.at_once) * pace_s
+    pace_s = min(max(MIN_INTERVAL_S, wait.lag_s) + (run_s / wait.at_once if wait.at_once else 0.0), MAX_INTERVAL_S)
+    turn_s = (wait.position - wait.at_once) * pace_s
     by_guess_s = max(min(turn_s / 2, SAFE_ESTIMATE_S), min(turn_s / 5, MAX_ESTIMATE_S))
-    spare_s = max(min(by_rate_s - AHEAD_S, MAX_DELAY_S), by_guess_s)
+    spare_s = min(max(by_rate_s - AHEAD_S, by_guess_s), wait.recheck_s)
     return max(spare_s, AHEAD_S) if spare_s >= AHEAD_S or wait.position >= FRONT else 0.0
 
 
@@ -98,7 +104,7 @@ class _Request:
 
 @dataclass(slots=True)
 class _Waiting:
-    """The pending requests for one limit, sorted by ticket. The timer retries only the first request."""
+    """The pending requests for one key and priority, sorted by ticket. The timer retries only the first request."""
 
     requests: list[_Request] = field(default_factory=list[_Request])
     timer: asyncio.TimerHandle | None = None
@@ -110,6 +116,7 @@ class Limiter:
     Args:
         store: The store client.
         config: The executor's configuration.
+        registry: The tasks whose limits to announce.
         emit: Receives log events.
         wake: Called when a waiting task should request its permit again.
         stop: Called to stop a task that has lost its permit. The second argument is true if the last
@@ -120,6 +127,7 @@ class Limiter:
         self,
         store: Store,
         config: ExecutorConfig,
+        registry: Registry,
         *,
         emit: Callable[[object], None],
         wake: Callable[[HeldTask], None],
@@ -127,14 +135,15 @@ class Limiter:
     ) -> None:
         self._store = store
         self._config = config
+        self._registry = registry
         self._emit = emit
         self._wake = wake
         self._stop = stop
         self._loop = asyncio.get_running_loop()
         self._service = config.routes.name if config.routes else ""
-        self._channel = f"fog:limit:{self._service}"
+        self._channel = f"fog:limit:turns:{self._service}"
         self._requests: dict[HeldTask, _Request] = {}
-        self._waiting: dict[str, _Waiting] = {}
+        self._waiting: dict[tuple[str, int], _Waiting] = {}
         self._finished: dict[HeldTask, anyio.Event] = {}
         """For each task that holds a permit, the event that releases the permit."""
         self._keepers: dict[HeldTask, asyncio.Task[None]] = {}
@@ -157,9 +166,10 @@ class Limiter:
         request = self._requests.get(held) or self._add(held, self._permit(held, limit))
         permit, asked = request.permit, self._loop.time()
         # Set before the call, because a notification may arrive before the reply.
-        request.retry_at = asked + self._config.timings.limit_poll_s
+        request.retry_at = asked + self._config.timings.limit_poll_s * max(1.0, len(self._waiting) / LISTS_PER_POLL)
+        deadline_s = self._until_deadline_s(held)
         try:
-            wait = await self._breaker.call(self._store.limits.acquire, permit)
+            wait = await self._breaker.call(self._store.limits.acquire, permit, max(0.0, deadline_s or 0.0))
         except StoreError:
             return backoff_for_hops(held.task.hops)  # Another worker may be able to reach the store.
         if wait is None:
@@ -174,20 +184,35 @@ class Limiter:
                 )
             return None
         request.retry_at = min(request.retry_at, self._loop.time() + wait.retry_after_s)
-        if len(self._requests) <= MAX_WAITING:
-            return delay_for(permit, wait)
-        return delay_for(permit, wait) or (AHEAD_S if wait.position else MIN_STEP_S)
+        if delay_s := delay_for(permit, wait):
+            return 0.0 if self._can_hold(request, wait) else delay_s
+        return 0.0 if len(self._requests) <= MAX_WAITING else AHEAD_S if wait.position else MIN_STEP_S
+
+    def _can_hold(self, request: _Request, wait: PermitWait) -> bool:
+        """Return whether a task may wait in this executor although its turn is not imminent."""
+        if len(self._requests) > MAX_WAITING // 2 or len(request.held.task.args) > MAX_ARGS_BYTES:
+            return False
+        # Keep one task regardless of its position, because the tasks ahead of it may have been purged.
+        return wait.position < FRONT or self._list_of(request.permit).requests[0] is request
+
+    def _until_deadline_s(self, held: HeldTask) -> float | None:
+        """Return the time until a task expires, or `None` if it has no deadline to meet."""
+        task = held.task
+        if task.deadline is None or task.attempt > 1:
+            return None
+        return (task.deadline - self._config.now()).total_seconds()
 
     def _permit(self, held: HeldTask, limit: Limit) -> Permit:
         task = held.task
         return Permit(
             key=f"{self._service} {task.name} {held.definition.limit_key(task.args)}",
             channel=self._channel,
-            ticket=f"{task.created.astimezone(UTC):%Y%m%d%H%M%S%f} {task.id}",
+            ticket=f"{task.created.astimezone(UTC):%Y%m%d%H%M%S%f} {task.generation}:{task.id}",
             holder=f"{self._config.worker}:{uuid4().hex[:12]}",
             at_once=limit.at_once,
             interval_s=limit.interval_s,
             lease_s=self._config.limit_lease_s,
+            level=PRIORITIES.index(task.priority),
         )
 
     def _report(self, error: str) -> None:
@@ -199,18 +224,18 @@ class Limiter:
     def wait(self, held: HeldTask) -> None:
         """Arrange for `wake` to be called when a task should request its permit again."""
         self._is_needed.set()
-        self._set_timer(self._waiting[self._requests[held].permit.key])
+        self._set_timer(self._list_of(self._requests[held].permit))
 
     def forget(self, held: HeldTask) -> None:
         """Discard a task's pending request or unused permit. Its ticket keeps its position on the waiting list."""
         if held.started is None:
             self.release(held)
         if (request := self._requests.pop(held, None)) is not None:
-            waiting = self._waiting[request.permit.key]
+            waiting = self._list_of(request.permit)
             waiting.requests.remove(request)
             self._set_timer(waiting)
             if not waiting.requests:
-                del self._waiting[request.permit.key]
+                del self._waiting[request.permit.key, request.permit.level]
 
     async def withdraw(self, held: HeldTask, limit: Limit) -> None:
         """Remove a task that will never run from the waiting list, so that it does not delay the next task."""
@@ -218,24 +243,82 @@ class Limiter:
             with suppress(StoreError, TaskArgumentError):
                 await within(STORE_TIMEOUT_S, self._store.limits.release(self._permit(held, limit), 0.0))
 
-    async def listen(self) -> None:
-        """Wake tasks when the store sends notifications. Subscribe when a task first waits; run until cancelled."""
-        await self._is_needed.wait()
+    async def run(self) -> None:
+        """Announce this worker's limits and look after its waiting tasks, until cancelled."""
+        async with anyio.create_task_group() as loops:
+            loops.start_soon(self._announce)
+            await self._is_needed.wait()
+            loops.start_soon(self._listen)
+            loops.start_soon(self._renew_tickets)
+
+    async def _announce(self) -> None:
+        """Keep this worker's limits in effect for all workers. Stop if there is nothing to announce."""
+        owner, started, timings = uuid4().hex, self._loop.time(), self._config.timings
+        while True:
+            rules = {
+                f"{self._service} {each.name}": (each.limit.at_once, each.limit.interval_s) if each.limit else (0, 0.0)
+                for each in self._registry.definitions()
+            }
+            request = self._store.limits.announce(self._channel, owner, self._loop.time() - started, rules)
+            with suppress(StoreError):  # Until an announcement succeeds, another worker's rules may apply.
+                if not await within(STORE_TIMEOUT_S, request):
+                    return
+            await anyio.sleep(timings.limit_renew_s)
+
+    async def _listen(self) -> None:
+        """Wake tasks when the store sends notifications."""
         while True:
             with suppress(StoreError):
                 async with self._store.listen(self._channel) as notifications:
-                    for waiting in self._waiting.values():  # Notifications may have been missed before subscribing.
-                        self._call(waiting, waiting.requests[0].permit.ticket)
+                    self._call_first(self._waiting.values())  # Notifications may have been missed before subscribing.
                     async for notification in notifications:
-                        key, _, ticket = notification.partition("\n")
-                        if key in self._waiting:
-                            self._call(self._waiting[key], ticket)
+                        self._on_notification(notification)
             await anyio.sleep(self._config.timings.limit_poll_s)
+
+    def _on_notification(self, notification: str) -> None:
+        subject, _, turn = notification.partition("\n")
+        if not turn:  # The rule of a limit, or the state of one key, has changed.
+            firsts = ((waiting, waiting.requests[0].permit) for waiting in self._waiting.values())
+            self._call_first(waiting for waiting, permit in firsts if subject in (permit.name, permit.key))
+            return
+        called, _, ticket = turn.partition(" ")
+        for level in range(len(PRIORITIES)):
+            if waiting := self._waiting.get((subject, level)):
+                self._call(waiting, ticket if str(level) == called else "")
+
+    async def _renew_tickets(self) -> None:
+        """Keep the tickets of the waiting tasks alive. Wake the tasks that have expired or lost their ticket."""
+        while True:
+            await anyio.sleep(self._config.timings.limit_renew_s)
+            by_limit = defaultdict[str, list[_Request]](list)
+            for request in self._requests.values():
+                by_limit[request.permit.name].append(request)
+            for name, requests in by_limit.items():
+                ttls_s = {each.permit.entry: self._ticket_ttl_s(each.held) for each in requests}
+                try:
+                    missing = await within(STORE_TIMEOUT_S, self._store.limits.renew_tickets(name, ttls_s))
+                except StoreError:
+                    self._call_first(self._waiting.values())  # Another worker may be able to reach the store.
+                    break
+                for request in requests:
+                    if request.permit.entry in missing or ttls_s[request.permit.entry] <= 0:
+                        self._wake(request.held)
+
+    def _ticket_ttl_s(self, held: HeldTask) -> float:
+        return min(RENEW_WITHIN_S, self._until_deadline_s(held) or math.inf)
+
+    def _list_of(self, permit: Permit) -> _Waiting:
+        return self._waiting[permit.key, permit.level]
 
     def _add(self, held: HeldTask, permit: Permit) -> _Request:
         request = self._requests[held] = _Request(held, permit)
-        insort(self._waiting.setdefault(permit.key, _Waiting()).requests, request, key=lambda it: it.permit.ticket)
+        waiting = self._waiting.setdefault((permit.key, permit.level), _Waiting())
+        insort(waiting.requests, request, key=lambda it: it.permit.ticket)
         return request
+
+    def _call_first(self, lists: Iterable[_Waiting]) -> None:
+        for waiting in lists:
+            self._call(waiting, waiting.requests[0].permit.ticket)
 
     def _call(self, waiting: _Waiting, ticket: str) -> None:
         """Wake the task with this ticket.

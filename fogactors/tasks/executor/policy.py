@@ -15,14 +15,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final, TypeVar
 
-from fogactors.messages import PRIORITIES
+from fogactors.messages import GUARANTEE_EVERY, PRIORITIES
 from fogactors.tasks.executor.sources import Source
 from fogactors.tasks.tiers import Amount
 
 T = TypeVar("T")
 
-GUARANTEE_EVERY: Final = 10
-"""Each priority that has waiting tasks is guaranteed roughly one start in every `GUARANTEE_EVERY`."""
 PASSES: Final = 10
 """The maximum number of tasks that may start ahead of a task that does not fit in the free capacity."""
 
