@@ -14,13 +14,13 @@ from fogactors.errors import ConfigError
 from fogactors.messages import (
     ClusterCondition,
     Histogram,
+    LimitBacklog,
     NodeMetrics,
     ProcessTotals,
     QueueTotals,
     StoreMemory,
     TierLoad,
 )
-from fogactors.messages import LimitBacklog
 from fogactors.observe.metrics import serve_metrics
 from fogactors.roles.metrics.reports import Reports
 from fogactors.roles.metrics.totals import Totals
