@@ -152,6 +152,7 @@ class PermitWait(Struct, frozen=True, array_like=True):
         at_once: The number of permits that is in effect.
         interval_s: The time between starts that is in effect.
         recheck_s: The longest time that the task may spend in a delay queue.
+        total: The number of tasks that were waiting for the limit before this request, across all keys.
     """
 
     position: int
@@ -163,6 +164,7 @@ class PermitWait(Struct, frozen=True, array_like=True):
     at_once: int
     interval_s: float
     recheck_s: float
+    total: int
 
 
 STATE: Final = "fog:limit:state:"
@@ -305,7 +307,7 @@ local function has_room(count, position)
   return not used or count * {TICKET_BYTES} < (limit - used) * (position < {FRONT} and {FRONT_SHARE} or {BACK_SHARE})
 end
 
--- Stores the task's ticket, and returns the longest time that the task may spend in a delay queue.
+-- Stores the task's ticket, and returns the last two fields of `PermitWait`.
 local function enlist(position)
   local count = redis.call('ZCARD', tickets)
   -- A task near the front of its key is delayed only if the workers are holding too many tasks with other keys.
@@ -320,7 +322,7 @@ local function enlist(position)
   end
   if not has_rule then redis.call('HSET', rule, 'at_once', at_once, 'interval', interval) end
   keep_list(name)
-  return recheck
+  return recheck, count
 end
 
 -- Takes the entries that missed their turn out of the order. They return when their tasks ask again.
@@ -352,10 +354,10 @@ if not is_held then
     again = (now < hurry and {SKIP_NEXT_S} or {SKIP_AFTER_S}) + {STAGGER_S} * math.log(position) - free
   end
   if again > 0 then
-    local recheck = enlist(position)
+    local recheck, total = enlist(position)
     save()
     if pruned > 0 and turn ~= entry then call_next() end
-    local reply = {{position, again, rate, run, lag, now - moved, at_once, interval, recheck}}
+    local reply = {{position, again, rate, run, lag, now - moved, at_once, interval, recheck, total}}
     for i, number in ipairs(reply) do reply[i] = tostring(number) end
     return reply
   end

@@ -3,7 +3,7 @@
 import anyio
 import pytest
 
-from fogactors.store.limits import SKIP_AFTER_S, SKIP_NEXT_S, Permit
+from fogactors.store.limits import FRONT, SKIP_AFTER_S, SKIP_NEXT_S, Permit
 
 pytestmark = pytest.mark.asyncio
 
@@ -177,3 +177,13 @@ async def test_backlog_of_concurrency_limit_is_estimated_from_run_times(store):
     assert [each.wait_s for each in await store.limits.backlogs()] == [None]
     await store.limits.release(permit("a"), 5.0)
     assert [each.wait_s for each in await store.limits.backlogs()] == [15.0]
+
+
+async def test_dead_tickets_behind_a_live_one_do_not_inflate_positions(store):
+    for ticket in ("0", "1"):
+        await store.limits.acquire(permit(ticket, lease_s=600))
+    for number in range(FRONT + 10):
+        await store.limits.acquire(permit(f"2 0:unknown.flow.{number}"))
+        if number == FRONT - 2:
+            assert [each.waiting for each in await store.limits.backlogs()] == [FRONT]
+    assert (await store.limits.acquire(permit("3"))).position < FRONT / 2

@@ -21,6 +21,7 @@ from fogactors.messages import (
     EventMessage,
     Heartbeat,
     Histogram,
+    LimitBacklog,
     NodeMetrics,
     ProcessTotals,
     QueueTotals,
@@ -235,6 +236,7 @@ MESSAGES = {
     ),
     "error-minimal": ErrorInfo(type="ValueError"),
     "error-full": ErrorInfo(type="ValueError", message="no", traceback="tb"),
+    "limit-backlog": LimitBacklog(service="shop", task="mail", at_once=2, interval_s=0.5, waiting=3, wait_s=1.5),
     "store-memory": StoreMemory(
         used=5, limit=10, pressure=0.5, kinds={"flows": 1}, limits={"flows": 4}, retention_s=31.0, has_backpressure=True
     ),
@@ -386,6 +388,9 @@ GOLDEN_JSON = {
     ),
     "error-minimal": b'{"type":"ValueError"}',
     "error-full": b'{"type":"ValueError","message":"no","traceback":"tb"}',
+    "limit-backlog": (
+        b'{"service":"shop","task":"mail","at_once":2,"interval_s":0.5,"waiting":3,"is_partial":false,"wait_s":1.5}'
+    ),
     "store-memory": (
         b'{"used":5,"limit":10,"pressure":0.5,"kinds":{"flows":1},"limits":{"flows":4},'
         b'"retention_s":31.0,"has_backpressure":true,"has_unheld_results":false,"has_flow_backpressure":false}'
@@ -558,6 +563,10 @@ GOLDEN_MSGPACK = {
     ),
     "error-minimal": "81a474797065aa56616c75654572726f72",
     "error-full": "83a474797065aa56616c75654572726f72a76d657373616765a26e6fa974726163656261636ba27462",
+    "limit-backlog": (
+        "87a773657276696365a473686f70a47461736ba46d61696ca761745f6f6e636502aa696e74657276616c5f73cb3fe000"
+        "0000000000a777616974696e6703aa69735f7061727469616cc2a6776169745f73cb3ff8000000000000"
+    ),
     "store-memory": (
         "89a47573656405a56c696d69740aa87072657373757265cb3fe0000000000000a56b696e647381a5666c6f777301a66c"
         "696d69747381a5666c6f777304ab726574656e74696f6e5f73cb403f000000000000b06861735f6261636b7072657373"

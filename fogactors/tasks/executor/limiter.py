@@ -190,7 +190,12 @@ class Limiter:
 
     def _can_hold(self, request: _Request, wait: PermitWait) -> bool:
         """Return whether a task may wait in this executor although its turn is not imminent."""
-        if len(self._requests) > MAX_WAITING // 2 or len(request.held.task.args) > MAX_ARGS_BYTES:
+        held = request.held
+        if len(self._requests) > MAX_WAITING // 2 or len(held.task.args) > MAX_ARGS_BYTES:
+            return False
+        # A flow may have only a few windows of steps in workers, and it must keep room for its other branches.
+        ahead = wait.total if held.definition.limit and held.definition.limit.per else wait.position
+        if held.task.sequence and ahead >= self._config.timings.flow_window:
             return False
         # Keep one task regardless of its position, because the tasks ahead of it may have been purged.
         return wait.position < FRONT or self._list_of(request.permit).requests[0] is request

@@ -6,7 +6,6 @@ import pytest
 from fogactors import gather
 from fogactors.roles.dlq.budget_keeper import LimitsMeasured
 from fogactors.store import local_store
-from fogactors.store.limits import FRONT
 from fogactors.tasks.events import TaskStarted
 from tests.support.polling import eventually
 from tests.support.timings import fast
@@ -95,9 +94,10 @@ async def test_steps_of_finished_flow_do_not_delay_later_task(end):
         await may_fail.wait()
         raise ValueError
 
-    async with shop.testing(skip_delays=False, timings=fast(limit_poll_s=0.05, flow_cache_s=0.01)) as fog:
-        flow = await gather([fail.call(), *map(shop.work.call, range(FRONT + 50))]).submit()
-        await wait_for_backlog(fog, FRONT + 49)
+    # With this window, the executor holds ten steps, and the others wait in a delay queue.
+    async with shop.testing(skip_delays=False, timings=fast(limit_poll_s=0.05, flow_cache_s=0.01, flow_window=10)) as fog:
+        flow = await gather([fail.call(), *map(shop.work.call, range(30))]).submit()
+        await wait_for_backlog(fog, 29)
         await flow.cancel() if end == "cancel" else may_fail.set()
         await wait_for_backlog(fog, 0)
         handle = await shop.work.submit(-1)

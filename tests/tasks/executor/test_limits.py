@@ -116,7 +116,7 @@ async def test_waiting_tasks_do_not_block_other_tasks_or_keys():
 @pytest.mark.parametrize(("at_once", "interval_s", "run_s"), [(1, 0, 600), (3, 0, 1), (0, 0.1, 0), (0, 60, 0)])
 async def test_tasks_far_back_in_waiting_list_are_delayed_without_missing_their_turn(at_once, interval_s, run_s):
     permit = Permit("", "", "", "", at_once, interval_s, 15.0)
-    waits = (PermitWait(position, 0, 0, run_s, 0, 0, at_once, interval_s, 1024) for position in range(10_000))
+    waits = (PermitWait(position, 0, 0, run_s, 0, 0, at_once, interval_s, 1024, 0) for position in range(10_000))
     spare = [limiter.delay_for(permit, wait) for wait in waits]
     assert all(each <= position * (interval_s or run_s / at_once) for position, each in enumerate(spare))
     assert 1 <= sum(each < 1 for each in spare) <= 100
