@@ -95,7 +95,9 @@ async def test_steps_of_finished_flow_do_not_delay_later_task(end):
         raise ValueError
 
     # With this window, the executor holds ten steps, and the others wait in a delay queue.
-    async with shop.testing(skip_delays=False, timings=fast(limit_poll_s=0.05, flow_cache_s=0.01, flow_window=10)) as fog:
+    async with shop.testing(
+        skip_delays=False, timings=fast(limit_poll_s=0.05, flow_cache_s=0.01, flow_window=10)
+    ) as fog:
         flow = await gather([fail.call(), *map(shop.work.call, range(30))]).submit()
         await wait_for_backlog(fog, 29)
         await flow.cancel() if end == "cancel" else may_fail.set()
