@@ -3,12 +3,23 @@
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from typing import Literal
 from uuid import uuid4
 
 import anyio
 
-from fogactors import Context, Event, Outcome, Results, RetryPolicy, Service, gather
-from tests.chaos.ledger import Alive, Handled, Started, StepReturned, record
+from fogactors import Context, Event, Flow, FlowFailure, Outcome, Results, RetryPolicy, Service, Skip, chain, gather
+from tests.chaos.ledger import (
+    Alive,
+    FlowReturned,
+    Handled,
+    HandlerRan,
+    ResultSeen,
+    Started,
+    StepReturned,
+    record,
+    repair_marker,
+)
 
 service = Service("chaos")
 
@@ -100,6 +111,12 @@ async def unique(x: int, ctx: Context = Context()) -> int:
         return x + 1
 
 
+@service.task(unique="args")
+async def unique_failing(x: int, ctx: Context = Context()) -> int:
+    with recorded("unique_failing", ctx, x):
+        raise PlannedError
+
+
 # -- limits
 
 
@@ -181,6 +198,94 @@ async def paged_total(values: Results[int], ctx: Context = Context()) -> int:
 async def lenient_total(outcomes: list[Outcome[int]], ctx: Context = Context()) -> int:
     with recorded("lenient_total", ctx):
         return weighted_sum(outcome.value or 0 for outcome in outcomes)
+
+
+# -- returned flows
+
+Ending = Literal["plain", "nested", "delayed", "broken", "stop"]
+"""The last step of a returned flow."""
+
+
+@service.task
+async def planner(x: int, ending: Ending = "nested", ctx: Context = Context()) -> Flow[int]:
+    """Return a flow, after running for long enough to be redelivered."""
+    with recorded("planner", ctx) as run:
+        await work(run, 0.5)
+    return _plan(x, ending, ctx.id, run)
+
+
+@service.task(process=True)
+def process_planner(x: int, ending: Ending = "plain", ctx: Context = Context()) -> Flow[int]:
+    with recorded("process_planner", ctx) as run:
+        work_blocking(run, 0.3)
+    return _plan(x, ending, ctx.id, run)
+
+
+def _plan(x: int, ending: Ending, step_id: str, run: str) -> Flow[int]:
+    """Return a flow that reveals which run of a step has returned it. If it succeeds, its result is `x + 1`."""
+    last = {
+        "plain": plain,
+        "nested": process_planner,
+        "delayed": plain.options(delay_s=8),
+        "broken": chain(broken).on_error(alert.partial(part="inner")),
+        "stop": stop,
+    }[ending]
+    return chain(gather((planned.call(each, step_id, run) for each in (x, 0)), into=total), last)
+
+
+@service.task
+async def planned(x: int, step_id: str, run: str, ctx: Context = Context()) -> int:
+    with recorded("planned", ctx):
+        record(FlowReturned(step_id, run))
+    return x
+
+
+# -- early stops, error handlers and resuming
+
+
+@service.task
+async def stop(x: int, ctx: Context = Context()) -> int:
+    with recorded("stop", ctx):
+        raise Skip("planned")
+
+
+@service.task
+async def after_stop(x: int, ctx: Context = Context()) -> int:
+    with recorded("after_stop", ctx):
+        return x + 1
+
+
+@service.task
+async def alert(failure: FlowFailure, part: str, ctx: Context = Context()) -> None:
+    with recorded("alert", ctx):
+        record(HandlerRan(failure.flow_id, part, ctx.id))
+
+
+@service.task
+def broken(x: int, ctx: Context = Context()) -> int:
+    """Fail until the client has repaired this step's flow."""
+    with recorded("broken", ctx):
+        if not repair_marker(ctx.id.rpartition(".")[0]).exists():
+            raise PlannedError
+    return x + 1
+
+
+@service.task
+async def signed(seconds: float, ctx: Context = Context()) -> tuple[str, str]:
+    """Return a result that differs for each run."""
+    with recorded("signed", ctx) as run:
+        await work(run, seconds)
+    return ctx.id, run
+
+
+@service.task
+async def signed_total(values: list[int | tuple[str, str]], ctx: Context = Context()) -> int:
+    """Record the results of `signed`, and combine the other results."""
+    with recorded("signed_total", ctx):
+        for value in values:
+            if isinstance(value, tuple):
+                record(ResultSeen(*value))
+        return weighted_sum(value for value in values if isinstance(value, int))
 
 
 # -- schedules and events

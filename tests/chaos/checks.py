@@ -8,19 +8,25 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator
+from itertools import combinations
 
 from fogactors.store.flows import FLOW, node_of
 from tests.chaos import app
 from tests.chaos.faults import LEASE_S, SLOTS, WORKERS
 from tests.chaos.ledger import (
     Cancelled,
+    Deduplicated,
     Exited,
     Fault,
     Finished,
+    FlowReturned,
     Handled,
+    HandlerRan,
+    HandlersDue,
     Healed,
     Ledger,
     Published,
+    ResultSeen,
     Snapshot,
     Started,
     StepReturned,
@@ -77,6 +83,17 @@ def unique_arguments_create_one_task(ledger: Ledger) -> Iterator[str]:
     return _conflicts((run.key, run.id) for run in ledger.runs_of("unique"))
 
 
+def unique_keys_are_held_until_failure(ledger: Ledger) -> Iterator[str]:
+    first_reads = {result.id: result for result in reversed(ledger[Finished])}
+    for earlier, later in combinations(ledger[Deduplicated], 2):
+        if earlier.key != later.key or (result := first_reads.get(earlier.id)) is None:
+            continue
+        if later.id == earlier.id and result.at < later.since:
+            yield f"{earlier.id} had failed, but still held its key at {ledger.time(later.since)}"
+        elif later.id != earlier.id and later.at < result.recorded - DELAY_TOLERANCE_S:
+            yield f"{later.id} was created at {ledger.time(later.at)}, before {earlier.id} had finished"
+
+
 def due_times_create_one_task(ledger: Ledger) -> Iterator[str]:
     return _conflicts((run.key, run.id) for run in ledger.runs_of("tick"))
 
@@ -92,6 +109,43 @@ def delays_are_respected(ledger: Ledger) -> Iterator[str]:
     for run in ledger[Started]:
         if run.at < not_before.get(run.id, 0.0) - DELAY_TOLERANCE_S:
             yield f"{_describe(ledger, run)} was not due until {ledger.time(not_before[run.id])}"
+
+
+# -- flows
+
+
+def one_returned_flow_runs(ledger: Ledger) -> Iterator[str]:
+    return _conflicts((step.id, step.run) for step in ledger[FlowReturned])
+
+
+def resumed_flows_keep_their_results(ledger: Ledger) -> Iterator[str]:
+    return _conflicts((result.id, result.run) for result in ledger[ResultSeen])
+
+
+def stopped_chains_do_not_continue(ledger: Ledger) -> Iterator[str]:
+    return (f"{_describe(ledger, run)} follows a step that raised Skip" for run in ledger.runs_of("after_stop"))
+
+
+def failures_create_one_handler_task(ledger: Ledger) -> Iterator[str]:
+    due = {flow.flow_id: flow.failures for flow in ledger[HandlersDue]}
+    for (flow_id, part), ids in _handler_tasks(ledger).items():
+        if flow_id in due and len(ids) > (failures := due[flow_id].get(part, 0)):
+            yield f"the {part} part of {flow_id} failed {failures} times, but its handler ran as {sorted(ids)}"
+
+
+def cancelled_flows_run_no_handlers(ledger: Ledger) -> Iterator[str]:
+    cancelled = {result.id for result in ledger[Finished] if result.state == "cancelled"}
+    for run in ledger[HandlerRan]:
+        if run.flow_id in cancelled:
+            yield f"{run.id} ran at {ledger.time(run.at)}, although its flow was cancelled"
+
+
+def _handler_tasks(ledger: Ledger) -> dict[tuple[str, str], set[str]]:
+    """Map each flow ID and part to the task IDs under which the part's error handler has run."""
+    ids: dict[tuple[str, str], set[str]] = defaultdict(set)
+    for run in ledger[HandlerRan]:
+        ids[run.flow_id, run.part].add(run.id)
+    return ids
 
 
 # -- cancellation
@@ -223,6 +277,14 @@ def confirmed_events_are_handled(ledger: Ledger) -> Iterator[str]:
             yield f"event {event.number}, published at {ledger.time(event.at)}, was lost"
 
 
+def error_handlers_run(ledger: Ledger) -> Iterator[str]:
+    tasks = _handler_tasks(ledger)
+    for flow in ledger[HandlersDue]:
+        for part, failures in flow.failures.items():
+            if len(ids := tasks[flow.flow_id, part]) < failures:
+                yield f"the {part} part of {flow.flow_id} failed {failures} times, but its handler ran as {sorted(ids)}"
+
+
 def failed_tasks_have_dead_letters(ledger: Ledger) -> Iterator[str]:
     failed = {result.id for result in ledger[Finished] if result.state == "failed" and not result.id.endswith(FLOW)}
     for task_id in sorted(failed.difference(ledger[Snapshot][-1].dead_letters)):
@@ -258,9 +320,15 @@ SAFETY: tuple[Check, ...] = (
     outcomes_never_change,
     steps_keep_their_results,
     unique_arguments_create_one_task,
+    unique_keys_are_held_until_failure,
     due_times_create_one_task,
     attempts_are_limited,
     delays_are_respected,
+    one_returned_flow_runs,
+    resumed_flows_keep_their_results,
+    stopped_chains_do_not_continue,
+    failures_create_one_handler_task,
+    cancelled_flows_run_no_handlers,
     cancelled_tasks_do_not_start,
     capacity_is_respected,
     redeliveries_join_running_attempts,
@@ -273,6 +341,7 @@ SAFETY: tuple[Check, ...] = (
 LIVENESS: tuple[Check, ...] = (
     confirmed_tasks_finish,
     confirmed_events_are_handled,
+    error_handlers_run,
     failed_tasks_have_dead_letters,
     schedules_continue,
     no_due_time_is_missed,

@@ -73,6 +73,43 @@ class StepReturned(Entry):
     value: str
 
 
+class FlowReturned(Entry):
+    """A step was called that belongs to the flow that the step `id` returned in `run`."""
+
+    id: str
+    run: str
+
+
+class ResultSeen(Entry):
+    """The client or a later step found that the result of the flow step `id` comes from `run`."""
+
+    id: str
+    run: str
+
+
+class HandlersDue(Entry):
+    """A flow has its final outcome. `failures` maps each of its parts to the number of times that the part failed."""
+
+    flow_id: str
+    failures: dict[str, int]
+
+
+class HandlerRan(Entry):
+    """The error handler of a part of a flow was called, as the task `id`."""
+
+    flow_id: str
+    part: str
+    id: str
+
+
+class Deduplicated(Entry):
+    """A submission of a unique task, which started at `since`, returned the task `id`."""
+
+    key: int
+    id: str
+    since: float
+
+
 class Published(Entry):
     number: int
 
@@ -129,6 +166,11 @@ _DECODER = msgspec.json.Decoder(
     | Started
     | Alive
     | StepReturned
+    | FlowReturned
+    | ResultSeen
+    | HandlersDue
+    | HandlerRan
+    | Deduplicated
     | Published
     | Handled
     | Fault
@@ -143,6 +185,11 @@ def record(entry: Entry) -> None:
     """Append an entry with a single write, so that entries from different processes do not interleave."""
     with Path(os.environ[VARIABLE]).open("ab", buffering=0) as file:
         file.write(msgspec.json.encode(entry) + b"\n")
+
+
+def repair_marker(flow_id: str) -> Path:
+    """Return the file that the client creates to remove the cause of a flow's failures."""
+    return Path(os.environ[VARIABLE]).with_name(f"{flow_id}.repaired")
 
 
 class Ledger:

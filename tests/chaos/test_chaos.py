@@ -14,7 +14,20 @@ import redis.asyncio
 
 from tests.chaos import app, checks, ledger
 from tests.chaos.faults import SETTINGS, Cluster, PlannedFault, plan_faults
-from tests.chaos.ledger import Fault, Finished, Healed, Ledger, Snapshot, Submitted, Unexpected, record
+from tests.chaos.ledger import (
+    Deduplicated,
+    Fault,
+    Finished,
+    FlowReturned,
+    HandlerRan,
+    Healed,
+    Ledger,
+    ResultSeen,
+    Snapshot,
+    Submitted,
+    Unexpected,
+    record,
+)
 from tests.chaos.workload import read_result, submit_workload
 from tests.integration.conftest import VARIABLES
 from tests.integration.fog import DEADLINE_S, Fog, Services, apply_topology, open_store, own_vhost
@@ -63,17 +76,18 @@ class Experiment:
         """Submit operations and inject faults for `seconds`. Fail the test if a guarantee is violated."""
         try:
             async with Cluster.start(self._services, self._folder) as cluster:
-                environment = cluster.route("client", self._services).environment() | Fog.variables(SETTINGS)
-                for name, value in environment.items():
+                services = cluster.route("client", self._services)
+                for name, value in (services.environment() | Fog.variables(SETTINGS)).items():
                     self._monkeypatch.setenv(name, value)
-                async with app.service, anyio.create_task_group() as operations:
+                async with app.service:
                     await app.service.schedules.add("added_tick", app.added_tick.call(), seconds=3, overlap="queue")
-                    async with anyio.create_task_group() as chaos:
-                        chaos.start_soon(self._inject, cluster, plan_faults(seed, seconds, fault_durations_s))
-                        await submit_workload(seed, seconds, operations.start_soon)
-                    record(Healed())
-                    await self._recover()
-                    operations.cancel_scope.cancel()
+                    async with anyio.create_task_group() as operations:
+                        async with anyio.create_task_group() as chaos:
+                            chaos.start_soon(self._inject, cluster, plan_faults(seed, seconds, fault_durations_s))
+                            await submit_workload(seed, seconds, services, operations.start_soon)
+                        record(Healed())
+                        operations.cancel_scope.deadline = deadline = anyio.current_time() + RECOVERY_S
+                    await self._recover(deadline)
                 await cluster.stop()
         finally:
             print(self._summary(seed))  # noqa: T201
@@ -81,6 +95,7 @@ class Experiment:
         if found := checks.violations(entries, checks.ALL):
             pytest.fail("\n".join([f"Seed {seed} has {len(found)} violations:", *found[:MAX_REPORTED]]), pytrace=False)
         assert len(entries[Submitted]) > seconds, "too few operations were confirmed to check anything"
+        assert all(entries[kind] for kind in (FlowReturned, ResultSeen, HandlerRan, Deduplicated))
 
     async def _inject(self, cluster: Cluster, plan: Iterator[PlannedFault]) -> None:
         await cluster.inject(plan)
@@ -88,9 +103,10 @@ class Experiment:
     async def _server_url(self) -> str:
         return self._services.redis_url
 
-    async def _recover(self) -> None:
+    async def _recover(self, deadline: float) -> None:
         """Wait for all work to finish, and then read every result a second time."""
-        with anyio.move_on_after(RECOVERY_S):  # After a timeout, the checks report what is missing.
+        record(await self._snapshot())  # The checks need one even if the deadline has passed.
+        with anyio.CancelScope(deadline=deadline):  # After a timeout, the checks report what is missing.
             await self._wait_for(checks.LIVENESS)
             for name in app.SCHEDULES:
                 await app.service.schedules.pause(name)

@@ -6,20 +6,41 @@ import json
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
+from itertools import cycle
 from random import Random
-from typing import Any
+from typing import Any, TypeVar
 
 import anyio
 
-from fogactors import chain, gather
+from fogactors import Flow, chain, gather
 from fogactors.errors import BusError, StoreError
+from fogactors.messages import TaskResult
+from fogactors.ops.dlq import Operator, Selection
 from tests.chaos import app
-from tests.chaos.ledger import Cancelled, Finished, Published, Submitted, Unexpected, record
+from tests.chaos.ledger import (
+    Cancelled,
+    Deduplicated,
+    Finished,
+    HandlersDue,
+    Published,
+    ResultSeen,
+    Submitted,
+    Unexpected,
+    record,
+    repair_marker,
+)
+from tests.integration.fog import Services, connected, open_store
 
 OPERATIONS_PER_S = 6
 RATE_BACKLOG = 40
 """The number of rate-limited tasks to submit at once. The randomly chosen tasks alone would not reach the limit."""
 RESULT_TIMEOUT_S = 3600
+RETRY_S = 0.5
+SCENARIO_INTERVAL = 6
+"""The number of operations per scenario. Scenarios take turns, so that even a short workload includes all of them."""
+MAX_RESUMES = 8
+"""When to stop resuming a flow. Lost replies and steps that fail late cause a few more failures than planned."""
 
 INCREMENTS = {
     app.plain: 14,
@@ -33,26 +54,30 @@ INCREMENTS = {
     app.one_process: 1,
     app.rated: 1,
     app.parent: 1,
+    app.planner: 1,
+    app.process_planner: 1,
 }
 """The tasks that return their argument plus one, and their relative frequencies."""
 
+T = TypeVar("T")
 Operation = Callable[[int, Random], Awaitable[None]]
 
 
-async def submit_workload(seed: int, seconds: float, start_soon: Callable[..., None]) -> None:
+async def submit_workload(seed: int, seconds: float, services: Services, start_soon: Callable[..., None]) -> None:
     """Start operations at a steady rate. They continue in the caller's task group until they have an outcome."""
+    scenarios = cycle(_scenarios(services))
     for number in range(RATE_BACKLOG):
         start_soon(_perform, submit_rated, number, Random(seed))
     began = anyio.current_time()
     for number in range(round(seconds * OPERATIONS_PER_S)):
         await anyio.sleep_until(began + number / OPERATIONS_PER_S)
         rng = Random(f"{seed} {number}")
-        start_soon(_perform, _choose(OPERATIONS, rng), number, rng)
+        start_soon(_perform, _choose(OPERATIONS, rng) if number % SCENARIO_INTERVAL else next(scenarios), number, rng)
 
 
 async def read_result(task_id: str) -> None:
     result = await app.service.wait(task_id, RESULT_TIMEOUT_S)
-    value = json.loads(bytes(result.value)) if result.state == "succeeded" else None
+    value = json.loads(bytes(result.value)) if result.state == "succeeded" and result.value else None
     error = f"{result.error.type}: {result.error.message}" if result.error else ""
     record(Finished(task_id, result.state, value, result.finished.timestamp(), error))
 
@@ -63,7 +88,15 @@ async def _perform(operation: Operation, number: int, rng: Random) -> None:
     except (BusError, StoreError):
         pass  # Nothing is guaranteed about an operation that was not confirmed.
     except Exception as error:
-        record(Unexpected("client", f"{operation.__name__} raised {error!r}"))
+        record(Unexpected("client", f"{operation!r} raised {error!r}"))
+
+
+async def _retry(action: Callable[[], Awaitable[T]]) -> T:
+    """Repeat an action until the servers confirm it."""
+    while True:
+        with suppress(BusError, StoreError):
+            return await action()
+        await anyio.sleep(RETRY_S)
 
 
 async def _expect(task_id: str, state: str, value: int | None = None, not_before: float = 0.0) -> None:
@@ -95,6 +128,8 @@ def _random_flow(x: int, rng: Random, depth: int, *, is_first: bool) -> tuple[An
     parts = [_random_flow(x, rng, rng.randrange(depth), is_first=is_first) for _ in range(rng.randint(2, 3))]
     members, expected = [member for member, _ in parts], app.weighted_sum(value for _, value in parts)
     if rng.random() < 0.2:
+        members.insert(0, chain(app.stop.call(0), app.after_stop))  # This member is left out of the results.
+    elif rng.random() < 0.25:
         return gather([*members, app.failing.call(0)], into=app.lenient_total, errors="return"), expected
     return gather(members, into=rng.choice([app.total, app.paged_total])), expected
 
@@ -123,11 +158,6 @@ async def submit_flow(number: int, rng: Random) -> None:
     await _expect((await flow.submit()).id, "succeeded", expected)
 
 
-async def submit_failing_flow(number: int, _: Random) -> None:
-    flow = chain(app.plain.call(number), gather([app.plain, app.failing], into=app.total))
-    await _expect((await flow.submit()).id, "failed")
-
-
 async def publish_event(number: int, _: Random) -> None:
     await app.service.publish(app.EVENT, number)
     record(Published(number))
@@ -140,7 +170,7 @@ async def cancel_task(number: int, rng: Random) -> None:
 
 async def cancel_flow(number: int, rng: Random) -> None:
     flow = chain(app.plain.options(delay_s=rng.choice([1, 8, 12])).call(number), app.two_at_once)
-    await _cancel_soon((await flow.submit()).id, number + 2, rng)
+    await _cancel_soon((await _with_handler(flow, "outer").submit()).id, number + 2, rng)
 
 
 async def _cancel_soon(task_id: str, value: int, rng: Random) -> None:
@@ -161,6 +191,135 @@ OPERATIONS: dict[Operation, int] = {
     cancel_task: 8,
     cancel_flow: 8,
     submit_failing_task: 2,
-    submit_failing_flow: 2,
 }
-"""The operations and their relative frequencies."""
+"""The random operations and their relative frequencies."""
+
+
+# -- scenarios
+
+
+def _scenarios(services: Services) -> list[Operation]:
+    """Return the operations that every workload includes. The slowest come first."""
+    replay = partial(_replay_failed_steps, services)
+    return [
+        partial(resume_flow, replay, _broken_returned_flow),
+        partial(resume_flow, _resume_by_handle, _broken_siblings),
+        partial(resume_flow, replay, _broken_siblings),
+        partial(resume_flow, _resume_by_handle, _broken_returned_flow),
+        resubmit_unique,
+        cancel_returned_flow,
+        return_nested_flows,
+        fail_flow,
+        fail_member,
+        stop_flow,
+    ]
+
+
+def _with_handler(flow: Flow[Any], part: str) -> Flow[Any]:
+    return flow.on_error(app.alert.partial(part=part))
+
+
+async def _expect_flow(flow: Flow[Any], state: str, value: int | None = None, **failures: int) -> None:
+    """Submit a flow. `failures` names the parts that fail, and no other part may run its handler."""
+    handle = await _retry(_with_handler(flow, "outer").submit)
+    record(HandlersDue(handle.id, failures))
+    await _expect(handle.id, state, value)
+
+
+async def return_nested_flows(number: int, _: Random) -> None:
+    flow = gather([app.planner.call(number), app.process_planner.call(0, "nested")], into=app.total)
+    await _expect_flow(flow, "succeeded", app.weighted_sum([number + 1, 1]))
+
+
+async def cancel_returned_flow(number: int, rng: Random) -> None:
+    flow = _with_handler(chain(app.planner.call(number, "delayed"), app.plain), "outer")
+    await _cancel_soon((await _retry(flow.submit)).id, number + 2, rng)
+
+
+async def stop_flow(number: int, _: Random) -> None:
+    await _expect_flow(chain(app.process_planner.call(number, "stop"), app.after_stop), "succeeded")
+
+
+async def fail_flow(number: int, _: Random) -> None:
+    members = [_with_handler(chain(app.plain, app.flaky), "unaffected"), app.failing, app.failing]
+    flow = chain(app.plain.call(number), _with_handler(gather(members), "inner"), app.total)
+    await _expect_flow(flow, "failed", inner=1, outer=1)
+
+
+async def fail_member(number: int, _: Random) -> None:
+    members = [app.plain.call(number), app.planner.call(0, "broken")]
+    await _expect_flow(gather(members, into=app.lenient_total, errors="return"), "succeeded", number + 1, inner=1)
+
+
+async def resubmit_unique(number: int, _: Random) -> None:
+    """Submit a unique task twice while it is delayed, and again after it has failed."""
+
+    async def submit(delay_s: float | None = None) -> str:
+        since = time.time()
+        handle = await app.unique_failing.options(delay_s=delay_s).submit(number)
+        record(Deduplicated(number, handle.id, since))
+        return handle.id
+
+    for task_id in {await _retry(partial(submit, 3)), await _retry(submit)}:
+        await _expect(task_id, "failed")
+    await _expect(await _retry(submit), "failed")
+
+
+async def resume_flow(
+    resume: Callable[[str], Awaitable[None]], broken: Callable[[int], Flow[int]], number: int, rng: Random
+) -> None:
+    """Resume a flow until it succeeds. When it first fails, its other steps are finished, running or waiting."""
+    task, arguments, _ = _random_task(rng)
+    others = [
+        app.signed.call(0),
+        app.signed.call(2),
+        chain(app.signed.options(delay_s=1).call(0), task.call(0, **arguments)),
+    ]
+    flow = gather([broken(number), _with_handler(gather(others, into=app.signed_total), "unaffected")], into=app.total)
+    handle = await _retry(_with_handler(flow, "outer").submit)
+    record(Submitted(handle.id, ["succeeded"], app.weighted_sum([number + 1, 1])))
+    futile_resumes = rng.randrange(2)
+    while _should_resume(result := await handle.outcome(RESULT_TIMEOUT_S)):
+        await anyio.sleep(rng.choice([0, RETRY_S, 2]))  # The flow may or may not be closed by now.
+        if result.generation >= futile_resumes:
+            repair_marker(handle.id).touch()
+        try:
+            await _record_signed_results(handle.id)
+            await resume(handle.id)
+        except (BusError, StoreError):
+            await anyio.sleep(RETRY_S)
+    # After a lost reply, the client may miss a failure, so only the generation tells how many there were.
+    failures = result.generation + (result.state == "failed")
+    record(HandlersDue(handle.id, {"inner": failures, "outer": failures}))
+    await read_result(handle.id)
+
+
+def _should_resume(result: TaskResult) -> bool:
+    return result.error is not None and result.error.type.endswith("PlannedError") and result.generation < MAX_RESUMES
+
+
+def _broken_returned_flow(x: int) -> Flow[int]:
+    return chain(app.planner.call(x, "broken"))
+
+
+def _broken_siblings(x: int) -> Flow[int]:
+    siblings = gather([app.broken, app.broken.call(-1)], into=app.total)
+    return chain(app.plain.call(x - 1), _with_handler(siblings, "inner"))
+
+
+async def _record_signed_results(flow_id: str) -> None:
+    async for step in app.service.flow(flow_id).steps():
+        if (step.name, step.state) == (app.signed.name, "succeeded"):
+            record(ResultSeen(*await app.service.handle(step.task_id).result(RESULT_TIMEOUT_S)))
+
+
+async def _resume_by_handle(flow_id: str) -> None:
+    await app.service.flow(flow_id).resume()
+
+
+async def _replay_failed_steps(services: Services, flow_id: str) -> None:
+    """Replay the dead letters of a flow's failed steps. This has no effect until the reaper has indexed them."""
+    failed = [step.task_id async for step in app.service.flow(flow_id).steps() if step.state == "failed"]
+    if failed:
+        async with connected(services) as bus, open_store(services) as store:
+            await Operator(bus, store).replay(Selection(ids=tuple(failed)))
