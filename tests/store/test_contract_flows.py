@@ -173,6 +173,7 @@ async def test_later_run_of_a_step_discards_the_staged_nodes_of_an_earlier_run(s
 
     early = returned(await flows.reserve(ID, 1, 0, "early", [step(1)]))
     assert await flows.stage(ID, 1, 0, "early", early, is_last=False) == "staged"
+    await store.cancel(result(2, "cancelled"))
     assert (await take(store), await states(store)) == ([], ["submitted"])
     late = returned(await flows.reserve(ID, 1, 0, "late", [step(1)]))
     assert await flows.stage(ID, 1, 0, "early", early, is_last=True) == "wait"
@@ -260,6 +261,12 @@ async def test_resumed_flow_no_longer_expires(store):
     assert await store.flows.resume(ID) == "resumed"
     for key in ("", ":open", ":pending", ":ready"):
         assert await store.transport.command("read a TTL", "PTTL", f"fog:flow:{ID}{key}") == -1
+
+
+async def test_replay_cannot_resume_a_flow_that_was_closed_as_corrupt(store):
+    await store.flows.add(HEAD, joined(), 60)
+    await store.flows.close(ID, 60)
+    assert await store.flows.resume(ID, 1, 1) == "incomplete"
 
 
 async def test_partially_submitted_flow_cannot_be_resumed(store):

@@ -137,7 +137,8 @@ local is_running = not has(flow, END)
 if step > 0 and number_at(flow, 'generation:' .. step) >= wanted then return 'unchanged' end
 if not is_running and not has_failed(flow) then return 'not needed' end
 local is_abandoned = (tonumber(redis.call('HGET', flow, 'lease')) or math.huge) <= now_ms()
-if is_abandoned or not is_running and not is_resumable(flow, id) then return 'incomplete' end
+local is_intact = is_running and redis.call('ZSCORE', DUE, id) or is_resumable(flow, id)
+if is_abandoned or not is_intact then return 'incomplete' end
 if step > 0 and not has(flow, 'task:' .. step) then return 'not needed' end
 if step == 0 and is_running then return 'unchanged' end
 local rejected = has(flow, 'kept') and rejection('flows') or measure().is_full and out_of_memory()
@@ -192,6 +193,7 @@ redis.call('HSET', flow, 'task:' .. ARGV[2], ARGV[4])
 _CLOSE: Final = script("""
 -- ARGV: ttl, the generation that has finished ('' for a corrupt flow), the ttl if the flow can be resumed.
 local generation = tonumber(ARGV[3])
+if generation and not has(flow, END) then return end
 if generation and (generation < number_at(flow, 'generation:0') or redis.call('EXISTS', handlers) == 1) then return end
 local is_kept = generation and is_resumable(flow, id)
 if redis.call('ZREM', DUE, id) == 0 then return end
@@ -264,7 +266,7 @@ _STEPS: Final = script("""
 local steps, is_running, number, last = {}, not has(flow, END), tonumber(ARGV[2]), number_at(flow, 'steps')
 while number <= last and #steps < PAGE do
   local node = node_of(flow, number)
-  if node and (not node.parent or is_replaced(flow, node.parent)) then -- Other nodes are staged or were discarded.
+  if is_part(flow, node) then
     local result, lease = redis.call('HGET', flow, 'result:' .. number), redis.call('ZSCORE', taken, number)
     local is_submitted = lease and (is_running or tonumber(lease) == math.huge)
     local state = result and state_of(result) or is_submitted and 'submitted' or is_running and 'pending' or 'cancelled'

@@ -53,6 +53,9 @@ local function is_replaced(flow, number)
   return state_of(redis.call('HGET', flow, 'result:' .. number) or '') == 'replaced'
 end
 
+-- Returns false for a node that is only staged, or was discarded.
+local function is_part(flow, node) return node and (not node.parent or is_replaced(flow, node.parent)) end
+
 -- Returns the slot that a step fills with this result, if any.
 local function slot_of(node, result)
   local state, _, is_skipped = state_of(result)
@@ -304,7 +307,7 @@ local function flow_on_recorded(key, result)
     return fill(flow, END, 0)
   end
   local node = node_of(flow, number)
-  if node then on_step_result(flow, id, node, result) end
+  if is_part(flow, node) then on_step_result(flow, id, node, result) end
 end
 """
 """Lua code that is prepended to every script that stores results."""
