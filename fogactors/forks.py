@@ -19,20 +19,27 @@ class Process(NamedTuple):
         pid: The process ID.
         is_preloading: Whether this is a uWSGI process that loads the application and then forks the workers. Without
             a master, that process later becomes the first worker, and then counts as a new process.
+        uses_gevent: Whether gevent has patched `threading`. Threads and locks from before the patch do not cooperate
+            with gevent, so a patched process also counts as a new process.
     """
 
     pid: int
     is_preloading: bool
+    uses_gevent: bool
 
 
 def current_process() -> Process:
     """Return the identity of this process."""
-    pid = os.getpid()
+    pid, monkey = os.getpid(), sys.modules.get("gevent.monkey")
+    return Process(pid, _is_preloading(pid), monkey is not None and monkey.is_module_patched("threading"))
+
+
+def _is_preloading(pid: int) -> bool:
     uwsgi: Any = sys.modules.get("uwsgi")
     if not hasattr(uwsgi, "worker_id") or uwsgi.worker_id():
-        return Process(pid, False)
+        return False
     master = uwsgi.masterpid()  # Mules and spoolers have no worker ID either, but they always have a master.
-    return Process(pid, pid == master if master else uwsgi.numproc > 1)
+    return pid == master if master else uwsgi.numproc > 1
 
 
 def at_fork(**hooks: Callable[[], object]) -> None:

@@ -11,17 +11,13 @@ share gevent's locks with another thread.
 from __future__ import annotations
 
 import asyncio
-import sys
-from collections.abc import Generator
-from contextlib import closing, contextmanager
 from importlib import import_module
 from typing import Any
 
 
 def hide_from_other_greenlets(loop: asyncio.AbstractEventLoop) -> None:
-    """If gevent has patched `threading`, unset the running loop whenever `loop` yields to another greenlet."""
-    if (hub := _hub()) is None:
-        return
+    """Unset the running loop whenever `loop` yields to another greenlet."""
+    hub = import_module("gevent").get_hub()
     suspended: object = None
     outer: asyncio.AbstractEventLoop | None = None
 
@@ -40,23 +36,3 @@ def hide_from_other_greenlets(loop: asyncio.AbstractEventLoop) -> None:
 
     # Wrapping the selector would not suffice, because the loop also yields when it starts a thread or waits for a lock.
     previous = import_module("greenlet").settrace(on_switch)
-
-
-@contextmanager
-def keep_hub_alive() -> Generator[None]:
-    """Prevent gevent from reporting a deadlock while a greenlet waits for the loop.
-
-    If the loop started before gevent patched `threading`, it runs in a native thread, which gevent is not aware of.
-    """
-    if (hub := _hub()) is None:
-        yield
-        return
-    with closing(hub.loop.async_()) as watcher:
-        watcher.start(lambda: None)
-        yield
-
-
-def _hub() -> Any:
-    """Return gevent's hub for this thread, or `None` unless gevent has patched `threading`."""
-    monkey = sys.modules.get("gevent.monkey")
-    return import_module("gevent").get_hub() if monkey and monkey.is_module_patched("threading") else None

@@ -26,7 +26,7 @@ from typing import Any, Final, TypeVar
 
 import anyio
 
-from fogactors.blocking.greenlets import hide_from_other_greenlets, keep_hub_alive
+from fogactors.blocking.greenlets import hide_from_other_greenlets
 from fogactors.bridge import LOOP_STOPPED, LoopCall, in_event_loop, in_new_thread
 from fogactors.errors import BusUnavailable, ConfigError
 from fogactors.forks import Process, at_fork, current_process
@@ -56,7 +56,8 @@ class LoopThread:
         self._paused_by: int | None = None
         self._loop = _new_loop(self._busy)
         self._thread = threading.Thread()
-        hide_from_other_greenlets(self._loop)
+        if self.process.uses_gevent:
+            hide_from_other_greenlets(self._loop)
         self._begin()
 
     @property
@@ -66,8 +67,7 @@ class LoopThread:
     @contextmanager
     def running(self) -> Generator[None]:
         """Keep the loop running during the `with` block. Use this to wait for a call that `start` returned."""
-        with keep_hub_alive():
-            yield
+        yield
 
     def start(self, function: Callable[..., Awaitable[T]], *args: Any, lends_thread: bool = False) -> LoopCall[T]:
         """Start running a function in the loop. The call is cancelled if the loop stops.

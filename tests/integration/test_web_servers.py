@@ -209,7 +209,7 @@ def test_loop_greenlet_does_not_run_in_forked_child(site: Site):
 
 
 def test_gevent_can_patch_after_first_use(site: Site):
-    site.run(
+    output = site.run(
         """
         from web_app import double, shop
         shop.blocking.submit(double, 0).result(timeout=10)
@@ -221,6 +221,7 @@ def test_gevent_can_patch_after_first_use(site: Site):
         assert results == list(range(0, 100, 2))
         """
     )
+    assert "Traceback" not in output
 
 
 def test_handler_can_use_blocking_api_if_gevent_patches_after_import(site: Site):
