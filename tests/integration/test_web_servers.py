@@ -208,6 +208,41 @@ def test_loop_greenlet_does_not_run_in_forked_child(site: Site):
     assert "Traceback" not in output
 
 
+def test_event_loop_in_another_greenlet_does_not_affect_background_loop(site: Site):
+    site.run(
+        """
+        import gevent.monkey
+        gevent.monkey.patch_all()
+        import asyncio, threading
+        from fogactors.blocking.loop import current
+
+        entered, started, exited = threading.Event(), threading.Event(), threading.Event()
+
+        async def numbers():
+            yield 1
+            yield 2
+
+        async def background():
+            while not entered.is_set():
+                await asyncio.sleep(0.001)
+            await anext(generator := numbers())
+            started.set()
+            while not exited.is_set():
+                await asyncio.sleep(0.001)
+            return await anext(generator, "closed")
+
+        async def other():
+            entered.set()
+            assert started.wait(10)
+
+        call = current().start(background)
+        asyncio.run(other())
+        exited.set()
+        assert call.result(10) == 2
+        """
+    )
+
+
 def test_gevent_can_patch_after_first_use(site: Site):
     output = site.run(
         """
