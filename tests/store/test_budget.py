@@ -14,6 +14,7 @@ from fogactors.store import AttemptStart, DeadLetterEntry, Keyspace, Store, loca
 from fogactors.store.budget import LEDGER_PAGE, MIN_RETENTION_S, Backpressure, FlowBackpressure
 from fogactors.store.flows import END, START, FlowNode
 from fogactors.store.history import MIN_SHARE
+from fogactors.store.limits import FRONT, Permit
 from fogactors.testing.store import KitKeyspace
 from tests.store import test_contract_flows as flows
 from tests.store.test_contract_schedules import stored
@@ -621,3 +622,15 @@ async def test_deleting_every_key_frees_all_counted_memory(store, keyspace):
     await overflow(store, keyspace)
     keyspace.delete("*")
     assert keyspace.database.memory_bytes == 0
+
+
+async def test_backlog_of_a_limit_stops_growing_but_accepts_urgent_tasks(store):
+    def permit(number: int, level: int = 1) -> Permit:
+        return Permit("shop work ", "channel", f"{number:05}", str(number), 1, 0.0, 600, level)
+
+    for number in range(FRONT + 100):
+        await store.limits.acquire(permit(number))
+    [backlog] = await store.limits.backlogs()
+    assert (backlog.waiting, backlog.is_partial) == (FRONT, True)
+    await store.limits.release(permit(0), 1.0)
+    assert await store.limits.acquire(permit(2 * FRONT, level=0)) is None

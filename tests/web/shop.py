@@ -36,6 +36,11 @@ async def export(month: str, ctx: Context = Context()) -> None:
     await anyio.sleep_forever()
 
 
+@shop.task(name="shop.remind", rate="1/h")
+async def remind(order: str) -> None:
+    """Remind a customer to pay for an order."""
+
+
 @shop.task(name="shop.refund")
 async def refund(order: str) -> None:
     """Pay an order back."""

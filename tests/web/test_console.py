@@ -142,6 +142,11 @@ async def test_failed_tasks_can_be_replayed_by_argument(up, operator):
     await operator.sees(f"/task?id={id_}", "Attempt 1 of replay 1")
 
 
+async def test_queues_page_shows_the_backlog_of_a_limit(up, operator):
+    await up.submit(shop.remind, "late-1", "late-2", "late-3")
+    await operator.sees("/queues", "shop.remind shop 1/h 2 2 h")
+
+
 async def test_task_in_paused_queue_can_be_found_and_cancelled(up, operator):
     await operator.sees("/queues", "work.shop")
     await operator.act("pause-queues", id="work.shop.heavy")
