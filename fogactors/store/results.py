@@ -17,7 +17,7 @@ from fogactors.errors import MessageTooLarge
 from fogactors.messages import TaskResult
 from fogactors.store.budget import BUDGET, CANCELLATION_BYTES, EVICTION, Backpressure, FlowBackpressure
 from fogactors.store.finished import FINISHED, chunks_of
-from fogactors.store.flows import FLOW_BACKPRESSURE, ON_RECORDED
+from fogactors.store.flows import FLOW, FLOW_BACKPRESSURE, ON_RECORDED
 from fogactors.store.holds import RETAIN
 from fogactors.store.transport import LuaScript, Operations, ttl_ms
 from fogactors.store.unique import UNIQUE
@@ -347,7 +347,8 @@ class ResultOperations(Operations):
 
     async def restore_cancelled(self, cancelled: Mapping[str, int]) -> None:
         """Add the cancellations that the store has lost. The argument has the format that `cancelled` returns."""
-        members = [f"{generation}:{task_id}" for task_id, generation in cancelled.items()]
+        # A cancellation applies to all generations of a flow, and the generation of an erased flow is not known.
+        members = [f"{0 if id_.endswith(FLOW) else generation}:{id_}" for id_, generation in cancelled.items()]
         for start in range(0, len(members), FINISHED_BATCH):
             args = [ttl_ms(CANCEL_KEEP_S), *members[start : start + FINISHED_BATCH]]
             await self.transport.run("restore the cancellations", _RESTORE_CANCELLED, [CANCELLED], args)

@@ -160,6 +160,27 @@ async def test_client_that_saw_a_flow_finish_does_not_report_it_lost():
             await handle.outcome(0.2)
 
 
+async def test_client_that_saw_a_flow_fail_reports_its_loss_after_a_resume():
+    async with shop.testing(roles=("tier-executor",), timings=FAST) as fog:
+        fog.fail_next(times, OSError)
+        handle = await chain(times.call(1)).submit()
+        assert (await handle.outcome(30)).state == "failed"
+        await eventually(lambda: not fog.store.keys("fog:flow:due"), "the closed flow")
+        await local_store(fog.store).flows.resume(handle.id)  # No step is published that could reveal the loss.
+        fog.store.delete("*")
+        with raises(TaskFailed, type="FlowLost"):
+            await handle.result(10)
+
+
+async def test_erased_flow_that_was_cancelled_after_a_resume_stays_cancelled():
+    async with shop.testing(roles=(), timings=FAST) as fog:
+        handle = await chain(times.call(1)).submit()
+        fog.store.delete("*")
+        await local_store(fog.store).restore_cancelled({handle.id: 1})
+        with pytest.raises(TaskCancelled):
+            await handle.result(30)
+
+
 async def test_erased_flow_that_was_cancelled_stays_cancelled():
     async with shop.testing(roles=(), timings=FAST) as fog:
         handle = await chain(times.call(1)).submit()

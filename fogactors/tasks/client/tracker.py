@@ -27,7 +27,7 @@ from fogactors.store.breaker import is_corrupt
 from fogactors.store.flows import FLOW, node_of
 from fogactors.store.results import RESULT_PREFIX
 from fogactors.tasks.commands import COMMAND_WAIT_S, CommandClient
-from fogactors.tasks.data_loss import LOST, finish_if_lost
+from fogactors.tasks.data_loss import finish_if_lost
 from fogactors.tasks.event_log import log_event
 from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.tasks.times import utc_now
@@ -138,7 +138,7 @@ class Tracker:
         return result
 
     def _remember(self, flow: TaskResult) -> None:
-        if flow.error is None or flow.error.type != LOST.type:
+        if flow.state != "failed":  # Any client can resume a failed flow, so it may be running when it is lost.
             self._finished_flows[flow.task_id] = flow.state
             if len(self._finished_flows) > REMEMBERED_FLOWS:
                 del self._finished_flows[next(iter(self._finished_flows))]
