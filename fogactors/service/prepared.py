@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
+from fogactors.blocking.facade import Facade
 from fogactors.blocking.handle import BlockingFlowHandle, BlockingHandle
 from fogactors.errors import ConfigError, PartiallySubmitted, TaskDefinitionError
-from fogactors.tasks.flows.define import Flow
+from fogactors.tasks.flows.define import Flow, chain, empty_handle
 from fogactors.tasks.task import TaskCall, TaskDef
 
 if TYPE_CHECKING:
@@ -55,7 +57,7 @@ def prepare(work: TaskCall[R] | Flow[R]) -> Prepared[R]:
         return _prepare_flow(work)
     if not isinstance(work, TaskCall):  # pyright: ignore[reportUnnecessaryIsInstance]
         raise TaskDefinitionError(f"expected a flow or a call, such as task.call(...), not {work!r:.80}")
-    return _prepare_task(work)
+    return _prepare_flow(chain(work)) if work.task.returns_flow else _prepare_task(work)
 
 
 def _prepare_task(call: TaskCall[R]) -> Prepared[R]:
@@ -73,6 +75,9 @@ def _prepare_task(call: TaskCall[R]) -> Prepared[R]:
 
 
 def _prepare_flow(flow: Flow[R]) -> Prepared[R]:
+    if flow.first is None:
+        handle = BlockingFlowHandle(_NoService(), empty_handle(flow))
+        return Prepared(handle.id, lambda: handle)
     service = _service_of(flow.first)
     submission = service.blocking.ask(lambda _: service.submission(flow))
     submission.load()  # Read the generators here, because they may depend on the calling thread and its transaction.
@@ -88,3 +93,10 @@ def _service_of(task: TaskDef[..., Any]) -> Service:
     if task.service is None:
         raise TaskDefinitionError(f"task {task.name} is not registered with a service; use `@service.task`")
     return cast("Service", task.service)
+
+
+class _NoService(Facade[None]):
+    """The facade for the handle of an empty flow, which has no tasks and therefore belongs to no service."""
+
+    def _create(self) -> AbstractAsyncContextManager[None]:
+        return nullcontext()

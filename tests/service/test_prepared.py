@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from fogactors import Service, chain, gather
+from fogactors import Flow, Service, chain, gather
 from fogactors.errors import ConfigError, MessageTooLarge, NoTierFits, TaskDefinitionError
 from fogactors.service.prepared import prepare
 
@@ -14,6 +14,11 @@ shop = Service("prepared", url="memory://")
 @shop.task
 def echo(text: str) -> str:
     return text
+
+
+@shop.task
+def twice(text: str) -> Flow[list[str]]:
+    return gather([echo.call(text), echo.call(text)])
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -42,6 +47,16 @@ def test_generator_is_read_before_submission():
     texts.clear()
     prepared.submit()
     assert prepared.handle.result(timeout=30) == ["a", "b"]
+
+
+@pytest.mark.parametrize(
+    ("work", "result"), [(gather([]), []), (twice.call("a"), ["a", "a"])], ids=["empty gather", "returned flow"]
+)
+def test_handle_has_the_reserved_id_and_the_result(work, result):
+    prepared = prepare(work)
+    reserved_id = prepared.id
+    prepared.submit()
+    assert (prepared.handle.id, prepared.handle.result(timeout=30)) == (reserved_id, result)
 
 
 @pytest.mark.parametrize("wrap", [lambda call: call, chain], ids=["task", "flow"])
