@@ -43,7 +43,7 @@ highlight_language = "python"
 
 default_role = "name"  # defined in api_reference.py
 autodoc_member_order = "bysource"
-autodoc_mock_imports = ["django"]  # Django 6 does not support Python 3.11
+autodoc_mock_imports = ["asgiref", "django"]  # the documentation environment does not include Django
 autodoc_preserve_defaults = True
 autoclass_content = "both"
 napoleon_numpy_docstring = False
