@@ -254,6 +254,15 @@ async def test_step_that_is_cancelled_just_after_a_resume_runs_again(store):
     assert [(each.number, each.generation) for each in (await store.flows.take(ID, 10, 60)).steps] == [(1, 1), (2, 1)]
 
 
+async def test_resume_skips_a_generation_that_finished_after_a_restore(store):
+    await store.flows.add(HEAD, joined(), 60)
+    assert await take(store) == [1, 2]
+    await store.record(result(1, "failed"))
+    await store.record(result(1, generation=1))  # The restore has undone the resume that started this run.
+    await store.flows.resume(ID)
+    assert [(each.number, each.generation) for each in (await store.flows.take(ID, 10, 60)).steps] == [(1, 2)]
+
+
 async def test_resumed_flow_no_longer_expires(store):
     await store.flows.add(HEAD, joined(), 60)
     await store.record(result(1, "failed"))

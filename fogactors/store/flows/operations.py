@@ -152,6 +152,9 @@ for i = 1, number_at(flow, 'halted') do
     redis.call('ZADD', RESUMED, now_ms(), generation .. ':' .. id .. '.' .. number)
     redis.call('PEXPIRE', RESUMED, ARGV[4])
   end
+  -- After a restore, the step may have finished in a later generation, which executors would discard as a duplicate.
+  local latest = redis.pcall('GET', 'fog:result:' .. id .. '.' .. number)
+  if type(latest) == 'string' then generation = math.max(generation, (select(2, state_of(latest)))) end
   restart(flow, number, generation + 1)
   redis.call('HDEL', flow, 'halted:' .. i)
 end
