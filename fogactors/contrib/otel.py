@@ -9,12 +9,12 @@ from __future__ import annotations
 from asyncio import CancelledError
 from collections.abc import Generator
 from contextlib import contextmanager
-from contextvars import ContextVar
+from contextvars import Token
 from typing import Final
 
-from fogactors import Execution, Failure, Middleware, Outgoing, Skip, add_middleware, remove_middleware, traced
+from fogactors import Execution, Failure, Middleware, Outgoing, Skip, add_middleware, remove_middleware, traceparent
 from fogactors.calls import brief, error_info
-from fogactors.tasks.tracing import trace_id
+from fogactors.tasks.tracing import parse, store_trace_in
 
 try:
     from opentelemetry import context, trace
@@ -30,9 +30,6 @@ _W3C: Final = TraceContextTextMapPropagator()
 It is used instead of the application's propagator, because all publishers and consumers must use the same format.
 """
 
-_attempt: Final[ContextVar[str | None]] = ContextVar("fogactors attempt span", default=None)
-"""The `traceparent` of the running attempt's span."""
-
 
 def instrument(tracer_provider: trace.TracerProvider | None = None) -> None:
     """Record spans for all tasks, events and remote calls in this process.
@@ -45,11 +42,28 @@ def instrument(tracer_provider: trace.TracerProvider | None = None) -> None:
     """
     _middleware.tracer = trace.get_tracer("fogactors", tracer_provider=tracer_provider)
     add_middleware(_middleware)
+    store_trace_in(_CurrentSpan())
 
 
 def uninstrument() -> None:
     """Stop recording spans. Messages still propagate their `traceparent`."""
     remove_middleware(_middleware)
+    store_trace_in(None)
+
+
+class _CurrentSpan:
+    """A view of the OpenTelemetry context, so that `traced` and `traceparent` work with the application's spans."""
+
+    def get(self) -> str | None:
+        headers: dict[str, str] = {}
+        _W3C.inject(headers)
+        return headers.get("traceparent")
+
+    def set(self, value: str | None) -> Token[context.Context]:
+        return context.attach(_context_of(value))
+
+    def reset(self, token: Token[context.Context]) -> None:
+        context.detach(token)
 
 
 class _Spans(Middleware):
@@ -59,22 +73,15 @@ class _Spans(Middleware):
 
     @contextmanager
     def submit(self, outgoing: Outgoing) -> Generator[None]:
-        parent, given = context.get_current(), outgoing.traceparent
-        # Prefer the application's current span, unless the caller has chosen another trace with `traced`.
-        current = _traceparent_of(parent)
-        if current is None or (given != _attempt.get() and trace_id(given) != trace_id(current)):
-            parent = _context_of(given)
-        with self._span(outgoing, parent):
-            outgoing.traceparent = _traceparent_of(context.get_current())
+        is_current = parse(outgoing.traceparent) in (None, traceparent())
+        with self._span(outgoing, context.get_current() if is_current else _context_of(outgoing.traceparent)):
+            outgoing.traceparent = traceparent()
             yield
 
     @contextmanager
     def execute(self, execution: Execution) -> Generator[None]:
         with self._span(execution, _context_of(execution.traceparent)) as execution.state[self]:
-            own = _traceparent_of(context.get_current())
-            _attempt.set(own)  # Each attempt has a separate context, so the value need not be reset.
-            with traced(own):
-                yield
+            yield
 
     def on_failure(self, execution: Execution, failure: Failure) -> None:
         """Record the failures that `execute` cannot see, such as a hung thread or a killed process."""
@@ -101,12 +108,6 @@ class _Spans(Middleware):
 
 
 _middleware: Final = _Spans()
-
-
-def _traceparent_of(current: context.Context) -> str | None:
-    headers: dict[str, str] = {}
-    _W3C.inject(headers, current)
-    return headers.get("traceparent")
 
 
 def _context_of(parent: str | None) -> context.Context:

@@ -11,14 +11,30 @@ import re
 from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Final
+from typing import Any, Final, Protocol
 
 _FORMAT: Final = re.compile(r"(?!ff)([0-9a-f]{2})-((?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2})(-.*)?")
 """The `traceparent` pattern. It captures (1) the version, (2) the IDs and flags, and (3) any additional fields."""
 
-_current: ContextVar[str | None] = ContextVar("fogactors traceparent", default=None)
+
+class TraceVariable(Protocol):
+    """The storage for the current `traceparent`. It has the interface of a `ContextVar`."""
+
+    def get(self) -> str | None: ...
+    def set(self, value: str | None, /) -> Any: ...
+    def reset(self, token: Any, /) -> None: ...
+
+
+_DEFAULT: Final[ContextVar[str | None]] = ContextVar("fogactors traceparent", default=None)
+_current: TraceVariable = _DEFAULT
 
 _correlation: ContextVar[tuple[str | None, str | None]] = ContextVar("fogactors conversation", default=(None, None))
+
+
+def store_trace_in(variable: TraceVariable | None) -> None:
+    """Share the current trace with a tracing library, or stop sharing it if `variable` is `None`."""
+    global _current
+    _current = variable or _DEFAULT
 
 
 def traceparent() -> str | None:
@@ -43,11 +59,12 @@ def traced(parent: str | None) -> Generator[None]:
         parent: A W3C `traceparent`, in the form `00-<32 hex digits>-<16 hex digits>-<2 hex digits>`. If it is `None`
             or invalid, the block runs outside any trace.
     """
-    token = _current.set(parse(parent))
+    variable = _current  # `store_trace_in` may be called inside the block.
+    token = variable.set(parse(parent))
     try:
         yield
     finally:
-        _current.reset(token)
+        variable.reset(token)
 
 
 def parse(text: str | None) -> str | None:

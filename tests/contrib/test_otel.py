@@ -265,6 +265,19 @@ async def test_traced_takes_precedence_over_span_of_another_trace(spans: Spans):
             assert TRACE in await (await in_loop.submit()).result(timeout=30)
 
 
+def test_traceparent_identifies_the_span_of_the_application(spans: Spans):
+    with tracer.start_as_current_span("request") as span:
+        assert f"{span.context.trace_id:032x}-{span.context.span_id:016x}" in traceparent()
+
+
+@pytest.mark.asyncio
+async def test_spans_of_the_application_continue_the_trace_of_traced(spans: Spans):
+    async with shop.testing():
+        with traced(PARENT), tracer.start_as_current_span("request"):
+            assert TRACE in await (await in_loop.submit()).result(timeout=30)
+    assert list(map(spans.path, spans.named("query"))) == ["request > send in_loop > process in_loop > query"]
+
+
 @pytest.mark.asyncio
 async def test_cancelled_task_is_not_an_error(spans: Spans):
     async with shop.testing() as fog:
