@@ -6,6 +6,7 @@ Worker processes import this module at startup, so keep its imports to a minimum
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any, Final, TextIO
@@ -82,8 +83,20 @@ class _StderrHandler(logging.StreamHandler[TextIO]):
     def __init__(self, style: LogStyle) -> None:
         super().__init__()
         self.style = style
+        self.addFilter(lambda record: not self._is_printed(record))
         self.addFilter(add_ids)
         self.setFormatter((JsonFormatter if style.json else TextFormatter)(common=style.common))
+
+    def _is_printed(self, record: logging.LogRecord) -> bool:
+        """Return whether one of the application's handlers also prints a record to standard error or output."""
+        logger = logging.getLogger(record.name)
+        while logger is not None:
+            for each in logger.handlers:
+                is_console = each is not self and getattr(each, "stream", None) in (sys.stderr, sys.stdout)
+                if is_console and record.levelno >= each.level and each.filter(record):
+                    return True
+            logger = logger.parent
+        return False
 
 
 class _FieldFormatter(logging.Formatter):

@@ -234,6 +234,21 @@ def test_existing_logging_configuration_is_preserved(stream, caplog):
     assert ([each.event for each in caplog.records], stream.getvalue()) == (["ActorExited"], "")
 
 
+def test_record_that_the_application_prints_is_not_printed_again(stream, monkeypatch):
+    """Django projects often add a console handler to their own loggers, and leave the root logger unconfigured."""
+    with cli_logging(stream, "json"):
+        console, file = logging.StreamHandler(), logging.StreamHandler(io.StringIO())
+        console.setLevel("WARNING")
+        console.addFilter(lambda record: record.msg != "filtered")
+        monkeypatch.setattr(logging.getLogger("shop"), "handlers", [console, file])
+        log = logging.getLogger("shop.orders")
+        log.warning("printed")
+        log.warning("filtered")
+        log.info("too low")
+    first, *rest = stream.getvalue().splitlines()
+    assert [first, *(json.loads(line)["message"] for line in rest)] == ["printed", "filtered", "too low"]
+
+
 @pytest.fixture
 def ids(caplog):
     """Add message IDs to the captured log records."""
