@@ -11,7 +11,7 @@ import math
 import sys
 import threading
 from collections.abc import Awaitable, Callable, Generator
-from contextlib import AsyncExitStack, ExitStack, contextmanager, nullcontext
+from contextlib import AsyncExitStack, ExitStack, contextmanager, nullcontext, suppress
 from contextvars import ContextVar, copy_context
 from datetime import UTC, datetime
 from functools import partial
@@ -289,7 +289,8 @@ class Interceptor:
             if isinstance(error, (asyncio.CancelledError, GeneratorExit)) or (job is not None and job.cancelling()):
                 self._interrupted = error  # Only the worker knows whether an interrupted attempt has failed.
             elif (failure := self._failure_of(error)) is not None:
-                await self._notify_in_thread(failure)
+                with suppress(asyncio.CancelledError):  # A slow hook must not turn the exception into a timeout.
+                    await self._notify_in_thread(failure)
                 del failure
             if error is timeout:
                 raise asyncio.CancelledError from None

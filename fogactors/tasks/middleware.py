@@ -68,7 +68,7 @@ class Execution:
         queue: The queue that delivered the message.
         attempt: The number of this attempt, starting at 1.
         max_attempts: The maximum number of attempts, including the first.
-        flow_id: The ID of the flow, if the task is a step of a flow.
+        flow_id: The ID of the flow, if the task is one of its steps or error handlers.
         correlation_id: The ID that related messages share.
         traceparent: The W3C trace context of the message, if any.
         headers: The headers that submit middleware added. Changes are not passed on to later attempts.

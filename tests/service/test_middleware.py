@@ -21,6 +21,7 @@ from fogactors import (
     EventBus,
     Execution,
     Failure,
+    Flow,
     Middleware,
     Outgoing,
     Retry,
@@ -164,6 +165,11 @@ def fail_in_thread(ctx: Context = Context()) -> None:
 
 
 @shop.task
+def expand() -> Flow[None]:
+    return chain(fail_in_loop.options(retry=0).call())
+
+
+@shop.task
 async def hang() -> None:
     await anyio.sleep_forever()
 
@@ -265,6 +271,20 @@ async def test_headers_reach_every_step_of_a_flow(install):
         with as_tenant("ada"):
             await run(chain(in_loop.call(), in_thread.call(), in_loop.call()))
     assert ran == ["ada"] * 3
+
+
+@pytest.mark.asyncio
+async def test_headers_reach_returned_flows_error_handlers_and_resumed_steps(install):
+    install(Tenants())
+    async with shop.testing():
+        with as_tenant("ada"):
+            handle = await chain(expand.call()).on_error(in_thread.call()).submit()
+        await eventually(lambda: len(ran) == 2, "the step and the handler have run")
+        await handle.outcome(30)
+        with as_tenant("operator"):
+            assert await handle.resume()
+        await eventually(lambda: len(ran) == 4, "both have run again")
+    assert ran == ["ada"] * 4
 
 
 @pytest.mark.asyncio
@@ -626,6 +646,27 @@ async def test_skipped_and_cancelled_tasks_are_not_failures(install):
         await fog.recorder.wait_for(TaskStarted, name=hang.name)
         await handle.cancel()
     assert failures.summary() == []
+
+
+class Hangs(Middleware):
+    def on_failure(self, execution, failure):
+        released.wait(60)
+
+
+@pytest.mark.asyncio
+async def test_slow_failure_hook_does_not_turn_an_exception_into_a_timeout(install):
+    install(Hangs())
+    async with shop.testing():
+        assert (await outcome(fail_in_loop.options(time_limit=0.1, retry=0))).error.type == "KeyError"
+
+
+@pytest.mark.asyncio
+@pytest.mark.system
+async def test_worker_stops_waiting_for_a_failure_hook_that_hangs(install, caplog):
+    install(Hangs())
+    async with shop.testing():
+        assert (await outcome(hang.options(time_limit=0.01))).error.type == "TimeLimitExceeded"
+    assert "fogactors.middleware" in [record.name for record in caplog.records]
 
 
 @pytest.mark.asyncio

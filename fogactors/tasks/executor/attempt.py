@@ -28,8 +28,8 @@ from fogactors.errors import (
     TimeLimitExceeded,
 )
 from fogactors.messages import ErrorInfo, Reason, TaskMessage
+from fogactors.store.flows import node_of
 from fogactors.tasks.context import AttemptInfo
-from fogactors.tasks.executor.flows import flow_of
 from fogactors.tasks.executor.jobs import Job, TimeLimits
 from fogactors.tasks.executor.outcomes import (
     AttemptOutcome,
@@ -57,7 +57,13 @@ def intercept_task(
 ) -> Interceptor | None:
     """Return the interceptor for an attempt of a task, or `None` if there is no middleware."""
     policy, mode = (definition.settings.retry, definition.mode) if definition else (NO_RETRIES, "async")
-    return intercept(task, queue, policy, is_started=is_started, mode=mode, flow_id=flow_of(task))
+    return intercept(task, queue, policy, is_started=is_started, mode=mode, flow_id=_flow_id(task))
+
+
+def _flow_id(task: TaskMessage) -> str | None:
+    """Return the ID of the flow that a step or an error handler belongs to."""
+    cause = task.causation_id
+    return cause if cause and task.id.startswith(f"{cause}.") and node_of(cause) else None
 
 
 def _bind(definition: TaskDef[..., Any], task: TaskMessage) -> tuple[tuple[Any, ...], dict[str, Any]]:
@@ -269,7 +275,7 @@ class Attempt:
             about=AttemptInfo.of(task),
             resources=[each.name for each in definition.resources.values()],
             service=definition.service,
-            delivery=DeliveryInfo(queue, flow_of(task), task.headers),
+            delivery=DeliveryInfo(queue, _flow_id(task), task.headers),
         )
         match outcome:
             case Done(nodes=list(nodes)):
