@@ -6,11 +6,12 @@ The integration uses only the public middleware API. It supports versions 2 and 
 from __future__ import annotations
 
 import atexit
+import re
 from asyncio import CancelledError
 from collections.abc import Generator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from fogactors import Execution, Failure, Middleware, Outgoing, Skip, add_middleware
 
@@ -35,6 +36,10 @@ _FAILURE_LOGS: Final = frozenset(
     ("EventDeadLettered", "EventRetried", "RequestFailed", "TaskDeadLettered", "TaskRetried", "WorkerCrashed")
 )
 """The log events that describe a failure which `on_failure` also receives."""
+_SECRET: Final = re.compile(r"passw|secret|token|credential|authorization|(api|private)[-_]?key", re.IGNORECASE)
+"""A pattern for the names whose values are never sent. Version 3 of the SDK does not filter these values itself."""
+_MAX_BAGGAGE: Final = 8192
+"""The size limit of the W3C `baggage` header. Its value may come from an HTTP request, and must not fail a submit."""
 
 
 class FogactorsIntegration(Integration):
@@ -68,6 +73,8 @@ def _integration() -> FogactorsIntegration | None:
 
 
 class _Reporter(Middleware):
+    """The integration's middleware. Its hooks never flush, because a slow network would then delay or fail tasks."""
+
     @contextmanager
     def submit(self, outgoing: Outgoing) -> Generator[None]:
         integration, headers = _integration(), outgoing.headers
@@ -75,7 +82,7 @@ class _Reporter(Middleware):
         is_propagated = integration is not None and integration.propagate_traces and outgoing.due is None
         if is_propagated and "sentry-trace" not in headers and (parent := sentry_sdk.get_traceparent()):
             headers["sentry-trace"] = parent
-            if baggage := sentry_sdk.get_baggage():
+            if (baggage := sentry_sdk.get_baggage()) and len(baggage) <= _MAX_BAGGAGE:
                 headers["baggage"] = ",".join(filter(None, (headers.get("baggage"), baggage)))
         yield
 
@@ -84,16 +91,10 @@ class _Reporter(Middleware):
         if _integration() is None:
             yield
             return
-        with _isolated(execution) as scope:
-            last_event = sentry_sdk.last_event_id()
-            try:
-                # These exceptions must not mark the span as failed. Middleware cannot suppress them for the worker.
-                with _start_span(execution), suppress(Skip, CancelledError):
-                    execution.state[self] = scope, sentry_sdk.get_current_scope().fork()
-                    yield
-            finally:
-                if execution.mode == "process" and sentry_sdk.last_event_id() != last_event:
-                    sentry_sdk.flush()
+        # The suppressed exceptions must not mark the span as failed. They still reach the worker.
+        with _isolated(execution) as scope, _start_span(execution), suppress(Skip, CancelledError):
+            execution.state[self] = scope, sentry_sdk.get_current_scope().fork()
+            yield
 
     def on_failure(self, execution: Execution, failure: Failure) -> None:
         if (integration := _integration()) is None or not (failure.is_final or integration.report_retries):
@@ -110,9 +111,6 @@ class _Reporter(Middleware):
         else:
             with _isolated(execution):
                 sentry_sdk.capture_event(event, hint)
-        # A child process can be killed at any time, and a worker with a hung thread exits without running `atexit`.
-        if execution.mode == "process" or failure.reason == "time_limit":
-            sentry_sdk.flush()
 
 
 @contextmanager
@@ -151,12 +149,26 @@ def _add_context(execution: Execution, event: Event, _: Hint) -> Event:
     event["tags"] = tags | dict(event.get("tags", {}))
     known |= {"max_attempts": execution.max_attempts, "correlation_id": execution.correlation_id}
     event.setdefault("contexts", {})["fogactors"] = known
+    for each in (*event.get("exception", {}).get("values", ()), *event.get("threads", {}).get("values", ())):
+        stack: dict[str, Any] = each.get("stacktrace") or {}
+        for frame in stack.get("frames", ()):
+            # The frames of fogactors contain the arguments without their names, so they cannot be filtered.
+            if (variables := frame.pop("vars", None)) and not str(frame.get("module")).startswith("fogactors."):
+                frame["vars"] = _without_secrets(variables)
     # Version 2 of the SDK derives this option from `send_default_pii`.
     if sentry_sdk.get_client().options["data_collection"]["queues"]:
         with suppress(ValueError):  # The arguments may be the reason for the failure.
-            # Use `extra`, because the SDK scrubs passwords and limits the size there, but not in contexts.
-            event.setdefault("extra", {})["fogactors.args"] = execution.args
+            # Use `extra`, because the SDK limits the size there, but not in contexts.
+            event.setdefault("extra", {})["fogactors.args"] = _without_secrets(execution.args)
     return event
+
+
+def _without_secrets(value: object) -> object:
+    """Return a copy of JSON data in which the values of secret keys are replaced, at any depth."""
+    if isinstance(value, dict):
+        items = cast("dict[str, object]", value).items()
+        return {key: "[Filtered]" if _SECRET.search(key) else _without_secrets(each) for key, each in items}
+    return list(map(_without_secrets, cast("list[object]", value))) if isinstance(value, list) else value
 
 
 def _drop_duplicate_log(event: Event, hint: Hint) -> Event | None:

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import anyio
 import pytest
@@ -34,7 +35,7 @@ released = threading.Event()
 
 
 class FileTransport(sentry_sdk.Transport):
-    """A transport that, like the real one, loses its events unless it is flushed."""
+    """A transport that loses its events unless it is flushed. Like a real one, it makes a flush wait in an outage."""
 
     def __init__(self, options: dict[str, Any]) -> None:
         super().__init__(options)
@@ -44,6 +45,8 @@ class FileTransport(sentry_sdk.Transport):
         self.pending += ({"item": item.type, **json.loads(item.get_bytes())} for item in envelope.items)
 
     def flush(self, timeout, callback=None):
+        if "SENTRY_OUTAGE" in os.environ:
+            released.wait(60)
         pending, self.pending = self.pending, []
         with Path(os.environ["SENTRY_FILE"]).open("a") as file:
             file.writelines(json.dumps(each) + "\n" for each in pending)
@@ -116,6 +119,16 @@ def warn() -> None:
     sentry_sdk.capture_message("low on ink")
 
 
+@shop.task
+def log_in(account: dict[str, Any], password: str) -> None:
+    raise PermissionError
+
+
+@shop.task(process=True)
+def log_in_process(account: dict[str, Any], password: str) -> None:
+    raise PermissionError
+
+
 @shop.task(time_limit=1)
 def hung_thread() -> None:
     sentry_sdk.set_tag("waiting", "yes")
@@ -163,7 +176,7 @@ def frames(event: dict[str, Any]) -> dict[str, dict[str, Any]]:
 async def test_failed_task_sends_one_event_with_traceback_and_context(sent, task):
     async with shop.testing():
         result = await finish(task)
-        (event,) = sent()  # The child process is still running, so it must have flushed the event.
+    (event,) = sent()
     assert (exception(event)["type"], exception(event)["mechanism"]["handled"]) == ("ValueError", False)
     assert frames(event)["decline"]["vars"] == {"card": "'visa'"}
     assert event["transaction"] == task.name
@@ -181,6 +194,18 @@ async def test_failed_step_names_its_flow(sent):
     async with shop.testing():
         result = await finish(chain(in_loop.call(), in_loop.call()))
     assert [event["tags"]["fogactors.flow_id"] for event in sent()] == [result.task_id]
+
+
+async def test_resumed_step_and_failed_error_handler_send_one_event_each(sent):
+    async with shop.testing() as fog:
+        handle = await chain(in_loop.call()).on_error(in_thread.call()).submit()
+        await eventually(lambda: len(fog.dead_letters) == 2, "the step and the handler have failed")
+        await handle.outcome(30)
+        assert await handle.resume()
+        await eventually(lambda: len(fog.dead_letters) == 4, "both have failed again")
+        await eventually(lambda: len(sent()) >= 4, "the failures are reported")
+    tags = [(event["tags"]["fogactors.name"], event["tags"].get("fogactors.flow_id")) for event in sent()]
+    assert tags == [(in_loop.name, handle.id), (in_thread.name, handle.id)] * 2
 
 
 async def test_failed_handler_and_call_send_one_event_each(sent):
@@ -211,6 +236,16 @@ async def test_arguments_follow_the_data_collection_option(sent, is_allowed, arg
     assert [event.get("extra", {}).get("fogactors.args") for event in sent()] == [args]
 
 
+@pytest.mark.parametrize("task", [log_in, log_in_process])
+async def test_secrets_are_filtered_from_arguments_and_variables(sent, task):
+    secret = uuid4().hex  # The event includes source lines, so a literal would always be found.
+    async with shop.testing():
+        await finish(task, {"name": "ada", "sessions": [{"Access-Token": secret}]}, secret)
+    (event,) = sent()
+    assert secret not in json.dumps(event)
+    assert event["extra"]["fogactors.args"]["account"]["name"] == "ada"
+
+
 async def test_each_attempt_has_an_isolated_scope(sent):
     async with shop.testing():
         sentry_sdk.add_breadcrumb(message="submitter")
@@ -229,6 +264,15 @@ async def test_event_continues_the_trace_of_the_submitter(sent, task):
             sentry_sdk.continue_trace({"sentry-trace": f"{trace_id}-00f067aa0ba902b7"})
             await finish(task)
     assert [event["contexts"]["trace"]["trace_id"] for event in sent()] == [trace_id]
+
+
+@pytest.mark.parametrize("baggage", ["sentry-release=" + "x" * 20_000, "sentry-sample_rand=x,sentry-sample_rate=,=="])
+async def test_incoming_baggage_cannot_fail_a_task(sent, baggage):
+    init(traces_sample_rate=1.0)
+    async with shop.testing():
+        with sentry_sdk.isolation_scope():
+            sentry_sdk.continue_trace({"sentry-trace": f"{'a' * 32}-{'b' * 16}", "baggage": baggage})
+            assert (await finish(recover)).state == "succeeded"
 
 
 async def test_each_attempt_records_a_span_under_the_submitter(sent):
@@ -251,10 +295,19 @@ async def test_each_scheduled_run_starts_a_new_trace(sent):
     assert len({event["contexts"]["trace"]["trace_id"] for event in sent()}) == 2
 
 
-async def test_child_process_flushes_the_events_of_a_successful_task(sent):
+async def test_child_process_flushes_its_events_when_it_exits(sent):
     async with shop.testing():
         await finish(warn)
-        assert [(event["message"], event["tags"]["fogactors.name"]) for event in sent()] == [("low on ink", warn.name)]
+    assert [(event["message"], event["tags"]["fogactors.name"]) for event in sent()] == [("low on ink", warn.name)]
+
+
+async def test_sentry_outage_neither_changes_nor_delays_outcomes(sent, monkeypatch, caplog):
+    monkeypatch.setenv("SENTRY_OUTAGE", "1")
+    async with shop.testing():
+        results = [await finish(task) for task in (warn.options(time_limit=10), in_process.options(time_limit=10))]
+        await finish(hung_coroutine)
+    assert [result.error and result.error.type for result in results] == [None, "ValueError"]
+    assert "fogactors.middleware" not in [record.name for record in caplog.records]
 
 
 async def test_hung_thread_is_reported_with_its_stack_and_scope(sent):
