@@ -103,6 +103,14 @@ async def test_unfinished_steps_of_a_flow_are_limited(store):
     assert numbers(await take(store, ID)) == [10]
 
 
+async def test_unfinished_steps_do_not_block_another_task(store):
+    await add(store, ID, "a " * 12)
+    for _ in range(3):
+        await release(store, (await take(store, ID))[-1])
+    await store.flows.add(HEAD, [FlowNode(number=13, slot="-1:13", name="b", queue="q", task=TASK)], 60)
+    assert numbers(await take(store, ID)) == [13]
+
+
 async def test_probe_reopens_window_after_its_steps_are_lost(store, harness):
     await add(store, OTHER, "a a a")
     await take(store, OTHER, lease_s=0.05)

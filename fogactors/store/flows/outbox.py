@@ -12,7 +12,8 @@ from fogactors.store.windows import KEEP_MS, WINDOWS
 UNFINISHED_WINDOWS: Final = 3
 """The maximum number of a flow's steps that are taken but unfinished, in windows per queue that the flow uses.
 
-This limits the steps that accumulate in workers while they wait for other tasks.
+This limits the steps that accumulate in workers while they wait for other tasks. The first window of each
+task's steps is exempt, so that a branch with many waiting steps does not block the others.
 """
 
 _READY: Final = f"""{WINDOWS}
@@ -134,12 +135,13 @@ local has_more = sort_ready(0, RANGE - 1)
 has_more = sort_ready(DEFERRED, DEFERRED + now) or has_more or is_page_full()
 local most = {UNFINISHED_WINDOWS} * window_size * (tonumber(redis.call('HGET', flow, 'queues')) or 0)
 for queue, low, high in ready_queues() do
-  local room = (queue == '' and window_size or most) - redis.call('ZCARD', taken)
+  local room = most - redis.call('ZCARD', taken)
   if queue == '' then
-    has_more = take(low, high, room) and is_page_full() or has_more
-  elseif room > 0 and is_page_full() then
+    has_more = take(low, high, window_size - redis.call('ZCARD', taken)) and is_page_full() or has_more
+  elseif is_page_full() then
     has_more = true
-  elseif room > 0 then
+  else
+    if room <= 0 then room, high = math.huge, low + window_size end
     local window = read_window(queue, now)
     local count = allowance(window, window_size, id, queue == ARGV[4] and tonumber(ARGV[5]), now, interval)
     local remains = take(low, high, math.min(count, room), window)

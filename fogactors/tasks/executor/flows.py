@@ -159,23 +159,28 @@ class FlowSteps:
 
     def _on_received(self, task: TaskMessage) -> None:
         """Free the window up to a step. Do not call this for a step that may return to its place in the queue."""
-        if task.sequence and task.origin and not self._store.is_unavailable:
+        if task.sequence and task.origin:
             if task.origin not in self._received:
                 self._jobs.start(self._release(task.origin))
             self._received[task.origin] = max(task.sequence, self._received.get(task.origin, 0))
 
     async def _release(self, queue: str) -> None:
         """Report a queue's progress to the store, and advance the flows that are waiting for its window."""
-        advancer, reported, turns = self._advancer, 0, list[Turn]()
-        with suppress(StoreError):  # The next report or a probe replaces a lost one.
-            while turns or reported < self._received[queue]:
-                reported = self._received[queue]
-                turns = await self._flows.release(queue, reported, self._window, advancer.timings.flow_lease_s, TURNS)
-                async with anyio.create_task_group() as group:
-                    for turn in turns:
-                        group.start_soon(advancer.advance, turn.flow_id, turn)
-                if len(turns) < TURNS:
-                    await asyncio.sleep(COLLECT_S)
+        advancer, timings, reported, turns = self._advancer, self._advancer.timings, 0, list[Turn]()
+        while turns or reported < self._received[queue]:
+            sequence = self._received[queue]
+            release = partial(self._flows.release, queue, sequence, self._window, timings.flow_lease_s, TURNS)
+            if (reply := await self._store.read(release)) is None:
+                if self._store.is_draining:  # The next report or a probe replaces this one.
+                    break
+                await asyncio.sleep(timings.retry_s)
+                continue
+            reported, turns = sequence, reply
+            async with anyio.create_task_group() as group:
+                for turn in turns:
+                    group.start_soon(advancer.advance, turn.flow_id, turn)
+            if len(turns) < TURNS:
+                await asyncio.sleep(COLLECT_S)
         del self._received[queue]
 
     async def _is_ahead(self, task: TaskMessage, flow_id: str, after: int) -> bool:

@@ -1,9 +1,13 @@
 """Flows share their queues with ordinary tasks, with other flows and between their branches."""
 
+from dataclasses import replace
+
 import pytest
 
 from fogactors import Context, Retry, Service, chain, gather
-from fogactors.tasks.events import TaskStarted
+from fogactors.tasks.events import TaskFinished, TaskStarted
+from fogactors.tasks.requests import Pause, Resume
+from fogactors.testing import eventually
 from fogactors.timings import Timings
 
 pytestmark = pytest.mark.asyncio
@@ -106,3 +110,16 @@ async def test_cancelled_flow_frees_the_window():
     async with site.testing(timings=SMALL):
         await (await export(50 * WINDOW).submit()).cancel()
         assert len(await (await export().submit()).result(30)) == 5 * WINDOW
+
+
+async def test_window_reopens_after_its_steps_ran_during_a_store_outage():
+    async with site.testing(timings=replace(SMALL, retry_s=0.05, executor_tick_s=0.05)) as fog:
+        await fog.executor().ask(Pause())
+        await fog.wait_idle()
+        handle = await export().submit()
+        fog.store.unavailable = True
+        await fog.executor().ask(Resume())
+        await eventually(lambda: len(fog.recorder.of(TaskFinished)) == WINDOW, "one window of steps", timeout=30)
+        await fog.wait_idle()
+        fog.store.unavailable = False
+        assert len(await handle.result(30)) == 5 * WINDOW
