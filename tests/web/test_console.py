@@ -233,6 +233,17 @@ async def test_flow_page_uses_the_history_after_the_flow_is_gone(up, operator):
     assert await operator.act("resume-flows", id=id_) == Mentions("Done: 0 of 1.", "expired")
 
 
+async def test_replaying_a_step_resumes_its_flow(up, operator):
+    id_ = await up.submit_flow(chain(shop.refund.call("in-flow"), shop.invoice.call("never")))
+    await operator.sees("/letters?q=in-flow", " 1 found")
+    await operator.sees("/queues", "work.shop")
+    await operator.act("pause-queues", id="work.shop")
+    assert "Done: 1 of 1." in await operator.act("replay", id=f"{id_}.1")
+    await operator.sees(f"/flow?id={id_}", "State running")
+    await operator.act("cancel-flows", id=id_)
+    await operator.act("resume-queues", id="work.shop")
+
+
 async def test_resuming_a_flow_is_logged(up, operator):
     id_ = await up.submit_flow(chain(shop.book.call([1, 2])))
     await operator.sees(f"/flow?id={id_}", "Resume …")

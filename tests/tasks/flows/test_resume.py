@@ -9,6 +9,7 @@ from fogactors.errors import FlowNotResumable
 from fogactors.ops.dlq import Operator, Selection, edited
 from fogactors.store import local_store
 from fogactors.tasks.deadletter import replay_of
+from fogactors.tasks.events import TaskRetried
 from fogactors.testing import eventually
 from fogactors.timings import Timings
 from tests.support.errors import Mentions, raises
@@ -194,6 +195,18 @@ async def test_durable_steps_are_not_repeated():
         seen.append("open label")
         await handle.resume()
         assert (await handle.result(30), seen.count("charge")) == (1, 1)
+
+
+async def test_sibling_that_is_cancelled_between_retries_keeps_its_durable_steps():
+    async with shop.testing(timings=Timings(flow_cache_s=0.0), skip_delays=False) as fog:
+        handle = await gather([durable.options(retry=9), held_then_guarded.call(2, "label")]).submit()
+        await fog.recorder.wait_for(TaskRetried, timeout=30)
+        await reach("start")
+        seen.append("open start")
+        await handle.outcome(30)
+        await shop.wait(f"{handle}.1", 30)
+        await fog.wait_idle()
+        assert fog.store.execute("TTL", f"fog:steps:{handle}.1") > 6 * 86_400
 
 
 async def test_flow_that_fails_during_its_submission_can_be_resumed():
