@@ -148,6 +148,9 @@ class Limiter:
         """For each task that holds a permit, the event that releases the permit."""
         self._keepers: dict[HeldTask, asyncio.Task[None]] = {}
         self._is_needed = anyio.Event()
+        self._rules: dict[str, tuple[int, float]] = {}
+        self._is_redefined = anyio.Event()
+        """Set when a task's limit differs from the announced `_rules`, because its module was reloaded."""
         timeout_s = min(STORE_TIMEOUT_S, config.limit_lease_s / 2)
         self._breaker = CircuitBreaker(timeout_s, config.timings.limit_poll_s / 2, self._report)
 
@@ -260,15 +263,18 @@ class Limiter:
         """Keep this worker's limits in effect for all workers. Stop if there is nothing to announce."""
         owner, started, timings = uuid4().hex, self._loop.time(), self._config.timings
         while True:
+            self._is_redefined = anyio.Event()
             rules = {
                 f"{self._service} {each.name}": (each.limit.at_once, each.limit.interval_s) if each.limit else (0, 0.0)
                 for each in self._registry.definitions()
             }
+            if rules != self._rules:  # A redefinition counts as a deploy.
+                self._rules, started = rules, self._loop.time()
             request = self._store.limits.announce(self._channel, owner, self._loop.time() - started, rules)
             with suppress(StoreError):  # Until an announcement succeeds, another worker's rules may apply.
                 if not await within(STORE_TIMEOUT_S, request):
                     return
-            await anyio.sleep(timings.limit_renew_s)
+            await _is_set_within(timings.limit_renew_s, self._is_redefined)
 
     async def _listen(self) -> None:
         """Wake tasks when the store sends notifications."""
@@ -316,6 +322,8 @@ class Limiter:
         return self._waiting[permit.key, permit.level]
 
     def _add(self, held: HeldTask, permit: Permit) -> _Request:
+        if self._rules.get(permit.name) != (permit.at_once, permit.interval_s):
+            self._is_redefined.set()
         request = self._requests[held] = _Request(held, permit)
         waiting = self._waiting.setdefault((permit.key, permit.level), _Waiting())
         insort(waiting.requests, request, key=lambda it: it.permit.ticket)

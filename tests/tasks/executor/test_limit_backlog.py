@@ -3,7 +3,7 @@
 import anyio
 import pytest
 
-from fogactors import gather
+from fogactors import Service, gather
 from fogactors.roles.dlq.budget_keeper import LimitsMeasured
 from fogactors.store import local_store
 from fogactors.tasks.events import TaskStarted
@@ -54,6 +54,16 @@ async def test_limit_raised_by_newer_worker_releases_waiting_tasks(old, new):
         await eventually(lambda: len(shop.started) == 4, "all tasks to start")
         await shop.finish(handles)
     assert shop.started == [0, 1, 2, 3]
+
+
+async def test_redefined_task_applies_its_new_rate():
+    async def send() -> None: ...
+
+    shop = Service("shop")
+    old = shop.task(rate="1/d")(send)
+    async with shop.testing(skip_delays=False, timings=fast(limit_renew_s=3600)):
+        await (await old.submit()).result(timeout=30)
+        await (await shop.task(rate="100/s")(send).submit()).result(timeout=30)
 
 
 async def test_worker_announces_its_limits_at_startup():
