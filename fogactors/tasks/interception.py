@@ -230,8 +230,11 @@ class Interceptor:
         self.execution = execution
         self._chain = tuple(installed)
         self._lock = threading.Lock()
-        self.reported: bool | None = None
-        """Whether the reported failure was final, or `None` if no failure has been reported."""
+        self.reported: dict[str, bool] = {}
+        """Maps each middleware class that has received a failure to whether the failure was final.
+
+        The keys are class names, because a child process may have only some of its worker's middleware.
+        """
         self._is_abandoned = False
         self._thread: int | None = None
         self._interrupted: BaseException | None = None
@@ -307,8 +310,6 @@ class Interceptor:
 
     async def report(self, error: ErrorInfo, reason: Reason, *, is_final: bool) -> None:
         """Call the `on_failure` hooks for a failure that the worker has noticed, unless it was already reported."""
-        if not self._is_new(is_final):
-            return
         exception, interrupted = _exception_of(error), self._interrupted
         self._interrupted = None  # Its frames refer to this object, and the cycle would keep their variables alive.
         if interrupted is not None and reason == "time_limit":
@@ -326,17 +327,19 @@ class Interceptor:
             return None
         return Failure(error, reason_of(type(error).__name__), not self.execution.will_retry(error))
 
-    def _is_new(self, is_final: bool) -> bool:
-        return self.reported is None or (is_final and not self.reported)
+    def _recipients(self, failure: Failure) -> list[Middleware]:
+        """Return the middleware that has an `on_failure` hook and has not yet received the failure."""
+        done = {name for name, was_final in self.reported.items() if was_final or not failure.is_final}
+        observers = (each for each in self._chain if type(each).on_failure is not Middleware.on_failure)
+        return [each for each in observers if type(each).__qualname__ not in done]
 
     def _notify(self, failure: Failure) -> None:
         with self._lock:
-            if not self._is_new(failure.is_final):
-                return
-            self.reported = failure.is_final
+            recipients = self._recipients(failure)
+            self.reported = self.reported | {type(each).__qualname__: failure.is_final for each in recipients}
         execution = self.execution
         with correlated(execution.correlation_id, execution.id), traced(execution.traceparent):
-            for each in self._chain:
+            for each in recipients:
                 try:
                     each.on_failure(execution, failure)
                 except BaseException:  # Not even `sys.exit()` may keep the worker from settling the message.
@@ -345,7 +348,7 @@ class Interceptor:
     async def _notify_in_thread(self, failure: Failure) -> None:
         import anyio.to_thread
 
-        if all(type(each).on_failure is Middleware.on_failure for each in self._chain):
+        if not self._recipients(failure):
             return
         log, name = logging.getLogger("fogactors.middleware"), self.execution.name
         try:

@@ -164,6 +164,11 @@ def fail_in_thread(ctx: Context = Context()) -> None:
     raise KeyError("no stock")
 
 
+@shop.task(process=True)
+def fail_in_process() -> None:
+    raise KeyError("no stock")
+
+
 @shop.task
 def expand() -> Flow[None]:
     return chain(fail_in_loop.options(retry=0).call())
@@ -299,6 +304,20 @@ async def test_headers_reach_handlers_of_task_queue_and_event_bus(install):
             await bus.publish("a.b")
         await eventually(lambda: len(ran) == 2, "both handlers have run")
     assert ran == ["ada"] * 2
+
+
+def test_headers_reach_tasks_of_submit_each(install):
+    install(Tenants())
+    with shop.blocking, as_tenant("ada"):
+        assert [handle.result(timeout=30) for handle in shop.blocking.submit_each(in_loop).values()] == ["ada"]
+
+
+def test_submit_hook_can_reject_messages_of_the_compatibility_client(install):
+    install(Tenants())
+    with blocking.MessageQueueClient(url="memory://") as client, as_tenant("banned"):
+        for publish in (client.publish_event, client.publish_task):
+            with pytest.raises(PermissionError):
+                publish("orders", {})
 
 
 @pytest.mark.asyncio
@@ -577,6 +596,14 @@ async def test_time_limit_is_reported_once_with_the_stack_of_the_function(instal
         await run(in_thread)
     assert failures.summary() == [("TimeLimitExceeded", "time_limit", True)]
     assert task.__name__ in [frame.name for frame in traceback.extract_tb(failures.seen[0][1].error.__traceback__)]
+
+
+@pytest.mark.asyncio
+async def test_worker_reports_to_middleware_that_its_child_process_lacks(install):
+    failures = install(Failures())  # The child process has only `Tenants`.
+    async with shop.testing():
+        await outcome(fail_in_process)
+    assert failures.summary() == [("RemoteError", "failed", True)]
 
 
 @pytest.mark.asyncio

@@ -219,7 +219,7 @@ def _run(job: RunTask, resources: ProcessResources) -> Outcome | ResourceFailed:
         release_locals(skip)
         return Done(skipped=True)
     except BaseException as error:  # Even SystemExit and KeyboardInterrupt must not terminate this process.
-        return _failed(error, policy, interceptor and interceptor.reported)
+        return _failed(error, policy, interceptor)
     try:
         return Done(bytes(definition.encode_result(returned)))
     except TaskResultError as error:
@@ -265,10 +265,11 @@ def _find(module: str, name: str) -> TaskDef[..., Any]:
     raise UnknownTask(f"module {module!r} has no task named {name!r}")
 
 
-def _failed(error: BaseException, policy: RetryPolicy, reported: bool | None = None) -> Failed:
+def _failed(error: BaseException, policy: RetryPolicy, interceptor: Interceptor | None = None) -> Failed:
     release_locals(error)
     error = unwrap_step_outage(error)
-    return Failed(error_info(error), policy.retries(error), error.delay if isinstance(error, Retry) else None, reported)
+    delay_s = error.delay if isinstance(error, Retry) else None
+    return Failed(error_info(error), policy.retries(error), delay_s, interceptor.reported if interceptor else {})
 
 
 if __name__ == "__main__":

@@ -132,7 +132,7 @@ class Failed(Struct, frozen=True, array_like=True, tag="failed"):
     error: ErrorInfo
     retryable: bool
     retry_after_s: float | None = None
-    reported: bool | None = None
+    reported: dict[str, bool] = {}
 
 
 class Progress(Struct, frozen=True, array_like=True, tag="progress"):
