@@ -46,7 +46,7 @@ def export(steps: int = 5 * WINDOW):
 
 async def test_flows_leave_room_for_ordinary_tasks():
     async with site.testing(roles=("dlq-reaper",), timings=SMALL) as fog:
-        for flow in [export(), export(), *(export(1) for _ in range(WINDOW))]:
+        for flow in [*(export(1) for _ in range(WINDOW)), export(), export()]:
             await flow.submit()
         assert fog.ready("tasks.normal") == WINDOW
 
