@@ -522,13 +522,21 @@ async def test_mismatch_stays_reported_and_is_logged_once_while_old_workers_run(
         assert len(fog.recorder.of(ScheduleMismatched)) == 1
 
 
-async def test_extra_run_of_mismatched_schedule_fails_without_waiting():
+async def test_extra_run_of_mismatched_schedule_fails_within_seconds():
     async with weekly_report() as (shop, fog, error):
         handle = await shop.schedules.run("weekly")
-        await deployed(fog, renamed_parameter(shop)).tick()
+        await live(fog, 10, deployed(fog, renamed_parameter(shop)))
         result = await handle.outcome(10)
         assert (result.state, submitted(fog)) == ("failed", [])
         assert await error() in result.error.message
+
+
+async def test_extra_run_is_left_to_matching_worker_during_deploy():
+    async with weekly_report() as (shop, fog, _):
+        handle = await shop.schedules.run("weekly")
+        assert await deployed(fog, renamed_parameter(shop)).tick() > 0  # The worker does not poll in a busy loop.
+        await fog.scheduler.tick()
+        assert await handle.result(timeout=10) == "north"
 
 
 async def test_mismatch_of_schedule_added_by_old_client_is_reported():

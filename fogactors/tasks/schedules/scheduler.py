@@ -249,7 +249,7 @@ class Scheduler:
             may_claim: Whether to claim due times.
 
         Returns:
-            The schedule if this worker can submit its future runs, otherwise `None`.
+            The schedule if this worker can submit its next run, otherwise `None`.
         """
         events: list[ScheduleEvent] = []
         must_publish, handled, mismatch = False, self._loss, ""
@@ -270,8 +270,10 @@ class Scheduler:
                 rules.skip_until(schedule, until, events)  # These due times may have run already.
             await self._check_run(schedule, now, since, events)
             if may_claim and self._is_mine(schedule):
-                if mismatch := self._check_task(schedule, now):
-                    await self._fail_request(schedule, mismatch, now)
+                if (mismatch := self._check_task(schedule, now)) and schedule.requested is not None:
+                    if now < schedule.requested + rules.PUBLISH:
+                        return schedule  # During a deploy, a worker that matches may submit the run.
+                    await self._fail_request(schedule, schedule.requested, mismatch, now)
                 await self._unblock(schedule, now, events)
                 must_publish = rules.advance(schedule, now, events)
                 if schedule.wake <= now:
@@ -292,7 +294,9 @@ class Scheduler:
             schedule = await self._publish(schedule)
             if schedule is not None and schedule_id not in self._lost:
                 self._keep_copy(schedule_id, schedule)
-        return schedule if schedule is not None and self._is_mine(schedule) else None
+        if schedule is None or (mismatch and schedule.requested):
+            return None
+        return schedule if self._is_mine(schedule) else None
 
     def _is_mine(self, schedule: Schedule) -> bool:
         is_known = schedule.declared is None or schedule.definition == self.declared.get(schedule.id)
@@ -358,14 +362,13 @@ class Scheduler:
             schedule.mismatch = None
         return reason
 
-    async def _fail_request(self, schedule: Schedule, mismatch: str, now: datetime) -> None:
+    async def _fail_request(self, schedule: Schedule, due: datetime, mismatch: str, now: datetime) -> None:
         """Fail a requested extra run, so that its caller does not wait an hour for a worker that matches."""
-        if schedule.requested is not None:
-            task_id, name = rules.run_id(schedule.id, schedule.requested), schedule.definition.task.name
-            error = ErrorInfo(type=ScheduleError.__name__, message=f"schedule {schedule.id}: {mismatch}")
-            result = TaskResult(task_id=task_id, name=name, state="failed", error=error, finished=now)
-            await self.store.record(result, ttl_s=self.result_ttl_s)
-            schedule.requested = None
+        task_id, name = rules.run_id(schedule.id, due), schedule.definition.task.name
+        error = ErrorInfo(type=ScheduleError.__name__, message=f"schedule {schedule.id}: {mismatch}")
+        result = TaskResult(task_id=task_id, name=name, state="failed", error=error, finished=now)
+        await self.store.record(result, ttl_s=self.result_ttl_s)
+        schedule.requested = None
 
     async def _unblock(self, schedule: Schedule, now: datetime, events: list[ScheduleEvent]) -> None:
         """Keep the workers and runs of another version from stalling a schedule."""
