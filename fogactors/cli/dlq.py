@@ -43,6 +43,7 @@ from fogactors.runtime.boot import Stopping, run_loop
 from fogactors.runtime.connect import connect
 from fogactors.store import Store
 from fogactors.store.dlq import DeadLetterEntry
+from fogactors.tasks.binary import split_json
 from fogactors.tasks.task import Registry, TaskDef, default_registry
 from fogactors.text import printable, printable_json
 from fogactors.wire.codec import encode
@@ -189,7 +190,7 @@ def edit(
     """Edit the arguments of a dead-lettered task, on the command line or in $EDITOR.
 
     Specify the task's code with --service or --import. If the arguments do not match the task's parameters, they are
-    rejected and nothing is changed."""
+    rejected and nothing is changed. A KEY can be a path to a nested value, such as order.items.0."""
     # The other commands start faster without these imports.
     from fogactors.cli.application import find_service
     from fogactors.service.loading import services_in
@@ -507,15 +508,31 @@ async def _store(settings: Settings, entry: DeadLetterEntry, new: DeadLetter, re
 
 
 def merged(task: TaskMessage, values: dict[str, Any], unset: Collection[str] = ()) -> bytes:
-    """Return the task's arguments, without those in `unset` and updated with `values`."""
-    try:
-        old = msgspec.json.decode(task.args, type=dict[str, msgspec.Raw])
-    except msgspec.MsgspecError as error:
-        raise ConfigError(f"the arguments of {task.id} are not a JSON object; replace them with --args") from error
+    """Return the task's arguments, without those in `unset` and updated with `values`. A key may be a dotted path."""
+    arguments = bytes(task.args)
+    if not arguments.lstrip().startswith(b"{"):
+        raise ConfigError(f"the arguments of {task.id} are not a JSON object; replace them with --args")
     for key in unset:
-        if key not in old:
-            raise ConfigError(f"--unset {key}: {task.id} has no such argument; it has: {', '.join(old) or '(none)'}")
-    return msgspec.json.encode({key: value for key, value in old.items() if key not in unset} | values)
+        arguments = _replaced(arguments, key, None, f"--unset {key}")
+    for key, value in values.items():
+        arguments = _replaced(arguments, key, msgspec.json.encode(value), f"cannot set {key}")
+    return arguments
+
+
+def _replaced(raw: bytes, path: str, value: bytes | None, action: str) -> bytes:
+    """Set or, if `value` is `None`, remove the member of a JSON value that a path such as `order.items.0` refers to."""
+    name, _, rest = path.partition(".")
+    members = {str(key): msgspec.Raw(part) for key, part in split_json(raw).items()}
+    is_object = raw.lstrip().startswith(b"{")
+    if name not in members and (rest or value is None or not is_object):
+        raise ConfigError(f"{action}: {name!r} does not exist; the keys there are: {', '.join(members) or '(none)'}")
+    if rest:
+        value = _replaced(bytes(members[name]), rest, value, action)
+    if value is None:
+        del members[name]
+    else:
+        members[name] = msgspec.Raw(value)
+    return msgspec.json.encode(members if is_object else list(members.values()))
 
 
 def in_editor(task: TaskMessage) -> bytes:

@@ -210,6 +210,18 @@ def test_editing_some_arguments_leaves_the_others_unchanged():
     }
 
 
+def test_dotted_keys_edit_nested_values():
+    task = task_of(letter_of("a", args=b'{"state": {"args": [1, 2], "kwargs": {"old": 3}}, "n": 1e400}'))
+    changed = commands.merged(task, {"state.args.1": 5, "state.kwargs.new": 3}, ["state.kwargs.old"])
+    assert changed == b'{"state":{"args":[1,5],"kwargs":{"new":3}},"n":1e400}'
+
+
+@pytest.mark.parametrize("key", ["other.x", "items.1", "items.0.x"])
+def test_dotted_key_must_lead_to_an_existing_object_or_item(key):
+    with raises(ConfigError, key):
+        commands.merged(task_of(letter_of("a", args=b'{"items": [1]}')), {key: 1})
+
+
 def test_editing_non_object_arguments_by_key_fails_and_suggests_args_option():
     with pytest.raises(ConfigError, match="--args"):
         commands.merged(task_of(letter_of("a", args=b"[1]")), {"b": 1})
