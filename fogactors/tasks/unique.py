@@ -22,6 +22,11 @@ def lock_s(task: TaskMessage, busy_s: float) -> float:
     return busy_s + (task.unique_s or 0.0) + QUEUED_S
 
 
+def deadline_of(task: TaskMessage) -> float:
+    """Return the Unix time by which a waiting task must start, or 0 if it cannot expire."""
+    return task.deadline.timestamp() if task.deadline is not None and task.attempt == 1 else 0.0
+
+
 def window_s(task: TaskMessage, now: datetime) -> float:
     """Return the rest of a task's time window in seconds. The result is not positive if there is none."""
     if task.unique_until != "window":

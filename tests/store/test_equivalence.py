@@ -202,8 +202,8 @@ FEATURES = [
         call("read_clock"),
     ],
     [
-        call("unique.claim", name, task, seconds, seconds | one(0), expired=task | one("")),
-        call("unique.confirm", name, task),
+        call("unique.claim", name, task, seconds, seconds | one(0), holder=task | one(""), now=one(0, 2)),
+        call("unique.confirm", name, task, seconds, one(0, 1.5)),
         call("unique.renew", name, task, one(0, 1), seconds, seconds | one(0), may_acquire=st.booleans()),
         call("unique.release", name, task),
         call("record", result, ttl_s=seconds),

@@ -18,7 +18,7 @@ import anyio
 from fogactors.errors import StoreError, TaskDefinitionError, WireError
 from fogactors.messages import TaskMessage
 from fogactors.store import Claim, Store
-from fogactors.tasks.unique import lock_s, scoped_key, window_s
+from fogactors.tasks.unique import deadline_of, lock_s, scoped_key, window_s
 from fogactors.timings import Timings
 
 IDEMPOTENCY_TTL_S: Final = 86_400.0
@@ -85,7 +85,7 @@ class IdempotencyKeys:
             task.id = claim.task_id
             task.hops += 1  # A nonzero hop count makes the executor check for an existing result first.
             await self._publish(task)
-        confirm = partial(self._confirm, scoped, claim.task_id, ttl_s, is_unique=task.unique_until is not None)
+        confirm = partial(self._confirm, scoped, claim.task_id, task, ttl_s)
         try:
             await confirm()
         except StoreError:
@@ -96,11 +96,11 @@ class IdempotencyKeys:
             self._has_unconfirmed.set()
         return claim.task_id
 
-    async def _confirm(self, scoped: str, task_id: str, ttl_s: float, *, is_unique: bool) -> None:
-        if is_unique:
-            await self._store.unique.confirm(scoped, task_id)
+    async def _confirm(self, scoped: str, holder: str, task: TaskMessage, ttl_s: float) -> None:
+        if task.unique_until is None:
+            await self._store.confirm(scoped, holder, ttl_s=ttl_s)
         else:
-            await self._store.confirm(scoped, task_id, ttl_s=ttl_s)
+            await self._store.unique.confirm(scoped, holder, lock_s(task, task.wait_s or 0.0), deadline_of(task))
 
     async def _is_finished(self, task_id: str) -> bool:
         """Return whether a task has finished, which proves that it was published even if its submitter crashed."""
@@ -134,8 +134,8 @@ class IdempotencyKeys:
 
     async def _claim_unique(self, scoped: str, task: TaskMessage) -> Claim:
         times = lock_s(task, task.wait_s or 0.0), window_s(task, task.created)
-        claim = await self._store.unique.claim(scoped, task.id, *times)
-        # If a worker of an older version ran the holder, its lock can outlive its result.
-        if claim.task_id != task.id and await self._store.expired([claim.task_id]):
-            return await self._store.unique.claim(scoped, task.id, *times, expired=claim.task_id)
-        return claim
+        request = partial(self._store.unique.claim, scoped, task.id, *times)
+        if (claim := await request()).task_id == task.id:
+            return claim
+        # Deadlines are on the store's clock, so a wrong local clock must not be compared with them.
+        return await request(holder=claim.task_id, now=task.created.timestamp() if self._store.clock.is_shared else 0.0)

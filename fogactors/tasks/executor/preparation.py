@@ -68,7 +68,7 @@ class Preparer:
             if not await self._store.release_unique(task):
                 return Postponed(backoff_for_hops(task.hops))
         elif task.unique_until is not None:
-            await self._store.renew_unique(task, held.limit_s)
+            await self._store.renew_unique(task, held.limit_s, has_started=True)
         return "start"
 
     async def _finished(self, held: HeldTask) -> Outcome | None:

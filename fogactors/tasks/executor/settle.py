@@ -179,7 +179,8 @@ class Settler:
 
     async def _settle(self, held: HeldTask, outcome: Outcome) -> None:
         if held.task.unique_until is not None and isinstance(outcome, RetryLater | Postponed | Returned):
-            await self._store.renew_unique(held.task, 0.0 if isinstance(outcome, Returned) else outcome.delay_s)
+            delay_s = 0.0 if isinstance(outcome, Returned) else outcome.delay_s
+            await self._store.renew_unique(held.task, delay_s, has_started=held.started is not None)
         match outcome:
             case Succeeded():
                 # Reuse the result that was sent earlier, because the store may have saved it without replying.

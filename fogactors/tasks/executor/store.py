@@ -20,7 +20,7 @@ from fogactors.store.clock import Clock
 from fogactors.tasks.events import ResultsDelayed, ResultStoreRecovered, ResultStoreUnavailable
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.outcomes import Cancelled, Duplicate
-from fogactors.tasks.unique import lock_s, scoped_key, window_s
+from fogactors.tasks.unique import deadline_of, lock_s, scoped_key, window_s
 
 _PROBE: Final = AttemptStart("", 0, 0, "", 0)
 """A dummy attempt that is written to test whether the store accepts writes."""
@@ -151,10 +151,11 @@ class GuardedStore:
             return True
         return False
 
-    async def renew_unique(self, task: TaskMessage, busy_s: float) -> None:
+    async def renew_unique(self, task: TaskMessage, busy_s: float, *, has_started: bool) -> None:
         """Extend the lock of a unique task that is about to run, or to be delayed, for `busy_s` seconds."""
         key, times = scoped_key(self._scope, task), (lock_s(task, busy_s), window_s(task, self._now()))
-        renew = partial(self._store.unique.renew, may_acquire=task.unique_until != "started")
+        deadline = 0.0 if has_started else deadline_of(task)
+        renew = partial(self._store.unique.renew, may_acquire=task.unique_until != "started", deadline=deadline)
         await self._breaker.try_call(renew, key, task.id, task.generation, *times)
 
     async def release_unique(self, task: TaskMessage) -> bool:

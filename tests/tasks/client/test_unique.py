@@ -11,6 +11,8 @@ from fogactors import Retry, Service
 from fogactors.calls import fingerprint
 from fogactors.errors import QueueFull, TaskDefinitionError
 from fogactors.messages import TaskResult
+from fogactors.store import AttemptStart
+from fogactors.store.results import attempt_key
 from fogactors.tasks.deadletter import replay_of
 from fogactors.tasks.events import ResultStoreUnavailable, TaskRetried
 from fogactors.tasks.unique import QUEUED_S
@@ -165,6 +167,47 @@ async def test_lost_task_eventually_releases_key():
         first = await index.submit(7)
         fog.advance(600 + QUEUED_S + 1)
         assert await index.submit(7) != first
+
+
+@pytest.mark.parametrize("until", [None, "finished", "started"])
+async def test_queued_task_releases_key_at_its_deadline(until):
+    async with shop.testing(**NO_WORKER) as fog:
+        task = index.options(deadline_s=60, unique_until=until)
+        first = await task.submit(7)
+        fog.advance(30)
+        assert await task.submit(7) == first
+        fog.advance(31)
+        second = await task.submit(7)
+        assert await task.submit(7) == second != first
+
+
+async def test_task_that_met_its_deadline_keeps_key():
+    async with shop.testing(skip_delays=False) as fog:
+        fog.fail_next(index, Retry(3600))
+        first = await index.options(deadline_s=60, retry=1).submit(7)
+        await fog.recorder.wait_for(TaskRetried)
+        await fog.wait_idle()
+        fog.store.execute("DEL", attempt_key(0, first.id))  # The record expires during a long retry delay.
+        fog.advance(61)
+        assert await index.submit(7) == first
+
+
+async def test_task_that_older_version_started_keeps_key_after_deadline():
+    async with shop.testing(**NO_WORKER) as fog:
+        first = await index.options(deadline_s=60).submit(7)
+        await fog.scheduler.store.start_attempt(AttemptStart(first.id, 0, 1, "", 0), ttl_s=600)
+        fog.advance(61)
+        assert await index.submit(7) == first
+
+
+async def test_delayed_task_holds_key_that_it_took_over_from_failed_publish():
+    async with shop.testing(**NO_WORKER, timings=Timings(claim_wait_s=0.01)) as fog:
+        fog.broker.faults.reject("tasks.normal")
+        with pytest.raises(QueueFull):
+            await index.submit(7)
+        first = await index.options(delay_s=30 * QUEUED_S).submit(7)
+        fog.advance(29 * QUEUED_S)
+        assert await index.submit(7) == first
 
 
 async def test_task_whose_publish_failed_runs_when_submitted_again():
