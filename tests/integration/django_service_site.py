@@ -13,8 +13,9 @@ from django.core.cache.backends.locmem import LocMemCache
 from django.db import connections, transaction
 from django.test import TestCase, TransactionTestCase
 
-from fogactors import Event, Service, chain, gather
+from fogactors import Event, Execution, Service, chain, gather
 from fogactors.contrib.django import submit_on_commit
+from fogactors.contrib.django.connections import ConnectionCleanup
 from fogactors.errors import FlowDefinitionError, TaskArgumentError, TaskDefinitionError
 
 jobs = Service("checks")
@@ -258,8 +259,8 @@ class TestKit(TestCase):
                 assert await (await count_async.submit("uncommitted")).result(TIMEOUT_S) == 1
         assert await ContentType.objects.filter(app_label="uncommitted").aexists()
 
-    async def test_synchronous_task_leaves_the_test_transaction_open(self):
-        await ContentType.objects.acreate(app_label="uncommitted", model="a")
-        async with jobs.testing():
-            assert await (await count.submit("uncommitted")).result(TIMEOUT_S) == 0
-        assert await ContentType.objects.filter(app_label="uncommitted").aexists()
+    def test_synchronous_cleanup_leaves_the_test_transaction_open(self):
+        ContentType.objects.create(app_label="uncommitted", model="a")
+        with ConnectionCleanup().execute(Execution(kind="task", id="1", name="count", queue="")):
+            pass
+        assert count("uncommitted") == 1

@@ -28,6 +28,9 @@ DATABASES = {
 # This project does not mention the integration, and never calls `django.setup()`.
 UNCONFIGURED = {
     "mysite/settings.py": """
+import os, sys
+if os.environ.get("TARGET") == "mysite.jobs":
+    assert "mysite.jobs" in sys.modules, "the worker's module must be imported before the settings"
 INSTALLED_APPS = ["django.contrib.contenttypes", "shop"]
 ROOT_URLCONF = "mysite.urls"
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
@@ -84,7 +87,7 @@ async def test_connections_and_submit_on_commit(django_python: Path, postgresql:
 async def test_worker_sets_up_django_and_finds_tasks(django_python: Path, target: str, tmp_path: Path):
     with Project(django_python, tmp_path, FOGACTORS_CONSOLE__PORT="0", FOGACTORS_TASKS__UNKNOWN_FOR_S="0") as project:
         project.write(UNCONFIGURED)
-        up = project.start("-m", "fogactors", "up", "--memory", f"{target}:jobs")
+        up = project.start("-m", "fogactors", "up", "--memory", f"{target}:jobs", TARGET=target)
         await up.line("worker-mysite is up", timeout=90)
         assert (await project.run("client.py")).split() == ["ContentType", "called", "exported", "UnknownTask"]
         assert "only_on_web_servers" in up.err
