@@ -433,8 +433,8 @@ class _ServerActor(ConcurrentConsumer):
             await interceptor.report(outcome or _LATE, "failed" if outcome else "time_limit", is_final=True)
         if outcome is None:
             self._dropped(request, "late")
-        else:
-            await self._reply(request, outcome, deadline - self.ctx.now())
+        elif (rejected := await self._reply(request, outcome, deadline - self.ctx.now())) and interceptor is not None:
+            await interceptor.report(rejected, "failed", is_final=True)
         return True
 
     async def _run(self, request: RpcRequest, call: Awaitable[Any]) -> Raw | ErrorInfo | None:
@@ -470,7 +470,8 @@ class _ServerActor(ConcurrentConsumer):
         )
         await self._reply(request, ErrorInfo(type=BAD_REQUEST, message=error_info(error).message), MIN_REPLY_S)
 
-    async def _reply(self, request: RpcRequest, outcome: Raw | ErrorInfo, left: float) -> None:
+    async def _reply(self, request: RpcRequest, outcome: Raw | ErrorInfo, left: float) -> ErrorInfo | None:
+        """Send a reply. If it is too large, send an error instead, and return that error."""
         if not request.reply_to:
             return self._dropped(request, "malformed")
         try:
@@ -478,8 +479,10 @@ class _ServerActor(ConcurrentConsumer):
         except MessageTooLarge as error:
             self._failed(request, f"MessageTooLarge: {error}")
             text = f"{self._handler.name} ran, but its reply is too large: {error}"
+            rejected = ErrorInfo(type=BAD_REPLY, message=text)
             with suppress(BusError):
-                await self._send(request, ErrorInfo(type=BAD_REPLY, message=text), left)
+                await self._send(request, rejected, left)
+            return rejected
         except BusError:
             self._dropped(request, "unsent")
         return None

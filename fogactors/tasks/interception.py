@@ -212,7 +212,7 @@ def intercept(
 
 
 async def report_unreadable(kind: Literal["task", "event"], dead_letter: DeadLetter, queue: str) -> None:
-    """Call the `on_failure` hooks for a message that could not be decoded."""
+    """Call the `on_failure` hooks for a message that could not be decoded or settled."""
     if installed and dead_letter.error is not None:
         execution = Execution(kind=kind, id=dead_letter.id, name=dead_letter.name or "", queue=queue)
         await Interceptor(execution).report(dead_letter.error, dead_letter.reason, is_final=True)

@@ -44,6 +44,7 @@ from fogactors.errors import (
 )
 from fogactors.tasks.deadletter import replay_of
 from fogactors.tasks.events import TaskStarted
+from fogactors.tasks.executor.settle import Settler
 from fogactors.tasks.process import is_worker_process
 from fogactors.testing import eventually
 
@@ -662,6 +663,35 @@ async def test_failed_calls_are_reported(install):
         with pytest.raises(CallTimeout):
             await ponder.options(timeout=1).call()
     assert failures.summary() == [("KeyError", "failed", True), ("TimeLimitExceeded", "time_limit", True)]
+
+
+@pytest.mark.asyncio
+async def test_reply_that_is_too_large_is_reported(install):
+    failures, service = install(Failures()), Service("large")
+
+    @service.rpc
+    async def download() -> str:
+        return "x" * (17 << 20)
+
+    async with service.testing():
+        with pytest.raises(RemoteError, match="too large"):
+            await download.call()
+        await eventually(lambda: failures.seen, "the failure has been reported")
+    assert [(reason, is_final) for _, reason, is_final in failures.summary()] == [("failed", True)]
+
+
+@pytest.mark.asyncio
+async def test_internal_error_while_settling_is_reported(install, monkeypatch):
+    failures, service = install(Failures()), Service("buggy")
+
+    @service.task(retry=1)
+    async def retry() -> None:
+        raise Retry(delay=1)
+
+    monkeypatch.setattr(Settler, "_publish_delayed", lambda *_: 1 / 0)
+    async with service.testing():
+        assert (await (await retry.submit()).outcome(30)).state == "failed"
+    assert [(reason, is_final) for _, reason, is_final in failures.summary()][-1] == ("rejected", True)
 
 
 @pytest.mark.asyncio

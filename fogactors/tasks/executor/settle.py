@@ -167,7 +167,9 @@ class Settler:
             except BusError:
                 raise
             except Exception as error:
-                reject = partial(self._reject, delivery, unhandled(delivery, error, self._now()), None)
+                dead_letter = unhandled(delivery, error, self._now())
+                await report_unreadable("task", dead_letter, delivery.queue)
+                reject = partial(self._reject, delivery, dead_letter, None)
                 await retry_publish(self._bus, reject, self._publish_timeout_s)
         except BusError:
             return False
