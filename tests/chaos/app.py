@@ -251,6 +251,7 @@ async def stop(x: int, ctx: Context = Context()) -> int:
 
 @service.task
 async def after_stop(x: int, ctx: Context = Context()) -> int:
+    """Follow `stop`. Bind the argument, because a missing input would also keep this step from running."""
     with recorded("after_stop", ctx):
         return x + 1
 

@@ -128,7 +128,7 @@ def _random_flow(x: int, rng: Random, depth: int, *, is_first: bool) -> tuple[An
     parts = [_random_flow(x, rng, rng.randrange(depth), is_first=is_first) for _ in range(rng.randint(2, 3))]
     members, expected = [member for member, _ in parts], app.weighted_sum(value for _, value in parts)
     if rng.random() < 0.2:
-        members.insert(0, chain(app.stop.call(0), app.after_stop))  # This member is left out of the results.
+        members.insert(0, chain(app.stop.call(0), app.after_stop.call(0)))  # This member is left out of the results.
     elif rng.random() < 0.25:
         return gather([*members, app.failing.call(0)], into=app.lenient_total, errors="return"), expected
     return gather(members, into=rng.choice([app.total, app.paged_total])), expected
@@ -237,7 +237,7 @@ async def cancel_returned_flow(number: int, rng: Random) -> None:
 
 
 async def stop_flow(number: int, _: Random) -> None:
-    await _expect_flow(chain(app.process_planner.call(number, "stop"), app.after_stop), "succeeded")
+    await _expect_flow(chain(app.process_planner.call(number, "stop"), app.after_stop.call(0)), "succeeded")
 
 
 async def fail_flow(number: int, _: Random) -> None:
