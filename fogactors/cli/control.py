@@ -177,7 +177,7 @@ def _cancelled(each: Cancellation) -> str:
 
 @in_loop
 async def where(
-    id: Annotated[str, typer.Argument(metavar="ID", help="The task ID.")],  # noqa: A002
+    id: Annotated[str, typer.Argument(metavar="ID", help="The ID of a task or flow.")],  # noqa: A002
     json: Json = False,
 ) -> int:
     """Show a task's status: finished, running, queued or unknown.

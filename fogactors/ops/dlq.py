@@ -47,6 +47,7 @@ from fogactors.messages import DeadLetter, DeadLetterState, DeadLetterUpdate, Re
 from fogactors.store import RESULT_TTL_S, Store
 from fogactors.store.dlq import DeadLetterEntry
 from fogactors.store.flows import node_of
+from fogactors.store.flows.model import FLOW
 from fogactors.tasks.deadletter import (
     DEAD_LETTER_KEY,
     DEAD_LETTER_TYPE,
@@ -141,6 +142,11 @@ async def missing(store: Store, selection: Selection) -> dict[str, str]:
 
 
 def _missing_error(id_: str) -> str:
+    if id_.endswith(FLOW):
+        return (
+            f"{id_!r} is a flow, not a dead letter; run `fogactors dlq list` to find its failed step, whose ID starts "
+            "with the flow's ID, and replay that step to resume the flow"
+        )
     return f"dead letter {id_!r} not found; run `fogactors dlq list --state all` to list the dead letters"
 
 

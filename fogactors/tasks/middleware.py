@@ -9,6 +9,7 @@ Worker processes import this module at startup, so keep its imports to a minimum
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import AsyncGenerator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -198,6 +199,12 @@ async def _as_async(manager: AbstractContextManager[object]) -> AsyncGenerator[N
         yield
 
 
+_SYNCHRONOUS_HOOKS: Final = {
+    "submit": "define it with `def` and @contextmanager",
+    "execute": "define it with `def` and @contextmanager, or override execute_async",
+    "on_failure": "define it with `def`, which runs outside the event loop and may block",
+}
+
 installed: Final[list[Middleware]] = []
 """The middleware of this process, from the outermost to the innermost."""
 
@@ -212,10 +219,15 @@ def add_middleware(middleware: Middleware) -> None:
         middleware: The middleware.
 
     Raises:
-        ConfigError: The argument is not an instance of `Middleware`.
+        ConfigError: The argument is not an instance of `Middleware`, or a hook other than `execute_async` is `async`.
     """
     if not isinstance(middleware, Middleware):  # pyright: ignore[reportUnnecessaryIsInstance]
         raise ConfigError(f"add_middleware takes an instance of a Middleware subclass, not {middleware!r}")
+    for hook, fix in _SYNCHRONOUS_HOOKS.items():
+        # The caller would never await the hook, so an `async` `on_failure` would silently report nothing.
+        function = getattr(middleware, hook)
+        if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(inspect.unwrap(function)):
+            raise ConfigError(f"{type(middleware).__qualname__}.{hook} cannot be async; {fix}")
     if middleware not in installed:
         installed.append(middleware)
 

@@ -28,6 +28,7 @@ from typing import (
     Final,
     Generic,
     Literal,
+    NoReturn,
     ParamSpec,
     Protocol,
     TypedDict,
@@ -278,6 +279,23 @@ class SubmitsTasks(RelayTarget, Protocol):
     async def submit_each(self, task: Any, /, *args: Any, **kwargs: Any) -> dict[str, Handle[Any]]: ...
 
 
+class _CeleryMethod:
+    """A method of Celery's tasks that does not exist here. Reading it raises an error that names the equivalent.
+
+    This is a descriptor because defining `__getattr__` would slow down all attribute access on a task.
+    """
+
+    def __init__(self, equivalent: str) -> None:
+        self._equivalent = equivalent
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, task: object, owner: type) -> NoReturn:
+        equivalent = self._equivalent.format(task=getattr(task, "__name__", "task"))
+        raise AttributeError(f"a fogactors task has no method {self._name!r}; use {equivalent} (see docs/celery.md)")
+
+
 class TaskDef(Generic[P, R]):
     """A function that can be submitted as a task. The `@task` and `@service.task` decorators create it.
 
@@ -312,6 +330,13 @@ class TaskDef(Generic[P, R]):
     """The function that computes `returns_flow`. The default is for subclasses that skip `__init__`."""
     _key_suffix = ""
     """The text that `for_node` appends to a key that is derived from the arguments."""
+
+    if not TYPE_CHECKING:  # Type checkers must still report these names as unknown.
+        delay = _CeleryMethod("`service.blocking.submit({task}, ...)`, or `await {task}.submit(...)` in async code")
+        apply_async = _CeleryMethod("`service.blocking.submit({task}.options(...), ...)`")
+        delay_on_commit = _CeleryMethod("`fogactors.contrib.django.submit_on_commit({task}.call(...))`")
+        s = _CeleryMethod("`{task}.call(...)`, or `{task}.partial(...)` to receive the previous step's result")
+        si = _CeleryMethod("`{task}.call(...)`")
 
     def __init__(self, function: Function, name: str, module: str, mode: Mode, settings: TaskOptions) -> None:
         self.fn: Callable[P, Any] = function.fn
@@ -696,6 +721,9 @@ class PartialCall(Struct, Generic[R], frozen=True):
     task: TaskDef[..., R]
     args: Raw
     open: tuple[str, ...]
+
+    def __repr__(self) -> str:
+        return f"<partial call of {self.task.name}>"
 
 
 class AsyncTaskDef(TaskDef[P, R]):

@@ -81,7 +81,7 @@ async def test_running_task_reruns_with_new_code(fog: Fog):
 async def test_tasks_are_accepted_while_code_has_syntax_error(fog: Fog):
     save(fog, "(")
     up, (shop, version) = start(fog, "up", "--reload", "--data", "data", "shop:shop"), client()
-    assert "shop.py" in await up.line("SyntaxError")
+    assert str(fog.folder / "shop.py") in await up.line("SyntaxError")
     await up.line("up is up")
     async with shop:
         handle = await version.submit()

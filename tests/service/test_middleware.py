@@ -564,6 +564,21 @@ async def test_hook_without_decorator_raises_helpful_error(install):
             await in_loop.submit()
 
 
+async def coroutine_hook(*_): ...
+
+
+@asynccontextmanager
+async def async_manager_hook(*_):
+    yield
+
+
+@pytest.mark.parametrize("function", [coroutine_hook, async_manager_hook])
+@pytest.mark.parametrize("name", ["submit", "execute", "on_failure"])
+def test_async_version_of_synchronous_hook_is_rejected(install, name, function):
+    with pytest.raises(ConfigError, match=f"Eager.{name} cannot be async"):
+        install(type("Eager", (Middleware,), {name: function})())
+
+
 # -- failures
 
 

@@ -18,8 +18,10 @@ from typing import Any, Literal, TypeVar
 import msgspec
 import pytest
 
+from fogactors import chain
 from fogactors.errors import (
     ConfigError,
+    FlowDefinitionError,
     TaskArgumentError,
     TaskDefinitionError,
     TaskResultError,
@@ -458,3 +460,31 @@ def test_broken_task_module_reports_its_error(
     monkeypatch.syspath_prepend(tmp_path)
     with raises(ConfigError, "broken_module", why):
         Registry().import_modules(["broken_module"])
+
+
+@pytest.mark.parametrize(
+    ("method", "equivalent"),
+    [
+        ("delay", "blocking.submit(add, ...)"),
+        ("apply_async", "add.options("),
+        ("delay_on_commit", "submit_on_commit(add.call("),
+        ("s", "add.partial("),
+        ("si", "add.call("),
+    ],
+)
+def test_celery_method_error_names_the_equivalent(method, equivalent):
+    def add(left: int, right: int) -> int:
+        return left + right
+
+    with raises(AttributeError, repr(method), equivalent):
+        getattr(define(add), method)
+
+
+def test_partial_call_repr_names_its_task():
+    assert repr(define(lambda left, right: 0, name="add").partial(right=1)) == "<partial call of add>"
+
+
+@pytest.mark.parametrize("container", [list, iter])
+def test_chain_of_a_list_suggests_unpacking_or_gather(container):
+    with raises(FlowDefinitionError, "chain(*steps)", "gather(steps)"):
+        chain(container([define(lambda: 0, name="zero").call()]))

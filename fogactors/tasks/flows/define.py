@@ -251,6 +251,11 @@ def gather(members: object, *, into: Step[Any] | None = None, errors: str = "rai
 def _checked(step: object) -> TaskCall[Any] | PartialCall[Any] | _Chain[Any] | _Gather[Any] | _Guarded[Any]:
     if isinstance(step, TaskDef):
         return cast("TaskDef[..., Any]", step).partial()
+    if isinstance(step, (list, Iterator)):
+        raise FlowDefinitionError(
+            "a list or a generator is not a valid flow step; "
+            "use chain(*steps) to run its steps in sequence, or gather(steps) to run them in parallel"
+        )
     if not isinstance(step, (TaskCall, PartialCall, _Chain, _Gather, _Guarded)):
         raise FlowDefinitionError(f"{step!r:.80} is not a valid flow step; use a task, a task.call(...) or a flow")
     return cast("Any", step)
