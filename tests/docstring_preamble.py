@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
 
-from fogactors import Event, Results, Service, SupervisorSpec
+from fogactors import Event, FlowFailure, Results, Service, SupervisorSpec
 from fogactors.testing import Script
 
 shop = Service("shop")
@@ -89,3 +89,12 @@ async def measure(url: str) -> int:
 @shop.task
 async def total(sizes: Results[int]) -> int:
     return sum([size async for size in sizes])
+
+
+@shop.task
+async def archive(image: str) -> None:
+    raise OSError("the archive is unavailable")
+
+
+@shop.task
+async def alert(failure: FlowFailure) -> None: ...

@@ -109,6 +109,7 @@ class FlowHandle(Handle[R]):
         Those steps run again with their attempt counts reset, as do the steps that were cancelled by the failure.
         Steps that succeeded keep their results. Afterward, `result` waits for the flow's new outcome::
 
+            handle = await chain(fetch.call(url), archive).submit()
             if (await handle.outcome(timeout=60)).state == "failed":
                 await handle.resume()
 
