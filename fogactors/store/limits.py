@@ -196,10 +196,10 @@ local function keep_list(name)
 end
 
 -- Converts a key's next start time to the current interval, so that a changed rate counts from the last start.
+-- The result is capped, because workers from earlier versions set the time without storing their interval.
 local function rescale(next_start, old_interval, interval)
   if not next_start then return 0 end
-  if old_interval then return next_start + (interval - old_interval) end
-  return math.min(tonumber(next_start), now + interval) -- Earlier versions did not store the interval.
+  return math.min(next_start + (interval - (old_interval or interval)), now + interval)
 end
 """
 
@@ -411,18 +411,18 @@ return missing
 """)
 
 _ANNOUNCE: Final = LuaScript(f"""{_LIMIT}
--- ARGV: channel, owner, the owner's uptime, and then the name, at_once and interval of each task.
+-- ARGV: channel, owner, the owner's uptime, the time to live, and then the name, at_once and interval of each task.
 -- Returns the number of tasks that have a limit or a backlog.
 redis.call('ZREMRANGEBYSCORE', NAMES, '-inf', now)
 local owner, since, count = ARGV[2], now - ARGV[3], 0
-for i = 4, #ARGV, 3 do
+for i = 5, #ARGV, 3 do
   local name, at_once, interval = ARGV[i], tonumber(ARGV[i + 1]), tonumber(ARGV[i + 2])
   select_limit(name)
   if at_once > 0 or interval > 0 or redis.call('ZRANGE', tickets, now, '+inf', 'BYSCORE', 'LIMIT', 0, 1)[1] then
     count = count + 1
     local old = redis.call('HMGET', rule, 'owner', 'since', 'until', 'at_once', 'interval')
     if old[1] == owner or since >= (tonumber(old[2]) or 0) or now >= (tonumber(old[3]) or 0) then
-      redis.call('HSET', rule, 'owner', owner, 'since', since, 'until', now + {RENEW_WITHIN_S}, 'at_once', at_once,
+      redis.call('HSET', rule, 'owner', owner, 'since', since, 'until', now + ARGV[4], 'at_once', at_once,
         'interval', interval)
       redis.call('PEXPIRE', rule, KEEP_LIST * 1000)
       if old[4] and (tonumber(old[4]) ~= at_once or tonumber(old[5]) ~= interval) then
@@ -512,8 +512,15 @@ class LimitStore(Operations):
         missing = await self.transport.run("renew waiting tasks", _RENEW_TICKETS, [], args, durable=False)
         return {each.decode() for each in missing}
 
-    async def announce(self, channel: str, owner: str, uptime_s: float, rules: Mapping[str, tuple[int, float]]) -> bool:
-        """Apply a worker's rules to all workers for `RENEW_WITHIN_S`, unless a newer worker has announced its own.
+    async def announce(
+        self,
+        channel: str,
+        owner: str,
+        uptime_s: float,
+        rules: Mapping[str, tuple[int, float]],
+        ttl_s: float = RENEW_WITHIN_S,
+    ) -> bool:
+        """Apply a worker's rules to all workers for `ttl_s` seconds, unless a newer worker has announced its own.
 
         The worker that started last has the most recently deployed code, after a rollback as well as after a deploy.
 
@@ -523,11 +530,12 @@ class LimitStore(Operations):
             uptime_s: The time since the worker started.
             rules: The `at_once` and the interval for each limit name. Both are 0 for a task without a limit, which
                 releases the tasks that still wait for an earlier limit.
+            ttl_s: How long the rules apply. A value of 0 retracts them.
 
         Returns:
             Whether any of the tasks has a limit or a backlog. If not, there is nothing to renew.
         """
-        args = [channel, owner, uptime_s, *chain(*((name, *rule) for name, rule in rules.items()))]
+        args = [channel, owner, uptime_s, ttl_s, *chain(*((name, *rule) for name, rule in rules.items()))]
         return bool(await self.transport.run("announce the limits", _ANNOUNCE, [], args, durable=False))
 
     async def backlogs(self) -> tuple[LimitBacklog, ...]:

@@ -3,7 +3,8 @@
 import anyio
 import pytest
 
-from fogactors.store.limits import FRONT, SKIP_AFTER_S, SKIP_NEXT_S, Permit
+from fogactors.store.limits import FRONT, PRUNE, SKIP_AFTER_S, SKIP_NEXT_S, STATE, Permit
+from fogactors.store.results import CANCELLED
 
 pytestmark = pytest.mark.asyncio
 
@@ -130,6 +131,12 @@ async def test_raised_rate_counts_from_the_last_start(store):
     assert wait.rate_s == pytest.approx(100, abs=10)
 
 
+async def test_start_by_earlier_version_delays_the_next_start_by_at_most_the_current_interval(store, harness):
+    await store.limits.acquire(permit("a", at_once=0, interval_s=100))
+    harness.execute("HSET", STATE + permit("a").key, "next_start", 1e10)  # Earlier versions do not set the interval.
+    assert (await store.limits.acquire(permit("b", at_once=0, interval_s=100))).rate_s == pytest.approx(100)
+
+
 @pytest.mark.parametrize("order", [("old", "new"), ("new", "old")])
 async def test_rule_of_the_newest_worker_applies_to_all(store, order):
     for owner in order:
@@ -185,3 +192,13 @@ async def test_dead_tickets_behind_a_live_one_do_not_inflate_positions(store):
     for number in range(FRONT + 10):
         await store.limits.acquire(permit(f"2 0:unknown.flow.{number}"))
     assert (await store.limits.acquire(permit("3"))).position < FRONT
+
+
+async def test_cancelled_backlog_of_higher_priority_does_not_delay_live_task(store, harness):
+    await store.limits.acquire(permit("a", lease_s=600))
+    for number in range(PRUNE + 10):
+        await store.limits.acquire(permit(f"1 0:{number}", level=HIGH))
+    harness.execute("ZADD", CANCELLED, *(part for number in range(PRUNE + 10) for part in (1e13, f"0:{number}")))
+    await store.limits.release(permit("a"), 0.0)
+    assert await store.limits.acquire(permit("2 0:live", level=LOW)) is None
+    assert await store.limits.backlogs() == ()

@@ -277,6 +277,7 @@ class TierExecutor(Actor[Any]):
             async with anyio.create_task_group() as cleanup:
                 cleanup.start_soon(self._pool.close)
                 cleanup.start_soon(self._limiter.close)
+                cleanup.start_soon(self._limiter.retract)
                 cleanup.start_soon(self._statuses.close)
                 cleanup.start_soon(self._cancelled.close)
                 if self._history is not None:
@@ -332,6 +333,7 @@ class TierExecutor(Actor[Any]):
                 self._register_started(held)
             if held.handles and (handles := self._holds.due(held, now)):
                 self._jobs.start(self._holds.hold(held, handles))
+        self._state.regroup_limited(now)
         self._settler.record_running(self._state.tasks)
         self._stuck.check()
         self._quarantine.tick()

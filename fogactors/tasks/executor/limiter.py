@@ -149,8 +149,12 @@ class Limiter:
         self._keepers: dict[HeldTask, asyncio.Task[None]] = {}
         self._is_needed = anyio.Event()
         self._rules: dict[str, tuple[int, float]] = {}
+        self._has_rules = False
+        """Whether the store may be applying any of the `_rules`."""
+        self._owner = uuid4().hex
+        self._deployed_at = self._loop.time()
         self._is_redefined = anyio.Event()
-        """Set when a task's limit differs from the announced `_rules`, because its module was reloaded."""
+        """Set when a task's limit differs from the announced `_rules`, because its module was loaded or reloaded."""
         timeout_s = min(STORE_TIMEOUT_S, config.limit_lease_s / 2)
         self._breaker = CircuitBreaker(timeout_s, config.timings.limit_poll_s / 2, self._report)
 
@@ -260,21 +264,32 @@ class Limiter:
             loops.start_soon(self._renew_tickets)
 
     async def _announce(self) -> None:
-        """Keep this worker's limits in effect for all workers. Stop if there is nothing to announce."""
-        owner, started, timings = uuid4().hex, self._loop.time(), self._config.timings
+        """Keep this worker's limits in effect for all workers, as long as there is anything to announce."""
         while True:
             self._is_redefined = anyio.Event()
             rules = {
                 f"{self._service} {each.name}": (each.limit.at_once, each.limit.interval_s) if each.limit else (0, 0.0)
                 for each in self._registry.definitions()
             }
-            if rules != self._rules:  # A redefinition counts as a deploy.
-                self._rules, started = rules, self._loop.time()
-            request = self._store.limits.announce(self._channel, owner, self._loop.time() - started, rules)
+            if not self._rules.items() <= rules.items():  # A redefinition counts as a deploy, but a new task does not.
+                self._deployed_at = self._loop.time()
+            self._rules, renew_s = rules, self._config.timings.limit_renew_s
             with suppress(StoreError):  # Until an announcement succeeds, another worker's rules may apply.
-                if not await within(STORE_TIMEOUT_S, request):
-                    return
-            await _is_set_within(timings.limit_renew_s, self._is_redefined)
+                self._has_rules = await self._send_rules(RENEW_WITHIN_S)
+                if not self._has_rules:
+                    renew_s = math.inf
+            await _is_set_within(renew_s, self._is_redefined)
+
+    async def _send_rules(self, ttl_s: float) -> bool:
+        uptime_s = self._loop.time() - self._deployed_at
+        request = self._store.limits.announce(self._channel, self._owner, uptime_s, self._rules, ttl_s)
+        return await within(STORE_TIMEOUT_S, request)
+
+    async def retract(self) -> None:
+        """End this worker's announcement, so that its limits do not outlast it."""
+        if self._has_rules and not self._breaker.is_open:
+            with suppress(StoreError):  # The announcement also expires.
+                await self._send_rules(0.0)
 
     async def _listen(self) -> None:
         """Wake tasks when the store sends notifications."""

@@ -11,6 +11,7 @@ broker redelivers the task to this worker, the new delivery joins the attempt.
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from typing import Any, Final, Generic, Literal, Self, TypeVar
 
@@ -114,6 +115,8 @@ This exceeds the time that the broker needs to detect a dead connection and to r
 """
 DUPLICATE_DELAY_S: Final = 4.0
 """The delay for a duplicate of a task that is already running, in seconds."""
+MAX_IDLE_CHANNELS: Final = 100
+"""The number of cancelled consumers whose channels may stay open for tasks that are waiting for a permit."""
 
 ISOLATING: Final = "another task must run alone"
 _NOTHING: Final = Amount(-1.0, -1.0)
@@ -360,6 +363,19 @@ class WorkerState(Generic[T]):
             self._move(task, "wake")
             task.queued_at = now
             task.subscription.source.waiting.appendleft(task)
+
+    def regroup_limited(self, now: float) -> None:
+        """Return the `limited` tasks that keep too many channels open, so that they are delivered again together.
+
+        A busy worker replaces its consumers often. Without this, each waiting task could keep its own channel open.
+        """
+        by_channel = defaultdict[Subscription[T], list[T]](list)
+        for task in self.tasks:
+            if task.stage == "limited" and task.subscription.is_cancelled:
+                by_channel[task.subscription].append(task)
+        for tasks in sorted(by_channel.values(), key=len, reverse=True)[MAX_IDLE_CHANNELS:]:
+            for task in tasks:
+                self._settle(task, "stop", Returned(""), now)
 
     def suspend(self, task: T) -> None:
         """Release the capacity of a running task that is waiting for something else."""

@@ -6,6 +6,7 @@ import pytest
 from fogactors import Service, gather
 from fogactors.roles.dlq.budget_keeper import LimitsMeasured
 from fogactors.store import local_store
+from fogactors.store.limits import Permit
 from fogactors.tasks.events import TaskStarted
 from tests.support.polling import eventually
 from tests.support.timings import fast
@@ -73,6 +74,29 @@ async def test_worker_announces_its_limits_at_startup():
         await eventually(lambda: fog.store.execute("HGET", key, "at_once") == b"3", "the announcement")
 
 
+async def test_limit_does_not_outlast_its_worker():
+    shop = Shop(at_once=3)
+    async with shop.testing() as fog:
+        await eventually(lambda: fog.store.execute("EXISTS", f"fog:limit:rule: {shop.work.name}"), "the announcement")
+    limits = local_store(fog.store).limits
+    permits = [Permit(f" {shop.work.name} ", "", each, each, 1, 0, 60) for each in "ab"]
+    assert [await limits.acquire(each) is None for each in permits] == [True, False]
+
+
+async def test_task_that_is_loaded_later_is_announced_without_overriding_newer_worker():
+    async def later() -> None: ...
+
+    shop = Shop(at_once=1)
+    async with shop.testing(skip_delays=False) as fog:
+        key = f"fog:limit:rule: {shop.work.name}"
+        await eventually(lambda: fog.store.execute("EXISTS", key), "the announcement")
+        await local_store(fog.store).limits.announce("", "new", 0, {f" {shop.work.name}": (5, 0.0)}, 3600)
+        task = shop.service.task(at_once=1)(later)
+        await task.submit()
+        await eventually(lambda: fog.store.execute("EXISTS", f"fog:limit:rule: {task.name}"), "the new announcement")
+        assert fog.store.execute("HGET", key, "at_once") == b"5"
+
+
 async def test_long_waits_do_not_cycle_through_delay_queues():
     async def is_held():
         return (await fog.load()).limited == 49
@@ -130,6 +154,7 @@ async def test_cancelled_tasks_in_delay_queue_do_not_delay_later_task():
             await handle.cancel()
         await shop.work.submit(4)
         await wait_for_backlog(fog, 1)
+        assert fog.ready("retry.16") == 3
 
 
 async def test_waiting_task_expires_without_waiting_for_its_turn():
