@@ -93,7 +93,8 @@ class LoopCall(Generic[T]):
         loop: The event loop.
         function: The function to call.
         args: The function's positional arguments.
-        lends_thread: Whether the function can use `run_in_calling_thread`. If so, call `result` without a `timeout`.
+        lends_thread: Whether the function can run code in the calling thread with `run_in_calling_thread`. If it can,
+            call `result` without a `timeout`.
 
     Attributes:
         future: The future that holds the call's result. While the loop is running, call `LoopCall.cancel` to cancel the

@@ -17,8 +17,8 @@ class Process(NamedTuple):
 
     Attributes:
         pid: The process ID.
-        is_preloading: Whether this is a uWSGI process that loads the application and then forks the workers. Without
-            a master, that process later becomes the first worker, and then counts as a new process.
+        is_preloading: Whether this is a uWSGI process that loads the application and then forks the workers. If uWSGI
+            has no master process, this process later becomes the first worker, and then counts as a new process.
         uses_gevent: Whether gevent has patched `threading`. Threads and locks from before the patch do not cooperate
             with gevent, so a patched process also counts as a new process.
     """

@@ -141,7 +141,11 @@ class Facade(Generic[A]):
 
     @property
     def _lock(self) -> threading.RLock:
-        """This process's lock. An inherited lock may be held by a thread that no longer exists, or predate gevent."""
+        """The lock for the current process.
+
+        An inherited lock may be held by a thread that no longer exists, and a lock that was created before gevent's
+        monkey patching does not cooperate with gevent.
+        """
         return self._locks.setdefault(current_process(), threading.RLock())
 
     def _create(self) -> AbstractAsyncContextManager[A]:
@@ -338,7 +342,7 @@ def _at_exit() -> None:
     """Disconnect all blocking clients at program exit, and give their running handlers time to finish."""
     leak_unused_loops()
     if current_process().is_preloading:
-        return  # No handlers are running, and the broker has usually closed the idle connections long ago.
+        return  # No handlers are running, and the broker has usually closed the idle connections already.
     deadline = time.monotonic() + EXIT_S
     loops: set[LoopThread] = set()
     closing: list[tuple[Facade[Any], LoopCall[None]]] = []

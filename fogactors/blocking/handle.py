@@ -118,5 +118,14 @@ class BlockingFlowHandle(BlockingHandle[R]):
         return self._ask(read)
 
     def resume(self) -> bool:
-        """Continue a failed flow from the steps that failed, and return whether this call resumed it."""
+        """Resume a failed flow from the steps that failed. See `FlowHandle.resume` for details.
+
+        Returns:
+            Whether this call resumed the flow. It is false if the flow is running, has succeeded or was cancelled.
+
+        Raises:
+            FlowNotResumable: The flow has expired or was evicted, or it was not submitted completely.
+            StoreFull: Flows have reached their share of the store's memory. The flow is unchanged.
+            StoreUnavailable: The store is unreachable.
+        """
         return self._ask(lambda handle: cast("flows.FlowHandle[R]", handle).resume())

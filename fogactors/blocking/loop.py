@@ -108,7 +108,10 @@ class LoopThread:
             self._busy.release()
 
     def leak(self) -> None:
-        """Keep the loop and its tasks from ever being finalized. Python clears even module globals when it exits."""
+        """Prevent the loop and its tasks from being finalized.
+
+        A reference in a module global is not enough, because Python clears module globals when it exits.
+        """
         import ctypes
 
         ctypes.pythonapi.Py_IncRef(ctypes.py_object((self, asyncio.all_tasks(self._loop))))
@@ -189,7 +192,8 @@ class OnDemandLoop(LoopThread):
         pass
 
     def _run_until_stopped(self) -> None:
-        # Stop the threads of `asyncio.to_thread` too. At exit, each worker would wait forever for its copies of them.
+        # Also stop the threads of `asyncio.to_thread`. They do not survive the fork, so each uWSGI worker would wait
+        # for them forever when it exits.
         with ThreadPoolExecutor() as executor, self._busy:
             self._loop.set_default_executor(executor)
             self._loop.run_forever()
@@ -246,7 +250,7 @@ def check_thread() -> None:
 
 
 def check_can_consume(method: str) -> None:
-    """Raise `ConfigError` if the loop does not run in the background, so that messages would not be handled."""
+    """Raise `ConfigError` if the loop does not run in the background, and therefore cannot handle messages."""
     if current_process().is_preloading:
         raise ConfigError(
             f"cannot call {method}() before uWSGI forks its workers, because a background thread could make them hang; "
