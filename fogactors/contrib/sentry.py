@@ -35,11 +35,14 @@ _ORIGIN: Final = "auto.queue.fogactors"
 _FAILURE_LOGS: Final = frozenset(
     ("EventDeadLettered", "EventRetried", "RequestFailed", "TaskDeadLettered", "TaskRetried", "WorkerCrashed")
 )
-"""The log events that describe a failure which `on_failure` also receives."""
+"""The log events for failures that `on_failure` also receives."""
 _SECRET: Final = re.compile(r"passw|secret|token|credential|authorization|(api|private)[-_]?key", re.IGNORECASE)
 """A pattern for the names whose values are never sent. Version 3 of the SDK does not filter these values itself."""
 _MAX_BAGGAGE: Final = 8192
-"""The size limit of the W3C `baggage` header. Its value may come from an HTTP request, and must not fail a submit."""
+"""The size limit of the W3C `baggage` header.
+
+A larger value is dropped, because it may come from an HTTP request and must not cause a submission to fail.
+"""
 
 
 class FogactorsIntegration(Integration):
@@ -152,13 +155,13 @@ def _add_context(execution: Execution, event: Event, _: Hint) -> Event:
     for each in (*event.get("exception", {}).get("values", ()), *event.get("threads", {}).get("values", ())):
         stack: dict[str, Any] = each.get("stacktrace") or {}
         for frame in stack.get("frames", ()):
-            # The frames of fogactors contain the arguments without their names, so they cannot be filtered.
+            # Omit the variables of fogactors frames, whose arguments have no names to filter by.
             if (variables := frame.pop("vars", None)) and not str(frame.get("module")).startswith("fogactors."):
                 frame["vars"] = _without_secrets(variables)
     # Version 2 of the SDK derives this option from `send_default_pii`.
     if sentry_sdk.get_client().options["data_collection"]["queues"]:
-        with suppress(ValueError):  # The arguments may be the reason for the failure.
-            # Use `extra`, because the SDK limits the size there, but not in contexts.
+        with suppress(ValueError):  # The attempt may have failed because its arguments cannot be decoded.
+            # Use `extra`, because the SDK limits the size of `extra` but not of `contexts`.
             event.setdefault("extra", {})["fogactors.args"] = _without_secrets(execution.args)
     return event
 
@@ -178,5 +181,5 @@ def _drop_duplicate_log(event: Event, hint: Hint) -> Event | None:
         return event
     if getattr(record, "event", None) not in _FAILURE_LOGS:
         return event
-    # The reaper logs the messages that the broker dead-letters. No middleware has seen those.
+    # Keep the reaper's logs of the messages that the broker dead-letters, because those never reach any middleware.
     return event if record.fields.get("actor", "").endswith("/dlq-reaper") else None

@@ -1,4 +1,4 @@
-"""Give each attempt the same connection handling as a request.
+"""Manage Django's connections for each attempt in the same way as for an HTTP request.
 
 Django's connections belong to threads, and only its request signals ever close them. Without this middleware, a
 worker's thread would keep a broken connection forever, and would never return a connection to the pool. The signals
@@ -22,7 +22,7 @@ from django.db import connections
 from fogactors import Execution, Middleware
 
 CLOSE_S: Final = 1.0
-"""How long an `async` attempt waits for its connections to close, in seconds. After that, they close unattended."""
+"""How long an `async` attempt waits for its connections to close, in seconds. They then close in the background."""
 
 _log: Final = logging.getLogger("fogactors.django")
 _closing: Final[set[asyncio.Task[None]]] = set()  # The event loop keeps only weak references to its tasks.
@@ -31,7 +31,7 @@ _closing: Final[set[asyncio.Task[None]]] = set()  # The event loop keeps only we
 class ConnectionCleanup(Middleware):
     """Middleware that closes broken and expired connections around tasks, event handlers and calls.
 
-    A connection whose transaction started before the attempt is left open. It belongs to a `TestCase`.
+    A connection whose transaction started before the attempt is left open, because it belongs to a `TestCase`.
     """
 
     @contextmanager
@@ -43,7 +43,7 @@ class ConnectionCleanup(Middleware):
             for each in _databases():
                 if each not in in_transaction:
                     each.queries_log.clear()
-                    _attempt(each.close_if_unusable_or_obsolete)
+                    _try_close(each.close_if_unusable_or_obsolete)
 
         close_old_connections()
         try:
@@ -81,17 +81,17 @@ def _close_all() -> None:
     """Close the connections of a thread that is about to exit, regardless of `CONN_MAX_AGE`."""
     for each in _databases():
         if not each.in_atomic_block:
-            _attempt(each.close)
+            _try_close(each.close)
     _close_caches()
 
 
 def _close_caches() -> None:
     if settings.configured:
-        _attempt(caches.close_all)
+        _try_close(caches.close_all)
 
 
-def _attempt(close: Callable[[], None]) -> None:
-    """Log a failure instead of raising it, so that it neither skips other connections nor hides the task's error."""
+def _try_close(close: Callable[[], None]) -> None:
+    """Call `close` and log any exception. Raising it would leave other connections open and hide the task's error."""
     try:
         close()
     except Exception:

@@ -26,7 +26,7 @@ _log: Final = logging.getLogger("fogactors.django")
 
 
 def install() -> None:
-    """Manage the connections of tasks and handlers, and set up Django in child processes. Safe to call twice."""
+    """Manage the connections of tasks and handlers, and set up Django in child processes. This is idempotent."""
     add_middleware(_CLEANUP)
     preload("fogactors.contrib.django.child")
 
@@ -40,7 +40,7 @@ def setup() -> None:
 
 
 def needs_setup(error: Exception) -> bool:
-    """Return whether an import failed because it uses models, and Django has not started to set up."""
+    """Return whether an import failed because it used models before Django's setup had started."""
     return isinstance(error, AppRegistryNotReady) and not apps.loading
 
 
