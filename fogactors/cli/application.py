@@ -1,4 +1,4 @@
-"""Load the service that a command names, and enable the Django integration if the service is part of a project."""
+"""Load the service that a command specifies, and enable the Django integration if it belongs to a Django project."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def find_service(target: str) -> Service:
 
 
 def _import_application(name: str) -> ModuleType:
-    """Import a module, and then set up Django. The module goes first because it may choose or affect the settings."""
+    """Import a module, and then set up Django. This order allows the module to select or change Django's settings."""
     position = len(preloaded)
     try:
         module = import_module(name)

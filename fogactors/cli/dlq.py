@@ -155,13 +155,13 @@ def replay(
     again: Annotated[
         bool,
         typer.Option(
-            "--again", help="Include dead letters that were already replayed, and steps whose flows are gone."
+            "--again", help="Include dead letters that were already replayed, and steps whose flows cannot be resumed."
         ),
     ] = False,
     dry_run: DryRun = False,
     json: Json = False,
 ) -> None:
-    """Republish dead letters to their original queues. A step of a flow resumes its flow.
+    """Republish dead letters to their original queues. Replaying a flow step resumes its flow.
 
     Exits 1 if a message cannot be published. If the command is interrupted, run it again to continue."""
     states = "all" if again else "parked"
@@ -525,7 +525,9 @@ def _replaced(raw: bytes, path: str, value: bytes | None, action: str) -> bytes:
     members = {str(key): msgspec.Raw(part) for key, part in split_json(raw).items()}
     is_object = raw.lstrip().startswith(b"{")
     if name not in members and (rest or value is None or not is_object):
-        raise ConfigError(f"{action}: {name!r} does not exist; the keys there are: {', '.join(members) or '(none)'}")
+        raise ConfigError(
+            f"{action}: {name!r} does not exist; the available keys are: {', '.join(members) or '(none)'}"
+        )
     if rest:
         value = _replaced(bytes(members[name]), rest, value, action)
     if value is None:

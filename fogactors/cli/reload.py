@@ -1,7 +1,8 @@
 """The `--reload` option, which restarts a command when the application's source or configuration changes.
 
-The command runs twice. The first process, the reloader, only watches files. It never imports the application, so an
-error in the application cannot stop it. It runs the same command line in a child process, which does the work.
+The command runs in two processes. The first process, the reloader, only watches files. It never imports the
+application, so an error in the application cannot stop it. It runs the same command line in a child process, which does
+the work.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ Reload = Annotated[
 
 
 def run_with_reloader(targets: Iterable[str], data: Path | None = None) -> Path:
-    """Become the reloader for this command. This function returns only in the reloader's child process.
+    """Run the reloader for this command. This function returns only in the reloader's child process.
 
     Args:
         targets: The application's modules, each as `MODULE` or `MODULE:NAME`.
@@ -105,7 +106,7 @@ class _Child:
         return self._process and self._process.poll()
 
     def stop(self) -> None:
-        """Stop the process gracefully, and then kill whatever remains of its process group."""
+        """Stop the process gracefully, and then kill any processes that remain in its process group."""
         process, self._process = self._process, None
         if process is None:
             return
@@ -121,7 +122,8 @@ def _changes(roots: Sequence[Path], data: Path | None, config: Path, stop: threa
     """Yield the files that have changed, or an empty list at each tick, until `stop` is set."""
     import watchfiles  # Imported late because only the reloader needs it.
 
-    # Poll the configuration file. It may be outside the roots, and a watch on a single file ends if it is replaced.
+    # Poll the configuration file. It may be outside the watched directories, and a watch on a single file stops working
+    # when the file is replaced.
     content = _read(config)
     try:
         for events in watchfiles.watch(

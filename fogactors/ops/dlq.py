@@ -9,7 +9,7 @@ interrupted command therefore resumes where it stopped. If the process is killed
 marking it, the message is published twice. Both copies have the same task ID and generation, so the result is recorded
 only once.
 
-A step of a flow is not republished directly. Its flow is resumed instead, and then publishes the step.
+A flow step is not republished directly. Instead, the replay resumes the flow, which then publishes the step.
 """
 
 from __future__ import annotations
@@ -332,7 +332,7 @@ def edited(dead_letter: DeadLetter, arguments: bytes, definition: TaskDef[..., A
     """
     task, changes = task_of(dead_letter), dict[str, Any]()
     if task.unique_until is not None:
-        changes["unique_until"] = None  # The replay must not take the key of the old arguments.
+        changes["unique_until"] = None  # The replay must not claim the unique key of the old arguments.
     if definition is not None:
         if task.parameter is not None and task.parameter not in definition.parameters:
             changes["parameter"] = None  # The step's signature has changed, so the arguments must include its input.
@@ -480,7 +480,7 @@ class Operator:
 
         Args:
             rate: The maximum number of replays per second, or 0 for no limit.
-            again: Whether to include dead letters that were already replayed, and steps whose flows are gone.
+            again: Whether to include dead letters that were already replayed, and steps whose flows cannot be resumed.
         """
         due = anyio.current_time()
 
@@ -570,7 +570,7 @@ class Operator:
         await self._mark(entry, "replayed", replayed_as=again)
 
     async def _resume_flow(self, dead_letter: DeadLetter, replay: Replay, *, alone: bool) -> bool:
-        """Resume the flow of a step. Return false if the message must be republished without a flow."""
+        """Resume the flow of a step. Return `False` if the message must be republished without a flow."""
         if (step := _step_of(dead_letter)) is None:
             return False
         reply = await self._flows.replay(*step, replay.message.body, dead_letter.generation + 1)

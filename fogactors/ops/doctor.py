@@ -26,7 +26,7 @@ from fogactors.wire.access import control_queue, is_on_broker, permissions
 NEWEST: Final = (4, 3)
 LEVELS_SINCE: Final = (4, 3)
 PROBE_TIMEOUT_S: Final = 10.0
-"""The timeout in seconds for testing dead-lettering. A resource alarm that is not reported yet blocks this test."""
+"""The timeout in seconds for the dead-lettering test, which blocks during a resource alarm that is not yet reported."""
 ANY: Final = (".*", "^.*$")
 """Permission patterns that match every name."""
 

@@ -1,6 +1,7 @@
 """Advance flows that were stalled by a crash, an outage, a full queue or a restore. This is part of `dlq-reaper`.
 
-It also marks the dead letters of resumed steps as replayed, because applications may not write to the stream.
+The repairer also marks the dead letters of resumed steps as replayed, because applications do not have permission to
+write to the dead-letter stream.
 """
 
 from __future__ import annotations
@@ -79,7 +80,8 @@ class FlowRepairer(Actor[None]):
         store, now = self._store, self._advancer.now()
         for step in await within(self._timings.store_timeout_s, store.flows.resumed()) if self._bus.is_open else ():
             entry = await store.dlq.get(step.task_id)
-            # The index accepts an update that precedes its dead letter, unless it holds an earlier generation.
+            # The index accepts an update that arrives before its dead letter, unless the index holds an earlier
+            # generation of that dead letter. In that case, wait for the index to catch up.
             if entry is not None and entry.generation < step.generation and step.age_s < INDEX_LAG_S:
                 continue
             if entry is None or (entry.generation, entry.state) == (step.generation, "parked"):

@@ -77,7 +77,10 @@ The results are recorded concurrently, so that the store can batch its disk writ
 the backlog from one minute of heavy load would take several minutes to clear.
 """
 PAUSE_FACTOR: Final = 4
-"""The length of the pause after a rotation of `results.pending`, as a multiple of the time that the rotation took."""
+"""The length of the pause after a rotation, as a multiple of the rotation's duration.
+
+A *rotation* moves every waiting result in `results.pending` to the back of that queue once.
+"""
 MAX_PAUSE_S: Final = 30.0
 LIMIT_EVERY_S: Final = 60.0
 """The interval in seconds at which the task history limits are reapplied.
