@@ -9,7 +9,7 @@ so the server's overhead and other applications' data reduce it.
   that does not free enough memory, executors wait before they record more results (backpressure). A TTL class contains
   the results that have about the same time to live. Evicting strictly by age would let a frequent task displace rare
   results with a long TTL. Evicting by expiry time would let results with a long TTL displace all others.
-  Classes below `SMALL_CLASS_SHARE` are spared, because evicting them would free almost no memory.
+  Classes below `SMALL_CLASS_SHARE` are not evicted, because evicting them would free almost no memory.
 - **Live data**, such as flows and schedules (see `LIVE_KINDS`), is never evicted, and may use `LIVE_SHARE` of the
   available memory. The unused part of that share is the *spare* memory. New data of one kind is rejected once that
   kind uses twice the spare memory, so no kind can starve the others. This is the dynamic threshold of Choudhury and
@@ -47,7 +47,7 @@ HEADROOM: Final = 0.25
 SMALL_CLASS_SHARE: Final = 0.01
 """The share of the available memory below which a TTL class is not evicted."""
 SMALL_CLASSES_SHARE: Final = 0.05
-"""The share of the available memory that such classes may use together."""
+"""The share of the available memory that the small TTL classes may use in total before they are evicted."""
 LIVE_SHARE: Final = 0.6
 FLOW_SHARE: Final = 5 / 6
 CANCELLATION_SHARE: Final = 0.1

@@ -106,11 +106,13 @@ class Schedule(Struct, kw_only=True, omit_defaults=True):
         outbox: Claimed due times whose tasks the broker has not yet confirmed.
         replaced: The ID of the task to cancel before the outbox is published.
         last: The most recent run.
-        stranded: The ID of a run that may never start, because its task has since been renamed, moved or changed.
+        stranded: The ID of a run that may never start, because its task was renamed, moved or changed after the run was
+            submitted.
         missed: The number of runs that were dropped because no worker could submit them in time.
         skipped: The number of runs that were dropped because an earlier run had not finished.
         error: The reason that the outbox could not be published, if any.
-        mismatch: Set while a schedule that was added at run time does not match the code of a worker.
+        mismatch: The reason that a worker cannot run the task, if the schedule was added at run time and does not match
+            that worker's code.
     """
 
     id: str
@@ -169,8 +171,8 @@ return found
 
 _SWAP: Final = LuaScript(f"""{BUDGET}
 -- KEYS: state, wake, ids, failing. ARGV: id, old revision, new revision (empty: delete), body, wake, `is_failing`.
--- Returns 0 after another client's write. The new revision is accepted, too, because the script runs again when its
--- reply was lost.
+-- Returns 0 if another client has changed the schedule. The new revision is also accepted, because the script is
+-- retried if its reply is lost.
 local known = redis.call('HGET', KEYS[1], 'revision') or ''
 if known ~= ARGV[2] and known ~= ARGV[3] then return 0 end
 local size = ARGV[4] and #ARGV[4] + 4 * {KEY_BYTES} or 0
@@ -231,7 +233,10 @@ class ScheduleStore(Operations):
         return [_text(each) for each in found]
 
     async def failing(self, limit: int) -> list[str]:
-        """Return the IDs of up to `limit` failing schedules. An older version may have fixed or removed them since."""
+        """Return the IDs of up to `limit` failing schedules.
+
+        The list may be stale, because earlier versions of fogactors fix and remove schedules without updating it.
+        """
         found = await self.transport.run("list the failing schedules", _PAGE, [_FAILING], ["", limit], durable=False)
         return [_text(each) for each in found]
 

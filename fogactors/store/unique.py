@@ -1,4 +1,4 @@
-"""The keys of unique tasks, which follow the task's state.
+"""Storage for the keys of unique tasks, which are claimed and released as the task's state changes.
 
 A unique task has an ordinary idempotency key for its time window, and a *lock* for as long as it is unfinished. A
 submission is a duplicate if either exists. Recording any result removes the lock, and recording a result other than a
@@ -58,7 +58,7 @@ local function entry_of(id)
   if type(entry) == 'string' then return string.match(entry, '^(%d+) ([%d.]+) (.+)$') end
 end
 
--- Releases a task's lock and, unless it has succeeded, its time window. Another task's claims are left alone.
+-- Releases a task's lock and, unless it has succeeded, its time window. Claims of other tasks are not changed.
 local function unique_on_recorded(id, body)
   local locked, _, key = entry_of(id)
   if not key then return end
@@ -102,7 +102,7 @@ local function presumed_result(holder)
   if 0 < deadline and deadline < tonumber(ARGV[6]) and not has_started then return '{{"state":"expired"}}' end
 end
 
--- An older version records results without releasing locks, so check that the holder is still unfinished.
+-- An earlier version records results without releasing locks, so check that the holder is still unfinished.
 local holder = holder_of(lock)
 if holder then unique_on_recorded(holder, result_of(holder) or presumed_result(holder)) end
 if holder_of(lock) then return redis.call('GET', lock) end
@@ -114,7 +114,7 @@ return 'p:' .. id
 """)
 
 _CONFIRM: Final = LuaScript(f"""{_PRELUDE}
--- ARGV: lock ttl in ms, deadline. They may differ from the claim's, if another submitter has taken over the claim.
+-- ARGV: lock ttl in ms, deadline. These may differ from the original values if another submitter took over the claim.
 -- A missing claim is not stored again, because the task may have released it already.
 ignore_memory_limit()
 if redis.pcall('GET', lock) == 'p:' .. id then take('c:', 0, ARGV[4], ARGV[3], '0') end
@@ -147,12 +147,12 @@ class UniqueStore(Operations):
         """Claim a key and return the claim. If another task holds the key, return that task's claim instead.
 
         Args:
-            key: The key.
+            key: The task's idempotency key, including its scope.
             task_id: The ID of the new task.
             lock_s: The number of seconds after which the task is presumed lost.
             window_s: The length of the time window in seconds, or 0 if the task has none.
-            holder: The ID that an earlier call returned. That task loses its lock if it has finished although it no
-                longer has a result, or if it has missed its deadline.
+            holder: The task ID that an earlier call returned. That task's lock is released if the task has missed its
+                deadline, or if it has finished, even if its result is no longer stored.
             now: The Unix time with which to compare the deadline.
 
         Raises:
@@ -181,8 +181,9 @@ class UniqueStore(Operations):
     ) -> None:
         """Lock a key for the next `lock_s` seconds, unless the task has finished or another task holds the lock.
 
-        With `may_acquire`, a task that was replayed, or whose key the store has lost, takes a free lock and the
-        remaining `window_s` of its window. `deadline` replaces the one that was passed to `confirm`.
+        If `may_acquire` is true and the lock is free, the task acquires the lock and claims the remaining `window_s`
+        seconds of its time window. This happens after a replay or a data loss. `deadline` replaces the deadline that
+        was passed to `confirm`.
         """
         await self._run("renew", _RENEW, key, task_id, *_ttls(lock_s, window_s), generation, int(may_acquire), deadline)
 

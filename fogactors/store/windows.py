@@ -2,11 +2,12 @@
 
 All flows share the window of a queue. It works like the sliding window of TCP (RFC 9293). Each published step has a
 *sequence number*, and executors report the highest number that they have received. Queues are FIFO, so all steps with
-lower numbers have left the queue too. The steps between the two numbers fill the window. Consequently:
+lower numbers have left the queue too. The steps between the last received number and the last sent number occupy the
+window. Consequently:
 
 - A step does not use the window while it runs, or while it waits for a delay, a limit or another task.
-- Nothing is released per step, so a crash, a cancellation or a lost message cannot leak capacity. The next report
-  covers the missing ones.
+- Nothing is released per step, so a crash, a cancellation or a lost message cannot leak capacity. The next report makes
+  up for any missing reports.
 - If no report follows, as after a purge, a single step is published as a *probe*. Each probe that is still in the
   queue lengthens the interval to the next one, so probes cannot fill a slow queue or one that has no consumer.
 
@@ -28,7 +29,10 @@ from typing import Final
 KEEP_MS: Final = 30 * 86_400_000
 """How long an unused window is kept."""
 PROBE_BACKOFF: Final = 1.1
-"""The factor by which each step beyond the window lengthens the probe interval. 100 probes take over two weeks."""
+"""The factor by which each step in excess of the window multiplies the probe interval.
+
+With this factor, publishing 100 probes takes more than two weeks.
+"""
 
 WINDOWS: Final = f"""
 -- Reads the window of a queue. Corrupt keys are deleted, because they would affect every flow.
@@ -57,10 +61,11 @@ local function postpone_probe(window, size, now, interval)
   window.probe_at = now + math.floor(interval * {PROBE_BACKOFF} ^ excess)
 end
 
--- Returns the number of steps that a flow may publish now. `turn` is its allowance if it has just left the list.
+-- Returns the number of steps that a flow may publish now. If the flow has just been removed from the waiting list,
+-- `turn` is the number of steps that it was granted.
 local function allowance(window, size, id, turn, now, interval)
   local others = redis.call('ZCARD', window.waiting) - (redis.call('ZSCORE', window.waiting, id) and 1 or 0)
-  -- Executors may hand out the same slots concurrently. A turn always allows one step, so that it is never lost.
+  -- Executors may grant the same slots concurrently. A turn always allows one step, so that the flow never loses it.
   local count = turn and math.max(1, math.min(turn, free_slots(window, size)))
     or others == 0 and free_slots(window, size) or 0
   if count <= 0 and now < window.probe_at then return 0 end
@@ -68,7 +73,7 @@ local function allowance(window, size, id, turn, now, interval)
   return math.max(1, count)
 end
 
--- Adds a flow to the waiting list, and returns the time at which it should try again if it has not had a turn.
+-- Adds a flow to the waiting list, and returns the time at which it should retry if it has not had a turn.
 local function wait_for_turn(window, id, now, interval)
   window.position = window.position + 1
   redis.call('ZADD', window.waiting, 'NX', window.position, id)
