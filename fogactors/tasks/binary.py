@@ -46,7 +46,7 @@ def binary_paths(arguments: Arguments | Decoder, result: Decoder) -> tuple[str, 
 
 
 def _leaves(root: types.Type, start: _Path) -> Iterator[tuple[_Path, bool]]:
-    """Yield the path of each text or binary value, and whether it is binary. Search breadth first."""
+    """Yield the path of each text or binary value, and whether it is binary, in breadth-first order."""
     pending = deque([(start, root)])
     for _ in range(MAX_TYPES):
         if not pending:
@@ -93,7 +93,7 @@ def with_values(edited: bytes, old: bytes, paths: Sequence[str]) -> bytes:
     def restore(value: bytes, before: bytes) -> bytes:
         if value.startswith(_PLACEHOLDER) and value != _placeholder(before):
             raise ValueError(
-                f"{value.decode()} does not stand for the value at this position; enter the value as base64, "
+                f"{value.decode()} does not match the original value at this position; enter the value as base64, "
                 "or keep the keys and list items that contain it in place"
             )
         return before if value.startswith(_PLACEHOLDER) else value

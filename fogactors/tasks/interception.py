@@ -70,7 +70,7 @@ def _log_error(middleware: Middleware, hook: str, about: Outgoing | Execution) -
 
 
 class _Guard:
-    """A wrapper for a hook's context manager. It keeps the hook from hiding an exception or undoing a success."""
+    """A wrapper for a hook's context manager. The hook cannot suppress an exception or fail a successful operation."""
 
     def __init__(self, middleware: Middleware, hook: str, about: Outgoing | Execution) -> None:
         self._names = middleware, hook, about
@@ -200,7 +200,7 @@ def _check_headers(outgoing: Outgoing) -> None:
 def intercept(
     message: Envelope, queue: str, policy: RetryPolicy = NO_RETRIES, *, is_started: bool = True, **fields: Any
 ) -> Interceptor | None:
-    """Return an interceptor for one attempt, or `None` if there is no middleware. `fields` go to `Execution`."""
+    """Return an interceptor for one attempt, or `None` if there is no middleware. `Execution` receives `fields`."""
     if not installed or _is_internal(message):
         return None
     if isinstance(message, TaskMessage):
@@ -221,9 +221,10 @@ async def report_unreadable(kind: Literal["task", "event"], dead_letter: DeadLet
 class Interceptor:
     """The middleware of one attempt.
 
-    A failure can be noticed in two places. The wrapped function reports its own exception, while the exception still
+    A failure can be detected in two places. The wrapped function reports its own exception, while the exception still
     has its local variables. The worker calls `report` for every failure, which covers those that the function cannot
-    report. The first report wins, unless it announced a retry that does not happen.
+    report. Only the first report reaches the hooks, unless it predicted a retry and a later report shows that the
+    failure is permanent.
     """
 
     def __init__(self, execution: Execution) -> None:
@@ -284,7 +285,7 @@ class Interceptor:
                 except asyncio.CancelledError as error:
                     if asyncio.get_running_loop().time() < deadline:
                         raise
-                    # Let the hooks tell a time limit, which is a failure, from a cancellation, which is not.
+                    # The hooks must be able to distinguish a time limit, which is a failure, from a cancellation.
                     timeout = errors.TimeLimitExceeded(f"the attempt exceeded its time limit of {limit_s:g} s")
                     raise timeout.with_traceback(error.__traceback__) from None
         except BaseException as error:
@@ -309,7 +310,7 @@ class Interceptor:
             self._interrupted = errors.TimeLimitExceeded().with_traceback(_stack_of(frame))
 
     async def report(self, error: ErrorInfo, reason: Reason, *, is_final: bool) -> None:
-        """Call the `on_failure` hooks for a failure that the worker has noticed, unless it was already reported."""
+        """Call the `on_failure` hooks for a failure that the worker has detected, unless it was already reported."""
         exception, interrupted = _exception_of(error), self._interrupted
         self._interrupted = None  # Its frames refer to this object, and the cycle would keep their variables alive.
         if interrupted is not None and reason == "time_limit":
@@ -342,7 +343,7 @@ class Interceptor:
             for each in recipients:
                 try:
                     each.on_failure(execution, failure)
-                except BaseException:  # Not even `sys.exit()` may keep the worker from settling the message.
+                except BaseException:  # The worker must settle the message even if a hook calls `sys.exit()`.
                     _log_error(each, "on_failure", execution)
 
     async def _notify_in_thread(self, failure: Failure) -> None:

@@ -1,8 +1,8 @@
 """The public middleware API. `fogactors.tasks.interception` calls the hooks.
 
-Hooks are context managers rather than pairs of callbacks, as in Dramatiq and Taskiq, so that they nest and keep their
-state in local variables. They do not receive a `next` function, as in Temporal and Procrastinate, because each hook
-would then need a synchronous and an asynchronous version, and could skip the operation or run it twice.
+Hooks are context managers, so they nest and can keep their state in local variables. Dramatiq and Taskiq use pairs of
+callbacks instead. Temporal and Procrastinate pass a `next` function to each hook. That design is not used, because each
+hook would then need a synchronous and an asynchronous version, and could skip the operation or run it twice.
 
 Worker processes import this module at startup, so keep its imports to a minimum.
 """
@@ -100,10 +100,10 @@ class Execution:
         return from_json(self._args)
 
     def will_retry(self, error: BaseException) -> bool:
-        """Check whether the function will run again if this attempt ends with an exception.
+        """Check whether the function will run again if this attempt raises an exception.
 
         Args:
-            error: The exception.
+            error: The exception that the attempt raised.
 
         Returns:
             `True` if the retry policy allows another attempt for this exception.
@@ -216,7 +216,7 @@ def add_middleware(middleware: Middleware) -> None:
     child processes. The first middleware that you add is the outermost. Adding the same middleware again has no effect.
 
     Args:
-        middleware: The middleware.
+        middleware: An instance of a `Middleware` subclass.
 
     Raises:
         ConfigError: The argument is not an instance of `Middleware`, or a hook other than `execute_async` is `async`.

@@ -349,9 +349,9 @@ class TaskDef(Generic[P, R]):
         self._uses = function.pop_injected(Use)
         self._arguments = Arguments(function)
         self._result = Decoder(
-            function, lambda: function.typed("the result", _awaited(function.hint(function.returns)))
+            function, lambda: function.typed("the result", _unwrap_work(function.hint(function.returns)))
         )
-        self._returns_flow = cache(lambda: _awaited(hint := function.hint(function.returns)) is not hint)
+        self._returns_flow = cache(lambda: _unwrap_work(hint := function.hint(function.returns)) is not hint)
         # Like functools.update_wrapper, this lets help() and inspect.signature() describe the wrapped function.
         self.__name__: str = getattr(self.fn, "__name__", function.name)
         self.__doc__ = self.fn.__doc__
@@ -528,7 +528,7 @@ class TaskDef(Generic[P, R]):
             time_limit: The maximum duration of each attempt, in seconds.
             retry: A `RetryPolicy`, or the maximum number of retries after the first attempt.
             deadline_s: The number of seconds after submission within which the first attempt must start. Otherwise,
-                the task expires without running. The deadline includes the delay, and must be longer.
+                the task expires without running. The deadline includes the delay, so it must be longer than the delay.
             delay_s: The minimum number of seconds between submission and the start of the task, up to one year.
             not_before: The earliest start time, as a timezone-aware `datetime`. It cannot be combined with `delay_s`.
             idempotency_key: A string of up to 200 characters that prevents duplicates. Submitting the same task with
@@ -680,7 +680,7 @@ class TaskDef(Generic[P, R]):
 
 
 class Work(Generic[R]):
-    """A call or a flow. A step can return one, which then runs in its place and produces its result."""
+    """A task call or a flow. If a step returns `Work`, that work replaces the step and provides the step's result."""
 
     __slots__ = ()
 
@@ -691,12 +691,12 @@ class Outline(Struct, frozen=True):
     nodes: list[bytes]
 
 
-def _awaited(hint: Any) -> Any:
+def _unwrap_work(hint: Any) -> Any:
     """Replace each `Work[R]` in a return annotation with `R`. Return the same object if there is none."""
     origin, args = get_origin(hint) or hint, get_args(hint)
     if isinstance(origin, type) and issubclass(origin, Work):
-        return _awaited(args[0]) if args else Any
-    if origin in (Union, UnionType) and (choices := tuple(map(_awaited, args))) != args:
+        return _unwrap_work(args[0]) if args else Any
+    if origin in (Union, UnionType) and (choices := tuple(map(_unwrap_work, args))) != args:
         return Any if Any in choices else Union[choices]  # noqa: UP007
     return hint
 
@@ -887,7 +887,7 @@ class TaskDecorator:
                 handle of the first submission instead of creating a new task, unless the first task has failed or was
                 cancelled.
             unique_s: How long a task that has succeeded prevents duplicates, in seconds since its submission. Defaults
-                to `[store] idempotency_ttl_s`. An unfinished task also prevents them after that time.
+                to `[store] idempotency_ttl_s`. An unfinished task prevents duplicates even after that time.
             unique_until: Set to `"finished"` or `"started"` to allow a duplicate as soon as the task has finished or
                 started, regardless of `unique_s`.
             result_ttl: How long the result is kept after the task finishes, in seconds. Defaults to

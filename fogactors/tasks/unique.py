@@ -12,7 +12,7 @@ QUEUED_S: Final = 86_400.0
 
 
 def scoped_key(scope: str, task: TaskMessage) -> str:
-    """Return the name under which the store knows a task's idempotency key."""
+    """Return a task's idempotency key as it is stored, prefixed with the scope and the task name."""
     # Task names and scopes cannot contain spaces, so joining them with spaces is unambiguous.
     return f"{scope} {task.name} {task.idempotency_key}" if scope else f"{task.name} {task.idempotency_key}"
 
@@ -28,7 +28,7 @@ def deadline_of(task: TaskMessage) -> float:
 
 
 def window_s(task: TaskMessage, now: datetime) -> float:
-    """Return the rest of a task's time window in seconds. The result is not positive if there is none."""
+    """Return the remaining seconds of a task's time window, or at most 0 if it has no window or it has expired."""
     if task.unique_until != "window":
         return 0.0
     return (task.unique_s or 0.0) - max(0.0, (now - task.created).total_seconds())

@@ -137,5 +137,5 @@ class IdempotencyKeys:
         request = partial(self._store.unique.claim, scoped, task.id, *times)
         if (claim := await request()).task_id == task.id:
             return claim
-        # Deadlines are on the store's clock, so a wrong local clock must not be compared with them.
+        # Deadlines use the store's clock, so skip the deadline check if this client does not share that clock.
         return await request(holder=claim.task_id, now=task.created.timestamp() if self._store.clock.is_shared else 0.0)

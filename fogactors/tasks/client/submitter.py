@@ -260,10 +260,10 @@ class Submitter:
         return Handle(await self._send(message, task.settings.deadline_s), task, self, name=task.name)
 
     async def reserve(self, call: TaskCall[Any]) -> str:
-        """Check a call and reserve an ID for it, without submitting it.
+        """Validate a call and reserve an ID for it, without submitting it.
 
         Args:
-            call: The call.
+            call: The task and its arguments, as returned by `task.call(...)`.
 
         Returns:
             An ID to use as the call's `reserved_id`.
@@ -406,6 +406,11 @@ class Submitter:
 
         Returns:
             Whether this call resumed the flow.
+
+        Raises:
+            FlowNotResumable: The flow has expired or was evicted, or it was not submitted completely.
+            StoreFull: Flows have reached their share of the store's memory. The flow is unchanged.
+            StoreUnavailable: The store is unreachable.
         """
         return await self._advancer.resume(flow_id)
 

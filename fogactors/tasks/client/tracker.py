@@ -138,7 +138,7 @@ class Tracker:
         return result
 
     def _remember(self, flow: TaskResult) -> None:
-        if flow.state != "failed":  # Any client can resume a failed flow, so it may be running when it is lost.
+        if flow.state != "failed":  # A failed flow may be resumed, and then be interrupted by a data loss.
             self._finished_flows[flow.task_id] = flow.state
             if len(self._finished_flows) > REMEMBERED_FLOWS:
                 del self._finished_flows[next(iter(self._finished_flows))]

@@ -76,7 +76,7 @@ def _bind(definition: TaskDef[..., Any], task: TaskMessage) -> tuple[tuple[Any, 
 
 
 def _outlined(definition: TaskDef[..., Any], /, *args: Any, **kwargs: Any) -> object:
-    """Call a function, and read a flow that it returns in the same thread, because its generators may block."""
+    """Call a task function. If it returns a flow, read the flow in this thread, because its generators may block."""
     return definition.outline(definition.fn(*args, **kwargs))
 
 

@@ -1,6 +1,7 @@
 """The executor's support for flows.
 
-It reads a step's input before the step runs, stores a flow that the step returns, and advances the flow afterward.
+The executor reads a step's input before the step runs, stores any flow that the step returns, and advances the flow
+afterward.
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ class FlowSteps:
         self._advancing: dict[str, bool] = {}
         """Maps each flow that is being advanced to whether another of its steps has finished in the meantime."""
         self._received: dict[str, int] = {}
-        """Maps each queue that is being released to the highest sequence number that was received from it."""
+        """Maps each queue whose window is being released to the highest sequence number received from that queue."""
 
     async def prepare(self, held: HeldTask) -> TaskMessage | Outcome:
         """Return a step with the previous result added to its arguments, or its outcome if it must not run."""
@@ -150,7 +151,7 @@ class FlowSteps:
         del self._advancing[flow_id]
 
     async def defer(self, held: HeldTask, changes: dict[str, Any], delay_s: float) -> bool:
-        """Offer the store a changed copy of a task that must wait. Return false if it must use a delay queue."""
+        """Try to defer an updated copy of a step in the store. Return `False` if it must use a delay queue instead."""
         # The start time of a deferred step can only be checked with the store's clock.
         if not held.task.sequence or (node := node_of(held.task.id)) is None or not self._store.clock.is_shared:
             return False
@@ -158,7 +159,7 @@ class FlowSteps:
         return bool(await self._store.read(partial(self._flows.defer, *node, copy, delay_s, self._window)))
 
     def _on_received(self, task: TaskMessage) -> None:
-        """Free the window up to a step. Do not call this for a step that may return to its place in the queue."""
+        """Release the window up to a step's sequence number. Do not call this for a step that may be requeued."""
         if task.sequence and task.origin:
             if task.origin not in self._received:
                 self._jobs.start(self._release(task.origin))
@@ -195,7 +196,7 @@ class FlowSteps:
         return not is_replay(task) and bool(await self._store.read(ask))
 
     async def _hand_over(self, replay: TaskMessage) -> Duplicate | NotRun | None:
-        """Let a replayed step resume its flow, which then publishes the step. Return `None` if it must run alone.
+        """Resume a replayed step's flow, which republishes the step. Return `None` if the step must run without it.
 
         `fogactors dlq replay` resumes flows itself, so this applies to the automatic replays of the reaper.
         """

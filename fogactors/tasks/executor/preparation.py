@@ -64,7 +64,8 @@ class Preparer:
         """Update the key of a unique task that has passed all other checks."""
         task = held.task
         if task.unique_until == "started":
-            # Running with the key still held would drop the submissions that this run is too early to cover.
+            # The key must be released first. Otherwise, a submission during this run would be dropped as a duplicate,
+            # even though the run started before that submission.
             if not await self._store.release_unique(task):
                 return Postponed(backoff_for_hops(task.hops))
         elif task.unique_until is not None:

@@ -257,7 +257,7 @@ class Settler:
         if held.task.parameter is not None and len(held.task.args) <= STEP_ARGS_BYTES:
             # The dead letter outlives the flow, so include the previous step's result in the arguments for a replay.
             dead_letter.body = amend(dead_letter.body, {"args": held.task.args}, dead_letter.content_type)
-        if held.task.binary:  # The console has no other source for these paths.
+        if held.task.binary:  # The console reads the paths of the binary values from the dead letter.
             dead_letter.body = amend(dead_letter.body, {"binary": held.task.binary}, dead_letter.content_type)
         await self._dead_letter(dead_letter)
         await _report(held, outcome.error, outcome.reason, is_final=True)

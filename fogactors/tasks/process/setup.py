@@ -3,7 +3,7 @@
 from typing import Final
 
 preloaded: Final[list[str]] = []
-"""The modules that a process imports before a task's module."""
+"""The modules that a child process imports before it imports a task's module."""
 
 
 def preload(module: str) -> None:

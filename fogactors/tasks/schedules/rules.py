@@ -29,7 +29,7 @@ PUBLISH: Final = timedelta(seconds=5)
 CHECK_RESULT: Final = timedelta(seconds=10)
 """The interval between polls for the result of an unfinished run, so that the result is read before it expires."""
 DECLARATION: Final = timedelta(seconds=60)
-"""The time until a schedule that is defined in code or settings, or a mismatch, expires unless a worker confirms it."""
+"""How long a mismatch, or a schedule that is defined in code or settings, lasts unless a worker confirms it."""
 REPORT_AFTER_LOSS: Final = timedelta(seconds=10)
 """The grace period after a data loss. A run that no worker reports within this period is presumed finished."""
 QUEUED_S: Final = 3600
@@ -133,7 +133,8 @@ def define(
 ) -> Schedule:
     """Create or update a schedule. An update preserves the paused state, existing runs and any overdue run.
 
-    A changed timing applies from the time `since`, which defaults to `now`, but never to a time that has been claimed.
+    A new timing takes effect at `since`, which defaults to `now`. It does not affect due times that have already been
+    claimed.
     """
     if schedule is None:
         return Schedule(id=schedule_id, definition=definition, next_due=next_due(definition.timing, now), wake=now)
@@ -151,7 +152,7 @@ def define(
 
 
 def blocking_stranded_run(schedule: Schedule, now: datetime) -> ScheduleRun | None:
-    """Return the last run if it is stranded and keeps the next run from starting, otherwise `None`."""
+    """Return the last run if it is stranded and prevents the next run from starting, otherwise `None`."""
     run = unfinished(schedule)
     if run is None or run.task_id != schedule.stranded or run.pending_state:
         return None
@@ -160,7 +161,7 @@ def blocking_stranded_run(schedule: Schedule, now: datetime) -> ScheduleRun | No
 
 
 def replace_run(schedule: Schedule, run: ScheduleRun, events: list[ScheduleEvent]) -> None:
-    """Finish the last run, and have it cancelled before the next run is published."""
+    """Finish the last run, and mark it to be cancelled before the next run is published."""
     finish_run(schedule, run, "cancelled")
     schedule.replaced = run.task_id
     events.append(RunReplaced(schedule=schedule.id, task_id=run.task_id))

@@ -108,7 +108,7 @@ class Scheduler:
         self._unusable: set[str] = set()
         """The IDs that stay due in the store, because their schedules are missing or cannot be processed."""
         self._overdue: dict[str, tuple[datetime, datetime]] = {}
-        """For each schedule with another worker's definition: its wake time, and when it was first found to be due."""
+        """Maps each schedule with another worker's definition to its wake time and the time it was first seen due."""
         self._publish_errors: dict[str, str] = {}
         self._listed_until: str | None = f"{self.service}/"
         """The last ID that was added to `_unchecked`, or `None` once all have been added."""
@@ -272,7 +272,7 @@ class Scheduler:
             if may_claim and self._is_mine(schedule):
                 if (mismatch := self._check_task(schedule, now)) and schedule.requested is not None:
                     if now < schedule.requested + rules.PUBLISH:
-                        return schedule  # During a deploy, a worker that matches may submit the run.
+                        return schedule  # During a deploy, a worker with matching code may submit the run.
                     await self._fail_request(schedule, schedule.requested, mismatch, now)
                 await self._unblock(schedule, now, events)
                 must_publish = rules.advance(schedule, now, events)
@@ -332,7 +332,7 @@ class Scheduler:
         return schedule
 
     def _is_unattended(self, schedule: Schedule, now: datetime) -> bool:
-        """Return whether this worker has seen a schedule stay due for so long that no other worker is processing it."""
+        """Return whether a schedule has been due for so long that no other worker appears to be processing it."""
         if schedule.wake > now:
             return False
         wake, noticed = self._overdue.get(schedule.id, (None, now))
@@ -353,7 +353,7 @@ class Scheduler:
         return f"it does not match a worker's code ({reason:.500}); add it again, or remove it" if reason else ""
 
     def _check_task(self, schedule: Schedule, now: datetime) -> str:
-        """Store, confirm or clear a schedule's mismatch. Return this worker's own finding."""
+        """Store, confirm or clear a schedule's mismatch. Return this worker's error, or an empty string."""
         reason, known = self._mismatch(schedule), schedule.mismatch
         if reason:
             if known is None or now >= known.confirmed + CONFIRM:
@@ -363,7 +363,7 @@ class Scheduler:
         return reason
 
     async def _fail_request(self, schedule: Schedule, due: datetime, mismatch: str, now: datetime) -> None:
-        """Fail a requested extra run, so that its caller does not wait an hour for a worker that matches."""
+        """Fail a requested extra run, so that its caller does not wait an hour for a worker with matching code."""
         task_id, name = rules.run_id(schedule.id, due), schedule.definition.task.name
         error = ErrorInfo(type=ScheduleError.__name__, message=f"schedule {schedule.id}: {mismatch}")
         result = TaskResult(task_id=task_id, name=name, state="failed", error=error, finished=now)
@@ -371,7 +371,7 @@ class Scheduler:
         schedule.requested = None
 
     async def _unblock(self, schedule: Schedule, now: datetime, events: list[ScheduleEvent]) -> None:
-        """Keep the workers and runs of another version from stalling a schedule."""
+        """Prevent workers and runs from another version of the application from stalling a schedule."""
         # A worker that cannot publish the runs could otherwise be the first to retry them every time.
         if schedule.error and schedule.error != self._publish_errors.get(schedule.id):
             rules.retry_now(schedule, now)
