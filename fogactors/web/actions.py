@@ -207,7 +207,7 @@ async def _schedules(monitor: Monitor, _: Query) -> list[str]:
 
 _OPEN: Final = [state for state in STATES if state not in FINAL_STATES]
 _replay: Final = partial(_on_dead_letters, Operator.replay)
-_REPLAYED: Final = "Each message will be requeued with its attempt count reset. A step resumes its flow."
+_REPLAYED: Final = "Each message will be requeued with its attempt count reset. Replaying a step resumes its flow."
 
 _OPEN_TASKS: Final = Subject("task", "/tasks", partial(_tasks, _OPEN))
 _FAILED_TASKS: Final = Subject("failed task", "/tasks", partial(_tasks, FAILURES))

@@ -36,7 +36,7 @@ WINDOWS_S: Final = {"5m": 300, "15m": 900, "1h": 3600, "6h": 6 * 3600, "24h": 24
 STORE_S: Final = 1.0
 """The timeout in seconds for optional store queries. On timeout, the page is rendered without the store's data."""
 FLOW_STORE_S: Final = 3.0
-"""The same timeout for the page of a flow, which needs more queries."""
+"""The timeout in seconds for the store queries of the flow page, which needs more queries than other pages."""
 BODY_BYTES: Final = 65_536
 """The display limit for the body of a dead letter, in bytes. Larger arguments cannot be edited in the console."""
 

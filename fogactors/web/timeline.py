@@ -1,6 +1,6 @@
 """The timeline of a flow: one lane per step or task, with bars for the time spent waiting and running.
 
-The store knows which steps exist, and the history knows when they ran. Either may be missing, because a finished flow
+The store lists the steps, and the history records when they ran. Either source may be missing, because a finished flow
 expires from the store, and the history is limited in size. All times are Unix times.
 """
 
@@ -59,11 +59,12 @@ class Lane:
 
 
 def lane_of(id_: str, step: StepStatus | None, task: Row | None, attempts: Sequence[Row], now: float) -> Lane:
-    """Combine what the store and the history know about a step. At least one of `step` and `task` is required."""
+    """Combine a step's data from the store and from the history. At least one of `step` and `task` is required."""
     lane = Lane(id_, step.name if step else "", step.state if step else "", task, step.parent if step else None)
     if task is None:
         return lane
-    # The store has the outcome first, and knows that a step was resumed. The history has the details in between.
+    # Prefer the store's state, because the store is the first to record an outcome or a resumed step. Only the history
+    # has the intermediate states of an unfinished step.
     if step is None or (step.state in _UNFINISHED and task["state"] not in (*FINAL_STATES, "unknown")):
         lane.name, lane.state = task["name"], task["state"]
     since, generation = task["created"], attempts[0]["generation"] if attempts else 0
@@ -81,7 +82,7 @@ def lane_of(id_: str, step: StepStatus | None, task: Row | None, attempts: Seque
 
 
 def group_bars_of(group: Row, now: float) -> list[Bar]:
-    """Return the bars for all steps of one task: the wait for the first start, and the time from then on."""
+    """Return the bars for all steps of one task: the time before and after the first step started."""
     end = now if group["unfinished"] else group["at"]
     if group["started"] is None:
         return [Bar("waiting", group["created"], end)]
@@ -91,7 +92,7 @@ def group_bars_of(group: Row, now: float) -> list[Bar]:
 
 
 class Axis:
-    """A time axis that fits some bars, and is labeled with the time since `origin`."""
+    """A time axis that spans the given bars, and is labeled with the time since `origin`."""
 
     def __init__(self, origin: float, bars: Iterable[Bar]) -> None:
         times = [time - origin for bar in bars for time in (bar.start, bar.end)] or [0.0, 1.0]
