@@ -258,7 +258,7 @@ class FlowDefinitionError(TaskDefinitionError):
 
 
 class FlowNotResumable(TaskError):
-    """The store no longer has the flow, or does not have all of it."""
+    """The flow cannot be resumed, because it has expired, was evicted or is incomplete in the store."""
 
 
 class UnknownTask(TaskError):

@@ -121,14 +121,14 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
         due: The due time, if a schedule submitted the task.
         time_limit: The time limit for one attempt, in seconds.
         unique_s: How long the task's idempotency key stays reserved, in seconds. Defaults to the submitter's setting.
-        unique_until: `window`, `finished` or `started` if the key belongs to a unique task, and therefore follows the
-            task's state. An explicit idempotency key does not set this field.
+        unique_until: When a unique task releases its key: `window`, `finished` or `started`. It is `None` for any other
+            task, including a task with an explicit idempotency key.
         result_ttl: How long the task's result is kept, in seconds. Defaults to the worker's setting.
         after: The preceding node, if the task is a step in a flow.
         parameter: The parameter that receives the preceding node's result.
         sequence: The position of a flow step among the steps that were published to its queue.
         binary: The paths of the `bytes` values in the arguments and the result (see `fogactors.tasks.binary`).
-        flow_generation: The generation in which the step's flow last started it. If `generation` is higher, the
+        flow_generation: The generation in which the flow last started this step. If `generation` is higher, the
             message is the replay of a dead letter.
         is_optional: Whether the step's flow continues if the step fails.
     """
@@ -189,7 +189,7 @@ class TaskResult(Struct, kw_only=True, omit_defaults=True):
     name: Text
     state: TaskState
     generation: Count = 0
-    skipped: bool = False  # `store.flows` expects `state`, `generation` and this field in this order.
+    skipped: bool = False  # `store.flows` expects `state`, `generation` and `skipped` in this order.
     value: MaybeRaw = None
     note: str | None = None
     error: ErrorInfo | None = None
@@ -419,7 +419,7 @@ class LimitBacklog(Struct, kw_only=True, frozen=True):
         at_once: The concurrency limit that is in effect, if any.
         interval_s: The minimum time between starts that is in effect, if any.
         waiting: The number of waiting tasks.
-        is_partial: Whether more tasks are waiting than the store has memory to count.
+        is_partial: Whether `waiting` is a lower bound, because the store lacks the memory to track every waiting task.
         wait_s: The estimated time until the last waiting task starts, or `None` if no run has finished yet.
     """
 

@@ -69,7 +69,7 @@ class Timings:
     flow_lease_s: float = 10.0
     """Delay in seconds before unconfirmed flow steps are republished. This must be longer than the publish timeout."""
     flow_window: int = 2000
-    """The maximum number of flow steps in one queue, for all flows together. As many again may be in delay queues.
+    """The maximum number of flow steps in one queue, across all flows. The same number may be in delay queues.
 
     The remaining steps wait in the store. This keeps flows from filling the queue, which holds 10,000 tasks.
     """

@@ -288,7 +288,7 @@ class TaskQueue(Connected, TaskQueueOptions):
             delay: Seconds to wait before the task can start, accurate to about one second.
             time_limit: The time limit for each attempt, in seconds. Defaults to the handler's time limit.
             deadline: Seconds within which the task must start. Otherwise it expires without running. The deadline
-                includes `delay`, and must be longer.
+                includes `delay`, so it must be longer than `delay`.
             idempotency_key: A key that prevents duplicate tasks. For `idempotency_ttl_s` seconds, submitting the same
                 task type and key from any process returns the first task's handle, even if the data differs. This
                 requires a store.

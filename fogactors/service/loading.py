@@ -36,7 +36,7 @@ def find_service(target: str, load: Callable[[str], object] = import_module) -> 
     try:
         found = getattr(load(module), name, None)
     except (Exception, SystemExit) as error:  # A script without `if __name__ == "__main__"` may exit on import.
-        if isinstance(error, SyntaxError) and error.filename:  # Its text has only the file's name, such as tasks.py.
+        if isinstance(error, SyntaxError) and error.filename:  # `str(error)` omits the file's directory.
             details = f"{error.msg} ({error.filename}, line {error.lineno})"
             raise ConfigError(f"cannot import {module!r}: {type(error).__name__}: {details}") from error
         frame = extract_tb(error.__traceback__)[-1]

@@ -1,4 +1,4 @@
-"""Split a blocking submission in two, so that it can be validated inside a transaction and sent after the commit."""
+"""Two-phase blocking submissions, which are validated inside a transaction and sent after the commit."""
 
 from __future__ import annotations
 
@@ -27,7 +27,11 @@ class Prepared(Generic[R]):
         self._handle: BlockingHandle[R] | None = None
 
     def submit(self) -> None:
-        """Submit the work, unless it has been submitted already. Raises the same errors as `Service.submit`."""
+        """Submit the task or flow, unless it has already been submitted.
+
+        Raises:
+            FogError: The submission failed. See `Service.submit` for the individual errors.
+        """
         if self._handle is None:
             self._handle = self._send()
             self._id = self._handle.id
@@ -47,12 +51,12 @@ class Prepared(Generic[R]):
     def handle(self) -> BlockingHandle[R]:
         """The handle of the task or flow. Reading this attribute before the commit raises `ConfigError`."""
         if self._handle is None:
-            raise ConfigError("the work has not been submitted, so it has no handle; read it after the commit")
+            raise ConfigError("the task or flow has not been submitted yet; read its handle after the commit")
         return self._handle
 
 
 def prepare(work: TaskCall[R] | Flow[R]) -> Prepared[R]:
-    """Validate a task or a flow and reserve its ID, without submitting it. This connects the work's service."""
+    """Validate a task or a flow and reserve its ID, without submitting it. This also connects its service."""
     if isinstance(work, Flow):
         return _prepare_flow(work)
     if not isinstance(work, TaskCall):  # pyright: ignore[reportUnnecessaryIsInstance]

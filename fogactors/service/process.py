@@ -124,7 +124,10 @@ class ProcessLink:
             return await _request(PublishEvent(source, event_type, encoded, message.event_id, stamp), Event)
 
     async def _submit(self, calls: list[TaskCall[Any]]) -> list[Handle[Any] | Exception]:
-        """Submit a batch, and return the handle or the error of each call. Calls after a rejected one are omitted."""
+        """Submit a batch, and return the handle or the error of each call.
+
+        If middleware rejects a call, the later calls are not submitted, and are omitted from the list.
+        """
         results = await (self._relay_with_hooks if installed else self._relay)(list(map(_relayed, calls)))
         return [
             Handle(result, call.task, self, name=call.task.name) if isinstance(result, str) else result

@@ -549,7 +549,7 @@ class Service:
             **kwargs: Keyword arguments for the task.
 
         Returns:
-            A `Handle` for a task, or a `FlowHandle` for a flow and for a task that is annotated to return one.
+            A `Handle` for a task. A `FlowHandle` for a flow, or for a task whose return annotation is a flow.
 
         Raises:
             TaskArgumentError: The arguments do not match the task's signature.
@@ -752,13 +752,18 @@ class Service:
         return await self.connection.run(lambda link: question(link.submitter.flows))
 
     async def resume_flow(self, flow_id: str) -> bool:
-        """Resume a failed flow. `FlowHandle.resume` uses this method, and lists its errors.
+        """Resume a failed flow by ID. See `FlowHandle.resume` for details.
 
         Args:
             flow_id: The ID of the flow.
 
         Returns:
             Whether this call resumed the flow.
+
+        Raises:
+            FlowNotResumable: The flow has expired or was evicted, or it was not submitted completely.
+            StoreFull: Flows have reached their share of the store's memory. The flow is unchanged.
+            StoreUnavailable: The store is unreachable.
         """
         return await self._send(lambda link: link.submitter.resume_flow(flow_id))
 

@@ -420,7 +420,7 @@ async def fog(
         broker.declare(fog_topology(tuple(tier.name for tier in tiers)))
 
         def skip_for_rate(seconds: float) -> bool:
-            # Skip short waits for a rate limit at once. `_skip_rate_waits` skips longer ones when nothing else can run.
+            # Skip short waits for a rate limit immediately. `_skip_rate_waits` skips longer waits when no task can run.
             if not skip_delays or seconds > 2 * AHEAD_S:
                 return False
             clock.advance(seconds)

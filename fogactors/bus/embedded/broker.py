@@ -295,7 +295,7 @@ class MemoryBroker:
         self._timers.wake()
 
     def idle_s(self, held: int) -> float:
-        """Return how far a test clock may skip ahead if `held` deliveries are only waiting for time to pass."""
+        """Return how many seconds a test clock may skip, ignoring `held` deliveries that wait for the clock."""
         return self._idle.idle_s(held)
 
     def next_change(self) -> anyio.Event:

@@ -71,7 +71,8 @@ class IdleSkipper:
     def idle_s(self, held: int = 0) -> float:
         """Return the time until the next delayed message is due, or infinity if there is none.
 
-        Return 0 if the broker is busy, not counting `held` unsettled deliveries that only wait for time to pass.
+        Return 0 if the broker is busy. `held` is the number of unsettled deliveries that are only waiting for the clock
+        to advance, and therefore do not make the broker busy.
         """
         queues = [each for each in self._queues.values() if isinstance(each, MemoryQueue)]
         unsettled = sum(each.unsettled for each in queues)
