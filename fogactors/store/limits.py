@@ -5,16 +5,17 @@ Each limited task function has a *rule* (its `at_once` and its rate) and a waiti
 I.371).
 
 The waiting list holds only *tickets* that identify the waiting tasks. The tasks themselves stay in the broker, so none
-are lost if the store loses its data, and dropping a ticket never does more harm than changing the order. An entry has
+are lost if the store loses its data, and a dropped ticket can only change the order in which tasks start. An entry has
 the form `<hash> <level> <ticket>`, so the entries of one key and priority are adjacent and in submission order. A
-ticket is a lease too: it expires unless a worker requests a permit or renews it, as happens if its message is purged.
+ticket is a lease too: it expires unless a worker renews it or requests a permit with it. This removes the tickets of
+purged messages.
 
 A limit's `<name>` is `<service> <task>`. A `<key>` is `<name> <hash>`, where the hash is empty without `per`.
 
 | Key | Type | Content |
 |---|---|---|
 | `fog:limit:rule:<name>` | hash | `at_once`, `interval`, `changed`, `partial_until`; `owner`, `since`, `until` |
-| `fog:limit:waiting:<name>` | sorted set | The entries that take part in the order, all with a score of 0 |
+| `fog:limit:waiting:<name>` | sorted set | The entries that have not been skipped, all with a score of 0 |
 | `fog:limit:tickets:<name>` | sorted set | All entries, including skipped ones, scored by expiry time |
 | `fog:limit:names` | sorted set | The limits that have had waiting tasks recently, scored by expiry time |
 | `fog:limit:permits:<key>` | sorted set | Permit holders, scored by expiry time |
@@ -45,9 +46,9 @@ FRONT: Final = 1000
 MIN_RECHECK_S: Final = 16.0
 MAX_RECHECK_S: Final = 1024.0
 RECHECK_PER_S: Final = 16.0
-"""A task may spend one second in a delay queue for this many tasks ahead of it, within the range above.
+"""The divisor that converts a task's position to its maximum delay in seconds, within the range above.
 
-Nothing can recall a task from a delay queue, so it must return early in case the limit is raised or the tasks ahead are
+A task cannot be recalled from a delay queue, so it must return early in case the limit is raised or the tasks ahead are
 cancelled. Because the delay grows with the position, the cost of these returns is logarithmic in the backlog.
 """
 RENEW_WITHIN_S: Final = 30.0
@@ -293,7 +294,7 @@ local function position_of(turn, heads)
   return math.max(1, same + math.min(higher, math.max(0, MAX_SKIPS * (same + 1) - skipped[level])))
 end
 
--- Dead tickets behind a live one would inflate a position, and send the task to a delay queue for too long.
+-- Dead tickets that follow a live ticket would inflate a position, and send the task to a delay queue for too long.
 local function prune_middle()
   local first = rank_from(hash .. ' ')
   repeat
@@ -325,7 +326,7 @@ local function enlist(position)
   return recheck, count
 end
 
--- Takes the entries that missed their turn out of the order. They return when their tasks ask again.
+-- Removes the entries that missed their turn from the waiting list. They are added again when their tasks retry.
 local function skip(turn, heads)
   local first, other = redis.call('ZRANK', waiting, heads[level]), level_of(turn)
   redis.call('ZREMRANGEBYRANK', waiting, first, redis.call('ZRANK', waiting, entry))
@@ -346,7 +347,7 @@ if not is_held then
     position = position_of(turn, heads)
   end
   local again, free = rate, now - math.max(moved, next_start, tonumber(announced[4]) or 0)
-  if pruned >= {PRUNE} then -- The position is not known yet, so keep the task in its worker and let it ask again.
+  if pruned >= {PRUNE} then -- The position is not known yet, so keep the task in its worker and let it retry.
     position, again, rate = 0, 0.001, 0
   elseif is_full() then
     again = redis.call('ZRANGE', permits, 0, 0, 'WITHSCORES')[2] - now
@@ -436,8 +437,8 @@ return count
 """)
 
 _BACKLOGS: Final = LuaScript(f"""{_LIMIT}
--- Returns, for each limit with waiting tasks: its name, their number, whether that is partial, at_once, the interval
--- and the time until the last one starts (negative if unknown).
+-- Returns a row for each limit that has waiting tasks: the name, the number of waiting tasks, whether that number is
+-- partial, at_once, the interval, and the time until the last task starts (negative if unknown).
 local function time_to_start(key, count, at_once, interval)
   local known = redis.pcall('HMGET', '{STATE}' .. key, 'next_start', 'interval', 'run_s')
   local run = at_once > 0 and tonumber(known[3]) or 0
@@ -481,7 +482,7 @@ class LimitStore(Operations):
         """Acquire a permit and return `None`, or add the ticket to the waiting list and return a `PermitWait`.
 
         Only the ticket whose turn it is can acquire a permit. If that ticket leaves a free permit unused for
-        `SKIP_AFTER_S` seconds, a later ticket acquires the permit. The skipped tickets are removed from the order until
+        `SKIP_AFTER_S` seconds, a later ticket acquires the permit. The skipped tickets are removed from the list until
         their tasks retry. Repeating a successful call does not acquire a second permit. If `at_once` is 0, the repeated
         call waits for the next allowed start. This can lower the actual rate, but the limit is never exceeded.
 
@@ -504,7 +505,7 @@ class LimitStore(Operations):
         await self._run("release a permit", _RELEASE, permit, run_s, durable=False)
 
     async def renew_tickets(self, name: str, ttls_s: Mapping[str, float]) -> set[str]:
-        """Set the time to live of some of a limit's tickets, and return skipped ones to the order.
+        """Set the time to live of some of a limit's tickets, and return skipped tickets to the waiting list.
 
         `ttls_s` is keyed by `Permit.entry`. Returns the entries that the store does not have.
         """

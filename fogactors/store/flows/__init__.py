@@ -1,7 +1,7 @@
 """Storage for flow state.
 
-`model` defines the data, `rules` the state transitions, `outbox` which steps are published next, and `operations` the
-requests.
+`model` defines the data types, `rules` defines the state transitions, `outbox` selects the steps to publish next, and
+`operations` provides the store requests.
 
 **Nodes and slots.** A flow is stored as numbered nodes. Steps are numbered upward from 1, and gathers and error
 handlers downward from -1. A node may fill a *slot*, which is the position of one member in the results of a gather.
@@ -35,8 +35,9 @@ under new numbers, and the last of them fills the slot `<step>:0`. They are firs
 *gate*, which is a number that has no node. The last batch opens the gate and finishes the step. If another run of the
 step starts staging or records a result before then, the staged nodes are discarded.
 
-**Error handlers.** Each step refers to its innermost handler, and each handler to the next one. A failure adds these
-handlers to a second outbox, once per generation of the flow. The flow is not closed until that outbox is empty.
+**Error handlers.** Each step refers to its innermost handler, and each handler refers to the handler that encloses it.
+A failure adds these handlers to a second outbox, once per generation of the flow. The flow is not closed until that
+outbox is empty.
 
 **Resuming.** A failed flow continues to accept the results of its running steps, but `take` returns no more steps.
 A step that fails the flow, or is cancelled because of the failure, is *halted*: it keeps its message, and is added to a
@@ -74,7 +75,7 @@ A closed flow counts as a result, and can be evicted.
 | `handler`, `fired:<n>`, `failure:<run>` | The flow's innermost handler, when each handler last fired, and why |
 | `generation:<n>` | The generation of a resumed step, or of the flow for `START` |
 | `halted`, `halted:<i>` | The list of halted steps |
-| `tracked`, `kept` | Evidence that this version has handled every result since the failure, and has kept all keys |
+| `tracked`, `kept` | A copy of `ended` that earlier versions do not update, and whether `close` kept all keys |
 
 Times are in milliseconds and use the store's clock.
 """

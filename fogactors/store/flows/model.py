@@ -31,7 +31,7 @@ Replacement = Literal["staged", "replaced", "obsolete", "wait"]
 - `staged`: The request was accepted, and more nodes must follow.
 - `replaced`: The step has been replaced, by this run or by another.
 - `obsolete`: The flow no longer needs this run of the step.
-- `wait`: The flow is still being submitted, memory is short, or another run has taken over. Start again later.
+- `wait`: The flow is still being submitted, the store is low on memory, or another run has taken over. Retry later.
 """
 
 Resumption = Literal["resumed", "unchanged", "not needed", "incomplete", "gone"]
@@ -81,7 +81,7 @@ class FlowNode(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
         task: The JSON of the `TaskMessage` of a step or a handler.
         members: The number of slots in a gather.
         returns_errors: Whether a gather returns the failures of its members as values.
-        handles: What a handler covers, which is either a part of the flow or the whole flow. Empty for other nodes.
+        handles: Whether a handler covers a part of the flow or the whole flow. Empty for other nodes.
     """
 
     number: int
@@ -142,9 +142,10 @@ class Reservation(Struct, frozen=True):
     """The node numbers that are reserved for the flow that a step has returned.
 
     Attributes:
-        step: The node of that step.
+        step: The node of the step that returned the flow.
         steps: The offset to add to the positive node numbers of the returned flow.
-        gate: The number that its first nodes wait for, which is also the offset to add to its negative numbers.
+        gate: The number that the first nodes of the returned flow wait for. It is also the offset to add to the
+            negative node numbers.
     """
 
     step: FlowNode

@@ -32,9 +32,10 @@ from fogactors.store.transport import LuaScript, Operations, ttl_ms
 from fogactors.wire.codec import decode, encode
 
 RESTORE_GAP: Final = 1_000_000
-"""The number of step numbers that a restored flow skips before it adds returned steps.
+"""How many step numbers a restored flow skips before it adds the steps of a returned flow.
 
-The broker may still have steps that were returned after the backup. Their results must not count for different steps.
+The broker may still hold steps that were added after the backup was taken. If their numbers were reused, their results
+would be attributed to the wrong steps.
 """
 
 _ADDING: Final = """
@@ -82,7 +83,7 @@ return 1
 """)
 
 _REPLACING: Final = """
--- ARGV: step, generation, token, and then the script's own.
+-- ARGV: step, generation, token, and then the script's own arguments.
 local step = ARGV[2]
 if is_replaced(flow, step) then return 'replaced' end
 if not has(flow, 'task:' .. step) or has(flow, 'result:' .. step) then return 'obsolete' end
@@ -203,7 +204,7 @@ if redis.call('ZREM', DUE, id) == 0 then return end
 local bytes = tonumber(redis.pcall('HGET', flow, 'bytes')) or 0
 set_size('flows', flow, 0)
 if is_kept then
-  -- The index entries from earlier calls still count their bytes.
+  -- Index only the growth, because the index entries from earlier calls still account for the rest.
   local ttl, indexed = math.max(ARGV[2], ARGV[4]), number_at(flow, 'indexed')
   redis.call('HSET', flow, 'kept', 1, 'indexed', math.max(bytes, indexed))
   index_results(keys_of_flow(flow), math.max(0, bytes - indexed), ttl)
@@ -313,8 +314,8 @@ class FlowStore(Operations):
             flow_id: The ID of the flow.
             step: The number of the step.
             generation: The generation of the step's message.
-            token: A word that identifies this run of the step.
-            nodes: All the nodes of the returned flow, which are only measured.
+            token: A string without whitespace that identifies this run of the step.
+            nodes: All the nodes of the returned flow. They are only used to compute its size, and are not stored.
 
         Raises:
             TaskResultError: The flow would be too large.
@@ -362,7 +363,7 @@ class FlowStore(Operations):
         return [Turn(each.decode(errors="replace"), queue, steps) for each in flow_ids]
 
     async def defer(self, flow_id: str, number: int, copy: bytes, delay_s: float, window: int) -> bool:
-        """Offer the store a step that must wait. If this returns `False`, publish the step to a delay queue instead.
+        """Try to delay a step in the store. If this returns `False`, publish the step to a delay queue instead.
 
         Steps return from a delay queue regardless of the window. The store therefore keeps a step if flows are waiting
         for the window, or if `window` steps are already delayed. `take` returns `copy` after `delay_s` seconds.
@@ -395,7 +396,7 @@ class FlowStore(Operations):
         await self._run("close a flow", _CLOSE, flow_id, *args)
 
     async def resume(self, flow_id: str, step: int = START, generation: int = 0) -> Resumption:
-        """Make a failed flow continue with its halted steps, and delete its result.
+        """Resume a failed flow by restarting its halted steps, and delete the flow's result.
 
         For the replay of a dead letter, pass the step's number and the generation of the replay.
 
@@ -414,7 +415,7 @@ class FlowStore(Operations):
         return [ResumedStep(step.decode(), generation, age_ms / 1000) for step, generation, age_ms in found]
 
     async def forget_resumed(self, step: ResumedStep) -> None:
-        """Remove a step from those that `resumed` returns."""
+        """Remove a step from the list that `resumed` returns."""
         await self.transport.command("forget a resumed step", "ZREM", _RESUMED, f"{step.generation}:{step.task_id}")
 
     async def generation(self, flow_id: str, number: int) -> int:

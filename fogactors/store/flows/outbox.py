@@ -10,7 +10,7 @@ from fogactors.store.transport import LuaScript
 from fogactors.store.windows import KEEP_MS, WINDOWS
 
 UNFINISHED_WINDOWS: Final = 3
-"""The maximum number of a flow's steps that are taken but unfinished, in windows per queue that the flow uses.
+"""The maximum number of a flow's taken but unfinished steps, as a multiple of the window size for each of its queues.
 
 This limits the steps that accumulate in workers while they wait for other tasks. The first window of each
 task's steps is exempt, so that a branch with many waiting steps does not block the others.
@@ -71,13 +71,13 @@ end
 """
 
 TAKE: Final = script(f"""{_READY}{_TAKING_HANDLERS}
--- ARGV: window, lease, and optionally the queue and the steps of a `Turn`. Returns the fields of `FlowWork`. The steps
--- of a lost reply are taken again after their lease.
+-- ARGV: window, lease, and optionally the queue and the steps of a `Turn`. Returns the fields of `FlowWork`. If the
+-- reply is lost, its steps are taken again after their lease expires.
 if not redis.call('ZSCORE', DUE, id) then return {{{{}}, 0, 0, 0, {{}}}} end
 ignore_memory_limit()
 local now, lease = now_ms(), tonumber(redis.call('HGET', flow, 'lease')) or math.huge
 if lease <= now then fill(flow, END, 0) end
-if has_failed(flow) then -- A step fires its own handlers, unless an earlier version has recorded its result.
+if has_failed(flow) then -- Recording a step's result fires its handlers, but earlier versions do not do this.
   local last = number_at(flow, END)
   local handler = last == 0 and tonumber(redis.call('HGET', flow, 'handler')) or (node_of(flow, last) or {{}}).handler
   fire(flow, handler, redis.call('HGET', flow, 'result:' .. last) or '')
@@ -167,7 +167,7 @@ RELEASE: Final = LuaScript(f"""{BUDGET}{WINDOWS}
 ignore_memory_limit()
 local now, sequence, size = now_ms(), tonumber(ARGV[2]), tonumber(ARGV[3])
 local window, turns = read_window(ARGV[1], now), {{0}}
-if sequence > window.received and sequence <= window.sent then -- A higher number predates a restore.
+if sequence > window.received and sequence <= window.sent then -- A higher number was sent before a restore.
   window.received = sequence
   postpone_probe(window, size, now, ARGV[4])
   save_window(window)

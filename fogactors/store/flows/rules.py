@@ -15,9 +15,15 @@ from fogactors.store.transport import LuaScript
 STEP_BYTES: Final = 300
 """The approximate memory that Redis needs for a step, in addition to the step's JSON."""
 FIRST_RESULT_SHARE: Final = 0.7
-"""The share of the flow memory at which the first result of a flow waits. New flows are rejected at a lower share."""
+"""The share of the flow memory above which a flow's first result must wait.
+
+New flows are rejected at a lower share.
+"""
 LATER_RESULT_SHARE: Final = 23 / 30
-"""The share at which later results wait. It is higher, so that flows that already have results take precedence."""
+"""The share of the flow memory above which a flow's later results must wait.
+
+It exceeds `FIRST_RESULT_SHARE`, so that flows that already have results take precedence.
+"""
 
 _STUB: Final = '{"schema":"result/1","task_id":"","name":"","state":"%s","error":%s,"finished":"1970-01-01T00:00:00Z"}'
 """The template of a `TaskResult` that the store writes itself, with only a state and an error."""
@@ -76,7 +82,8 @@ end
 local function is_resumable(flow, id)
   local is_abandoned = has(flow, 'lease') and number_at(flow, END) == 0
   if is_abandoned or not has_failed(flow) then return false end
-  -- An earlier version does not halt steps, so it must not have recorded the failure or any later result.
+  -- Earlier versions do not halt steps, so a flow cannot be resumed if an earlier version recorded its failure or any
+  -- later result.
   if tonumber(redis.call('HGET', flow, 'tracked')) ~= number_at(flow, 'ended') then return false end
   return has(flow, 'kept') or redis.call('ZSCORE', DUE, id) ~= false
 end
@@ -178,7 +185,7 @@ end
 function succeed(flow, node)
   if not node.slot then return release(flow, node.number) end -- No node waits for a node that has a slot.
   if node.number < 0 then redis.call('HSET', flow, 'ok:' .. node.number, 1) end
-  -- A replaced step passes on the node that has its value, so readers follow at most one reference.
+  -- A replaced step fills its slot with the node that holds its value, so readers follow at most one reference.
   return fill(flow, node.slot, node.number > 0 and redis.call('HGET', flow, node.number .. ':0') or node.number)
 end
 
@@ -203,7 +210,7 @@ local function restart(flow, number, generation)
   enqueue(flow, node_of(flow, number))
 end
 
--- Adds a handler and those that enclose it to the outbox, unless they have fired since the flow was last resumed.
+-- Adds a handler and its enclosing handlers to the outbox, unless they have fired since the flow was last resumed.
 local function fire(flow, handler, failure)
   local generation = number_at(flow, 'generation:0')
   while handler and tonumber(redis.call('HGET', flow, 'fired:' .. handler)) ~= generation do
@@ -215,8 +222,8 @@ local function fire(flow, handler, failure)
   end
 end
 
--- Returns the token of the nodes that are staged for a step, and then their first step, last step, gate, last gather
--- and size.
+-- Describes the nodes that are staged for a step. Returns the token, the first and last step numbers, the gate, the
+-- lowest gather number and the size.
 local function staged_for(flow, number)
   return string.match(redis.call('HGET', flow, 'staged:' .. number) or '', '^(%S+) (%S+) (%S+) (%S+) (%S+) (%S+)$')
 end
@@ -291,7 +298,7 @@ local function is_resumed_since(id, generation)
   return (tonumber(redis.pcall('HGET', 'fog:flow:' .. id, 'generation:0')) or 0) > tonumber(generation)
 end
 
--- Finishes the step or the flow whose result is stored under this key, if it is one. A second call has no effect.
+-- If this key holds the result of a step or a flow, finishes that step or flow. A second call has no effect.
 local function flow_on_recorded(key, result)
   if not string.find(key, '.flow', 1, true) then return end
   {_RULES}{_ON_STEP_RESULT}
@@ -330,12 +337,12 @@ end
 """Lua code for the script that stores a result, used if the caller accepts backpressure."""
 
 _PRELUDE: Final = f"""{BUDGET}{RETAIN}{_RULES}
--- KEYS: the flow's hash. ARGV: its id, and then the script's own.
+-- KEYS: the flow's hash. ARGV: the flow's id, and then the script's own arguments.
 local flow, id = KEYS[1], ARGV[1]
 local ready, taken, handlers = flow .. ':ready', flow .. ':taken', flow .. ':handlers'
 """
 
 
 def script(body: str) -> LuaScript:
-    """Return a script that works on one flow, and can use the rules."""
+    """Return a script that operates on one flow, and can call the Lua functions in this module."""
     return LuaScript(_PRELUDE + body)
