@@ -5,11 +5,12 @@ available, the task releases its capacity, and its ticket joins the store's wait
 on its position in that list:
 
 * A task near the front stays in the executor, unsettled, until the store sends a notification for its ticket. It
-  therefore reacts at once to a free permit, a changed limit or a cancellation, and causes no broker traffic.
+  therefore reacts immediately to a free permit, a changed limit or a cancellation, and causes no broker traffic.
 * Any other task goes to a delay queue and returns before its turn. The delay grows with the position, so a backlog
   neither blocks its queue nor cycles through the broker every second.
 
-Storing the waiting tasks in the store would make all of them available at once, but a data loss would then lose tasks.
+Keeping the waiting tasks in the store would make all of them available immediately, but they would be lost if the store
+lost its data.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ Tasks whose turn is not imminent may use only half of this, so that a slow limit
 MAX_ARGS_BYTES: Final = 16 * 1024
 """The size of the arguments above which a task waits in the executor only if its turn is imminent."""
 LISTS_PER_POLL: Final = 10
-"""The number of local waiting lists above which each one polls less often, so that the total rate stays constant."""
+"""The number of local waiting lists above which each list polls less often, so that the total rate is constant."""
 STORE_TIMEOUT_S: Final = 2.0
 """The timeout for one store request, in seconds."""
 
@@ -200,7 +201,7 @@ class Limiter:
         held = request.held
         if len(self._requests) > MAX_WAITING // 2 or len(held.task.args) > MAX_ARGS_BYTES:
             return False
-        # A flow may have only a few windows of steps in workers, and it must keep room for its other branches.
+        # A flow may have only a few windows of steps in workers, and its other branches need some of that capacity.
         ahead = wait.total if held.definition.limit and held.definition.limit.per else wait.position
         if held.task.sequence and ahead >= self._config.timings.flow_window:
             return False
@@ -256,7 +257,7 @@ class Limiter:
                 await within(STORE_TIMEOUT_S, self._store.limits.release(self._permit(held, limit), 0.0))
 
     async def run(self) -> None:
-        """Announce this worker's limits and look after its waiting tasks, until cancelled."""
+        """Announce this worker's limits and manage its waiting tasks, until cancelled."""
         async with anyio.create_task_group() as loops:
             loops.start_soon(self._announce)
             await self._is_needed.wait()
@@ -286,7 +287,7 @@ class Limiter:
         return await within(STORE_TIMEOUT_S, request)
 
     async def retract(self) -> None:
-        """End this worker's announcement, so that its limits do not outlast it."""
+        """Retract this worker's announcement, so that its limits no longer apply after it stops."""
         if self._has_rules and not self._breaker.is_open:
             with suppress(StoreError):  # The announcement also expires.
                 await self._send_rules(0.0)

@@ -365,7 +365,7 @@ class WorkerState(Generic[T]):
             task.subscription.source.waiting.appendleft(task)
 
     def regroup_limited(self, now: float) -> None:
-        """Return the `limited` tasks that keep too many channels open, so that they are delivered again together.
+        """Requeue the `limited` tasks that keep too many channels open, so that they are redelivered together.
 
         A busy worker replaces its consumers often. Without this, each waiting task could keep its own channel open.
         """

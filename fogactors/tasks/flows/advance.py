@@ -276,7 +276,7 @@ def failure_of(head: FlowHead, error: ErrorInfo, now: datetime) -> TaskResult:
 def _handler_of(flow_id: str, run: HandlerRun, now: datetime) -> TaskMessage:
     """Return the task message for a run of an error handler.
 
-    The handler is an ordinary task with its own ID, so it runs although the flow has finished.
+    The handler is an ordinary task with a separate ID, so it runs even though the flow has finished.
     """
     task = _task_of(ReadyStep(START, run.task, run.is_repeat), now)
     task.not_before = task.not_before or now  # As after a gather, only one of several duplicates can start.
@@ -298,7 +298,7 @@ def _task_of(step: ReadyStep, now: datetime) -> TaskMessage:
     """
     task = decode(bytes(step.task), TaskMessage)
     if step.generation > task.flow_generation:  # The flow was resumed, so the step starts over.
-        if task.hops:  # This is a copy of a published message, and its delay has already been served.
+        if task.hops:  # This is a copy of a published message, and its delay has already elapsed.
             task.not_before = task.wait_s = task.deadline = None
         task.generation = task.flow_generation = step.generation
         task.attempt, task.crashes, task.unknown_s, task.sequence = 1, 0, 0.0, None

@@ -39,7 +39,7 @@ class Flow(Work[R]):
 
     Args:
         kind: `chain` or `gather`, which is used in the flow's name.
-        steps: The steps of the flow. They are read only until one of them has a task.
+        steps: The steps of the flow. The constructor reads them only as far as the first step that contains a task.
 
     Attributes:
         first: The task of the first step, or `None` if the flow consists of empty gathers.
@@ -65,8 +65,8 @@ class Flow(Work[R]):
         resumed. It does not change the flow's outcome, and does not run if the flow is cancelled.
 
         Args:
-            handler: A task or a `task.partial(...)`, whose first unbound parameter receives a `FlowFailure`, or a
-                `task.call(...)`.
+            handler: A task, a `task.partial(...)` or a `task.call(...)`. For a task or a partial call, the first
+                unbound parameter receives a `FlowFailure`.
 
         Returns:
             A flow with the same steps and the same result.
@@ -76,7 +76,7 @@ class Flow(Work[R]):
         """
         if isinstance(checked := _checked(handler), Flow):
             raise FlowDefinitionError(
-                f"an error handler must be a single task, not {checked.name}; submit it in a task"
+                f"an error handler must be a single task, not {checked.name}; use a task that submits that flow"
             )
         return _Guarded(self, checked)
 
@@ -227,7 +227,7 @@ def gather(members: object, *, into: Step[Any] | None = None, errors: str = "rai
 
     Args:
         members: The steps to run, in any form that `chain` accepts. If this is a generator, its first item is read
-            immediately and the rest are read when the flow is submitted. There may be no members.
+            immediately and the rest are read when the flow is submitted. The iterable may be empty.
         into: An optional step that runs after all members have finished. It receives their results in member order,
             as a list or as `Results`, depending on its annotation. Members that raised `Skip` are left out, unless
             `errors` is `"return"`.
@@ -289,7 +289,7 @@ class _Output(NamedTuple):
 
 
 class _Exits(NamedTuple):
-    """What follows a subflow if it succeeds, fails or is skipped. The fields match those of `FlowNode`."""
+    """The slots that a subflow fills for each outcome, and its error handler. The fields match those of `FlowNode`."""
 
     slot: str = END
     error_slot: str = END
@@ -324,7 +324,7 @@ class Plan:
 
     @property
     def returns(self) -> Any:
-        """The type of the flow's result, or `Any` if it has several or the iteration is incomplete."""
+        """The type of the flow's result, or `Any` if several types are possible or the iteration is incomplete."""
         return next(iter(self.types)) if len(self.types) == 1 else Any
 
     def __iter__(self) -> Iterator[Planned]:

@@ -104,7 +104,7 @@ class FlowHandle(Handle[R]):
             start = int(page[-1].task_id.rpartition(".")[2]) + 1
 
     async def resume(self) -> bool:
-        """Continue a failed flow from the steps that failed.
+        """Resume a failed flow from the steps that failed.
 
         Those steps run again with their attempt counts reset, as do the steps that were cancelled by the failure.
         Steps that succeeded keep their results. Afterward, `result` waits for the flow's new outcome::

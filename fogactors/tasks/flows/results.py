@@ -114,7 +114,7 @@ async def read_items(read: ReadPage, node: int) -> AsyncGenerator[bytes]:
     async for item in _read_from(read, node, page):
         if page.is_gather:
             yield item
-        else:  # A step that could have returned a gather has returned a list.
+        else:  # The step returned a plain list instead of a gather.
             for each in from_json(item, list[Raw]):
                 yield bytes(each)
 

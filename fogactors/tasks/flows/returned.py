@@ -1,8 +1,8 @@
 """Replace a step with the flow that it returned.
 
-`outline` runs in the thread or process of the step's function, where the flow's generators belong. The executor then
-stores the outline with a `Replacer`. Nothing starts until all of it is stored, so a run that crashes or loses a race
-with another run has no effect.
+`outline` runs in the same thread or process as the step's function, because it consumes the flow's generators. The
+executor then stores the outline with a `Replacer`. No step starts until the whole outline is stored, so a run that
+crashes or loses a race with another run has no effect.
 """
 
 from __future__ import annotations
@@ -41,7 +41,10 @@ def outline(definition: TaskDef[..., Any], work: Work[Any]) -> Outline:
     """
     flow = chain(cast("Flow[Any]", work))
     if flow.first is not None and flow.first.service is not definition.service:
-        raise FlowDefinitionError(f"step {definition.name} cannot return a task of another service: {flow.first.name}")
+        raise FlowDefinitionError(
+            f"step {definition.name} cannot return a task of another service: {flow.first.name}; "
+            "a flow can contain only the tasks of one service"
+        )
     plan, now = Plan(flow), utc_now()
     nodes = [replace(each.node, task=Raw(encode(task))) if (task := draft(each, now)) else each.node for each in plan]
     for given, source in plan.types.items():
