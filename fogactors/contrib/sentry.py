@@ -53,7 +53,8 @@ class FogactorsIntegration(Integration):
 
     Args:
         report_retries: Whether to report every failed attempt. By default, only permanent failures are reported.
-        propagate_traces: Whether an attempt continues the trace of its submitter. Defaults to `True`.
+        propagate_traces: Whether to send Sentry's trace headers with each message, so that its attempts continue the
+            submitter's trace. Defaults to `True`.
     """
 
     identifier = "fogactors"
