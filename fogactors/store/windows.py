@@ -29,9 +29,11 @@ from typing import Final
 KEEP_MS: Final = 30 * 86_400_000
 """How long an unused window is kept."""
 PROBE_BACKOFF: Final = 1.1
-"""The factor by which each step in excess of the window multiplies the probe interval.
+"""The factor by which each step in excess of the window multiplies the probe interval."""
+PROBE_PLATEAU: Final = 35
+"""The number of probes after which the interval stays at about 5 minutes, which limits the pause after a purge.
 
-With this factor, publishing 100 probes takes more than two weeks.
+The interval grows again once the probes have filled a second window, which takes about a week.
 """
 
 WINDOWS: Final = f"""
@@ -57,8 +59,9 @@ end
 local function free_slots(window, size) return size - (window.sent - window.received) end
 
 local function postpone_probe(window, size, now, interval)
-  local excess = math.min(100, math.max(0, 0 - free_slots(window, size)))
-  window.probe_at = now + math.floor(interval * {PROBE_BACKOFF} ^ excess)
+  local excess = math.max(0, 0 - free_slots(window, size))
+  local exponent = math.min(100, math.min(excess, {PROBE_PLATEAU}) + math.max(0, excess - size))
+  window.probe_at = now + math.floor(interval * {PROBE_BACKOFF} ^ exponent)
 end
 
 -- Returns the number of steps that a flow may publish now. If the flow has just been removed from the waiting list,

@@ -122,6 +122,15 @@ async def test_probe_reopens_window_after_its_steps_are_lost(store, harness):
     assert numbers(await take(store, ID, turn)) == [2, 3, 4]
 
 
+async def test_interval_between_probes_is_limited_until_they_fill_a_second_window(store, harness):
+    await add(store, ID, "a")
+    harness.execute("HSET", "fog:window:state:q", "sent", 1099, "received", 0)
+    assert len((await store.flows.take(ID, 1000, 0.001)).steps) == 1
+    await harness.advance(0.05)
+    await add(store, OTHER, "a")
+    assert len((await store.flows.take(OTHER, 1000, 0.001)).steps) == 1
+
+
 async def test_step_from_before_a_data_loss_frees_no_slots(store, harness):
     await add(store, ID, "a a a")
     old = await take(store, ID)
