@@ -657,7 +657,7 @@ class TaskDef(Generic[P, R]):
         return args, kwargs
 
     def outline(self, returned: object) -> object:
-        """Convert a returned flow or call to an `Outline`, and return any other value unchanged."""
+        """Convert a returned flow or call to an `Outline` or, if it is empty, its result. Keep any other value."""
         if not isinstance(returned, Work):
             return returned
         from fogactors.tasks.flows.returned import outline  # Imported lazily so that worker processes start faster.

@@ -169,7 +169,7 @@ async def test_later_run_of_a_step_discards_the_staged_nodes_of_an_earlier_run(s
     assert await take(store) == [1]
 
     def returned(reserved):
-        return [step(reserved.steps + 1, parent=1, after=reserved.gate, slot="1:0")]
+        return [step(reserved.steps + 1, parent=1, after=reserved.gate, slot=END)]
 
     early = returned(await flows.reserve(ID, 1, 0, "early", [step(1)]))
     assert await flows.stage(ID, 1, 0, "early", early, is_last=False) == "staged"
@@ -199,7 +199,7 @@ async def test_restored_flow_does_not_reuse_the_numbers_of_returned_steps(store)
     await store.flows.add(HEAD, [step(1, slot=END)], 60)
     await store.flows.reopen(ID, "a loss")
     reserved = await store.flows.reserve(ID, 1, 0, "a", [step(1)])
-    node = step(reserved.steps + 1, parent=1, after=reserved.gate, slot="1:0")
+    node = step(reserved.steps + 1, parent=1, after=reserved.gate, slot=END)
     await store.flows.stage(ID, 1, 0, "a", [node], is_last=True)
     await store.record(result(2))  # This step was returned before the loss.
     assert (await states(store), await store.flows.state(ID)) == (["replaced", "pending"], FlowState(HEAD, 2, 1, None))
@@ -207,12 +207,26 @@ async def test_restored_flow_does_not_reuse_the_numbers_of_returned_steps(store)
 
 async def test_returned_flows_can_be_nested_deeply(store):
     await store.flows.add(HEAD, [step(1, slot=END)], 60)
+    slot = END
     for number in range(1, 251):  # Lua allows only 200 levels for some kinds of calls.
-        gate = (await store.flows.reserve(ID, number, 0, "a", [step(1)])).gate
-        node = step(number + 1, parent=number, after=gate, slot=f"{number}:0")
-        await store.flows.stage(ID, number, 0, "a", [node], is_last=True)
+        gate = (await store.flows.reserve(ID, number, 0, "a", [step(1), FlowNode(number=-1)])).gate
+        node = step(number + 1, parent=number, after=gate, slot=f"{gate - 1}:0")
+        gathered = FlowNode(number=gate - 1, members=1, slot=slot)
+        await store.flows.stage(ID, number, 0, "a", [node, gathered], is_last=True)
+        slot = node.slot
     await store.record(result(251))
-    assert (await store.flows.state(ID)).end == 251
+    assert (await store.flows.state(ID)).end == -2
+
+
+@pytest.mark.parametrize(
+    ("nodes", "end"), [([step(1, slot=END)], 1), ([step(1, slot="-1:0"), FlowNode(number=-1, members=1, slot=END)], -1)]
+)
+async def test_resume_finishes_a_flow_whose_last_step_succeeded_after_the_failure(store, nodes, end):
+    await store.flows.add(HEAD, nodes, 60)
+    await store.record(result(0, "failed"))  # The submitter was interrupted after its last batch.
+    await store.record(result(1))
+    assert await store.flows.resume(ID) == "resumed"
+    assert await store.flows.state(ID) == FlowState(HEAD, 1, 1, end, generation=1)
 
 
 async def test_unreadable_entry_does_not_hide_resumed_steps(store):

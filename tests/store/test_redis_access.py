@@ -224,7 +224,7 @@ async def test_role_may_resume_a_flow_that_the_worker_and_the_reaper_have_handle
         await store.flows.add(flows.HEAD, [flows.step(-1, handles="flow"), flows.step(1, slot="0:0")], 60)
         await worker.flows.reserve(flows.ID, 1, 0, "discarded", [flows.step(1)])
         gate = (await worker.flows.reserve(flows.ID, 1, 0, "a", [flows.step(1)])).gate
-        returned = flows.step(3, parent=1, after=gate, slot="1:0", handler=-1)
+        returned = flows.step(3, parent=1, after=gate, slot="0:0", handler=-1)
         await worker.flows.stage(flows.ID, 1, 0, "a", [returned], is_last=True)
         await worker.record(flows.result(3, "failed"))
         [run] = (await reaper.flows.take(flows.ID, 1, 60)).handlers

@@ -30,10 +30,10 @@ a copy of each result, and its keys do not expire until `close` is called, so a 
 sorts `ready` into ranges of scores: new entries, then one range for each queue, and then the steps that `defer` has
 returned to the store. Within the range of a queue, the flow's tasks alternate, so that no task blocks the others.
 
-**Returned flows.** A step that returns a flow acts as a gather with one member. The returned nodes join the same flow
-under new numbers, and the last of them fills the slot `<step>:0`. They are first *staged* in batches, and wait for a
-*gate*, which is a number that has no node. The last batch opens the gate and finishes the step. If another run of the
-step starts staging or records a result before then, the staged nodes are discarded.
+**Returned flows.** The nodes that a step returns join the same flow under new numbers, and the last of them takes over
+the step's slot. A step that has no slot acts as a gather with the single slot `<step>:0` instead. The nodes are first
+*staged* in batches, and wait for a *gate*, which is a number that has no node. The last batch opens the gate and
+finishes the step. If another run of the step starts staging or records a result before then, they are discarded.
 
 **Error handlers.** Each step refers to its innermost handler, and each handler refers to the handler that encloses it.
 A failure adds these handlers to a second outbox, once per generation of the flow. The flow is not closed until that
@@ -75,6 +75,7 @@ A closed flow counts as a result, and can be evicted.
 | `handler`, `fired:<n>`, `failure:<run>` | The flow's innermost handler, when each handler last fired, and why |
 | `generation:<n>` | The generation of a resumed step, or of the flow for `START` |
 | `halted`, `halted:<i>` | The list of halted steps |
+| `last` | The node that has the flow's value, even if a failure has filled `END` |
 | `tracked`, `kept` | A copy of `ended` that earlier versions do not update, and whether `close` kept all keys |
 
 Times are in milliseconds and use the store's clock.

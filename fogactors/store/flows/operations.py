@@ -166,6 +166,7 @@ if is_running then return 'unchanged' end
 redis.call('HDEL', flow, END, 'result:0', 'halted', 'tracked')
 redis.call('HINCRBY', flow, 'generation:0', 1)
 redis.call('PEXPIRE', 'fog:result:' .. id, 0)
+if has(flow, 'last') then fill(flow, END, number_at(flow, 'last')) end
 return 'resumed'
 """)
 
@@ -463,7 +464,8 @@ class FlowStore(Operations):
     async def results(self, flow_id: str, node: int, start: int) -> ResultPage | None:
         """Return a step's result, or a page of a gather's results starting at position `start`.
 
-        A replaced step has the results of the flow that it returned. Return `None` if the node has not finished.
+        A replaced step that has no slot has the results of the flow that it returned. Return `None` if the node has not
+        finished.
         """
         if not (found := await self._run("read the results of a flow", _RESULTS, flow_id, node, start)):
             return None

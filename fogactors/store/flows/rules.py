@@ -169,6 +169,12 @@ local function fill(flow, slot, number)
   return join(flow, gather_of(slot))
 end
 
+-- Fills a slot for a node that has not failed the flow. If a failure has filled END, `resume` uses this node instead.
+local function complete(flow, slot, number)
+  if slot == END then redis.call('HSETNX', flow, 'last', number) end
+  return fill(flow, slot, number)
+end
+
 -- Starts a step, or finishes an empty gather.
 local function start(flow, number)
   if tonumber(number) > 0 then return make_ready(flow, number) end
@@ -185,8 +191,7 @@ end
 function succeed(flow, node)
   if not node.slot then return release(flow, node.number) end -- No node waits for a node that has a slot.
   if node.number < 0 then redis.call('HSET', flow, 'ok:' .. node.number, 1) end
-  -- A replaced step fills its slot with the node that holds its value, so readers follow at most one reference.
-  return fill(flow, node.slot, node.number > 0 and redis.call('HGET', flow, node.number .. ':0') or node.number)
+  return complete(flow, node.slot, node.number)
 end
 
 -- Starts a node, or makes it wait for the previous node.
@@ -266,7 +271,7 @@ local function on_step_result(flow, id, node, result)
     revive(flow, id)
   end
   discard_staged(flow, number)
-  local is_halted = slot == END and (state ~= 'succeeded' or not is_running)
+  local is_halted = slot == END and state ~= 'succeeded'
   local growth = growth_of(flow, number, result, is_halted)
   local reason = growth > 0 and size_error(size_of(flow) + growth, measure().flow_memory)
   if state ~= 'succeeded' and not was_cancelled(result, '{FLOW_CANCELLED}') then fire(flow, node.handler, result) end
@@ -281,11 +286,11 @@ local function on_step_result(flow, id, node, result)
   if growth > 0 then grow(flow, growth) end
   if is_halted then
     halt(result)
-  else
-    put_result(flow, number, result)
-    redis.call('HDEL', flow, 'task:' .. number)
+    return fill(flow, END, number)
   end
-  if slot then return fill(flow, slot, number) end
+  put_result(flow, number, result)
+  redis.call('HDEL', flow, 'task:' .. number)
+  if slot then return complete(flow, slot, number) end
   release(flow, number)
 end
 """

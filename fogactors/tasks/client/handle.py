@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, Self, TypeVar, overload
 
+import anyio
 from msgspec import Raw
 
 from fogactors.calls import BAD_VALUE, from_json, reason
@@ -29,6 +30,8 @@ if TYPE_CHECKING:
 
 POLL_S: Final = 1.0
 """The interval at which `progress` reads the status, in seconds."""
+IN_FLOW: Final = "it is the result of the flow "
+"""The note in the result of a task that has returned a flow, but is not a step. The flow's ID follows."""
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -150,8 +153,12 @@ class Handle(str, Generic[R]):
             SubmitterClosed: The connection was closed during the wait.
             ConfigError: The task belongs to a task queue that has no store, and therefore keeps no results.
         """
+        began = anyio.current_time()
         if (outcome := await self.outcome(timeout)).skipped:
             return None
+        if outcome.note and outcome.note.startswith(IN_FLOW) and (flow := getattr(self._submitter, "flow", None)):
+            rest_s, declared = timeout - (anyio.current_time() - began), self._task and self._task.returns
+            return await flow(outcome.note.removeprefix(IN_FLOW)).result(max(0, rest_s), returns=returns or declared)
         value = await self._value_of(outcome)
         if self._task is not None and returns is None:
             return self._task.decode_result(value)

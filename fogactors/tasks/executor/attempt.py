@@ -11,7 +11,7 @@ import inspect
 import random
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import anyio
 from msgspec import Raw
@@ -149,8 +149,8 @@ class Attempt:
                 returned = await self._in_thread(job, fn, args, kwargs, limit_s, on_abandoned)
             else:
                 returned = await self._in_loop(job, fn, args, kwargs, limit_s)
-            if isinstance(returned, _FLOWS):
-                return await self._replace(task, cast("Outline", definition.outline(returned)))
+            if isinstance(returned, _FLOWS) and isinstance(returned := definition.outline(returned), Outline):
+                return await self._replace(task, returned)
         except Skip:
             return Succeeded(_NULL, skipped=True)
         except ChildCrashed as error:

@@ -17,10 +17,11 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from fogactors.calls import BAD_VALUE, error_info, from_json, to_json
-from fogactors.errors import FlowDefinitionError, FogError, StoreError, StoreUnavailable, TaskResultError, WireError
+from fogactors.errors import FogError, StoreError, StoreUnavailable, TaskResultError, WireError
 from fogactors.messages import TaskMessage
 from fogactors.store.flows import ResultPage, Turn, node_of
 from fogactors.tasks import slot
+from fogactors.tasks.client.handle import IN_FLOW
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.jobs import Jobs
 from fogactors.tasks.executor.outcomes import (
@@ -111,18 +112,13 @@ class FlowSteps:
             return FailedPermanently("bad_arguments", error_info(error))
 
     async def replace(self, task: TaskMessage, returned: Outline) -> AttemptOutcome:
-        """Replace a step with the flow that it returned, and return the outcome of the step's attempt."""
+        """Replace a step with the flow that it returned, and return the outcome of the step's attempt.
+
+        For any other task, submit the flow. An error is then raised as if the task had called `Flow.submit` itself.
+        """
+        if (node := node_of(task.id)) is None or node[0] != task.causation_id or is_replay(task):
+            return Succeeded(Raw(b"null"), IN_FLOW + await self._replacer.submit(task, returned, self._advancer))
         try:
-            if (node := node_of(task.id)) is None or node[0] != task.causation_id:
-                raise FlowDefinitionError(
-                    f"task {task.name} returned a flow, but it is not a step of a flow; submit it as "
-                    "chain(task.call(...)), or submit the flow inside the task instead of returning it"
-                )
-            if is_replay(task):
-                raise FlowDefinitionError(
-                    f"step {task.name} returned a flow, but it was replayed without its own flow, which cannot be "
-                    "resumed; submit the whole flow again"
-                )
             reply = await self._replacer.replace(*node, task, returned)
         except FogError as error:  # A retry would return the same flow.
             return FailedPermanently("failed", error_info(error))

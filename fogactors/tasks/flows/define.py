@@ -176,16 +176,25 @@ class _Guarded(Flow[R]):
         self.handler = handler
 
 
+class Outlined(Flow[Any]):
+    """A flow that a task has returned. It is already planned, and its nodes have the messages from `draft`."""
+
+    def __init__(self, name: str, nodes: list[FlowNode]) -> None:
+        self.first, self.name = None, name
+        self.nodes = nodes
+
+
 def empty_handle(flow: Flow[R]) -> FlowHandle[R]:
-    """Return the handle of a flow that consists of empty gathers, and therefore has nothing to run."""
+    """Return the handle of a flow that has nothing to run."""
+    return flow.restore_handle(empty_flow_id(to_json(empty_result(flow))), None)
 
-    def result_of(part: object) -> object:
-        step = _checked(part)
-        if isinstance(step, _Gather):
-            return [Outcome(each) if step.returns_errors else each for each in map(result_of, step.known)]
-        return result_of(step.steps[-1] if isinstance(step, _Chain) else cast("_Guarded[Any]", step).flow)
 
-    return flow.restore_handle(empty_flow_id(to_json(result_of(flow))), None)
+def empty_result(flow: object) -> object:
+    """Return the result of a flow that consists of empty gathers, and therefore has nothing to run."""
+    part = _checked(flow)
+    if isinstance(part, _Gather):
+        return [Outcome(each) if part.returns_errors else each for each in map(empty_result, part.known)]
+    return empty_result(part.steps[-1] if isinstance(part, _Chain) else cast("_Guarded[Any]", part).flow)
 
 
 def chain(*steps: *tuple[*tuple[Step[Any], ...], Step[R]]) -> Flow[R]:
@@ -328,7 +337,10 @@ class Plan:
         return next(iter(self.types)) if len(self.types) == 1 else Any
 
     def __iter__(self) -> Iterator[Planned]:
-        self.types = (yield from self._part(self._flow, _Output(START, {}), _Exits())).types
+        if isinstance(self._flow, Outlined):
+            yield from map(Planned, self._flow.nodes)
+        else:
+            self.types = (yield from self._part(self._flow, _Output(START, {}), _Exits())).types
 
     def _part(self, part: object, before: _Output, exits: _Exits) -> Generator[Planned, None, _Output]:
         step = _checked(part)
@@ -368,8 +380,6 @@ class Plan:
             name=flow.handler.task.name,
             handles="flow" if (before.node, exits.slot) == (START, END) else "part",
         )
-        if flow.handler.task.returns_flow:
-            raise FlowDefinitionError(f"error handler {node.name} cannot return a flow; submit the flow in the handler")
         yield self._planned(node, flow.handler, _Output(node.number, {FlowFailure: "on_error"}))
         return (yield from self._part(flow.flow, before, exits._replace(handler=node.number)))
 

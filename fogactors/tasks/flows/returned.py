@@ -3,6 +3,8 @@
 `outline` runs in the same thread or process as the step's function, because it consumes the flow's generators. The
 executor then stores the outline with a `Replacer`. No step starts until the whole outline is stored, so a run that
 crashes or loses a race with another run has no effect.
+
+A task that is not a step cannot be replaced, so the flow that it returns is submitted as a new flow.
 """
 
 from __future__ import annotations
@@ -22,18 +24,21 @@ from msgspec.structs import replace
 from fogactors.errors import BusUnavailable, FlowDefinitionError, StoreUnavailable
 from fogactors.messages import TaskMessage
 from fogactors.store.flows import END, PAGE, PAGE_BYTES, START, FlowHead, FlowNode, FlowStore, Replacement, Reservation
+from fogactors.store.loss import marked_flow_id
 from fogactors.tasks import slot
-from fogactors.tasks.flows.define import Flow, Plan, chain
-from fogactors.tasks.flows.submit import draft, with_task
+from fogactors.tasks.flows.advance import Advancer
+from fogactors.tasks.flows.define import Flow, Outlined, Plan, chain, empty_result
+from fogactors.tasks.flows.submit import Submission, draft, with_task
 from fogactors.tasks.flows.typecheck import fits, type_name
+from fogactors.tasks.interception import relayed
 from fogactors.tasks.task import Outline, TaskDef, Work
 from fogactors.tasks.times import utc_now
 from fogactors.timings import Timings
 from fogactors.wire.codec import decode, encode
 
 
-def outline(definition: TaskDef[..., Any], work: Work[Any]) -> Outline:
-    """Check the flow or call that a task has returned, and convert it to nodes.
+def outline(definition: TaskDef[..., Any], work: Work[Any]) -> object:
+    """Check the flow or call that a task has returned. Return its `Outline`, or its result if it has no steps.
 
     Raises:
         FlowDefinitionError: The flow is invalid, or does not match the task's service or return annotation.
@@ -53,7 +58,7 @@ def outline(definition: TaskDef[..., Any], work: Work[Any]) -> Outline:
                 f"step {definition.name} must produce {type_name(definition.returns)}, but it returned {source}, "
                 f"which returns {type_name(given)}; change one of the annotations"
             )
-    return Outline([encode(node) for node in nodes])
+    return empty_result(flow) if flow.first is None else Outline([encode(node) for node in nodes])
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +76,15 @@ class Replacer:
     route: Callable[[TaskMessage], TaskMessage]
     prepare: Callable[[str], Awaitable[None]]
     timings: Timings
+
+    async def submit(self, task: TaskMessage, returned: Outline, advancer: Advancer) -> str:
+        """Submit the flow that an ordinary task has returned, and return its ID. Raises the errors of `Flow.submit`."""
+        flow = Outlined(f"chain({task.name})", [decode(each, FlowNode) for each in returned.nodes])
+        flow_id = marked_flow_id(secrets.token_hex(8), await advancer.store.loss.mark())
+        with relayed((task.headers, task.traceparent)):
+            submission = Submission(flow, flow_id, self.route, self.prepare, advancer)
+        await submission.run()
+        return flow_id
 
     async def replace(self, flow_id: str, number: int, step: TaskMessage, returned: Outline) -> Replacement:
         """Store the flow that a step has returned.
@@ -136,7 +150,8 @@ class Replacer:
 
 def _moved(node: FlowNode, reserved: Reservation, head: FlowHead) -> FlowNode:
     """Renumber a node, and connect the exits of its flow to those of the step that it replaces."""
-    step, own = reserved.step, f"{reserved.step.number}:0"
+    step = reserved.step
+    own = step.slot or f"{step.number}:0"
 
     def number_of(number: int) -> int:
         return number + (reserved.steps if number > START else reserved.gate)  # `START` becomes the gate.
@@ -147,7 +162,7 @@ def _moved(node: FlowNode, reserved: Reservation, head: FlowHead) -> FlowNode:
 
     is_step, is_empty_gather = node.number > START, not node.name and not node.members
     filled = slot_of(node.slot, own)
-    skip_slot = slot_of(node.skip_slot or node.slot, step.skip_slot or step.slot or own) if is_step else filled
+    skip_slot = slot_of(node.skip_slot or node.slot, step.skip_slot or own) if is_step else filled
     inherited = step.handler if node.name and node.error_slot == END else 0
     moved = replace(
         node,

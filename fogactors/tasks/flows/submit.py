@@ -21,7 +21,7 @@ from fogactors.tasks.flows.define import Flow, Plan, Planned
 from fogactors.tasks.flows.handle import FlowClient, FlowHandle
 from fogactors.tasks.interception import sending
 from fogactors.tasks.tracing import causation_id, correlation_id
-from fogactors.wire.codec import encode
+from fogactors.wire.codec import decode, encode
 
 R = TypeVar("R")
 
@@ -170,7 +170,7 @@ class Submission(Generic[R]):
 def draft(planned: Planned, now: datetime) -> TaskMessage | None:
     """Return the part of a node's message that does not depend on its flow or its queue, or `None` for a gather."""
     if planned.call is None:
-        return None
+        return decode(bytes(planned.node.task), TaskMessage) if planned.node.name else None
     settings = planned.call.task.settings
     fields = settings.message_fields()
     fields["tier"] = settings.placement or ""

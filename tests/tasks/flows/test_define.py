@@ -43,7 +43,6 @@ REFUSED = {
     ("fan_out", "list[int]", "number: int"): lambda: chain(fan_out.call(1), times),
     ("on_error", "FlowFailure", "number: int"): lambda: chain(times.call(1)).on_error(times),
     ("handler", "single task"): lambda: chain(times.call(1)).on_error(chain(note.call("a"))),
-    ("handler", "fan_out"): lambda: chain(times.call(1)).on_error(fan_out.call(1)),
     "chain": chain,
     ("list", "generator"): lambda: gather(times.call(1)),
     ("errors", "'ignore'"): lambda: gather([times], errors="ignore"),

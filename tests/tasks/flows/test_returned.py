@@ -38,6 +38,11 @@ async def foreign() -> int:
     return 1
 
 
+@other.every(minutes=1)
+async def periodic() -> Flow[list[int]]:
+    return gather([foreign, foreign])
+
+
 @shop.task
 def fan_out_in_thread(count: int) -> Flow[list[int]]:
     thread = threading.get_ident()
@@ -187,7 +192,24 @@ async def test_task_that_is_annotated_to_return_a_flow_can_be_submitted_alone():
         assert await (await fan_out.submit(2)).result(30) == [0, 2]
 
 
-async def test_other_task_that_returns_a_flow_fails_with_a_fix():
+@pytest.mark.parametrize(
+    ("call", "result"),
+    [(fan_out.call(2), [0, 2]), (fan_out.call(0), []), (fan_out_in_process.call(1), [0]), (become.call("chain"), 8)],
+)
+async def test_task_that_is_not_a_step_submits_the_flow_that_it_returns(call, result):
     async with shop.testing():
-        with raises(TaskFailed, "chain(", type="FlowDefinitionError"):
-            await (await become.submit("call")).result(30)
+        [handle] = await shop.submit_many([call])
+        assert await handle.result(30) == result
+
+
+async def test_scheduled_task_can_return_a_flow():
+    async with other.testing() as fog:
+        [run] = await fog.run_schedules(minutes=1, timeout=30)
+        assert await other.handle(run.task_id).result(30) == [1, 1]
+
+
+async def test_task_fails_if_the_flow_that_it_returns_cannot_be_submitted():
+    async with shop.testing() as fog:
+        fog.store.max_memory = 4 << 20
+        with raises(TaskFailed, "MiB", type="StoreFull"):
+            await (await become.submit("huge")).result(30)
