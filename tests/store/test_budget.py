@@ -215,6 +215,26 @@ async def test_eviction_removes_attempts_steps_and_flows(store, keyspace):
     assert await store.cancelled() == {flows.ID: 0}
 
 
+@pytest.mark.parametrize("is_resumed", [False, True])
+async def test_failed_flow_is_evicted_after_it_was_reopened(store, keyspace, is_resumed):
+    await store.flows.add(flows.HEAD, flows.joined(25), 60)
+    await store.record_new([flows.result(number, value=LARGE) for number in range(3, 26)])
+    await store.record(flows.result(1, "failed"))
+    await store.flows.close(flows.ID, 1, 0, failed_ttl_s=DAY)
+    keyspace.now += 60
+    if is_resumed:
+        await store.flows.resume(flows.ID)
+    await store.record(flows.result(2, "failed"))
+    await store.flows.close(flows.ID, 1, int(is_resumed), failed_ttl_s=DAY)
+    keyspace.now += 60
+    keyspace.max_memory = LIMIT // 2
+    await fill(lambda number: store.record(result(f"a-{number}"), can_wait=True))
+    assert await store.flows.state(flows.ID) is None
+    keyspace.now += DAY
+    await store.budget.trim()
+    assert not any((await store.budget.usage()).kinds.values())
+
+
 async def test_failed_flow_is_evicted_as_a_whole(store, keyspace):
     await store.flows.add(flows.HEAD, flows.joined(), 60)
     await store.record(flows.result(1, "failed"))

@@ -67,7 +67,8 @@ A closed flow counts as a result, and can be evicted.
 | `head`, `lease` | The `FlowHead`, and the deadline for the next batch while the flow is being submitted |
 | `steps`, `gathers` | The highest and the lowest node number in use |
 | `ended`, `unused` | The number of steps that have a result, and of step numbers that were discarded |
-| `bytes`, `indexed` | The size of the flow, and how much of it has been added to the eviction index |
+| `bytes` | The size of the flow |
+| `indexed`, `expires` | The size of a failed flow in the eviction index, and its expiry time there |
 | `<gather>:<position>` | The node that filled a slot |
 | `node:<n>`, `task:<n>`, `result:<n>`, `ok:<n>` | A node, its message, its result, and whether it has succeeded |
 | `staged:<n>` | The token, the number ranges and the size of the nodes that are staged for a step |

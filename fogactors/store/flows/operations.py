@@ -163,7 +163,7 @@ end
 if step > 0 and number_at(flow, 'generation:' .. step) < wanted then restart(flow, step, wanted) end
 redis.call('ZADD', DUE, 'LT', now_ms(), id)
 if is_running then return 'unchanged' end
-redis.call('HDEL', flow, END, 'result:0', 'halted', 'tracked')
+redis.call('HDEL', flow, END, 'result:0', 'halted', 'tracked', 'indexed', 'expires')
 redis.call('HINCRBY', flow, 'generation:0', 1)
 redis.call('PEXPIRE', 'fog:result:' .. id, 0)
 if has(flow, 'last') then fill(flow, END, number_at(flow, 'last')) end
@@ -205,9 +205,10 @@ if redis.call('ZREM', DUE, id) == 0 then return end
 local bytes = tonumber(redis.pcall('HGET', flow, 'bytes')) or 0
 set_size('flows', flow, 0)
 if is_kept then
-  -- Index only the growth, because the index entries from earlier calls still account for the rest.
-  local ttl, indexed = math.max(ARGV[2], ARGV[4]), number_at(flow, 'indexed')
-  redis.call('HSET', flow, 'kept', 1, 'indexed', math.max(bytes, indexed))
+  -- Index only the growth. A late result does not change the expiry time, so the earlier index entries stay valid.
+  local now, indexed = now_ms(), number_at(flow, 'indexed')
+  local ttl = math.max(1, (tonumber(redis.call('HGET', flow, 'expires')) or now + math.max(ARGV[2], ARGV[4])) - now)
+  redis.call('HSET', flow, 'kept', 1, 'indexed', math.max(bytes, indexed), 'expires', now + ttl)
   index_results(keys_of_flow(flow), math.max(0, bytes - indexed), ttl)
   for _, key in ipairs(keys_of_flow(flow)) do redis.call('PEXPIRE', key, ttl) end
   return
