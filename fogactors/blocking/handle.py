@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
-from typing import Any, Generic, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast, overload
 
 from fogactors.blocking.facade import Facade
 from fogactors.forks import Process, current_process
@@ -12,6 +12,10 @@ from fogactors.store.flows import StepStatus
 from fogactors.tasks.client import handle as tasks
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus
 from fogactors.tasks.flows import handle as flows
+
+if TYPE_CHECKING:
+    from fogactors.tasks.flows.define import Flow
+    from fogactors.tasks.task import TaskCall
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -45,6 +49,10 @@ class BlockingHandle(str, Generic[R]):
         """The task ID as a plain string."""
         return self._handle.id
 
+    @overload
+    def result(self: BlockingHandle[Flow[T]], timeout: float) -> T: ...
+    @overload
+    def result(self: BlockingHandle[TaskCall[T]], timeout: float) -> T: ...
     @overload
     def result(self, timeout: float) -> R: ...
     @overload

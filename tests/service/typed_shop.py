@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from typing import Any, assert_type
 
-from fogactors import Context, Event, Handle, Outcome, Service, chain, gather, use
+from fogactors import Context, Event, Flow, Handle, Outcome, Service, chain, gather, use
 from fogactors.messages import TaskResult
 
 shop = Service("shop")
@@ -104,7 +104,14 @@ def without_await() -> None:
         assert_type(service.call(get_version), str)
 
 
+@shop.task
+def mail_all(names: list[str]) -> Flow[list[int]]:
+    return gather(mail.call(name) for name in names)
+
+
 async def flows(order: Order) -> None:
+    assert_type(await (await mail_all.submit([])).result(timeout=10), list[int])
+    assert_type(shop.blocking.submit(chain(mail_all.call([]))).result(timeout=10), list[int])
     assert_type(await (await chain(mail.call("a"), charge.call(order)).submit()).result(timeout=10), Receipt)
     assert_type(await (await shop.submit(gather([mail.call("a")]))).result(timeout=10), list[int])
     assert_type(shop.blocking.submit(gather([mail], errors="return")).result(timeout=10), list[Outcome[int]])

@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 
     from fogactors.messages import TaskResult
     from fogactors.tasks.client.tracker import Cancellation, TaskStatus
-    from fogactors.tasks.task import TaskDef
+    from fogactors.tasks.flows.define import Flow
+    from fogactors.tasks.task import TaskCall, TaskDef
 
 
 POLL_S: Final = 1.0
@@ -124,6 +125,10 @@ class Handle(str, Generic[R]):
         return result
 
     @overload
+    async def result(self: Handle[Flow[T]], timeout: float) -> T: ...
+    @overload
+    async def result(self: Handle[TaskCall[T]], timeout: float) -> T: ...
+    @overload
     async def result(self, timeout: float) -> R: ...
     @overload
     async def result(self, timeout: float, *, returns: type[T]) -> T: ...
@@ -157,8 +162,9 @@ class Handle(str, Generic[R]):
         if (outcome := await self.outcome(timeout)).skipped:
             return None
         if outcome.note and outcome.note.startswith(IN_FLOW) and (flow := getattr(self._submitter, "flow", None)):
-            rest_s, declared = timeout - (anyio.current_time() - began), self._task and self._task.returns
-            return await flow(outcome.note.removeprefix(IN_FLOW)).result(max(0, rest_s), returns=returns or declared)
+            rest_s = max(0, began + timeout - anyio.current_time())
+            returns = returns or (self._task.returns if self._task else self._returns)
+            return await flow(outcome.note.removeprefix(IN_FLOW)).result(rest_s, returns=returns)
         value = await self._value_of(outcome)
         if self._task is not None and returns is None:
             return self._task.decode_result(value)

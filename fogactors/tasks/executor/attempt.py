@@ -11,7 +11,7 @@ import inspect
 import random
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import anyio
 from msgspec import Raw
@@ -149,8 +149,10 @@ class Attempt:
                 returned = await self._in_thread(job, fn, args, kwargs, limit_s, on_abandoned)
             else:
                 returned = await self._in_loop(job, fn, args, kwargs, limit_s)
-            if isinstance(returned, _FLOWS) and isinstance(returned := definition.outline(returned), Outline):
-                return await self._replace(task, returned)
+            if isinstance(returned, _FLOWS):
+                returned = definition.outline(cast("object", returned))
+                if isinstance(returned, Outline):
+                    return await self._replace(task, returned)
         except Skip:
             return Succeeded(_NULL, skipped=True)
         except ChildCrashed as error:
