@@ -191,8 +191,6 @@ class Schedules:
             )
         if settings.delay_s or settings.not_before or settings.idempotency_key:
             raise ScheduleError("a scheduled task cannot set delay_s, not_before or idempotency_key; remove the option")
-        if task.returns_flow:
-            raise ScheduleError(f"a scheduled task cannot return a flow; submit the flow inside {task.name} instead")
         if len(call.args) > ARGS_LIMIT:
             raise ScheduleError(
                 f"the task's arguments are {len(call.args)} bytes, over the limit of {ARGS_LIMIT}; "

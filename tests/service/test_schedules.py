@@ -10,7 +10,7 @@ from itertools import count
 import anyio
 import pytest
 
-from fogactors import Context, Flow, RetryPolicy, Service, chain
+from fogactors import Context, RetryPolicy, Service
 from fogactors.config.settings import load
 from fogactors.errors import ConfigError, ScheduleError
 from fogactors.messages import TaskResult
@@ -626,17 +626,6 @@ async def test_invalid_config_table_is_rejected(tmp_path, text, error):
 async def test_invalid_schedule_raises_one_line_error(cron, options, error):
     with raises(ScheduleError, "shop/report", error):
         Shop(cron, **options).schedules.declared()
-
-
-async def test_task_that_returns_a_flow_cannot_be_scheduled():
-    shop = Shop()
-
-    @shop.service.every(days=1)
-    async def nightly() -> Flow[str]:
-        return chain(shop.report.call())
-
-    with raises(ScheduleError, "shop/nightly", "flow"):
-        shop.schedules.declared()
 
 
 async def test_second_schedule_for_task_requires_name():
