@@ -7,6 +7,8 @@ import secrets
 import pytest
 from hypothesis import HealthCheck, settings
 
+from fogactors.tasks.process.setup import preloaded
+
 pytest_plugins = ["tests.tiers"]
 
 # Hypothesis fails slow examples by default, and any example can be slow on a busy machine.
@@ -47,3 +49,11 @@ def reset_log_level():
     """Undo the log level that a CLI command sets when a test runs it in this process."""
     yield
     logging.getLogger("fogactors").setLevel(logging.NOTSET)
+
+
+@pytest.fixture(autouse=True)
+def reset_preloaded_modules():
+    """Keep later child processes from importing the modules that a CLI command loaded in this process."""
+    before = preloaded.copy()
+    yield
+    preloaded[:] = before
