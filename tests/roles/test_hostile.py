@@ -102,7 +102,8 @@ async def survives(system: Fog, bus: Bus, store: Store, queue: str, count: int) 
         async def is_done(id_: str | None, body: bytes) -> bool:
             if body in letters.bodies or id_ in letters.ids:
                 return True
-            return id_ is not None and await store.result(id_) is not None
+            # A message can set a `result_ttl` so short that its result expires before this check.
+            return id_ is not None and (await store.result(id_) is not None or bool(await store.expired([id_])))
 
         if queue in KEPT:
             with anyio.move_on_after(deadline_s):
