@@ -296,6 +296,13 @@ class _CeleryMethod:
         raise AttributeError(f"a fogactors task has no method {self._name!r}; use {equivalent} (see docs/celery.md)")
 
 
+_ON_ERROR: Final = _CeleryMethod("`chain(step).on_error(handler)`")
+
+
+def _reject_pipe(left: object, right: object) -> NoReturn:
+    raise TypeError("steps cannot be combined with `|`; use chain(a, b) to run them in sequence")
+
+
 class TaskDef(Generic[P, R]):
     """A function that can be submitted as a task. The `@task` and `@service.task` decorators create it.
 
@@ -337,6 +344,7 @@ class TaskDef(Generic[P, R]):
         delay_on_commit = _CeleryMethod("`fogactors.contrib.django.submit_on_commit({task}.call(...))`")
         s = _CeleryMethod("`{task}.call(...)`, or `{task}.partial(...)` to receive the previous step's result")
         si = _CeleryMethod("`{task}.call(...)`")
+        on_error, __or__ = _ON_ERROR, _reject_pipe
 
     def __init__(self, function: Function, name: str, module: str, mode: Mode, settings: TaskOptions) -> None:
         self.fn: Callable[P, Any] = function.fn
@@ -684,6 +692,9 @@ class Work(Generic[R]):
 
     __slots__ = ()
 
+    if not TYPE_CHECKING:
+        on_error, __or__ = _ON_ERROR, _reject_pipe
+
 
 class Outline(Struct, frozen=True):
     """The `Work` that a task has returned, as the JSON of each `FlowNode`. See `fogactors.tasks.flows.returned`."""
@@ -721,6 +732,9 @@ class PartialCall(Struct, Generic[R], frozen=True):
     task: TaskDef[..., R]
     args: Raw
     open: tuple[str, ...]
+
+    if not TYPE_CHECKING:
+        on_error, __or__ = _ON_ERROR, _reject_pipe
 
     def __repr__(self) -> str:
         return f"<partial call of {self.task.name}>"

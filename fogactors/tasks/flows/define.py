@@ -227,7 +227,7 @@ def gather(members: Iterable[Step[Any]], *, into: Step[R], errors: Literal["rais
 def gather(members: Iterable[Step[R]], *, errors: Literal["raise"] = "raise") -> Flow[list[R]]: ...
 @overload
 def gather(members: Iterable[Step[R]], *, errors: Literal["return"]) -> Flow[list[Outcome[R]]]: ...
-def gather(members: object, *, into: Step[Any] | None = None, errors: str = "raise") -> Flow[Any]:
+def gather(members: object, *extra: object, into: Step[Any] | None = None, errors: str = "raise") -> Flow[Any]:
     """Create a flow that runs its members in parallel and collects their results.
 
     For example, this measures each URL and then passes the list of sizes to `total`::
@@ -235,8 +235,8 @@ def gather(members: object, *, into: Step[Any] | None = None, errors: str = "rai
         handle = await gather((measure.call(url) for url in urls), into=total).submit()
 
     Args:
-        members: The steps to run, in any form that `chain` accepts. If this is a generator, its first item is read
-            immediately and the rest are read when the flow is submitted. The iterable may be empty.
+        members: The steps to run, in any form that `chain` accepts. A generator is read immediately up to the first
+            member that contains a task, and the rest is read when the flow is submitted. The iterable may be empty.
         into: An optional step that runs after all members have finished. It receives their results in member order,
             as a list or as `Results`, depending on its annotation. Members that raised `Skip` are left out, unless
             `errors` is `"return"`.
@@ -249,6 +249,8 @@ def gather(members: object, *, into: Step[Any] | None = None, errors: str = "rai
     Raises:
         FlowDefinitionError: An argument is invalid.
     """
+    if extra:
+        raise FlowDefinitionError("gather takes a single list or generator of steps; use gather([a, b], into=c)")
     if errors not in ("raise", "return"):
         raise FlowDefinitionError(f"errors must be 'raise' or 'return', not {errors!r}")
     if not isinstance(members, Iterable):

@@ -15,7 +15,7 @@ from fogactors import Outcome, Service, chain, gather
 from fogactors.errors import TaskError
 from fogactors.tasks.flows.define import MAX_DEPTH
 from fogactors.tasks.flows.typecheck import fits
-from tests.support.errors import Mentions
+from tests.support.errors import Mentions, raises
 from tests.tasks.flows.shop import Size, fan_out, note, paged_total, shop, text, times, total
 
 other = Service("other")
@@ -42,6 +42,7 @@ REFUSED = {
     MAX_DEPTH: lambda: reduce(lambda flow, _: gather([flow]), range(500), times.call(1)),
     ("fan_out", "list[int]", "number: int"): lambda: chain(fan_out.call(1), times),
     ("on_error", "FlowFailure", "number: int"): lambda: chain(times.call(1)).on_error(times),
+    "gather([a, b]": lambda: gather(times.call(1), times.call(2)),
     ("handler", "single task"): lambda: chain(times.call(1)).on_error(chain(note.call("a"))),
     "chain": chain,
     ("list", "generator"): lambda: gather(times.call(1)),
@@ -109,3 +110,15 @@ def test_type_is_compatible_with_wider_type_but_not_narrower_type(given, wanted)
 def test_types_with_same_json_form_are_compatible(one, another):
     assert fits(one, another)
     assert fits(another, one)
+
+
+@pytest.mark.parametrize("step", [times, times.call(1), times.partial(by=3)], ids=repr)
+def test_on_error_of_single_step_suggests_chain(step: Any):
+    with raises(AttributeError, "chain(step).on_error("):
+        step.on_error(note)
+
+
+@pytest.mark.parametrize("step", [times, times.call(1), times.partial(by=3), chain(times.call(1))], ids=repr)
+def test_pipe_operator_suggests_chain(step: Any):
+    with raises(TypeError, "chain(a, b)"):
+        _ = step | times
