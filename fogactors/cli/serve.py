@@ -221,7 +221,7 @@ def up(
         print(unit_file(sys.argv[1:], _stop_budget_s(settings, found)), end="")
         return
     for table in settings.schedules:
-        if (owner := service_of(table.name)) not in (each.name for each in found):
+        if is_loaded and (owner := service_of(table.name)) not in (each.name for each in found):
             print_stderr(
                 f'[schedules."{table.name}"]: service {owner} is not running here; start its worker, or fix the name'
             )
@@ -229,13 +229,14 @@ def up(
     _preload(*services or (), *settings.tasks.modules)
     # An executor with no registered tasks would only delay tasks that are meant for other executors.
     roles = UP if is_loaded and default_registry.names() else tuple(role for role in UP if role != "tier-executor")
+    hint = "next, in another terminal: fogactors worker MODULE:NAME" if is_loaded and not found else ""
 
     async def main() -> int:
         if not settings.bus.is_embedded:
             return await _serve(settings, roles, size, "up", others=found)
         async with _without_data(scratch) if memory else _with_data(data, found, sync) as (directory, journal):
             endpoint = Endpoint(directory / INSTANCE_FILE, address, settings.up.password)
-            return await _serve(settings, roles, size, "up", others=found, journal=journal, at=endpoint)
+            return await _serve(settings, roles, size, "up", others=found, journal=journal, at=endpoint, hint=hint)
 
     run_main(main)
 
@@ -372,6 +373,7 @@ async def _serve(
     others: Sequence[Service] = (),
     journal: Journal | None = None,
     at: Endpoint | None = None,
+    hint: str = "",
 ) -> int:
     if "tier-executor" in roles or any(each.registry.names() for each in others):
         _print_capacity(settings, tier)
@@ -422,7 +424,7 @@ async def _serve(
                 hosting(settings, hosted, state.config),
                 opened(service.resources, retry_open=True, stop=stopping.event) if service else nullcontext(),
                 retry_start(partial(start, health), settings.bus.boot_wait_s) as program,
-                _share_servers(program, at, others) if at else nullcontext(settings) as client_settings,
+                _share_servers(program, at, others, hint) if at else nullcontext(settings) as client_settings,
                 background(partial(_check_store, program, roles, stopping)),
                 _console(program, client_settings, name) if name in ("up", CONSOLE) else nullcontext(),
                 anyio.create_task_group() as workers,
@@ -484,7 +486,9 @@ async def _work(program: Program, service: Service, stop: anyio.Event) -> None:
 
 
 @asynccontextmanager
-async def _share_servers(program: Program, endpoint: Endpoint, workers: Sequence[Service]) -> AsyncGenerator[Settings]:
+async def _share_servers(
+    program: Program, endpoint: Endpoint, workers: Sequence[Service], hint: str
+) -> AsyncGenerator[Settings]:
     """Expose this process's broker and store to other processes, and yield the settings for connecting to them."""
     # These modules are imported here, because other commands do not need them.
     from fogactors.ops.migrate import serving_migration
@@ -497,8 +501,8 @@ async def _share_servers(program: Program, endpoint: Endpoint, workers: Sequence
         serving_queues(session, broker),
         listening(broker, keyspace, endpoint, [each.name for each in workers]) as url,
     ):
-        if not workers:
-            print_stderr("next, in another terminal: fogactors worker MODULE:NAME")
+        if hint:
+            print_stderr(hint)
         yield with_instance(program.settings, url)
 
 

@@ -71,9 +71,19 @@ class TaskRetried(TaskEvent, frozen=True, kw_only=True):
 
 
 class TaskRequeued(TaskEvent, frozen=True, kw_only=True):
-    """The task was requeued. This does not count as an attempt."""
+    """The task was requeued. This does not count as an attempt.
+
+    `was_waiting` is true if the task was still waiting for a slot or a limit. Those events are logged at debug level,
+    because a drain or a pause can requeue a thousand waiting tasks at once.
+    """
 
     reason: str
+    was_waiting: bool = False
+
+    @property
+    def level(self) -> str:
+        """The log level."""
+        return "debug" if self.was_waiting else "info"
 
 
 class DuplicateResult(TaskEvent, frozen=True, kw_only=True):

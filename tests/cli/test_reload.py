@@ -83,6 +83,7 @@ async def test_tasks_are_accepted_while_code_has_syntax_error(fog: Fog):
     up, (shop, version) = start(fog, "up", "--reload", "--data", "data", "shop:shop"), client()
     assert str(fog.folder / "shop.py") in await up.line("SyntaxError")
     await up.line("up is up")
+    assert "fogactors worker" not in up.err
     async with shop:
         handle = await version.submit()
         save(fog, 2)

@@ -287,10 +287,10 @@ class Settler:
             await self._requeue_copy(held, 0)
             await held.delivery.ack()
         if reason:
-            self._requeued(held, reason)
+            self._requeued(held, reason, was_waiting=held.started is None)
 
-    def _requeued(self, held: HeldTask, reason: str) -> None:
-        self._emit(TaskRequeued(**self._event_fields(held), reason=reason))
+    def _requeued(self, held: HeldTask, reason: str, *, was_waiting: bool = False) -> None:
+        self._emit(TaskRequeued(**self._event_fields(held), reason=reason, was_waiting=was_waiting))
         if held.started is not None:
             self._add_history(held, "handed_back", ErrorInfo(type="HandedBack", message=reason))
 

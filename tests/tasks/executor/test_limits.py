@@ -190,6 +190,17 @@ async def test_waiting_tasks_in_paused_queue_are_skipped_until_resume():
         await shop.finish(handles)
 
 
+async def test_drain_logs_only_started_tasks_at_info_level():
+    shop = Shop(at_once=1)
+    async with shop.testing() as fog:
+        handles = await shop.submit(3)
+        await wait_limited(handles[2])
+        await fog.stop()
+        await fog.recorder.wait_for(TaskRequeued, count=3)
+        levels = {event.task_id: event.level for event in fog.recorder.of(TaskRequeued)}
+        assert [levels[handle.id] for handle in handles] == ["info", "debug", "debug"]
+
+
 async def test_drain_requeues_waiting_tasks_and_releases_permit():
     shop = Shop(at_once=1)
     async with shop.testing(limit_lease_s=3600) as fog:
