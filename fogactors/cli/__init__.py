@@ -18,7 +18,7 @@ __all__ = ["app", "main"]
 
 _PANELS: Final = {
     "Run processes": ("demo:demo", "serve:up", "serve:run", "serve:worker"),
-    "Manage tasks": ("submit:submit", "control:cancel", "control:where", "schedule:schedule", "dlq:dlq"),
+    "Manage tasks": ("submit:submit", "control:cancel", "control:where", "flow:flow", "schedule:schedule", "dlq:dlq"),
     "Monitor": ("status:status", "queues:queues", "nodes:nodes", "control:ping", "probe:probe", "check:tree"),
     "Control workers": ("control:pause", "control:resume", "control:drain"),
     "Configure": ("check:check", "doctor:doctor", "topology:topology", "access:access"),
@@ -29,6 +29,8 @@ _PANELS: Final = {
 Each command is given as the `module:name` import path of a function or a `Typer` group.
 """
 _COMMANDS: Final = {target.partition(":")[2]: (target, panel) for panel in _PANELS for target in _PANELS[panel]}
+_EXTRA_ARGS: Final = ("resume",)
+"""The commands that reject unexpected arguments themselves, in order to suggest another command."""
 
 
 class _LazyGroup(TyperGroup):
@@ -53,7 +55,7 @@ def _load(name: str, target: str, panel: str) -> TyperCommand | TyperGroup:
         group.name, group.rich_help_panel = name, panel
         return group
     alone = typer.Typer(add_completion=False)
-    alone.command(name, rich_help_panel=panel)(found)
+    alone.command(name, rich_help_panel=panel, context_settings={"allow_extra_args": name in _EXTRA_ARGS})(found)
     command: Any = get_command(alone)
     return command
 

@@ -16,6 +16,7 @@ from fogactors.errors import BusError, ConfigError, StoreError, TaskResultError
 from fogactors.messages import Command, ControlReply
 from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.runtime.connect import connect
+from fogactors.store.flows import FLOW
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker
 from fogactors.tasks.commands import COMMAND_WAIT_S, CommandClient
 
@@ -61,13 +62,22 @@ def pause(
 
 
 def resume(
+    context: typer.Context,
     node: NodeOption = None,
     role: RoleOption = None,
     queue: QueueOption = None,
     wait: WaitOption = COMMAND_WAIT_S,
     json: Json = False,
 ) -> None:
-    """Resume paused executors or queues."""
+    """Resume paused executors or queues.
+
+    To resume a failed flow, use `fogactors flow resume`."""
+    if context.args:
+        given = context.args[0]
+        raise ConfigError(
+            f"unexpected argument {given!r}; select what to resume with --node, --role or --queue, or resume a "
+            f"failed flow with `fogactors flow resume {given if given.endswith(FLOW) else 'ID'}`"
+        )
     if queue:
         _set_paused(queue, node or role, json, paused=False)
     _command("resume", node, role, wait, json)
@@ -186,6 +196,8 @@ async def where(
     async with _tracker() as tracker:
         found = await tracker.where(id)
     print_result(json, found, _found(found))
+    if id.endswith(FLOW) and found.state in ("running", "failed") and not json:
+        print_stderr(f"for its steps and their errors, run `fogactors flow show {id}`")
     return 0
 
 

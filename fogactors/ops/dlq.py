@@ -144,8 +144,8 @@ async def missing(store: Store, selection: Selection) -> dict[str, str]:
 def _missing_error(id_: str) -> str:
     if id_.endswith(FLOW):
         return (
-            f"{id_!r} is a flow, not a dead letter; run `fogactors dlq list` to find its failed step, whose ID starts "
-            "with the flow's ID, and replay that step to resume the flow"
+            f"{id_!r} is a flow, not a dead letter; run `fogactors flow show {id_}` to find its failed steps, "
+            f"or `fogactors flow resume {id_}` to resume it"
         )
     return f"dead letter {id_!r} not found; run `fogactors dlq list --state all` to list the dead letters"
 
@@ -578,7 +578,7 @@ class Operator:
             why = "has expired or was evicted" if reply == "gone" else "is incomplete"
             raise FlowNotResumable(
                 f"dead letter {dead_letter.id!r} was not replayed, because its flow {why} and cannot be resumed; "
-                "submit the flow again, or run only this step with `fogactors dlq replay --again`"
+                f"submit the flow again, or run only this step with `fogactors dlq replay --again {dead_letter.id}`"
             )
         return reply in ("resumed", "unchanged")
 

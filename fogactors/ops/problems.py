@@ -32,7 +32,7 @@ NEAR: Final = 0.8
 _LIVE_DATA: Final[dict[LiveKind, tuple[str, str]]] = {
     "flows": (
         "new flows are rejected, and the results of running flows wait",
-        "add workers, cancel flows that are no longer needed",
+        "add workers, cancel flows that are no longer needed (see `fogactors flow list`)",
     ),
     "idempotency_keys": (
         "submissions with a new key are rejected, and events are deduplicated only within each process",
@@ -192,7 +192,7 @@ def _check_store_memory(snapshot: SystemStatus) -> Iterator[Problem]:
             "store_flow_backpressure",
             f"flow results are waiting for memory in the store (flows use {size_text(memory.kinds['flows'])})",
             f"These results stay in {RESULTS_PENDING}, and their flows cannot continue until other flows finish.",
-            f"cancel flows that are no longer needed, or {_more_memory(store)}",
+            f"cancel flows that are no longer needed (see `fogactors flow list`), or {_more_memory(store)}",
         )
     for kind, limit in memory.limits.items():
         if kind == "flows" and memory.has_flow_backpressure:

@@ -16,6 +16,7 @@ from fogactors.calls import brief
 from fogactors.errors import ConfigError, StoreError, WireError
 from fogactors.messages import Reason, TaskResult
 from fogactors.ops.dlq import Operator, task_of
+from fogactors.ops.flows import state_of
 from fogactors.ops.queues import unfolded
 from fogactors.store.breaker import within
 from fogactors.store.flows import FLOW, FlowState, StepStatus
@@ -181,11 +182,10 @@ def _flow_summary(row: Row | None, groups: list[Row], stored: _StoredFlow, now: 
     if stored.state:
         name, created = stored.state.head.name, stored.state.head.created.timestamp()
     if stored.result:
-        state, failure, finished = stored.result.state, brief(stored.result.error), stored.result.finished.timestamp()
+        failure, finished = brief(stored.result.error), stored.result.finished.timestamp()
     elif stored.state and stored.state.end is None:
-        state, failure = "running", ""
-    elif stored.state:  # The flow's result is about to be recorded, or has expired.
-        state = "failed" if stored.state.has_failed else state or "unknown"
+        failure = ""
+    state = state_of(stored.state, stored.result) or state or ("unknown" if stored.state else "")
     until = now if state == "running" else finished
     duration_s = None if until is None else until - created
     return {"name": name, "state": state, "failure": failure, "created": created, "duration_s": duration_s}

@@ -293,6 +293,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
             _PLACEMENTS,
             "~fog:paused +smembers +sadd +srem",
             "~fog:history:log +xrange",
+            "~fog:budget:ledger +zrange",  # `fogactors flow list` finds the largest flows in the ledger.
             _READ_LIMITS,
             "~rabbitmq:cluster:master ~fog:cluster:* +get",
             "&fog:cluster:events +subscribe",

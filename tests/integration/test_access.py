@@ -427,6 +427,30 @@ async def test_submitter_worker_and_reaper_can_each_advance_flow(fog: Fog, walle
         assert await handle.result(30) == 42
 
 
+async def test_operator_can_manage_flows(fog: Fog, walled: Walled):
+    name, operator = f"app_{uuid4().hex[:8]}", walled.as_("operator")
+    (fog.folder / f"{name}.py").write_text(FLOW.format(name=name))
+    await fog.start("worker", f"{name}:service", **walled.as_("worker")).line(" is up ")
+    service = Service(name, url=walled.amqp_url("asker"), store=walled.redis.url_of("asker"))
+
+    @service.task(name="double")
+    async def double(number: str) -> int: ...  # The worker rejects this argument.
+
+    async with service:
+        waiting = await chain(double.options(delay_s=3600).call("a")).submit()
+        failed = await chain(double.call("a")).submit()
+        assert (await failed.outcome(30)).state == "failed"
+        listed = await fog.run("flow", "list", **operator)
+        assert listed.out == Mentions(waiting.id, "chain(double)", "0/1"), listed
+        shown = await fog.run("flow", "show", failed.id, **operator)
+        assert shown.out == Mentions(f"{failed.id}.1 (double) failed", "number"), shown
+        assert f"flow show {failed.id}" in (await fog.run("where", failed.id, **operator)).err
+        resumed = await fog.run("flow", "resume", failed.id, **operator)
+        assert (resumed.code, resumed.said) == (0, [])
+        assert (await failed.outcome(30)).generation == 1
+        assert (await waiting.cancel()).state == "cancelled"
+
+
 PLACED = """
 from fogactors import Context, Service
 

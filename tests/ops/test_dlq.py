@@ -83,7 +83,7 @@ async def test_unknown_id_is_reported_and_others_are_processed(verb):
 async def test_replaying_a_flow_id_points_to_its_failed_step():
     async with desk() as here:
         await here.operator().replay(Selection(ids=("a-1.flow",)))
-        assert here.told == [Mentions("'a-1.flow' is a flow", "failed step", "fogactors dlq list")]
+        assert here.told == [Mentions("'a-1.flow' is a flow", "flow show a-1.flow", "flow resume a-1.flow")]
 
 
 async def test_inspecting_unknown_id_raises_error():

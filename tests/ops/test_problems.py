@@ -149,7 +149,7 @@ def test_results_that_could_not_be_held_are_reported():
 
 def test_waiting_flow_results_are_reported_with_their_fix():
     [line] = with_memory(has_flow_backpressure=True, kinds={"flows": 230 * MIB})
-    assert line == Mentions("store_flow_backpressure", "waiting for memory", "cancel flows", "maxmemory")
+    assert line == Mentions("store_flow_backpressure", "waiting for memory", "fogactors flow list", "maxmemory")
 
 
 def test_eviction_policy_is_reported():

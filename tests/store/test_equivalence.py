@@ -165,6 +165,7 @@ FEATURES = [
             call("flows.close", one("other.flow", "another.flow", FLOW), seconds),
             call("flows.due", count, small),
             call("flows.unclosed"),
+            call("flows.largest", count),
             call("flows.reopen", flow, name),
             call("flows.state", flow),
             call("flows.results", flow, one(-1, 0, 1), small),

@@ -45,7 +45,7 @@ ALLOWED = {
     "fog:loss:survivors": {RECORDERS: LOSS, "dlq-reaper": "sadd"},
     "fog:budget:usage": {f"{RECORDERS} event-subscriber": "hdel hget hincrby hmget hset", "dlq-reaper": "pexpire pttl"},
     "fog:budget:buckets": {f"{RECORDERS} event-subscriber": "zadd zrange zrem", "dlq-reaper": "pexpire pttl"},
-    "fog:budget:ledger": {RECORDERS: "zadd zrem zscore", "dlq-reaper": "pexpire pttl zrange"},
+    "fog:budget:ledger": {RECORDERS: "zadd zrem zscore", "dlq-reaper": "pexpire pttl", PURGERS: "zrange"},
     "fog:budget:probe": {f"{RECORDERS} event-subscriber": "set", "dlq-reaper": "pexpire pttl"},
     "fog:budget:recent": {RECORDERS: "rpush", EVICTORS: "lindex lpop", "dlq-reaper": "pexpire pttl"},
     "fog:budget:lead": {EVICTORS: "get set", "dlq-reaper": "pexpire pttl"},

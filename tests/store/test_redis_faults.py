@@ -13,8 +13,10 @@ from msgspec import structs
 
 from fogactors.errors import StoreFull, StoreRejected, StoreUnavailable
 from fogactors.messages import DeadLetterUpdate, Heartbeat, TaskResult
+from fogactors.ops.flows import report, unfinished
 from fogactors.store import Store, done_channel
 from fogactors.store.dlq import DeadLetterEntry
+from fogactors.store.flows import END, FlowHead, FlowNode
 from tests.services import RedisServer
 from tests.store.far import client, far, lose_the_answer
 from tests.store.heartbeats import write_beat, write_broker_beat
@@ -290,6 +292,21 @@ async def test_call_without_permission_is_rejected(server: RedisServer):
     async with client(server.url_for("results", "secret")) as store:
         with pytest.raises(StoreRejected):
             await store.record(result())
+
+
+async def test_flows_can_be_listed_and_shown_while_store_is_full(server: RedisServer):
+    flow_id = f"{uuid4().hex}.flow"
+    async with client(server.url) as store:
+        head = FlowHead(id=flow_id, name="f", created=AT, correlation_id=flow_id)
+        await store.flows.add(head, [FlowNode(number=1, slot=END, name="t")], 60)
+        await store.transport._client.config_set("maxmemory", "1kb")
+        try:
+            await store.check()
+            assert flow_id in [each.id for each in await unfinished(store, 1000)]
+            assert (await report(store, flow_id, 1)).counts == {"pending": 1}
+        finally:
+            await store.transport._client.config_set("maxmemory", "0")
+            await store.flows.close(flow_id, 1)
 
 
 async def test_full_store_rejects_writes_and_serves_reads(server: RedisServer):

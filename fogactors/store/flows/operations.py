@@ -12,6 +12,7 @@ from fogactors.errors import TaskResultError, WireError
 from fogactors.messages import TaskMessage, TaskResult
 from fogactors.store.flows import outbox
 from fogactors.store.flows.model import (
+    PAGE,
     START,
     FlowHead,
     FlowNode,
@@ -229,6 +230,8 @@ return due
 
 _UNCLOSED: Final = script("return redis.call('ZSCAN', DUE, ARGV[2], 'COUNT', PAGE)")
 
+_SIZES: Final = script("return redis.call('ZRANGE', LEDGER, ARGV[2] - PAGE + 1, ARGV[2], 'WITHSCORES')")
+
 _REOPEN: Final = script("""
 -- ARGV: an identifier of the data loss.
 -- Attempt records are deleted, because the executor would otherwise reject the republished steps as duplicates.
@@ -284,6 +287,7 @@ return steps
 """)
 
 _NO_TASK: Final = FlowNode(number=0).task
+_LEDGER_PREFIX: Final = b"flows fog:flow:"
 _RESUMED: Final = "fog:flow:resumed"
 _RESUMED_TTL_MS: Final = 365 * 86_400_000
 
@@ -442,6 +446,16 @@ class FlowStore(Operations):
                 yield each.decode(errors="replace")
             if int(cursor) == 0:
                 return
+
+    async def largest(self, limit: int) -> dict[str, int]:
+        """Return the IDs and sizes in bytes of up to `limit` flows that have not been closed, largest first."""
+        found, last = dict[str, int](), -1
+        while len(found) < limit and (page := await self._run("list the flows", _SIZES, "due", last, durable=False)):
+            for entry, size in zip(page[-2::-2], page[::-2], strict=True):
+                if entry.startswith(_LEDGER_PREFIX):  # The ledger also lists schedules.
+                    found.setdefault(entry.removeprefix(_LEDGER_PREFIX).decode(errors="replace"), int(size))
+            last -= PAGE
+        return dict(list(found.items())[:limit])
 
     async def reopen(self, flow_id: str, loss: str) -> None:
         """Make `take` return a restored flow's unfinished steps again, because the broker may no longer have them.

@@ -251,7 +251,8 @@ async def test_flow_that_is_gone_keeps_its_dead_letter():
         fog.store.delete("fog:flow:*")
         with raises(FlowNotResumable, handle.id, "expired"):
             await handle.resume()
-        assert (await operator(fog).replay(Selection())).failed == {step_id: Mentions(("expired", "--again"))}
+        advice = Mentions("expired", f"dlq replay --again {step_id}")
+        assert (await operator(fog).replay(Selection())).failed == {step_id: advice}
         seen.append("open label")
         assert (await operator(fog).replay(Selection(), again=True)).done == 1
         await eventually(lambda: seen.count("label 2") == 2, "the replay", timeout=30)
