@@ -199,10 +199,12 @@ def _check_store_memory(snapshot: SystemStatus) -> Iterator[Problem]:
             continue
         if (size := memory.kinds[kind]) and size >= NEAR * limit:
             consequence, advice = _LIVE_DATA[kind]
+            is_full = size >= limit
             yield Problem(
-                "store_share_full" if size >= limit else "store_share_nearly_full",
-                f"{kind.replace('_', ' ')} use {size_text(size)} of their {size_text(limit)} share of the store",
-                f"This data is never evicted. At the limit, {consequence}.",
+                "store_share_full" if is_full else "store_share_nearly_full",
+                f"{kind.replace('_', ' ')} have {'reached' if is_full else 'nearly reached'} their share of the store "
+                f"({size_text(size)} used; the share is currently {size_text(limit)})",
+                f"This data is never evicted, and its share shrinks as other data grows. At the limit, {consequence}.",
                 f"{advice}, or {_more_memory(store)}",
             )
 

@@ -17,6 +17,9 @@ so the server's overhead and other applications' data reduce it.
 - **Running flows** grow as their steps finish. They may use `FLOW_SHARE` of the *flow memory*, which is the part of the
   live share that the other kinds do not use. Only the lead flow may exceed this (see `fogactors.store.flows`). The
   excess reduces the memory for results, but not the spare memory.
+- **Waiting tasks and rate limits** need bookkeeping that expires on its own (see `fogactors.store.limits` and
+  `fogactors.store.statuses`). It counts as overhead, is limited to fixed shares of the memory limit, and never uses the
+  last `RESERVE` of that limit.
 
 A *bucket* counts the live data of one kind that expires at about the same time. Its bytes are subtracted at that time.
 Open flows and schedules have no expiry time, so the *ledger* lists their sizes instead. This lets the reaper subtract
@@ -50,6 +53,7 @@ SMALL_CLASSES_SHARE: Final = 0.05
 """The share of the available memory that the small TTL classes may use in total before they are evicted."""
 LIVE_SHARE: Final = 0.6
 FLOW_SHARE: Final = 5 / 6
+RESERVE: Final = 0.1
 CANCELLATION_SHARE: Final = 0.1
 CANCELLATION_BYTES: Final = 150
 KEY_BYTES: Final = 120
@@ -84,6 +88,15 @@ end
 
 -- No eviction can satisfy a limit that is too low for an empty server, so such a limit must not destroy any data.
 local function is_attainable(limit) return limit >= 2^20 end
+"""
+
+FIXED_SHARE: Final = f"""{MEMORY}
+-- Returns the number of bytes that may be added to data that has this size, and a fixed share of the memory limit.
+local function rest_of_share(share, bytes)
+  local used, limit = server_memory()
+  if not used then used, limit = 0, {ASSUMED_LIMIT} end
+  return math.min(share * limit - bytes, {1 - RESERVE} * limit - used)
+end
 """
 
 BUDGET: Final = f"""{MEMORY}

@@ -10,6 +10,11 @@ the form `<hash> <level> <ticket>`, so the entries of one key and priority are a
 ticket is a lease too: it expires unless a worker renews it or requests a permit with it. This removes the tickets of
 purged messages.
 
+**Memory.** All limits share `TICKET_SHARE` of the memory for their tickets, and `KEY_SHARE` for the state of their
+`per` keys. A limit may grow only while it is smaller than the unused part of the share, so it cannot starve the others.
+A task without a stored ticket still runs, but it can be overtaken. The state of a key is needed until the key's next
+start time. After that, it may be evicted for a new key. If no state can be evicted, the new key's task must wait.
+
 A limit's `<name>` is `<service> <task>`. A `<key>` is `<name> <hash>`, where the hash is empty without `per`.
 
 | Key | Type | Content |
@@ -18,6 +23,8 @@ A limit's `<name>` is `<service> <task>`. A `<key>` is `<name> <hash>`, where th
 | `fog:limit:waiting:<name>` | sorted set | The entries that have not been skipped, all with a score of 0 |
 | `fog:limit:tickets:<name>` | sorted set | All entries, including skipped ones, scored by expiry time |
 | `fog:limit:names` | sorted set | The limits that have had waiting tasks recently, scored by expiry time |
+| `fog:limit:keys:<name>` | sorted set | The hashes of the `per` keys, scored by the end of the need for their state |
+| `fog:limit:keyed` | sorted set | The limits that have `per` keys, scored by their highest such score |
 | `fog:limit:permits:<key>` | sorted set | Permit holders, scored by expiry time |
 | `fog:limit:state:<key>` | hash | The fields described below |
 
@@ -36,7 +43,7 @@ from typing import Any, Final
 from msgspec import Struct, convert
 
 from fogactors.messages import GUARANTEE_EVERY, PRIORITIES, LimitBacklog
-from fogactors.store.budget import MEMORY
+from fogactors.store.budget import FIXED_SHARE
 from fogactors.store.flows import END
 from fogactors.store.results import CANCELLED
 from fogactors.store.transport import LuaScript, Operations, transient
@@ -57,14 +64,13 @@ PRUNE: Final = 500
 """The maximum number of dead tickets that one request removes, so that no request blocks the store for long."""
 SAMPLES: Final = 32
 """The maximum number of keys per limit that are examined to estimate the time to clear a backlog."""
-TICKET_BYTES: Final = 400
+TICKET_SHARE: Final = 0.15
+TICKET_BYTES: Final = 500
 """The approximate memory that one ticket needs."""
-FRONT_SHARE: Final = 1 / 4
-BACK_SHARE: Final = 1 / 8
-"""The size of a limit's tickets, relative to the free memory, above which new tickets are not stored.
-
-`FRONT_SHARE` applies to positions below `FRONT`. A task without a stored ticket still runs, but it can be overtaken.
-"""
+KEY_SHARE: Final = 0.2
+STATE_BYTES: Final = 600
+EMBEDDED_STATE_BYTES: Final = 2100
+"""The approximate memory for the state of one key. The embedded store has no compact encoding for small hashes."""
 SKIP_AFTER_S: Final = 2.0
 """How long a free permit is reserved for the first task in the waiting list, in seconds.
 
@@ -175,6 +181,8 @@ _RULE: Final = transient("fog:limit:rule:")
 _WAITING: Final = transient("fog:limit:waiting:")
 _TICKETS: Final = transient("fog:limit:tickets:")
 _NAMES: Final = transient("fog:limit:names")
+_KEYS: Final = "fog:limit:keys:"
+_KEYED: Final = "fog:limit:keyed"
 
 _LIMIT: Final = f"""
 local NAMES, KEEP_LIST = '{_NAMES}', {MAX_RECHECK_S + KEEP_S}
@@ -226,10 +234,23 @@ local skipped = {{}}
 for level = 0, LAST_LEVEL do skipped[level] = tonumber(known[7 + level]) or 0 end
 
 local function is_full() return at_once > 0 and redis.call('ZCARD', permits) >= at_once end
+local function keep_until(target, time)
+  redis.call('PEXPIRE', target, math.ceil((math.max(0, time - now) + lease + {KEEP_S}) * 1000))
+end
+-- Adds a member to `_KEYS` or `_KEYED`, and returns the highest score.
+local function add_to_index(index, member, time)
+  redis.call('ZREMRANGEBYSCORE', index, '-inf', now - lease - {KEEP_S})
+  redis.call('ZADD', index, time, member)
+  local last = tonumber(redis.call('ZRANGE', index, -1, -1, 'WITHSCORES')[2])
+  keep_until(index, last)
+  return last
+end
 local function save()
   redis.call('HSET', state, 'next_start', next_start, 'interval', interval, 'moved', moved, 'run_s', run, 'lag_s', lag,
     'hurry_until', hurry, 'skipped0', skipped[0], 'skipped1', skipped[1], 'skipped2', skipped[2])
-  for _, each in ipairs(KEYS) do redis.call('PEXPIRE', each, math.ceil((lease + interval + {KEEP_S}) * 1000)) end
+  for _, each in ipairs(KEYS) do keep_until(each, hash == '' and now + interval or next_start) end
+  if hash == '' then return end
+  add_to_index('{_KEYED}', name, add_to_index('{_KEYS}' .. name, hash, math.max(now, next_start)))
 end
 
 local function level_of(other) return tonumber(string.sub(other, #hash + 2, #hash + 2)) end
@@ -282,7 +303,7 @@ local is_held = redis.call('ZSCORE', permits, holder)
 
 # The `#!lua` line makes Redis reject this script when memory is full. The other scripts can still run, because their
 # first write is a deletion.
-ACQUIRE: Final = LuaScript(f"""#!lua{_LOAD}{MEMORY}
+ACQUIRE: Final = LuaScript(f"""#!lua{_LOAD}{FIXED_SHARE}
 -- ARGV[9]: the time until the task's deadline, or 0.
 -- Returns nil, or the fields of `PermitWait`; times as text, because Redis would truncate numbers to integers.
 local level = level_of(entry)
@@ -302,10 +323,27 @@ local function prune_middle()
   until not prune(redis.call('ZRANGE', waiting, middle, middle)[1])
 end
 
-local function has_room(count, position)
-  if count < {FRONT} then return true end
-  local used, limit = server_memory()
-  return not used or count * {TICKET_BYTES} < (limit - used) * (position < {FRONT} and {FRONT_SHARE} or {BACK_SHARE})
+-- Returns whether this limit may add to its sorted set. `names` lists the limits that have a set with this prefix.
+local function has_room(names, prefix, share, bytes, factor)
+  local own, total = redis.call('ZCARD', prefix .. name), 0
+  if own == 0 then return true end
+  for _, each in ipairs(redis.call('ZRANGE', names, 0, -1)) do total = total + redis.call('ZCARD', prefix .. each) end
+  return own * bytes < factor * rest_of_share(share, total * bytes)
+end
+
+-- Makes room for the state of a new key. If there is none, returns the time until a state can be evicted.
+local function admit_key()
+  local index, bytes = '{_KEYS}' .. name, redis.REDIS_VERSION and {STATE_BYTES} or {EMBEDDED_STATE_BYTES}
+  if has_room('{_KEYED}', '{_KEYS}', {KEY_SHARE}, bytes, 1) then return end
+  -- Evicting two states for each new one shrinks a limit that exceeds its share.
+  local oldest = redis.call('ZRANGE', index, 0, 1, 'WITHSCORES')
+  if tonumber(oldest[2]) > now then return oldest[2] - now end
+  for i = 1, #oldest, 2 do
+    if tonumber(oldest[i + 1]) <= now then
+      redis.call('PEXPIRE', '{STATE}' .. name .. ' ' .. oldest[i], 0)
+      redis.call('ZREM', index, oldest[i])
+    end
+  end
 end
 
 -- Stores the task's ticket, and returns the last two fields of `PermitWait`.
@@ -315,7 +353,8 @@ local function enlist(position)
   local ahead = position < {FRONT} and count or position
   local recheck = math.min(math.max(ahead / {RECHECK_PER_S}, {MIN_RECHECK_S}), {MAX_RECHECK_S})
   local ttl, deadline = recheck + {RENEW_WITHIN_S}, tonumber(ARGV[9])
-  if redis.call('ZSCORE', tickets, entry) or has_room(count, position) then
+  local factor = position < math.min({FRONT}, count / 2) and 2 or 1 -- Leave room for tasks with a higher priority.
+  if redis.call('ZSCORE', tickets, entry) or has_room(NAMES, '{_TICKETS}', {TICKET_SHARE}, {TICKET_BYTES}, factor) then
     redis.call('ZADD', tickets, now + (deadline > 0 and math.min(ttl, deadline) or ttl), entry)
   else
     drop(entry)
@@ -347,7 +386,11 @@ if not is_held then
     position = position_of(turn, heads)
   end
   local again, free = rate, now - math.max(moved, next_start, tonumber(announced[4]) or 0)
-  if pruned >= {PRUNE} then -- The position is not known yet, so keep the task in its worker and let it retry.
+  local until_room = hash ~= '' and not known[1] and admit_key()
+  if until_room then -- Retry at least once per recheck, because other limits may free their memory.
+    rate = math.min(until_room, {MIN_RECHECK_S})
+    again = rate + {SKIP_NEXT_S}
+  elseif pruned >= {PRUNE} then -- The position is not known yet, so keep the task in its worker and let it retry.
     position, again, rate = 0, 0.001, 0
   elseif is_full() then
     again = redis.call('ZRANGE', permits, 0, 0, 'WITHSCORES')[2] - now
@@ -356,7 +399,7 @@ if not is_held then
   end
   if again > 0 then
     local recheck, total = enlist(position)
-    save()
+    if not until_room then save() end
     if pruned > 0 and turn ~= entry then call_next() end
     local reply = {{position, again, rate, run, lag, now - moved, at_once, interval, recheck, total}}
     for i, number in ipairs(reply) do reply[i] = tostring(number) end
@@ -390,7 +433,7 @@ else
   drop(entry)
   next_entry() -- Tasks are often cancelled together, so remove the dead tickets even if no permit is free.
 end
-save()
+if is_held or known[1] then save() end
 call_next()
 """)
 

@@ -1,8 +1,13 @@
 """The statuses of unfinished tasks, written by the workers that hold them.
 
+The number of running tasks is limited by the workers' capacity, but each worker may hold thousands of waiting tasks.
+Their statuses may therefore use only `WAITING_SHARE` of the memory. A status that does not fit is not stored, until a
+renewal finds room for it.
+
 | Key | Type | Content |
 |---|---|---|
 | `fog:status:<task id>` | string | `<version> <JSON of a HeldTaskStatus>`; expires unless its worker renews it |
+| `fog:limit:statuses` | sorted set | The keys of the statuses of waiting tasks, scored by expiry time in milliseconds |
 """
 
 from __future__ import annotations
@@ -10,22 +15,47 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from fogactors.store.budget import FIXED_SHARE
 from fogactors.store.transport import LuaScript, Operations, transient, ttl_ms
 
 _PREFIX: Final = transient("fog:status:")
+_WAITING: Final = transient("fog:limit:statuses")
 
 UPDATE_BATCH: Final = 200
 """The maximum number of updates per request, so that no request blocks the store for long."""
+WAITING_SHARE: Final = 0.05
+STATUS_BYTES: Final = 900
+"""The approximate memory that the status of a waiting task needs."""
 
-_UPDATE: Final = LuaScript("""
--- KEYS: statuses. ARGV: ttl in ms, and then a version and a body for each status.
+_UPDATE: Final = LuaScript(f"""{FIXED_SHARE}
+-- KEYS: statuses. ARGV: ttl in ms, and then a version, a body and `is_waiting` for each status.
+local WAITING, time = '{_WAITING}', redis.call('TIME')
+local now, room = time[1] * 1000 + math.floor(time[2] / 1000), nil
+
+-- Counts the status of a waiting task, and returns whether it may be stored.
+local function admit(key)
+  if not redis.call('ZSCORE', WAITING, key) then
+    room = (room or rest_of_share({WAITING_SHARE}, redis.call('ZCARD', WAITING) * {STATUS_BYTES})) - {STATUS_BYTES}
+    if room < 0 then return false end
+  end
+  redis.call('ZADD', WAITING, now + ARGV[1], key)
+  redis.call('PEXPIRE', WAITING, ARGV[1])
+  return true
+end
+
 for i, key in ipairs(KEYS) do
-  local version, body = ARGV[2 * i], ARGV[2 * i + 1]
+  local version, body, is_waiting = ARGV[3 * i - 1], ARGV[3 * i], ARGV[3 * i + 1] == '1'
   local stored = string.match(redis.call('GET', key) or '', '^(%d+) ') or '0'
   if tonumber(stored) <= tonumber(version) then
-    if body == '' then redis.call('DEL', key) else redis.call('SET', key, version .. ' ' .. body, 'PX', ARGV[1]) end
+    if body == '' or is_waiting and not admit(key) then
+      redis.call('DEL', key)
+    else
+      redis.call('SET', key, version .. ' ' .. body, 'PX', ARGV[1])
+    end
+    if not is_waiting then redis.call('ZREM', WAITING, key) end
   end
 end
+redis.call('ZREMRANGEBYSCORE', WAITING, '-inf', now) -- This comes last, because a deletion would lift the memory limit.
 return 1
 """)
 
@@ -37,11 +67,13 @@ class StatusUpdate(NamedTuple):
         task_id: The ID of the task.
         version: The time at which the worker first observed this status, in microseconds on the store's clock.
         body: The encoded status. An empty body removes the status.
+        is_waiting: Whether the task is waiting to start. If so, the status is omitted when memory is low.
     """
 
     task_id: str
     version: int
     body: bytes = b""
+    is_waiting: bool = False
 
 
 class StatusStore(Operations):
@@ -52,7 +84,10 @@ class StatusStore(Operations):
         for start in range(0, len(updates), UPDATE_BATCH):
             batch = updates[start : start + UPDATE_BATCH]
             keys = [_PREFIX + each.task_id for each in batch]
-            args = [ttl_ms(ttl_s), *(word for each in batch for word in (each.version, each.body))]
+            args = [
+                ttl_ms(ttl_s),
+                *(word for each in batch for word in (each.version, each.body, int(each.is_waiting))),
+            ]
             await self.transport.run("write task statuses", _UPDATE, keys, args, durable=False)
 
     async def get(self, task_id: str) -> bytes | None:

@@ -14,7 +14,8 @@ from fogactors.store import AttemptStart, DeadLetterEntry, Keyspace, Store, loca
 from fogactors.store.budget import LEDGER_PAGE, MIN_RETENTION_S, Backpressure, FlowBackpressure
 from fogactors.store.flows import END, START, FlowNode
 from fogactors.store.history import MIN_SHARE
-from fogactors.store.limits import FRONT, Permit
+from fogactors.store.limits import FRONT, KEY_SHARE, TICKET_SHARE, Permit
+from fogactors.store.statuses import WAITING_SHARE, StatusUpdate
 from fogactors.testing.store import KitKeyspace
 from tests.store import test_contract_flows as flows
 from tests.store.test_contract_schedules import stored
@@ -651,6 +652,51 @@ async def test_backlog_of_a_limit_stops_growing_but_accepts_urgent_tasks(store):
     for number in range(FRONT + 100):
         await store.limits.acquire(permit(number))
     [backlog] = await store.limits.backlogs()
-    assert (backlog.waiting, backlog.is_partial) == (FRONT, True)
+    assert 100 < backlog.waiting < FRONT
+    assert backlog.is_partial
     await store.limits.release(permit(0), 1.0)
     assert await store.limits.acquire(permit(2 * FRONT, level=0)) is None
+
+
+def limited(task: str, number: int, *, key: object = "", interval_s: float = DAY) -> Permit:
+    return Permit(f"shop {task} {key}", "channel", f"{number:020} 0:{number:020}", str(number), 0, interval_s, 15)
+
+
+async def test_backlogs_of_all_limits_have_one_share(store, keyspace):
+    for task in "abcde":
+        for number in range(400):
+            await store.limits.acquire(limited(task, number))
+    assert keyspace.database.memory_bytes < 1.3 * TICKET_SHARE * LIMIT
+    assert [each.task for each in await store.limits.backlogs()] == list("abcde")
+
+
+async def test_new_key_waits_while_the_keys_of_its_limit_use_their_share(store, keyspace):
+    waits = [await store.limits.acquire(limited("a", key, key=key, interval_s=60)) for key in range(400)]
+    assert 50 < waits.count(None) < 200
+    assert keyspace.database.memory_bytes < (KEY_SHARE + TICKET_SHARE) * LIMIT
+    assert await store.limits.acquire(limited("a", 400, key=0, interval_s=60)) is not None  # The rate still applies.
+    assert [await store.limits.acquire(limited("b", key, key=key)) for key in range(10)] == [None] * 10
+    keyspace.now += 61
+    assert await store.limits.acquire(limited("a", 399, key=399, interval_s=60)) is None
+
+
+async def test_idle_keys_are_evicted_for_new_keys(store, keyspace):
+    for key in range(400):
+        permit = replace(limited("a", key, key=key, interval_s=0), at_once=1)
+        assert await store.limits.acquire(permit) is None
+        await store.limits.release(permit, 1.0)
+    assert keyspace.database.memory_bytes < KEY_SHARE * LIMIT
+
+
+async def test_withdrawn_task_stores_no_state(store, keyspace):
+    await store.limits.release(limited("a", 1, key=1), 0.0)
+    assert not keyspace.keys("*")
+
+
+async def test_statuses_of_waiting_tasks_have_a_share(store, keyspace):
+    waiting = [StatusUpdate(f"a-{number}", 1, b"x" * 200, is_waiting=True) for number in range(1000)]
+    await store.statuses.update([*waiting, StatusUpdate("running", 1, b"{}")], 10)
+    assert keyspace.database.memory_bytes < 1.1 * WAITING_SHARE * LIMIT
+    assert [bool(await store.statuses.get(each)) for each in ("a-0", "a-999", "running")] == [True, False, True]
+    await store.statuses.update([StatusUpdate("a-0", 2), waiting[-1]], 10)
+    assert await store.statuses.get("a-999")

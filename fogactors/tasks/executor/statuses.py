@@ -87,5 +87,6 @@ class StatusWriter:
             self._versions[id_] = max(next_version, self._versions.get(id_, 0) + 1)
         self._known = statuses
         for id_ in statuses if is_renewal_due else changed:
-            updates.append(StatusUpdate(id_, self._versions[id_], encode(statuses[id_])))
+            status = statuses[id_]
+            updates.append(StatusUpdate(id_, self._versions[id_], encode(status), status.state == "waiting"))
         await self._store.update(updates, ttl_s)
