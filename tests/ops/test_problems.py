@@ -168,6 +168,11 @@ def test_kind_near_its_share_is_reported(kind, size, code):
     assert "CONFIG" not in line  # The ACL of the Swarm stack denies this command.
 
 
+def test_kind_above_its_share_is_explained():
+    [line] = with_memory(kinds={"flows": 160 * MIB}, limits={"flows": 110 * MIB})
+    assert line == Mentions("160.0 MiB used", "the share is currently 110.0 MiB")
+
+
 def test_memory_usage_is_listed_by_kind():
     assert memory_text(MEMORY) == "100.0 MiB of 512.0 MiB: results 60.0 MiB, flows 30.0 MiB, other 10.0 MiB"
 

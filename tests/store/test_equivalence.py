@@ -124,7 +124,7 @@ dead_letter = st.builds(
     last=date,
 )
 update = st.builds(DeadLetterUpdate, id=task, generation=small, state=one("replayed", "purged"), at=date, by=name)
-status = st.builds(StatusUpdate, task, one(9, 10, 2**52), one(b"", b"1", b"2"))
+status = st.builds(StatusUpdate, task, one(9, 10, 2**52), one(b"", b"1", b"2"), st.booleans())
 schedule_id = one("s/a", "s/b", "t/a")
 marked_flow = one(-1, 0, 2, 500).map(lambda after_s: marked_flow_id("a-1", (Mirror.START_S + after_s) * 10**6))
 head = one(FlowHead(id=FLOW, name="flow", created=AT, correlation_id="c"))

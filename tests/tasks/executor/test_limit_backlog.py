@@ -187,3 +187,20 @@ async def test_reaper_measures_the_backlog():
         handles = await shop.submit(3)
         await eventually(lambda: latest() == [2], "the backlog to be measured")
         await shop.finish(handles)
+
+
+async def test_backlog_that_exceeds_its_share_of_the_store_finishes():
+    shop = Shop(at_once=1)
+    async with shop.testing(serve=("heavy",), timings=fast(status_s=0.02)) as fog:
+        fog.store.max_memory = 1 << 20
+        handles = await shop.submit(200)
+        await eventually(lambda: fog.store.keys("fog:limit:statuses"), "the statuses of the waiting tasks", 60)
+
+        async def is_partial():
+            return any(each.is_partial for each in await local_store(fog.store).limits.backlogs())
+
+        await eventually(is_partial, "a full waiting list", 60)
+        assert len(fog.store.keys("fog:status:*")) < 100
+        fog.store.max_memory = 100 << 20  # The results need more memory.
+        await shop.finish(handles)
+    assert sorted(shop.started) == list(range(200))
