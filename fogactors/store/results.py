@@ -98,8 +98,9 @@ return 1
 """)
 
 _RECORD_NEW: Final = LuaScript(f"""{_RECORDING}
--- KEYS: results, and then pairs of an attempt and its starts, as in RECORD. ARGV: ttl in ms, the number of results, a
--- body for each result, the number of channels, pairs of a channel and the ids to publish there, and then the chunks.
+-- KEYS: results, and then pairs of an attempt and its starts, as in RECORD. ARGV: ttl in ms, the number of results,
+-- their bodies, the number of channels, pairs of a channel and the ids to publish there, and then the chunks.
+-- The bodies share one argument, because redis-py is slow per argument. Each ends with a NUL byte, which JSON escapes.
 -- Writes each result where there is none. Returns the positions of the others, which need RECORD.
 local refused = refusal('1')
 if refused then return refused end
@@ -107,8 +108,11 @@ local ttl, count, others, holds, keys, bytes = ARGV[1], tonumber(ARGV[2]), {{}},
 local function id_of(i) return string.sub(KEYS[i], {len(RESULT_PREFIX) + 1}) end
 for i = 1, count do holds[i] = hold_key(id_of(i)) end
 local has_holds = #holds > 0 and redis.call('EXISTS', unpack(holds)) > 0
+local bodies, find, sub, stop = ARGV[3], string.find, string.sub, 0
 for i = 1, count do
-  local body = ARGV[i + 2]
+  local start = stop + 1
+  stop = find(bodies, '\\0', start, true)
+  local body = sub(bodies, start, stop - 1)
   local set = redis.pcall('SET', KEYS[i], body, 'NX', 'PX', ttl)
   if set and set.ok then
     if has_holds and redis.call('EXISTS', holds[i]) == 1 then
@@ -126,10 +130,10 @@ for i = count + 1, #KEYS, 2 do
   redis.call('UNLINK', KEYS[i + 1])
 end
 if #keys > 0 then index_results(keys, bytes, ttl) end
-local first_chunk = count + 4 + 2 * ARGV[count + 3]
+local first_chunk = 5 + 2 * ARGV[4]
 add_finished(first_chunk, #ARGV)
 if #others < count then
-  for i = count + 4, first_chunk - 1, 2 do redis.call('PUBLISH', ARGV[i], ARGV[i + 1]) end
+  for i = 5, first_chunk - 1, 2 do redis.call('PUBLISH', ARGV[i], ARGV[i + 1]) end
 end
 return others
 """)
@@ -279,7 +283,10 @@ class ResultOperations(Operations):
         keys += (key for each in registered for key in _attempt_keys(each))
         ttl = ttl_ms((results[0].result_ttl if results else None) or ttl_s)
         chunks = chunks_of([(each.task_id, each.generation) for each in results])
-        args = [ttl, len(results), *map(encode, results), len(finished), *notifications, *chunks]
+        bodies = b"\0".join([*map(encode, results), b""])
+        if bodies.count(0) != len(results):  # A task has returned a `Raw` value that is not valid JSON.
+            return list(range(len(results)))
+        args = [ttl, len(results), bodies, len(finished), *notifications, *chunks]
         try:
             reply = await self.transport.run("record results", _RECORD_NEW, keys, args)
         except MessageTooLarge:

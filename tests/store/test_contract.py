@@ -158,6 +158,13 @@ async def test_batch_record_stores_new_results_and_reports_existing_ones(store, 
     assert [(await other.result(f"me-{n}")).worker for n in range(1, 4)] == ["w1", "first", "w1"]
 
 
+async def test_invalid_value_in_a_batch_does_not_corrupt_other_results(store):
+    batch = [result("me-1", value=Raw(b"\0")), result("me-2", value=Raw(b'"\\u0000"'))]
+    assert await store.record_new(batch) == [0, 1]
+    assert await store.record_new(batch[1:]) == []
+    assert await store.result("me-2") == batch[1]
+
+
 async def test_listener_receives_only_notifications_sent_after_it_subscribes(store, other):
     await store.notify("c", "before")
     async with other.listen("c") as notices:
