@@ -15,8 +15,8 @@ import dataclasses
 import logging
 import math
 from collections.abc import Callable
-from contextlib import suppress
-from functools import cache
+from contextlib import ExitStack, suppress
+from functools import cache, partial
 from typing import Any, Final
 
 from msgspec import Struct
@@ -91,7 +91,19 @@ class Log:
             A function that stops the logging.
         """
         OutageMonitor.report = log_event
-        return events.subscribe(self._on_event, lambda kind: not (kind in exclude or hasattr(kind, "logged_at_source")))
+
+        def is_logged(kind: type) -> bool:
+            return not (kind in exclude or hasattr(kind, "logged_at_source"))
+
+        def may_be_outage(kind: type) -> bool:
+            return issubclass(kind, ActorEvent) or hasattr(kind, "store_component")
+
+        # Every task emits events that cannot be part of an outage, so these bypass `_on_event`. `partial` keeps this
+        # subscription distinct from that of another log.
+        stack = ExitStack()
+        stack.callback(events.subscribe(partial(log_event), lambda kind: is_logged(kind) and not may_be_outage(kind)))
+        stack.callback(events.subscribe(self._on_event, lambda kind: is_logged(kind) and may_be_outage(kind)))
+        return stack.close
 
     def _on_event(self, event: object) -> None:
         if not isinstance(event, ActorEvent):
