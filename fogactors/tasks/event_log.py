@@ -96,7 +96,7 @@ class Log:
             return not (kind in exclude or hasattr(kind, "logged_at_source"))
 
         def may_be_outage(kind: type) -> bool:
-            return issubclass(kind, ActorEvent) or hasattr(kind, "store_component")
+            return hasattr(kind, "store_component") or issubclass(kind, ActorEvent)
 
         # Every task emits events that cannot be part of an outage, so these bypass `_on_event`. `partial` keeps this
         # subscription distinct from that of another log.
