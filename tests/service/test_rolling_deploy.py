@@ -12,7 +12,7 @@ from fogactors import Context, Event, EventBus, RPCServer, Service, TaskQueue, c
 from fogactors.core import Events
 from fogactors.errors import RemoteError, TaskFailed
 from fogactors.messaging.log_events import EventDeadLettered, EventUnknown
-from fogactors.tasks.events import TaskDeadLettered, TaskStarted, TaskUnknown
+from fogactors.tasks.events import TaskDeadLettered, TaskFinished, TaskStarted, TaskUnknown
 from fogactors.testing.kit import eventually, fog
 from fogactors.testing.recorder import EventRecorder
 from tests.support.errors import Mentions, raises
@@ -143,11 +143,12 @@ async def test_scheduled_run_waits_for_compatible_worker():
     shop = Service("shop")
     mail, _ = deploy(shop, added), deploy(shop, original)
     async with shop.testing(unknown_for_s=HOUR, skip_delays=False) as system:
-        await shop.schedules.add("digest", mail.call(1, "de"), days=7)
-        handle = await shop.schedules.run("digest")
+        await shop.schedules.add("digest", mail.call(1, "de"), minutes=10)
+        system.advance(600)
         await system.scheduler.tick()
         await deploy_when_delayed(system, shop, added)
-        assert await handle.result(30) == 1
+        finished = await system.recorder.wait_for(TaskFinished)
+        assert (finished.name, finished.state, finished.attempt) == (mail.name, "succeeded", 1)
 
 
 async def test_task_waits_if_the_child_process_imports_newer_code(tmp_path, monkeypatch):

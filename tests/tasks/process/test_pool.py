@@ -133,7 +133,7 @@ async def test_retry_and_skip_are_returned_as_data() -> None:
     async with ProcessPool(1) as pool:
         asked = await failure(pool, "fail", how="retry")
         assert (asked.error.type, asked.retryable, asked.retry_after_s) == ("Retry", True, 30)
-        assert await run(pool, "fail", how="skip") == Done()
+        assert await run(pool, "fail", how="skip") == Done(skipped=True)
 
 
 @pytest.mark.parametrize(
