@@ -319,5 +319,5 @@ async def handle(event: Event[int]) -> None:
 SCHEDULES = ("tick", "slow_tick", "added_tick")
 MAX_ATTEMPTS = {"flaky": 3, "failing": 2, "one_per_key": 2, "stepped": 2, "parent": 100}
 AT_ONCE = {"one_per_key": 1, "two_at_once": 2, "one_thread": 1, "one_process": 1}
-SUSPENDING = ("stepped", "parent")
-"""The tasks that release their slot while they wait."""
+SUSPENDING = ("stepped", "parent", "paged_total")
+"""The tasks that release their slot while they wait for another task or for the store."""
