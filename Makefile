@@ -84,7 +84,7 @@ docs: $(DOCS) ## Build the documentation site in build/docs; warnings and broken
 servers: $(DEV)
 	@$(PY) -m tests.services fetch &
 
-test: servers check ## Run the checks and the fast tests (about 5 minutes), e.g. make test ARGS=tests/core
+test: servers check ## Run the checks and the fast tests (about 8 minutes), e.g. make test ARGS=tests/core
 	@echo "== fast tests"
 	@$(call with-services) -m "not system and not slow" $(ARGS)
 
