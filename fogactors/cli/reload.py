@@ -29,9 +29,9 @@ from fogactors.errors import ConfigError
 from fogactors.runtime.workers import stop_with
 
 DRAIN_S: Final = 1.0
-"""How long running tasks have to finish before they are requeued, in seconds. It replaces `[executor] drain_s`."""
+"""The drain timeout during a reload, in seconds. It replaces `[executor] drain_s`."""
 STOP_S: Final = 3.0
-"""How long the child has to exit before it is killed, in seconds. A thread or an event handler can delay its exit."""
+"""The time until a stopping child is killed, in seconds. A thread or an event handler can delay its exit."""
 TICK_MS: Final = 250
 """The interval at which the reloader checks the child and the configuration file."""
 

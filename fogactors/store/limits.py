@@ -59,7 +59,7 @@ A task cannot be recalled from a delay queue, so it must return early in case th
 cancelled. Because the delay grows with the position, the cost of these returns is logarithmic in the backlog.
 """
 RENEW_WITHIN_S: Final = 30.0
-"""How long a rule or a ticket lasts without being renewed, in seconds. A delayed task's ticket also lasts its delay."""
+"""The time to live of a rule or a ticket, in seconds. A delayed task's ticket is extended by its delay."""
 PRUNE: Final = 500
 """The maximum number of dead tickets that one request removes, so that no request blocks the store for long."""
 SAMPLES: Final = 32

@@ -27,7 +27,7 @@ from __future__ import annotations
 from typing import Final
 
 KEEP_MS: Final = 30 * 86_400_000
-"""How long an unused window is kept."""
+"""The time to live of an unused window."""
 PROBE_BACKOFF: Final = 1.1
 """The factor by which each step in excess of the window multiplies the probe interval."""
 PROBE_PLATEAU: Final = 35

@@ -22,7 +22,7 @@ from django.db import connections
 from fogactors import Execution, Middleware
 
 CLOSE_S: Final = 1.0
-"""How long an `async` attempt waits for its connections to close, in seconds. They then close in the background."""
+"""The timeout for closing an `async` attempt's connections, in seconds. They then close in the background."""
 
 _log: Final = logging.getLogger("fogactors.django")
 _closing: Final[set[asyncio.Task[None]]] = set()  # The event loop keeps only weak references to its tasks.

@@ -30,7 +30,7 @@ CONCURRENCY: Final = 8
 The limit keeps some store connections free for processing dead letters.
 """
 INDEX_LAG_S: Final = 600.0
-"""How long to wait for the dead letter of a resumed step to replace its predecessor in the index, in seconds."""
+"""The timeout for the dead letter of a resumed step to replace its predecessor in the index, in seconds."""
 
 
 class FlowRepairer(Actor[None]):

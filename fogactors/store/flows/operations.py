@@ -33,7 +33,7 @@ from fogactors.store.transport import LuaScript, Operations, ttl_ms
 from fogactors.wire.codec import decode, encode
 
 RESTORE_GAP: Final = 1_000_000
-"""How many step numbers a restored flow skips before it adds the steps of a returned flow.
+"""The number of step IDs that a restored flow skips before it adds the steps of a returned flow.
 
 The broker may still hold steps that were added after the backup was taken. If their numbers were reused, their results
 would be attributed to the wrong steps.
