@@ -681,7 +681,7 @@ async def test_failed_calls_are_reported(install):
 
 
 @pytest.mark.asyncio
-async def test_reply_that_is_too_large_is_reported(install):
+async def test_oversized_reply_is_reported(install):
     failures, service = install(Failures()), Service("large")
 
     @service.rpc

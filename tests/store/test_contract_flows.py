@@ -221,7 +221,7 @@ async def test_returned_flows_can_be_nested_deeply(store):
 @pytest.mark.parametrize(
     ("nodes", "end"), [([step(1, slot=END)], 1), ([step(1, slot="-1:0"), FlowNode(number=-1, members=1, slot=END)], -1)]
 )
-async def test_resume_finishes_a_flow_whose_last_step_succeeded_after_the_failure(store, nodes, end):
+async def test_resume_uses_late_result_of_last_step(store, nodes, end):
     await store.flows.add(HEAD, nodes, 60)
     await store.record(result(0, "failed"))  # The submitter was interrupted after its last batch.
     await store.record(result(1))
@@ -262,7 +262,7 @@ async def test_outcomes_from_before_a_resume_are_ignored(store):
     assert (await store.result(ID), await take(store)) == (None, [1])
 
 
-async def test_step_that_is_cancelled_just_after_a_resume_runs_again(store):
+async def test_step_reruns_if_cancelled_just_after_resume(store):
     await resumed(store)
     await store.record(result(2, "cancelled", note=FLOW_FAILED))
     assert [(each.number, each.generation) for each in (await store.flows.take(ID, 10, 60)).steps] == [(1, 1), (2, 1)]

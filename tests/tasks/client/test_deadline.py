@@ -37,7 +37,7 @@ async def test_delayed_task_runs_if_its_deadline_is_overridden(deadline_s):
         assert (await handle.outcome(10)).state == "succeeded"
 
 
-async def test_batch_reports_call_whose_delay_exceeds_deadline():
+async def test_batch_reports_delay_longer_than_deadline():
     async with shop.testing():
         with pytest.raises(PartiallySubmitted) as caught:
             await shop.submit_many([remind.options(delay_s=601).call()])
@@ -45,7 +45,7 @@ async def test_batch_reports_call_whose_delay_exceeds_deadline():
 
 
 @pytest.mark.parametrize("option", ["delay_s", "not_before"])
-async def test_flow_with_step_whose_delay_exceeds_deadline_is_rejected(option):
+async def test_flow_rejects_step_delay_longer_than_deadline(option):
     async with shop.testing() as fog:
         late = remind.options(**{option: 601 if option == "delay_s" else fog.now() + timedelta(days=1)})
         with raises(TaskDefinitionError, "remind", 600):

@@ -150,7 +150,7 @@ async def test_task_holds_key_during_long_retry_delay():
         assert await index.submit(7) == first
 
 
-async def test_task_that_is_returned_while_waiting_for_a_permit_renews_key():
+async def test_requeued_limited_task_renews_key():
     export = Export(at_once=1)
     async with export.service.testing(skip_delays=False, drain_s=0.01) as fog:
         await export.start(fog)
@@ -210,7 +210,7 @@ async def test_delayed_task_holds_key_that_it_took_over_from_failed_publish():
         assert await index.submit(7) == first
 
 
-async def test_task_whose_publish_failed_runs_when_submitted_again():
+async def test_resubmission_runs_after_failed_publish():
     async with shop.testing(timings=Timings(claim_wait_s=0.01)) as fog:
         fog.broker.faults.reject("tasks.normal")
         with pytest.raises(QueueFull):

@@ -83,7 +83,7 @@ async def test_limit_does_not_outlast_its_worker():
     assert [await limits.acquire(each) is None for each in permits] == [True, False]
 
 
-async def test_task_that_is_loaded_later_is_announced_without_overriding_newer_worker():
+async def test_late_import_announces_limit_without_overriding_newer_worker():
     async def later() -> None: ...
 
     shop = Shop(at_once=1)

@@ -197,7 +197,7 @@ async def test_durable_steps_are_not_repeated():
         assert (await handle.result(30), seen.count("charge")) == (1, 1)
 
 
-async def test_sibling_that_is_cancelled_between_retries_keeps_its_durable_steps():
+async def test_sibling_cancelled_between_retries_keeps_saved_steps():
     async with shop.testing(timings=Timings(flow_cache_s=0.0), skip_delays=False) as fog:
         handle = await gather([durable.options(retry=9), held_then_guarded.call(2, "label")]).submit()
         await fog.recorder.wait_for(TaskRetried, timeout=30)
@@ -244,7 +244,7 @@ async def test_failed_flow_outlives_its_result():
         assert await handle.result(30) == 4
 
 
-async def test_flow_that_is_gone_keeps_its_dead_letter():
+async def test_dead_letter_is_kept_if_flow_is_missing():
     async with shop.testing() as fog:
         handle = await failed(fog, ORDER)
         await indexed(fog, step_id := f"{handle}.3")

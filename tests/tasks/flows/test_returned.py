@@ -187,7 +187,7 @@ async def test_invalid_returned_flow_fails_the_step(step, words):
             await run(chain(step))
 
 
-async def test_task_that_is_annotated_to_return_a_flow_can_be_submitted_alone():
+async def test_flow_returning_task_can_be_submitted_directly():
     async with shop.testing():
         assert await (await fan_out.submit(2)).result(30) == [0, 2]
 
@@ -196,7 +196,7 @@ async def test_task_that_is_annotated_to_return_a_flow_can_be_submitted_alone():
     ("call", "result"),
     [(fan_out.call(2), [0, 2]), (fan_out.call(0), []), (fan_out_in_process.call(1), [0]), (become.call("chain"), 8)],
 )
-async def test_task_that_is_not_a_step_submits_the_flow_that_it_returns(call, result):
+async def test_ordinary_task_submits_its_returned_flow(call, result):
     async with shop.testing():
         [handle] = await shop.submit_many([call])
         assert await handle.result(30) == result
