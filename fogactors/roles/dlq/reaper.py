@@ -189,6 +189,8 @@ class DLQReaper(ConsumerActor):
         keep_s = self._dlq.policy(dead_letter.reason).retention_s or self._dlq.retention_s
         if not 0 <= (now - dead_letter.last).total_seconds() < keep_s:
             dead_letter.last = now
+        # The two times can come from different machines, whose estimates of the store's clock differ slightly.
+        dead_letter.first = min(dead_letter.first, dead_letter.last)
         return dead_letter
 
     async def _store_bytes(self, held: _Held, error: Exception) -> None:

@@ -97,6 +97,7 @@ async def test_invalid_dead_letter_time_is_replaced_with_arrival_time(wrong):
         await publish_dead_letter(system.bus, DLX, letter, timeout=1)
         parked = await system.dead_letters.wait_for()
         assert abs(parked.last - datetime.now(UTC)) < timedelta(minutes=1)
+        assert parked.first <= parked.last
 
 
 async def dies(_reaper, _held, error):
