@@ -280,6 +280,30 @@ class DeadLetterUpdate(Struct, kw_only=True, omit_defaults=True):
     replayed_as: Count | None = None
 
 
+class UplinkReport(Struct, kw_only=True, omit_defaults=True, frozen=True):
+    """The state of an edge site's uplink.
+
+    Attributes:
+        is_connected: Whether the site is connected to the center.
+        messages: The number of messages in the backlog, which the center has not confirmed yet.
+        size: The size of the backlog in bytes.
+        limit: The disk budget of the backlog in bytes.
+        age_s: The age of the oldest message in the backlog, in seconds.
+        rejected: The number of new messages that were rejected at the budget since the site started.
+        dropped: The number of old messages that were dropped at the budget since the site started.
+        error: The reason why forwarding is paused, or an empty string.
+    """
+
+    is_connected: bool = False
+    messages: Count = 0
+    size: Count = 0
+    limit: Count = 0
+    age_s: Seconds = 0.0
+    rejected: Count = 0
+    dropped: Count = 0
+    error: Text = ""
+
+
 class Heartbeat(Struct, kw_only=True, omit_defaults=True):
     """A message that each process sends periodically to show that it is alive.
 
@@ -300,6 +324,7 @@ class Heartbeat(Struct, kw_only=True, omit_defaults=True):
         services: The services whose tasks the process runs.
         labels: The worker's labels, apart from the name of its node.
         instance: A random ID that distinguishes workers with the same node and role. It is empty for other processes.
+        uplink: The state of the uplink, if the process runs an edge site.
     """
 
     schema: str = _schema("beat/1")
@@ -321,6 +346,7 @@ class Heartbeat(Struct, kw_only=True, omit_defaults=True):
     services: tuple[Text, ...] = ()
     labels: tuple[Text, ...] = ()
     instance: Text = ""
+    uplink: UplinkReport | None = None
 
 
 ClusterCondition = Literal[
