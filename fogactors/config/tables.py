@@ -70,6 +70,7 @@ class NodeSettings:
     cpu: Annotated[float, Meta(ge=0, le=65_536)] = 0.0
     memory_mb: Annotated[int, Meta(ge=0)] = 0
     labels: tuple[Label, ...] = ()
+    link: Literal["unmetered", "metered"] = "unmetered"
 
     def __post_init__(self) -> None:
         if not self.name:
