@@ -157,7 +157,7 @@ async def test_cancelled_call_does_not_mix_up_replies(server: RedisServer):
         ids = [f"mix{uuid4().hex[:6]}-{number}" for number in range(30)]
         for task_id in ids:
             await store.record(result(task_id))
-        proxy.delay_s = 0.01
+        proxy.link.round_trip_s = 0.02
         for number, task_id in enumerate(ids):
             with anyio.move_on_after(number * 0.002):
                 await store.result(task_id)

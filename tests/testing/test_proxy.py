@@ -10,7 +10,7 @@ import pytest
 from anyio.abc import SocketAttribute, SocketStream
 
 from tests.support.polling import eventually
-from tests.support.proxy import TcpProxy
+from tests.support.proxy import Link, TcpProxy
 
 pytestmark = pytest.mark.asyncio
 
@@ -170,10 +170,25 @@ async def test_data_discarded_on_half_open_connection_is_never_delivered():
 
 async def test_configured_delay_applies_in_both_directions():
     async with world() as (_, proxy), await dial(proxy) as client:
-        proxy.delay_s = 0.1
+        proxy.link.round_trip_s = 0.2
         began = anyio.current_time()
         assert await ask(client, b"one") == b"one"
         assert anyio.current_time() - began >= 0.2
+
+
+async def test_proxies_share_bandwidth_and_meter_of_their_link():
+    link = Link(mbit_s=0.08)  # 1,000 bytes take 0.1 s.
+
+    async def echo_once(port: int) -> None:
+        async with TcpProxy.to_url(f"echo://127.0.0.1:{port}", link) as proxy, await dial(proxy) as client:
+            await ask(client, bytes(1000))
+
+    began = anyio.current_time()
+    async with world() as (echo, _), anyio.create_task_group() as tasks:
+        for _ in range(4):
+            tasks.start_soon(echo_once, echo.port)
+    assert anyio.current_time() - began >= 0.4
+    assert (link.up.bytes, link.down.bytes, link.wire_bytes) == (4000, 4000, 8832)
 
 
 @pytest.mark.parametrize("how", ["refusing", "nobody listens"])

@@ -353,7 +353,7 @@ async def test_error_lists_every_host_when_all_are_down(rabbit: RabbitMQ):
 
 async def test_cancelled_open_leaks_no_connection(rabbit: RabbitMQ):
     async with far(rabbit) as it:
-        it.proxy.delay_s = 0.02
+        it.proxy.link.round_trip_s = 0.04
         began = anyio.current_time()
         await it.bus.open()
         whole_s = anyio.current_time() - began
@@ -370,7 +370,7 @@ async def test_cancelled_open_leaks_no_connection(rabbit: RabbitMQ):
 
 async def test_timed_out_open_leaks_no_connection(rabbit: RabbitMQ):
     async with far(rabbit) as it:
-        it.proxy.delay_s = 0.02
+        it.proxy.link.round_trip_s = 0.04
         for step in range(1, 12):
             if step < 6:
                 await failing(it.bus.open(timeout=step * 0.03))
@@ -391,7 +391,7 @@ async def test_concurrent_opens_connect_once(rabbit: RabbitMQ):
 
 async def test_bus_closed_during_open_stays_closed(rabbit: RabbitMQ):
     async with far(rabbit) as it:
-        it.proxy.delay_s = 0.02
+        it.proxy.link.round_trip_s = 0.04
         for step in range(8):
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(failing, it.bus.open())
