@@ -246,8 +246,9 @@ class Bus(Protocol):
     ) -> None:
         """Publish a message and wait for the broker's confirm.
 
-        `timeout` is the total time in seconds, including any wait for a connection. If publishing fails, the error's
-        `unsent` attribute holds the message.
+        `timeout` is in seconds, and includes any wait for a connection. It restarts whenever the broker reads a part of
+        this message or of the messages ahead of it, but not beyond the message's expiration. If publishing fails, the
+        error's `unsent` attribute holds the message.
 
         Raises:
             BusUnavailable: The broker did not confirm the message, but it may still arrive. It may even arrive more

@@ -154,15 +154,15 @@ class AmqpBus:
     ) -> None:
         check_publish(exchange, key, message, self._max_body, self._max_payload)
         message_id = message.message_id or next(self._message_ids)
-        due = asyncio.get_running_loop().time() + timeout
-        pending = Publish(exchange, key, message, message_id, mandatory, due)
+        now = asyncio.get_running_loop().time()
+        pending = Publish(exchange, key, message, message_id, mandatory, now, timeout)
         try:
             while True:
                 publisher = self._publisher
                 if publisher is None or publisher.close_reason is not None:
                     publisher = await self._open_publisher(pending)
                 if not publisher.connection.has_confirmed and not self._is_expendable(message):
-                    self._connector.require_first_confirm(publisher.connection)
+                    self._connector.require_first_confirm(publisher.upload)
                 if await publisher.publish(pending):
                     break
         except TimeoutError:
@@ -185,7 +185,7 @@ class AmqpBus:
         with suppress(BusError):
             await self.publish(exchange, key, message, mandatory=False)
             if self._pair is not None and (self._sender is None or self._sender.close_reason is not None):
-                self._sender = self._owned(Sender(self._pair.publishing))
+                self._sender = self._owned(Sender(self._pair.upload))
                 await self._sender.open()
 
     def _is_expendable(self, message: Message) -> bool:
@@ -208,11 +208,11 @@ class AmqpBus:
 
         The channel is opened on the first publish and after a channel error. Raises `TimeoutError` at the deadline.
         """
-        with anyio.fail_after(pending.due - anyio.current_time()):
+        with anyio.fail_after(pending.started_at + pending.timeout - anyio.current_time()):
             while (pair := self._pair) is None:
                 await self._opened.wait()
         if self._publisher is None or self._publisher.close_reason is not None:
-            self._publisher = self._owned(Publisher(pair.publishing))
+            self._publisher = self._owned(Publisher(pair.upload))
         return self._publisher
 
     # -- consuming

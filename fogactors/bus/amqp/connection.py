@@ -16,7 +16,7 @@ import ssl
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Final, cast
+from typing import Any, Final, Generic, TypeVar, cast
 
 from pamqp import commands, frame
 from pamqp.base import Frame
@@ -61,6 +61,8 @@ KEEPALIVE_INTERVAL_S: Final = 1
 The probes let the kernel detect a dead host even when the connection is idle. With AMQP heartbeats alone, detection
 takes over a minute.
 """
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -438,26 +440,27 @@ def start_timeout(due: float, callback: Callable[..., None], *args: Any) -> asyn
     return loop.call_at(due, fire)
 
 
-class Timeouts:
-    """A set of deadlines for futures. All deadlines share one timer, because a timer per future would be expensive.
+class Timeouts(Generic[T]):
+    """A set of deadlines for items. All deadlines share one timer, because a timer per item would be expensive.
 
     As with `start_timeout`, deadlines that pass while the event loop is blocked are extended by one second.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, on_due: Callable[[T], None]) -> None:
+        self._on_due = on_due
         self._loop = asyncio.get_running_loop()
-        self._due: dict[asyncio.Future[Any], float] = {}
+        self._due: dict[T, float] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._fires_at = math.inf
 
-    def start(self, future: asyncio.Future[Any], due: float) -> None:
-        """Resolve a future with `None` at the event loop time `due`, unless `remove` is called first."""
-        self._due[future] = due
+    def start(self, item: T, due: float) -> None:
+        """Pass an item to `on_due` at the event loop time `due`, unless `remove` is called first."""
+        self._due[item] = due
         if due < self._fires_at:
             self._schedule_at(due)
 
-    def remove(self, future: asyncio.Future[Any]) -> None:
-        self._due.pop(future, None)
+    def remove(self, item: T) -> None:
+        self._due.pop(item, None)
 
     def _schedule_at(self, when: float) -> None:
         if self._timer is not None:
@@ -468,9 +471,9 @@ class Timeouts:
     def _fire(self) -> None:
         now = self._loop.time()
         self._timer, self._fires_at = None, math.inf
-        for future in [future for future, due in self._due.items() if due <= now]:
-            del self._due[future]
-            resolve(future, None)
+        for item in [item for item, due in self._due.items() if due <= now]:
+            del self._due[item]
+            self._on_due(item)
         if self._due:
             self._schedule_at(min(self._due.values()))
 

@@ -9,6 +9,7 @@ queues either, because an exclusive queue belongs to the connection that declare
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections.abc import Callable
 from typing import Final
@@ -17,6 +18,7 @@ import anyio
 
 from fogactors.bus.amqp.connection import BY_CLIENT, AmqpConnection, start_timeout
 from fogactors.bus.amqp.login import connect, connect_any
+from fogactors.bus.amqp.upload import Upload
 from fogactors.bus.hosts import parse_hosts
 from fogactors.errors import BusUnavailable
 
@@ -49,6 +51,7 @@ class ConnectionPair:
     def __init__(self, publishing: AmqpConnection, consuming: AmqpConnection) -> None:
         self.publishing = publishing
         self.consuming = consuming
+        self.upload = Upload(publishing)
         self.users: list[Callable[[str], None]] = []
         self.is_open = True
         self.is_lost = False
@@ -141,17 +144,19 @@ class Connector:
         self._last_host = index
         return ConnectionPair(*opened)
 
-    def require_first_confirm(self, connection: AmqpConnection) -> None:
+    def require_first_confirm(self, upload: Upload) -> None:
         """After a reconnect, abort the connection if no publisher confirm arrives within `FIRST_CONFIRM_S` seconds.
 
         While queues are electing new leaders after a node failure, a broker may accept a connection but not read from
         it. The stall lasts until the broker marks the failed node as down, which takes up to 14 s. Reconnecting avoids
         this wait, because a newer connection is served immediately. If the newer connection is also unresponsive, the
-        problem has a different cause, so that connection is not aborted.
+        problem has a different cause, so that connection is not aborted. Neither is one whose upload is progressing.
         """
+        connection = upload.connection
 
         def check_confirmed() -> None:
-            if not (connection.has_confirmed or connection.is_blocked or connection.close_reason):
+            is_reading = math.isfinite(upload.progressed_at())
+            if not (is_reading or connection.has_confirmed or connection.is_blocked or connection.close_reason):
                 self._dropped_unresponsive = True
                 connection.abort(f"the broker did not confirm any message within {FIRST_CONFIRM_S:g} s")
 

@@ -10,8 +10,9 @@ from typing import Any, Final
 
 from pamqp import commands
 
-from fogactors.bus.amqp.connection import REPLY_TIMEOUT_S, AmqpChannel, AmqpConnection, CloseReason, Timeouts, resolve
-from fogactors.bus.amqp.frames import TAG_AND_FLAG, body_frames, publish_frames, read_method, read_properties
+from fogactors.bus.amqp.connection import REPLY_TIMEOUT_S, AmqpChannel, CloseReason, Timeouts, resolve
+from fogactors.bus.amqp.frames import TAG_AND_FLAG, publish_frames, read_method, read_properties
+from fogactors.bus.amqp.upload import Checkpoint, Upload
 from fogactors.bus.base import Message
 from fogactors.errors import AccessRefused, BusError, BusUnavailable, MessageTooLarge, QueueFull, Unroutable
 
@@ -30,14 +31,17 @@ _SIZE: Final = re.compile(r"message size (\d+) is larger")
 
 @dataclass(slots=True, eq=False)
 class Publish:
-    """A pending publish. `due` is its deadline in event loop time."""
+    """A pending publish. `started_at` is in event loop time, and `timeout` is in seconds."""
 
     exchange: str
     key: str
     message: Message
     message_id: str
     mandatory: bool
-    due: float
+    started_at: float
+    timeout: float
+    checkpoint: Checkpoint | None = None
+    """The last checkpoint before the end of the message, or `None` if the message has not been sent."""
     tag: int = 0
     """The message's sequence number on the current channel, or 0 if it has not been sent on that channel."""
     sent: bool = False
@@ -62,14 +66,15 @@ class Publisher(AmqpChannel):
     can delay this until the alarm clears.
     """
 
-    def __init__(self, connection: AmqpConnection) -> None:
-        super().__init__(connection, "open a channel to publish")
+    def __init__(self, upload: Upload) -> None:
+        super().__init__(upload.connection, "open a channel to publish")
+        self.upload = upload
         self._last_tag = 0
         self._unconfirmed: dict[int, Publish] = {}
         self._waiting: dict[Publish, None] = {}
         """The unsent publishes, in order. A dict is used so that timed-out publishes can be removed quickly."""
-        self._timeouts = Timeouts()
-        connection.writers.append(self._send_waiting)
+        self._timeouts = Timeouts(self._on_due)
+        self.connection.writers.append(self._send_waiting)
         self.pipeline(commands.Channel.Open())
         self.pipeline(commands.Confirm.Select())
 
@@ -86,17 +91,17 @@ class Publisher(AmqpChannel):
         except (ValueError, OverflowError) as error:
             text = f"{it}: cannot be encoded as AMQP, which limits names and properties to 255 bytes: {error}"
             raise Unroutable(text, unsent=it.message) from error
-        it.tag = 0
+        it.tag, it.checkpoint = 0, None
         it.outcome = outcome = self.connection.loop.create_future()
         if self._waiting or not self._may_send():
             self._waiting[it] = None
         else:
             self._send(it)
-        self._timeouts.start(outcome, it.due)
+        self._timeouts.start(it, it.started_at + it.timeout)
         try:
             result = await outcome
         finally:
-            self._timeouts.remove(outcome)
+            self._timeouts.remove(it)
             self._waiting.pop(it, None)
             self._unconfirmed.pop(it.tag, None)
         if result is None:
@@ -104,6 +109,16 @@ class Publisher(AmqpChannel):
         if isinstance(result, BusError):
             raise result
         return result
+
+    def _on_due(self, it: Publish) -> None:
+        """Fail a publish, unless the broker has recently read a part of the message or of the data ahead of it."""
+        due = self.upload.progressed_at(it.checkpoint) + it.timeout
+        if it.message.expiration is not None:  # For example, a remote call must fail within its own timeout.
+            due = min(due, it.started_at + it.message.expiration)
+        if due > self.connection.loop.time():
+            self._timeouts.start(it, due)
+        else:
+            resolve(it.outcome, None)
 
     def _may_send(self) -> bool:
         return not self._replies and self.connection.is_writable and len(self._unconfirmed) < UNCONFIRMED_MAX
@@ -118,7 +133,8 @@ class Publisher(AmqpChannel):
         it.sent = True
         self._last_tag = it.tag = self._last_tag + 1
         self._unconfirmed[it.tag] = it
-        self.connection.write(it.frames + body_frames(self.number, it.message.body, self.connection.frame_max))
+        self.upload.write(self.number, it.frames, it.message.body)
+        it.checkpoint = self.upload.last_checkpoint
 
     # -- replies from the broker
 
@@ -178,8 +194,9 @@ class Sender(AmqpChannel):
     It does not use confirms, because processing a confirm costs as much as processing the message itself.
     """
 
-    def __init__(self, connection: AmqpConnection) -> None:
-        super().__init__(connection, "open a channel to send")
+    def __init__(self, upload: Upload) -> None:
+        super().__init__(upload.connection, "open a channel to send")
+        self.upload = upload
         self._is_open = False
 
     async def open(self, timeout: float = REPLY_TIMEOUT_S) -> None:
@@ -195,7 +212,7 @@ class Sender(AmqpChannel):
         if not self._is_open or self.close_reason is not None or not self.connection.is_writable:
             return False
         frames = publish_frames(self.number, exchange, key, message, message_id, mandatory=False)
-        self.connection.write(frames + body_frames(self.number, message.body, self.connection.frame_max))
+        self.upload.write(self.number, frames, message.body)
         return True
 
 
