@@ -170,7 +170,8 @@ class SupervisorSpec:
         background_restart: Whether to start the children in the background when this supervisor is restarted. By
             default, a restart succeeds only after all children have started, and the supervisor's later siblings wait
             until then. If true, the restart succeeds immediately, and children that fail to start are retried. The
-            first start always waits for all children.
+            first start still waits for all children.
+        background_start: Whether every start, including the first, behaves as described for `background_restart`.
     """
 
     id: str
@@ -181,6 +182,7 @@ class SupervisorSpec:
     backoff: Backoff = field(default_factory=Backoff)
     restart: Restart = "permanent"
     background_restart: bool = False
+    background_start: bool = False
 
     # The supervisor's own mailbox settings are not configurable.
     overflow: Overflow = field(default="block", init=False)

@@ -217,7 +217,7 @@ class Supervisor(Actor[Any]):
         try:
             async with anyio.create_task_group() as self._tasks:
                 try:
-                    if self.spec.background_restart and self.ctx.is_restart:
+                    if self.spec.background_start or (self.spec.background_restart and self.ctx.is_restart):
                         started()
                         await self._start_in_background()
                     else:
@@ -363,6 +363,8 @@ class Supervisor(Actor[Any]):
             await self._start(child, is_restart=True)
         except StartFailed as failed:
             error = failed.__cause__ or failed
+            while isinstance(child.spec, SupervisorSpec) and isinstance(error, StartFailed) and error.__cause__:
+                error = error.__cause__  # Report the descendant's own error, which has the useful traceback.
             slowly = isinstance(child.spec, ChildSpec) and isinstance(error, child.spec.slow_after)
             if slowly != child.failed_slowly:  # The kind of failure changed, so reset the backoff.
                 child.failed_slowly, child.pauses = slowly, 0
