@@ -32,6 +32,10 @@ def create_pool(dsn: str) -> nullcontext[Pool]:
     return nullcontext(Pool())
 
 
+async def frames() -> AsyncIterator[Path]:
+    yield path
+
+
 async def charge_card(order: str) -> int:
     return 1250
 

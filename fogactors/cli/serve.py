@@ -461,10 +461,10 @@ def _explain_stuck_threads(event: object) -> None:
 
 
 def _stop_budget_s(settings: Settings, services: Sequence[Service | None]) -> float:
-    """Return the shutdown timeout in seconds, including time to drain events and calls once tasks have drained."""
-    return settings.shutdown.timeout_s + (
-        DEFAULT_TIMINGS.event_drain_s if any(each and each.has_messaging for each in services) else 0.0
-    )
+    """Return the shutdown timeout in seconds, including time to stop background jobs and drain events and calls."""
+    jobs_s = max((job.shutdown_s for each in services if each for job in each.background_jobs.values()), default=0.0)
+    messages_s = DEFAULT_TIMINGS.event_drain_s if any(each and each.has_messaging for each in services) else 0.0
+    return jobs_s + settings.shutdown.timeout_s + messages_s
 
 
 def _needs(service: Service | None) -> tuple[str, ...]:

@@ -25,7 +25,7 @@ from fogactors.core import (
 )
 from fogactors.errors import ActorError, BusError, ConfigError
 from fogactors.journal import Journal
-from fogactors.roles import CONSOLE, ROLES, ROOT, Health, RoleContext, up_tree
+from fogactors.roles import CONSOLE, ROLES, ROOT, Health, RoleContext, background, up_tree
 from fogactors.roles.base import with_link
 from fogactors.roles.health import OK, store_watch
 from fogactors.roles.metrics.reports import MetricsServer, Reports
@@ -169,7 +169,7 @@ class Program:
         await root.ask(StartChild(tree), timeout=START_S)
 
     async def drain(self) -> None:
-        """Drain all executors concurrently.
+        """Stop the background jobs, which may create tasks, and then drain all executors concurrently.
 
         A supervisor stops its children one at a time, so shutdown would otherwise take the sum of their drain times.
         """
@@ -181,6 +181,7 @@ class Program:
         self.context.health.program = "stopping"
         self._drain_started.set()
         async with self._draining, anyio.create_task_group() as drains:
+            await background.stop_all(self.system)
             for path, supervisor in self.system.supervisors.items():
                 for child in supervisor.children:
                     if isinstance(child.spec, ChildSpec) and child.spec.id == EXECUTOR:

@@ -6,6 +6,7 @@ import asyncio
 import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager
+from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -46,6 +47,7 @@ remote_hosts: Final[list[Host]] = []
 Calls from other threads, including the `blocking` API, are forwarded to the host's event loop, so that they share its
 connections. A forked process opens separate connections with the host's settings.
 """
+_borrowed: Final[ContextVar[ServiceConnection | None]] = ContextVar("fogactors borrowed connection", default=None)
 
 
 @asynccontextmanager
@@ -117,6 +119,20 @@ class ServiceConnection:
         """The timeout in seconds for the pinned event loop to start a call that was forwarded from another thread."""
         return self.timings.loop_call_s if self._loop else self.timings.worker_call_s
 
+    @property
+    def is_borrowed(self) -> bool:
+        """Whether the caller runs in a context that `lend` returned."""
+        return _borrowed.get() is self
+
+    def lend(self) -> Context:
+        """Return a context for a background job, which uses this connection but must not acquire it.
+
+        In-process mode stops the job when the last reference is released, so a job with a reference would never stop.
+        """
+        context = copy_context()
+        context.run(_borrowed.set, self)
+        return context
+
     @contextmanager
     def pinned(self) -> Generator[None]:
         """Within the `with` block, forward calls made in other threads to the running event loop."""
@@ -177,6 +193,9 @@ class ServiceConnection:
         if (loop := self.pinned_loop) is not None and loop is not asyncio.get_running_loop():
             return await LoopCall(loop, self.run, function, creates_work).wait(start_timeout=self.start_timeout_s)
         state = self._state
+        if state.link is None and self.is_borrowed:
+            async with state.lock:  # In-process mode starts background jobs while the link is still opening.
+                pass
         if state.link is None and (host := current_host.get()) is not None:
             await self.acquire()
             host.stack.push_async_callback(self.release)

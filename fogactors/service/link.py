@@ -158,7 +158,6 @@ async def _open_in_process(service: Service, settings: Settings) -> AsyncGenerat
         _open_clients(service, program.settings) as link,
         AsyncExitStack() as worker,
     ):
-        await worker.enter_async_context(serve(service, program, store=None))
 
         async def drain() -> None:
             await worker.aclose()
@@ -170,6 +169,7 @@ async def _open_in_process(service: Service, settings: Settings) -> AsyncGenerat
             link.check = Fallback(service.name, service.origin).check
         _log.warning("service %s runs in memory and is not durable; use `fogactors up` to keep its work", service.name)
         with service.connection.pinned():
+            await worker.enter_async_context(serve(service, program, store=None))
             yield link
 
 

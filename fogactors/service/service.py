@@ -49,8 +49,10 @@ from fogactors.tasks.task import AsyncTaskDef, Registry, SyncTaskDef, TaskCall, 
 
 if TYPE_CHECKING:
     from fogactors.config.settings import Settings
+    from fogactors.core import ChildSpec, SupervisorSpec
     from fogactors.messages import TaskResult
     from fogactors.messaging.event import Event
+    from fogactors.service.background import BackgroundJob
     from fogactors.service.blocking import BlockingService
     from fogactors.service.link import Link
     from fogactors.service.nodes import Node
@@ -72,6 +74,7 @@ R = TypeVar("R")
 T = TypeVar("T")
 D = TypeVar("D", bound=TaskDef[..., Any])
 F = TypeVar("F", bound=Callable[..., Any])
+J = TypeVar("J", bound="Callable[..., Awaitable[object]] | ChildSpec | SupervisorSpec")
 
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,49}")
 
@@ -117,7 +120,7 @@ class _RpcDecorator(Protocol):
 
 
 class Service:
-    """A collection of an application's tasks, schedules, event handlers and remote functions.
+    """A collection of an application's tasks, schedules, event handlers, remote functions and background jobs.
 
     Create one service at module level, and import it in both clients and workers::
 
@@ -177,6 +180,7 @@ class Service:
         self.task = TaskDecorator(self.registry, self)
         self.event_handlers: list[ServiceSubscription] = []
         self.functions: dict[str, RemoteFunction[..., Any, Any]] = {}
+        self.background_jobs: dict[str, BackgroundJob] = {}
         self._resources: list[Resource[Any]] = []
         self.connection = ServiceConnection(name, self._open_link)
         self.origin = _caller_directory()
@@ -225,7 +229,7 @@ class Service:
     @property
     def resources(self) -> list[Resource[Any]]:
         """The resources that a worker opens, excluding those used only by tasks with `process=True`."""
-        handlers = (*self.event_handlers, *self.functions.values())
+        handlers = (*self.event_handlers, *self.functions.values(), *self.background_jobs.values())
         in_worker = {each.resource for handler in handlers for each in handler.uses.values()}
         in_processes: set[Resource[Any]] = set()
         for task in self.registry.definitions():
@@ -403,6 +407,46 @@ class Service:
 
         return define if fn is None else define(fn)
 
+    @overload
+    def background(self, job: J, /, *, on: str | None = None) -> J: ...
+    @overload
+    def background(self, /, *, on: str | None = None) -> Callable[[J], J]: ...
+    def background(self, job: Any = None, /, *, on: str | None = None) -> Any:
+        """Register a long-running coroutine function or a supervision tree that each worker supervises.
+
+        If the job raises an exception, the worker logs it and restarts the job with backoff. A function that returns is
+        not restarted. At shutdown, the function is cancelled before tasks drain, and has 5 seconds to exit::
+
+            @shop.background(on="camera")
+            async def watch() -> None:
+                async for path in frames():
+                    await shrink.submit(path)
+
+        Args:
+            job: An `async` function whose parameters all have defaults, such as `use(resource)`. To run actors, pass a
+                `SupervisorSpec` or a `ChildSpec` instead.
+            on: The label or node name that a worker must have to run the job. By default, every worker runs it. As
+                with tasks, in-process mode and the test kit ignore this option.
+
+        Returns:
+            The unchanged `job`, or a decorator if `job` is omitted.
+
+        Raises:
+            ConfigError: The function is synchronous or requires arguments, the label is invalid, or another job has
+                the same function name or spec ID.
+            SpecError: The supervision tree is invalid.
+        """
+        from fogactors.service.background import define_job
+
+        def define(target: J) -> J:
+            defined = define_job(target, on)
+            if defined.name in self.background_jobs:
+                raise ConfigError(f"background job {defined.name} already exists; rename this one", code="duplicate")
+            self.background_jobs[defined.name] = defined
+            return target
+
+        return define if job is None else define(job)
+
     @property
     def has_messaging(self) -> bool:
         """Whether the service has any event handlers or remote functions."""
@@ -422,12 +466,14 @@ class Service:
             TopologyMismatch: The queues are missing, and the broker user lacks permission to declare them.
             ConfigError: The settings are invalid.
         """
-        await self.connection.acquire()
+        if not self.connection.is_borrowed:
+            await self.connection.acquire()
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
         """Release the connection. When the last `async with` block exits, drain any in-process tasks and disconnect."""
-        await self.connection.release()
+        if not self.connection.is_borrowed:
+            await self.connection.release()
 
     @asynccontextmanager
     async def lifespan(self, app: object = None) -> AsyncGenerator[None]:
@@ -462,7 +508,7 @@ class Service:
         return BlockingService(self)
 
     @asynccontextmanager
-    async def testing(self, **options: Any) -> AsyncGenerator[Fog]:
+    async def testing(self, *, background: bool = True, **options: Any) -> AsyncGenerator[Fog]:
         """Run the service's tasks, event handlers and remote functions on an in-memory broker during a test.
 
         The service is connected to the test system for the duration of the block, regardless of its settings. By
@@ -473,6 +519,7 @@ class Service:
                 assert await handle.result(timeout=1) == "paid"
 
         Args:
+            background: Whether to run the service's background jobs. Defaults to true.
             **options: Keyword arguments for `fogactors.testing.fog`.
 
         Yields:
@@ -482,7 +529,8 @@ class Service:
             ConfigError: The service is already connected.
         """
         from fogactors.service.link import open_test_link
-        from fogactors.testing.kit import TIERS, fog
+        from fogactors.service.worker import start_background
+        from fogactors.testing.kit import BACKOFF, TIERS, fog
 
         if self.connection.is_open:
             raise ConfigError(f"service {self.name} is already connected; use testing() outside its `async with` block")
@@ -491,6 +539,8 @@ class Service:
         async with opened(self.resources), fog(service=self.name, schedules=schedules, **options) as system:
             await self.connection.acquire(open_test_link(self, system, options.get("unknown_for_s", 0.0)))
             try:
+                if background:
+                    await start_background(self, system.actors, BACKOFF)
                 yield system
             finally:
                 await self.connection.release()

@@ -1,8 +1,8 @@
-"""Run a service's tasks and handlers for `fogactors worker`, `fogactors up` and in-process mode."""
+"""Run a service's tasks, handlers and background jobs for `fogactors worker`, `fogactors up` and in-process mode."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Collection
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any
@@ -11,7 +11,9 @@ import anyio
 import anyio.from_thread
 
 from fogactors.calls import Function
+from fogactors.core import ActorSystem, Backoff, ChildSpec
 from fogactors.messaging import EventBus, RPCServer, Session
+from fogactors.roles import background
 from fogactors.tasks.resources import MAX_RETRY_S, Use, with_resources
 
 if TYPE_CHECKING:
@@ -28,7 +30,7 @@ def open_session(settings: Settings, name: str) -> AbstractAsyncContextManager[S
 
 @asynccontextmanager
 async def serve(service: Service, program: Program, store: str | None) -> AsyncGenerator[None]:
-    """Run a service's tasks, schedules, event handlers and remote functions, and drain them on exit.
+    """Run a service's tasks, schedules, event handlers, remote functions and background jobs, and drain them on exit.
 
     Args:
         service: The service. Its resources must be open.
@@ -42,6 +44,9 @@ async def serve(service: Service, program: Program, store: str | None) -> AsyncG
             await stack.enter_async_context(serve_messages(service, session, store, settings.tasks.unknown_for_s))
         if service.registry.names():
             await program.serve(service.name, service.registry, service.schedules.declared(settings.schedules))
+        is_alone = program.context.executor(program.tier).runs_everything
+        labels = None if is_alone else (settings.node.name, *settings.node.labels)
+        await start_background(service, program.system, program.context.backoff, labels)
         yield
         await program.drain()  # Tasks drain first, because they may need the event handlers and remote functions.
 
@@ -70,6 +75,28 @@ async def serve_messages(
             server.register_handler(_inject(function.fn, function.uses), by_name=True)
             await (await stack.enter_async_context(server)).start()
         yield
+
+
+async def start_background(
+    service: Service, system: ActorSystem, backoff: Backoff, labels: Collection[str] | None = None
+) -> None:
+    """Start a service's background jobs.
+
+    Args:
+        service: The service. Its resources must be open.
+        system: The actor system that runs the jobs.
+        backoff: The delays between restarts.
+        labels: The worker's labels and node name, or `None` to start every job.
+    """
+    for job in service.background_jobs.values():
+        if labels is not None and job.on not in (None, *labels):
+            continue
+        spec = job.target
+        if callable(spec):
+            factory = partial(background.CoroutineActor, _inject(spec, job.uses))
+            spec = ChildSpec(id="coroutine", factory=factory, restart="transient", shutdown_s=job.shutdown_s)
+        tree = background.tree(f"{service.name}.{job.name}", spec, backoff)
+        await system.start(tree, context=service.connection.lend())
 
 
 def _inject(fn: Callable[..., Any], uses: dict[str, Use]) -> Callable[..., Any]:

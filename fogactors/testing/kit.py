@@ -47,7 +47,7 @@ from fogactors.core.owner import OwnedTaskGroup
 from fogactors.errors import ActorDead, ActorError
 from fogactors.messages import TaskResult
 from fogactors.role_config import HeartbeatConfig, MetricsConfig
-from fogactors.roles import ROLES, RoleContext, up_tree
+from fogactors.roles import ROLES, RoleContext, background, up_tree
 from fogactors.roles.metrics.reports import MetricsServer, Reports
 from fogactors.runtime.connect import connect, create_submitter
 from fogactors.store import Store
@@ -81,6 +81,7 @@ R = TypeVar("R")
 
 NODE: Final = "node"
 TIERS: Final = DEFAULT_TIERS
+BACKOFF: Final = Backoff(first_s=0.05, max_s=0.2)
 
 _RATE_POLL_S = 0.02
 """The interval in seconds at which to check whether the wait for a rate limit can be skipped."""
@@ -267,7 +268,8 @@ class Fog:
         raise AssertionError(f"the {tier} executor is not idle after {timeout:g} s: {await self.load(tier)}")
 
     async def stop(self) -> None:
-        """Stop all roles gracefully, as SIGTERM does, and let executors drain. Repeated calls have no effect."""
+        """Stop background jobs and roles as SIGTERM does, and let executors drain. Repeated calls have no effect."""
+        await background.stop_all(self.actors)
         with suppress(ActorDead):
             await self.actors.stop(self.actors.ref("fogactors"))
 
@@ -457,7 +459,7 @@ async def fog(
             metrics=metrics,
             serve_metrics=None if metrics is None else partial(_serve_metrics, metrics),
             intensity=intensity,
-            backoff=Backoff(first_s=0.05, max_s=0.2),
+            backoff=BACKOFF,
             now=clock.now,
             timings=timings,
         )
