@@ -9,6 +9,7 @@ The language of a fenced block determines how it is checked:
 - The `make` targets in `sh` blocks must exist.
 - `python-pika` blocks run against a real broker in tests/integration/test_foreign.py.
 - `python-django` blocks are files of the Django project in tests/integration/test_django.py.
+- The `python-mqtt` block runs against Mosquitto in tests/integration/test_mqtt.py.
 - `text` blocks are not checked. MyST directives, such as `{toctree}`, are checked by `make docs`.
 """
 
@@ -27,7 +28,7 @@ import pytest
 import yaml
 
 from fogactors.config.settings import load
-from tests.integration import test_django, test_foreign
+from tests.integration import test_django, test_foreign, test_mqtt
 
 ROOT = Path(__file__).parent.parent
 PAGES = [ROOT / name for name in ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md")]
@@ -97,6 +98,8 @@ def test_documentation_code_block_is_valid(kind, text, files, name, tmp_path):
             assert text.partition("\n")[2] in (content for _, content in test_django.FILES), (
                 "tests/integration/test_django.py does not use it"
             )
+        case "python-mqtt":  # needs Mosquitto
+            assert text == test_mqtt.RECIPE, "tests/integration/test_mqtt.py does not run it"
         case _:
             assert kind in {"text", "{toctree}"}, f"no check exists for {kind!r} blocks"
 

@@ -65,10 +65,8 @@ async def test_service_without_tasks_runs_jobs_that_match_the_node(fog: Fog, nam
 
 async def test_job_keeps_running_across_a_broker_reconnect(fog: Fog):
     (fog.folder / "app.py").write_text(SERVICE + SUBMITTING)
-    host, port = fog.services.address.split(":")
-    async with TcpProxy.to(host, int(port)) as proxy:
-        url = fog.services.amqp_url.replace(fog.services.address, f"127.0.0.1:{proxy.port}")
-        worker = fog.start("worker", "app:site", services=replace(fog.services, amqp_url=url))
+    async with TcpProxy.to_url(fog.services.amqp_url) as proxy:
+        worker = fog.start("worker", "app:site", services=replace(fog.services, amqp_url=proxy.url))
         await worker.line("before the cut")
         assert proxy.cut()
         (fog.folder / "cut").touch()

@@ -1,4 +1,4 @@
-"""Run real RabbitMQ, Redis and PostgreSQL servers on this machine for development and tests.
+"""Run real RabbitMQ, Redis, PostgreSQL and Mosquitto servers on this machine for development and tests.
 
 From a shell, use ``python -m tests.services start | stop | status | run -- COMMAND``. In an asyncio test::
 
@@ -12,6 +12,7 @@ fails to start. `skip_or_fail` turns `ServiceUnavailable` into a skip locally an
 """
 
 from tests.services.errors import ServiceFailed, ServiceUnavailable, service_url, skip_or_fail
+from tests.services.mosquitto import Mosquitto
 from tests.services.postgresql import PostgreSQL
 from tests.services.rabbitmq import RabbitMQ
 from tests.services.redis_server import RedisServer
@@ -19,6 +20,7 @@ from tests.services.server import Boot
 
 __all__ = [
     "Boot",
+    "Mosquitto",
     "PostgreSQL",
     "RabbitMQ",
     "RedisServer",

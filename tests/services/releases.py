@@ -70,6 +70,7 @@ OLD_REDIS = Release("Redis", "6.2", "redis:6.2")
 """The newest release that fogactors rejects."""
 
 POSTGRESQL = Release("PostgreSQL", "18", "postgres:18", package="postgresql")
+MOSQUITTO = Release("Mosquitto", "2.0", "eclipse-mosquitto:2.0", package="mosquitto")
 
 # Read this at import time, because some tests remove the FOGACTORS_ variables.
 _STORE = os.environ.get("FOGACTORS_TEST_STORE") or REDIS.name

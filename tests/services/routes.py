@@ -191,7 +191,7 @@ async def choose_route(release: Release) -> Route:
         require_privilege()
         if release.suite is None:
             programs = await ensure_conda(release.package or f"{release.product.lower()}-server", release.version)
-            return Chroot(Path("/"), release.user, f"{programs}:{_PATH}")
+            return Chroot(Path("/"), release.user, f"{programs}:{programs.with_name('sbin')}:{_PATH}")
         return Chroot(await ensure_root(release.suite), release.user)
 
 
