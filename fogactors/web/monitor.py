@@ -29,7 +29,7 @@ from fogactors.roles.sentinel.watcher import EVENTS_CHANNEL
 from fogactors.store import CLUSTER_MASTER, Store
 from fogactors.store.dlq import DeadLetterEntry
 from fogactors.tasks.client.tracker import Tracker
-from fogactors.tasks.commands import CommandClient, Enough
+from fogactors.tasks.commands import COMMAND_WAIT_S, CommandClient, Enough
 from fogactors.tasks.executor.inspection import Inspection, Signature
 from fogactors.tasks.history import HistoryWriter
 from fogactors.web.index import BUCKET_S, ROWS, TOTALS_S, Index, Paged
@@ -111,6 +111,8 @@ class Monitor:
         self._watched_until = -math.inf
         self._cancellations_at = -math.inf
         self._wake = anyio.Event()
+        self._inspected = anyio.Event()
+        """Set once `executors` has been updated since a page was opened."""
         self._states: dict[str, str] = {}
         self._dead_letters: dict[object, DeadLetterPage] = {}
         self._scanning = anyio.Lock()
@@ -130,12 +132,13 @@ class Monitor:
         return anyio.current_time() < self._watched_until
 
     async def watch(self) -> None:
-        """Record that a page is open. If no page was open before, wait briefly for the history to catch up."""
+        """Record that a page is open. If no page was open before, wait briefly for the view to catch up."""
         was_watched, self._watched_until = self._is_watched, anyio.current_time() + UNWATCHED_S
         if not was_watched:
             self._wake.set()
-            self._wake, self.caught_up = anyio.Event(), anyio.Event()
-            with anyio.move_on_after(CATCH_UP_S):
+            self._wake, self.caught_up, self._inspected = anyio.Event(), anyio.Event(), anyio.Event()
+            with anyio.move_on_after(COMMAND_WAIT_S + CATCH_UP_S):
+                await self._inspected.wait()
                 await self.caught_up.wait()
 
     # -- Background polling
@@ -206,7 +209,9 @@ class Monitor:
         return found
 
     async def _inspect(self) -> None:
-        self.executors = await self._ask("inspect", Inspection)
+        if self._is_watched:  # Every worker receives this command and replies, even over a metered link.
+            self.executors = await self._ask("inspect", Inspection)
+            self._inspected.set()
 
     async def _read_history(self) -> None:
         while self._is_watched or not self._is_guest:
@@ -223,6 +228,8 @@ class Monitor:
             self._cancellations_at = anyio.current_time() + UNWATCHED_S
             await self.index.mark_cancelled(await self.store.cancelled())
         if self.errors or self.snapshot is None or self.snapshot.queues is None:
+            return
+        if not (self._is_watched and self._inspected.is_set()):
             return
         executors = [each for _, _, each in self.executors]
         await self.index.compare(
