@@ -278,6 +278,7 @@ class Subscriber(ConcurrentConsumer):
         self._slots = anyio.Semaphore(spec.concurrency)
         self._isolation = anyio.Lock()
         self._has_dead_lettered = False
+        self._has_received = False
         self._next_mismatch_report = -math.inf
         self._in_progress: dict[str, anyio.Event] = {}
 
@@ -293,6 +294,7 @@ class Subscriber(ConcurrentConsumer):
         await self.consume(self._queue, self.put, spec.prefetch)
 
     async def on_message(self, message: Delivery) -> None:
+        self._has_received = True
         self.start_job(self._work, message)
 
     async def monitor(self) -> None:
@@ -303,6 +305,9 @@ class Subscriber(ConcurrentConsumer):
         spec, limit = self._spec, self._options.max_length
         while limit and (spec.is_ours or not spec.queue):
             await anyio.sleep(self._options.depth_poll_s)
+            if not (self._has_received or self._slots.value < spec.concurrency):
+                continue  # The subscriber would not be idle if the queue had messages.
+            self._has_received = False
             with suppress(BusError):
                 if (ready := (await self.bus.inspect(self._queue)).ready) >= limit:
                     spec.stats.full = total = spec.stats.full + 1
