@@ -503,6 +503,7 @@ class NodeMetrics(Struct, kw_only=True, omit_defaults=True):
     """A periodic metrics report from a node.
 
     It contains the node's load over the last `window_s` seconds, the load of each tier, and the process's counters.
+    The next report is due after `interval_s` seconds. That field is 0 in a final report and in older versions.
     """
 
     schema: str = _schema("metrics/1")
@@ -517,6 +518,7 @@ class NodeMetrics(Struct, kw_only=True, omit_defaults=True):
     clock_skew_s: Number = 0.0
     tiers: list[TierLoad] = []
     process: ProcessTotals | None = None
+    interval_s: Number = 0.0
 
 
 Command = Literal[

@@ -70,10 +70,12 @@ groups:
 
       - alert: FogactorsHeartbeatMissing
         # A process that shuts down normally marks its last report. The last clause suppresses this alert while no
-        # process is reporting, because FogactorsNoReports covers that case.
+        # process is reporting, because FogactorsNoReports covers that case. A restarted sink does not list a process
+        # until its next report, so the third clause allows more time for processes that report rarely.
         expr: >-
           group by (node, role) (last_over_time(fogactors_process_stopped[1h]) == 0)
           unless group by (node, role) (fogactors_process_stopped)
+          unless group by (node, role) (last_over_time(fogactors_report_interval_seconds[15m]) > 30)
           and on () group(fogactors_process_stopped)
         for: 1m
         labels: {severity: critical}

@@ -67,12 +67,14 @@ class ReportsCollector(Collector):
         yield from _tiers(alive)
         yield from _queues(alive)
         age = GaugeMetricFamily("fogactors_report_age_seconds", "Time since the process's last report", labels=PROCESS)
+        interval = GaugeMetricFamily("fogactors_report_interval_seconds", "Time between reports", labels=PROCESS)
         for seen in alive:
+            interval.add_metric(seen.labels, seen.report.interval_s)
             age.add_metric(seen.labels, self._reports.age_s(seen))
         taken = CounterMetricFamily("fogactors_sink_reports", "Reports received by this sink", labels=("outcome",))
         for outcome, count in self._reports.counts.items():
             taken.add_metric((outcome,), count)
-        yield from (age, taken)
+        yield from (age, interval, taken)
 
 
 def _nodes(alive: list[ReceivedReport]) -> Iterator[Metric]:

@@ -169,6 +169,22 @@ tests:
             value: 1
       - {expr: ALERTS, eval_time: 80m, exp_samples: []}
 
+  - name: the sink restarts between the reports of a metered worker, which later crashes
+    interval: 1m
+    input_series:
+      - *reports
+      - *reaper
+      - {series: 'fogactors_process_stopped{node="edge-1",role="tier-executor",process="7"}', values: '0x90'}
+      - {series: 'fogactors_process_stopped{node="far",role="tier-executor",process="7"}', values: '0x10 stale _x9 0x10 stale'}
+      - {series: 'fogactors_report_interval_seconds{node="far",role="tier-executor",process="7"}', values: '600x10 stale _x9 600x10 stale'}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 20m, exp_samples: []}
+      - expr: ALERTS
+        eval_time: 50m
+        exp_samples:
+          - labels: 'ALERTS{alertname="FogactorsHeartbeatMissing",alertstate="firing",severity="critical",node="far",role="tier-executor"}'
+            value: 1
+
   - name: Redis is down
     interval: 1m
     input_series:

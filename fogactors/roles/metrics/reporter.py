@@ -136,6 +136,7 @@ class Reporter(Actor[Any]):
             load1=round(psutil.getloadavg()[0], 2),
             tiers=[_tier_load(load) for load in await loads_of(self.ctx.system, self._executors)],
             process=process,
+            interval_s=0.0 if process.stopped else self._config.interval_s,
         )
         self._last = now
         return report

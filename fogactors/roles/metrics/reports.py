@@ -25,6 +25,8 @@ The limit is needed because any client can send reports, and each process adds a
 """
 MAX_BUCKETS: Final = 50
 """The maximum number of histogram buckets in a report. Each bucket adds a time series."""
+MAX_SILENT_S: Final = 3600.0
+"""The maximum time in seconds for which a report's own interval can keep its process listed."""
 REPLACED: Final = 8
 """The number of previous incarnations to remember for each process, so that their late reports can be ignored."""
 
@@ -62,7 +64,8 @@ class Reports:
         tiers: The tier names allowed in reports. Names become labels, so arbitrary names would create an unbounded
             number of series.
         queues: The queue names allowed in reports.
-        silent_s: The number of seconds without a report after which a process is considered stopped.
+        silent_s: The number of seconds without a report after which a process is considered stopped. A process that
+            reports less often is given three of its own intervals.
         clock: Returns the current time in seconds.
     """
 
@@ -95,7 +98,7 @@ class Reports:
         if process is None or not self._is_ours(report, process):
             return self.reject()
         key = (report.node, report.role, process.id)
-        alive = {each: seen for each, seen in self._seen.items() if now - seen.at < self._silent_s}
+        alive = {each: seen for each, seen in self._seen.items() if self._is_alive(seen, now)}
         known = alive.get(key)
         if known is None and len(alive) >= MAX_PROCESSES:
             return self.reject()
@@ -121,11 +124,14 @@ class Reports:
     def alive(self) -> list[ReceivedReport]:
         """Return the latest report of each live process, in a stable order. This is thread-safe."""
         now = self._clock()
-        return [seen for _, seen in sorted(self._seen.items()) if now - seen.at < self._silent_s]
+        return [seen for _, seen in sorted(self._seen.items()) if self._is_alive(seen, now)]
 
     def age_s(self, seen: ReceivedReport) -> float:
         """Return the number of seconds since a report arrived."""
         return self._clock() - seen.at
+
+    def _is_alive(self, seen: ReceivedReport, now: float) -> bool:
+        return now - seen.at < max(self._silent_s, min(3 * seen.report.interval_s, MAX_SILENT_S))
 
     def _is_ours(self, report: NodeMetrics, process: ProcessTotals) -> bool:
         tiers = [each.tier for each in report.tiers]

@@ -56,6 +56,17 @@ def test_latest_report_of_each_process_is_kept(kept):
     ]
 
 
+@pytest.mark.parametrize(("interval_s", "listed_s"), [(0, 30), (600, 1800), (1e9, 3600)])
+def test_process_stays_listed_for_three_of_its_own_intervals(kept, clock, interval_s, listed_s):
+    rare = report()
+    rare.interval_s = interval_s
+    kept.take(rare)
+    clock.now = listed_s - 1
+    assert kept.alive()
+    clock.now = listed_s
+    assert not kept.alive()
+
+
 def test_older_report_does_not_decrease_counters(kept):
     assert kept.take(report(seq=5)) == "accepted"
     assert kept.take(report(seq=5)) == "stale"
