@@ -487,7 +487,7 @@ class Member:
         return [
             *self._listen(SENTINEL_PORT),
             "protected-mode no",
-            "tcp-keepalive 30",
+            "tcp-keepalive 300",
             f'aclfile "{self._write("sentinel.acl", users)}"',
             # Swarm gives every container a new address, and the TLS certificate lists names.
             "sentinel resolve-hostnames yes",
