@@ -3,6 +3,9 @@
 from dataclasses import dataclass
 from typing import Final
 
+METERED_IDLE_S: Final = 300
+"""The minimum interval of an idle process's polls, pings and store keepalives on a metered link, in seconds."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Timings:
@@ -10,6 +13,9 @@ class Timings:
 
     Components receive this object through their role context, executor configuration or session.
     """
+
+    is_metered: bool = False
+    """Whether the broker and the store are reached over a metered link, as set by `[node] link`."""
 
     store_timeout_s: float = 1.0
     """Timeout for non-essential store calls, where the caller can continue without a reply."""
@@ -144,6 +150,10 @@ class Timings:
 
     The store may be briefly unavailable because deploying the stack restarts Redis and the brokers at the same time.
     """
+
+    def idle_s(self, interval_s: float) -> float:
+        """Return the interval for a request that even an idle process repeats. A metered link lengthens it."""
+        return max(interval_s, METERED_IDLE_S) if self.is_metered else interval_s
 
 
 DEFAULT_TIMINGS: Final = Timings()

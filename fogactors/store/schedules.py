@@ -10,17 +10,21 @@ schedule in the meantime (compare-and-swap). The scheduling rules are in `fogact
 | `fog:schedule:ids` | sorted set | All schedule IDs, in alphabetical order |
 | `fog:schedule:failing` | sorted set | The IDs of the schedules for which `Schedule.is_failing` is true |
 | `fog:attempt:threads:<task id>` | set | The stuck threads of a run, which keep it unfinished even if it has a result |
+
+Workers sleep until the earliest wake time. A client that sets an earlier wake time notifies them on the channel
+`fog:schedule:wake:<service>`.
 """
 
 from __future__ import annotations
 
+from contextlib import AbstractAsyncContextManager
 from typing import Final, Literal
 
 from msgspec import Raw, Struct
 
 from fogactors.messages import UTC, Priority, TaskState
 from fogactors.store.budget import BUDGET, KEY_BYTES
-from fogactors.store.transport import LuaScript, Operations, ttl_ms
+from fogactors.store.transport import LuaScript, Notifications, Operations, ttl_ms
 from fogactors.wire.codec import decode, encode
 
 Missed = Literal["once", "all", "skip"]
@@ -99,6 +103,7 @@ class Schedule(Struct, kw_only=True, omit_defaults=True):
         wake: When a worker must next process the schedule.
         declared: When a worker last confirmed that its code or settings contain this definition, or `None` if the
             schedule was added at run time.
+        extension_s: The additional time in seconds for which `declared` is valid, if that worker confirms it rarely.
         next_due: The earliest due time that no worker has claimed. It never expires, so catching up after an outage
             cannot repeat a run.
         requested: When an extra run was requested. It is reset to `None` when that run is submitted.
@@ -120,6 +125,7 @@ class Schedule(Struct, kw_only=True, omit_defaults=True):
     wake: UTC
     definition: Definition
     declared: UTC | None = None
+    extension_s: float = 0.0
     is_paused: bool = False
     next_due: UTC
     requested: UTC | None = None
@@ -170,7 +176,8 @@ return found
 """)
 
 _SWAP: Final = LuaScript(f"""{BUDGET}
--- KEYS: state, wake, ids, failing. ARGV: id, old revision, new revision (empty: delete), body, wake, `is_failing`.
+-- KEYS: state, wake, ids, failing. ARGV: id, old revision, new revision (empty: delete), body, wake, `is_failing`,
+-- and whether to notify the workers.
 -- Returns 0 if another client has changed the schedule. The new revision is also accepted, because the script is
 -- retried if its reply is lost.
 local known = redis.call('HGET', KEYS[1], 'revision') or ''
@@ -190,6 +197,7 @@ else
   redis.call('ZADD', KEYS[3], 0, ARGV[1])
 end
 if ARGV[6] == '1' then redis.call('ZADD', KEYS[4], 0, ARGV[1]) else redis.call('ZREM', KEYS[4], ARGV[1]) end
+if ARGV[7] == '1' then redis.pcall('PUBLISH', KEYS[2], '') end -- The ACL of an earlier version denies this command.
 return 1
 """)
 
@@ -208,17 +216,22 @@ class ScheduleStore(Operations):
         body = await self.transport.run("read a schedule", _GET, [_STATE + schedule_id], [])
         return decode(body, Schedule) if body else None
 
-    async def swap(self, schedule_id: str, revision: str, new: Schedule | None) -> bool:
+    async def swap(self, schedule_id: str, revision: str, new: Schedule | None, *, notify: bool = False) -> bool:
         """Replace a schedule if it still has the given revision, and return whether the store now holds `new`.
 
         Pass an empty `revision` to create the schedule, or `None` as `new` to delete it. This method is idempotent.
+        With `notify`, a successful write also notifies the clients that `listen`.
 
         Raises:
             StoreFull: The schedule is new, and schedules have reached their share of the memory.
         """
         keys = [_STATE + schedule_id, _WAKE + service_of(schedule_id), _IDS, _FAILING]
-        content = [""] if new is None else [new.revision, encode(new), new.wake.timestamp(), int(new.is_failing)]
+        content = [new.revision, encode(new), new.wake.timestamp(), int(new.is_failing), int(notify)] if new else [""]
         return bool(await self.transport.run("write a schedule", _SWAP, keys, [schedule_id, revision, *content]))
+
+    def listen(self, service: str) -> AbstractAsyncContextManager[Notifications]:
+        """Subscribe to the notifications that one of a service's schedules is new or has an earlier wake time."""
+        return self.transport.listen(_WAKE + service)
 
     async def upcoming(self, service: str, until: float, limit: int) -> list[tuple[float, str]]:
         """Return `(wake, id)` for each schedule in a service that is due by the Unix time `until`, earliest first."""

@@ -185,7 +185,7 @@ _MANAGE_DEAD_LETTERS: Final = (
     "~fog:hold:* +exists +smembers +lpop +srem +unlink",
     "~fog:flow:* +pttl",
 )
-_SCHEDULES: Final = "~fog:schedule:* +hget +zrange +del +hset +zadd +zrem"
+_SCHEDULES: Final = "~fog:schedule:* +hget +zrange +del +hset +zadd +zrem &fog:schedule:wake:* +publish"
 _PLACEMENTS: Final = "~fog:placements:* +smembers +sadd"
 _ADMINISTER: Final = (
     # These selectors allow every command that the other roles use, plus inspection and backup commands. No role may
@@ -271,7 +271,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         read=(CONTROL, TASK_CONTROL, TASK_QUEUES),
         declares=(WORK_PREFIX, due_queue(WORK_PREFIX)),
         control=True,
-        redis=(*_EXECUTE, *_AWAIT_RESULTS, _CANCEL, _SCHEDULES, _PLACEMENTS),
+        redis=(*_EXECUTE, *_AWAIT_RESULTS, _CANCEL, _SCHEDULES, "&fog:schedule:wake:* +subscribe", _PLACEMENTS),
     ),
     "event-publisher": Grant(write=(EVENTS,)),
     "event-subscriber": Grant(

@@ -2,6 +2,7 @@
 
 from datetime import UTC, datetime, timedelta
 
+import anyio
 import pytest
 from msgspec import Raw
 from msgspec.structs import replace
@@ -66,3 +67,10 @@ async def test_schedule_ids_are_paginated(store):
         await store.schedules.swap(each, "", stored(each, "a"))
     assert await store.schedules.ids("", 2) == ["a/a", "a/b"]
     assert await store.schedules.ids("a/b", 2) == ["b/a"]
+
+
+async def test_swap_can_notify_workers(store, other):
+    async with other.schedules.listen("shop") as notifications:
+        await store.schedules.swap(ID, "", stored(ID, "a"), notify=True)
+        with anyio.fail_after(30):
+            await anext(notifications)

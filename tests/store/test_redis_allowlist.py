@@ -82,6 +82,10 @@ ALLOWED = {
         "operator dlq-reaper": "hmget zcard zcount zrange zrank",
     },
     "fog:schedule:ids": {"task-submitter task-worker operator": "del hget hset zadd zrange zrem"},
+    "fog:schedule:wake:a": {
+        "task-submitter task-worker operator": "del hget hset publish zadd zrange zrem",
+        "task-worker": "subscribe",
+    },
     "fog:schedule:state:a/b": {
         "task-submitter task-worker operator": "del hget hset zadd zrange zrem",
         "dlq-reaper": "pttl",

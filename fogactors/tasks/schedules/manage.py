@@ -14,7 +14,7 @@ from fogactors.errors import ScheduleError, StoreError, StoreUnavailable, WireEr
 from fogactors.store import Store
 from fogactors.store.breaker import is_corrupt
 from fogactors.store.schedules import Definition, Schedule, ScheduleRun
-from fogactors.tasks.schedules.rules import DECLARATION, define, run_id, wake_time
+from fogactors.tasks.schedules.rules import declared_for, define, run_id, wake_time
 from fogactors.tasks.schedules.timing import describe, next_due
 
 S = TypeVar("S", bound=Schedule | None)
@@ -223,7 +223,8 @@ class ScheduleClient:
                 return new
             if new is not None:
                 new.revision, new.wake = secrets.token_hex(8), wake_time(new, now)
-            if await self._store.schedules.swap(schedule_id, old.revision if old else "", new):
+            is_sooner = new is not None and (old is None or new.wake < old.wake)
+            if await self._store.schedules.swap(schedule_id, old.revision if old else "", new, notify=is_sooner):
                 return new
         raise StoreUnavailable(f"cannot change schedule {schedule_id}: too many concurrent changes; retry later")
 
@@ -243,5 +244,5 @@ def no_schedule(schedule_id: str) -> ScheduleError:
 
 
 def _check_undeclared(schedule: Schedule | None, now: datetime) -> None:
-    if schedule is not None and schedule.declared is not None and now < schedule.declared + DECLARATION:
+    if schedule is not None and schedule.declared is not None and now < schedule.declared + declared_for(schedule):
         raise ScheduleError(f"schedule {schedule.id} is declared in a worker's code or settings; change it there")

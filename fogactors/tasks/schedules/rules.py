@@ -288,6 +288,11 @@ def _startable(schedule: Schedule) -> tuple[datetime, ...]:
     return () if unfinished(schedule) else ready[:1]
 
 
+def declared_for(schedule: Schedule) -> timedelta:
+    """Return how long a schedule's declaration lasts after a worker has confirmed it."""
+    return DECLARATION + timedelta(seconds=schedule.extension_s)
+
+
 def wake_time(schedule: Schedule, now: datetime) -> datetime:
     """Return the time at which a worker must next process the schedule."""
     if schedule.outbox and schedule.last is not None:
@@ -298,7 +303,7 @@ def wake_time(schedule: Schedule, now: datetime) -> datetime:
     if unfinished(schedule):
         times.append(now + CHECK_RESULT)
     if schedule.declared is not None:
-        times.append(schedule.declared + DECLARATION)
+        times.append(schedule.declared + declared_for(schedule))
     if schedule.mismatch is not None:
         times.append(schedule.mismatch.confirmed + DECLARATION)
     return min(times)

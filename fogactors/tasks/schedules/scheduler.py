@@ -1,6 +1,7 @@
 """The scheduler, which runs in every worker of a service.
 
-There is no leader: the first worker to write to the store claims a run.
+There is no leader: the first worker to write to the store claims a run. Each worker sleeps until the next schedule is
+due, and the store notifies it if another client makes a schedule due sooner.
 
 During a deploy, workers may have different schedules in their code. Each worker stores its definitions when it starts,
 and submits runs only if the stored definition matches its own. It also confirms its definitions periodically. If no
@@ -30,6 +31,7 @@ from msgspec.structs import asdict, replace
 
 from fogactors.bus.base import Bus
 from fogactors.core import Actor, StopRequested
+from fogactors.core.scopes import move_on_when
 from fogactors.errors import FogError, NoTierFits, ScheduleError, StoreError, StoreUnavailable, UnknownTask, WireError
 from fogactors.messages import ErrorInfo, TaskResult
 from fogactors.store import PAUSED_QUEUES, RESULT_TTL_S, Store
@@ -54,12 +56,16 @@ from fogactors.tasks.schedules.rules import (
 )
 from fogactors.tasks.schedules.timing import describe
 from fogactors.tasks.task import Registry
+from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.codec import decode
 
 POLL_S: Final = 1.0
-"""How often to poll the store for schedules that other clients have changed, in seconds."""
+"""How often to poll the store while notifications are unavailable or a schedule is overdue, in seconds."""
 CONFIRM: Final = DECLARATION / 4
-"""The interval at which a worker confirms in the store that its schedule definitions are still in use."""
+"""The interval at which a worker confirms in the store that its schedule definitions are still in use.
+
+A worker on a metered link confirms them less often, and extends their lifetime by the difference.
+"""
 CONCURRENCY: Final = 8
 """The maximum number of schedules that a worker advances concurrently."""
 MAX_COPIES: Final = 1000
@@ -82,6 +88,7 @@ class Scheduler:
         result_ttl_s: How long to keep the result of a run that the scheduler cancels or fails, in seconds.
         is_draining: A function that returns whether the worker is shutting down. A draining worker only records the
             outcomes of its runs.
+        timings: The timings, which specify whether the link is metered.
     """
 
     service: str
@@ -95,8 +102,10 @@ class Scheduler:
     time_limit_s: float
     result_ttl_s: float = RESULT_TTL_S
     is_draining: Callable[[], bool] = lambda: False
+    timings: Timings = DEFAULT_TIMINGS
 
     def __post_init__(self) -> None:
+        self._confirm_every = timedelta(seconds=self.timings.idle_s(CONFIRM.total_seconds()))
         self._unstored = set(self.declared)
         self._failing: set[str] = set()
         self._confirmed: datetime | None = None
@@ -150,7 +159,7 @@ class Scheduler:
             # A schedule that is due according to its copy has either been changed or been lost.
             due = {*finished, *self._unstored, *woken, *(id_ for id_, it in self._copies.items() if it.wake <= now)}
             due |= await self._list_unchecked()
-            if self._confirmed is None or abs(now - self._confirmed) >= CONFIRM:
+            if self._confirmed is None or abs(now - self._confirmed) >= self._confirm_every:
                 await self._refresh_copies()
                 self._confirmed = now
                 due.update(self.declared, self._mismatches)
@@ -189,6 +198,18 @@ class Scheduler:
         await self.submitter.write_history()
         after = (await self.client.now()).timestamp()
         return max(0.0, min([POLL_S, *(wake - after for wake in wakes)]))
+
+    async def idle_s(self) -> float:
+        """Return the number of seconds until a tick is needed, provided that no other client changes a schedule."""
+        if self._confirmed is None or self._failing or self._listed_until is not None:
+            return POLL_S
+        until = min([self._confirmed + self._confirm_every, *(each.wake for each in self._copies.values())]).timestamp()
+        try:
+            first = await self.store.schedules.upcoming(self.service, until, 1)
+            rest_s = (first[0][0] if first else until) - (await self.client.now()).timestamp()
+        except StoreError:
+            return POLL_S
+        return min(rest_s, self._confirm_every.total_seconds()) if rest_s > 0 else POLL_S
 
     async def _list_unchecked(self) -> set[str]:
         """Return `_unchecked`, after adding one page of IDs. Paging keeps a long list from delaying the due runs."""
@@ -307,17 +328,20 @@ class Scheduler:
     ) -> Schedule | None:
         """Reconcile a stored schedule with this worker's definitions. Return its new state, or `None` to remove it."""
         mine, declared = self.declared.get(schedule_id), stored and stored.declared
-        is_abandoned = declared is not None and now >= max(declared, since) + DECLARATION
+        lifetime = rules.declared_for(stored) if stored else DECLARATION
+        is_abandoned = declared is not None and now >= max(declared, since) + lifetime
         if mine is None:
             if stored is None or not is_abandoned:
                 return stored
             rules.skip_until(stored, now, events)
             events.append(ScheduleChanged(schedule=schedule_id, change="removed because no worker declares it"))
             return None
-        applies_since = None
+        applies_since, extension = None, self._confirm_every - CONFIRM
         if stored is not None and declared is not None:
             if stored.definition == mine:
-                stored.declared = now if now >= declared + CONFIRM else declared
+                # Skip the write if it would barely extend the declaration, or would shorten another worker's extension.
+                if now + DECLARATION + extension >= declared + lifetime + CONFIRM:
+                    stored.declared, stored.extension_s = now, extension.total_seconds()
                 return stored
             if schedule_id not in self._unstored:
                 if not (is_abandoned or self._is_unattended(stored, now)):
@@ -328,7 +352,7 @@ class Scheduler:
         if stored is not None and (reason := self._explain(stored.definition.task)):
             stored.mismatch = Mismatch(reason, now)  # This marks an unfinished run as stranded.
         schedule = rules.define(stored, schedule_id, mine, now, applies_since)
-        schedule.declared, schedule.mismatch = now, None
+        schedule.declared, schedule.extension_s, schedule.mismatch = now, extension.total_seconds(), None
         return schedule
 
     def _is_unattended(self, schedule: Schedule, now: datetime) -> bool:
@@ -470,7 +494,7 @@ class Scheduler:
 
 
 class SchedulerActor(Actor[Any]):
-    """An actor that calls `Scheduler.tick` periodically.
+    """An actor that calls `Scheduler.tick` when a schedule is due or the store sends a notification.
 
     It also calls `tick` when a run finishes on this worker, so that the next run can start without delay.
     """
@@ -480,6 +504,7 @@ class SchedulerActor(Actor[Any]):
         self._prefix = f"{scheduler.service}/"
         self._finished: set[str] = set()
         self._woken = anyio.Event()
+        self._is_listening = False
 
     async def on_start(self) -> None:
         self._scheduler.reset_timeouts()
@@ -491,7 +516,8 @@ class SchedulerActor(Actor[Any]):
         try:
             async with anyio.create_task_group() as group:
                 group.start_soon(self._tick_forever)
-                await self.ctx.wait_stop()
+                async with move_on_when(self.ctx.wait_stop):
+                    await self._listen()
                 self._woken.set()
                 group.cancel_scope.deadline = anyio.current_time() + GRACE_S
         finally:
@@ -503,8 +529,21 @@ class SchedulerActor(Actor[Any]):
         while self._finished or not self.ctx.stop_requested:
             finished, self._finished, self._woken = self._finished, set(), anyio.Event()
             wait_s = await self._scheduler.tick(finished)
+            if wait_s >= POLL_S and self._is_listening and not self._woken.is_set():
+                wait_s = await self._scheduler.idle_s()
             with anyio.move_on_after(0 if self.ctx.stop_requested else wait_s):
                 await self._woken.wait()
+
+    async def _listen(self) -> None:
+        while True:
+            with suppress(StoreError):  # The store is unavailable, or has the Redis ACL of an earlier version.
+                async with self._scheduler.store.schedules.listen(self._scheduler.service) as notifications:
+                    self._is_listening = True
+                    async for _ in notifications:
+                        self._woken.set()
+            self._is_listening = False
+            self._woken.set()  # Fall back to polling.
+            await anyio.sleep(CONFIRM.total_seconds())
 
     def _on_task_finished(self, event: Any) -> None:
         if event.task_id.startswith(self._prefix):
