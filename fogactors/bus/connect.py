@@ -13,6 +13,7 @@ from fogactors.bus.base import Bus
 from fogactors.bus.embedded.client import MemoryBus
 from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.errors import ConfigError
+from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.url import MEMORY
 
 if TYPE_CHECKING:
@@ -26,18 +27,19 @@ _shared: Final[RunVar[dict[str, Connector]]] = RunVar("fogactors shared connecti
 
 
 @contextmanager
-def sharing_connections(url: str, name: str) -> Generator[None]:
+def sharing_connections(url: str, name: str, timings: Timings) -> Generator[None]:
     """Share one pair of connections among all clients for `url` that are created in this block and event loop.
 
     Args:
         url: The broker URL. A `memory://` URL is ignored, because its connections cost nothing.
         name: The connection name that the broker shows in place of the individual client names.
+        timings: The timings, which specify whether the link is metered.
     """
     connectors: dict[str, Connector] = {}
     if url.startswith(_AMQP):
         from fogactors.bus.amqp.connector import Connector  # This import is slow, and `memory://` does not need it.
 
-        connectors[url] = Connector(url, name)
+        connectors[url] = Connector(url, name, is_metered=timings.is_metered)
     token = _shared.set(connectors)
     try:
         yield
@@ -45,7 +47,7 @@ def sharing_connections(url: str, name: str) -> Generator[None]:
         _shared.reset(token)
 
 
-def create_bus(url: str, name: str, max_payload: int) -> Bus:
+def create_bus(url: str, name: str, max_payload: int, timings: Timings = DEFAULT_TIMINGS) -> Bus:
     """Create a broker client without connecting it.
 
     Args:
@@ -53,6 +55,7 @@ def create_bus(url: str, name: str, max_payload: int) -> Bus:
         name: The connection name that the broker shows, unless `sharing_connections` applies.
         max_payload: The size limit for application messages, in bytes. The caller enforces it. The bus itself accepts
             larger messages, because a dead letter contains the original message in base64.
+        timings: The timings, which specify whether the link is metered.
 
     Raises:
         ConfigError: The URL is invalid.
@@ -64,7 +67,14 @@ def create_bus(url: str, name: str, max_payload: int) -> Bus:
         raise ConfigError("the broker URL must start with amqp://, amqps:// or memory://")
     from fogactors.bus.amqp import AmqpBus  # This import is slow, and `memory://` does not need it.
 
-    return AmqpBus(url, name=name, max_body=max_body, max_payload=max_payload, connector=_shared.get().get(url))
+    return AmqpBus(
+        url,
+        name=name,
+        max_body=max_body,
+        max_payload=max_payload,
+        is_metered=timings.is_metered,
+        connector=_shared.get().get(url),
+    )
 
 
 async def close_bus(bus: Bus) -> None:

@@ -418,7 +418,7 @@ async def _serve(
     async with background(stopping.watch_signals):
         with (
             probing(settings.probe.host, settings.probe.port, dead_s=settings.heartbeat.loop_dead_s) as health,
-            sharing_connections(settings.bus.url, f"{settings.node.name}/{process}"),
+            sharing_connections(settings.bus.url, f"{settings.node.name}/{process}", settings.timings),
         ):
             async with (
                 hosting(settings, hosted, state.config),

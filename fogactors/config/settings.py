@@ -19,12 +19,16 @@ from fogactors.config.load import dotted, load_tables, override, setting_error
 from fogactors.config.tables import ExchangeSettings, QueueSettings, Tables, TlsSettings
 from fogactors.config.topology import Conflict, task_queues, topology_conflicts
 from fogactors.errors import ConfigError
+from fogactors.timings import Timings
 from fogactors.wire.access import ACCESS_ROLES, AccessRole, User
 from fogactors.wire.url import MEMORY, REDIS_SCHEMES, is_redis_url, parse_redis_url, with_quoted_login
 
 DEFAULT_FILE: Final = "actors.toml"
 URL_VARIABLE: Final = "FOGACTORS_URL"
 """The environment variable that specifies both the broker and the store for a client."""
+METERED_HEARTBEAT_S: Final = 180.0
+METERED_METRICS_S: Final = 600.0
+METERED_WATCHDOG_S: Final = 600.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,6 +63,11 @@ class Settings(Tables):
     def uses_up(self) -> bool:
         """Whether the URLs point to `fogactors up`, which serves its store on the broker's port."""
         return self.store.url.startswith("amqp")
+
+    @property
+    def timings(self) -> Timings:
+        """The internal timings for `[node] link`. The link does not apply to a broker inside this process."""
+        return Timings(is_metered=self.node.link == "metered" and not self.bus.is_embedded)
 
     def source(self, key: str) -> str:
         """Return where the value of a dotted key comes from."""
@@ -98,7 +107,7 @@ def load(path: Path | None, env: Mapping[str, str], *, default_ok: bool) -> Sett
         # If any of the conflicting keys was set explicitly, report where that key was set.
         source = next((found for key in keys if (found := settings.source(key)) != "default"), str(path or "default"))
         raise setting_error(source, keys[0], text)
-    return _with_complete_urls(settings)
+    return _with_link_defaults(_with_complete_urls(settings))
 
 
 def with_urls(env: Mapping[str, str], *, bus: str | None = None, store: str | None = None) -> dict[str, str]:
@@ -123,6 +132,26 @@ def _with_url(settings: Settings, url: str) -> Settings:
     changes: dict[str, Any] = {table: replace(getattr(settings, table), url=url) for table in unnamed}
     sources = {f"{table}.url": URL_VARIABLE for table in unnamed}
     return replace(settings, **changes, provenance=MappingProxyType({**settings.provenance, **sources}))
+
+
+def _with_link_defaults(settings: Settings) -> Settings:
+    """Replace the default intervals with longer ones if the link is metered. Explicit settings are kept."""
+    if not settings.timings.is_metered:
+        return settings
+    # The heartbeat's interval and time to live follow each other, so that setting only one cannot make a node expire.
+    has_ttl = settings.source("heartbeat.ttl_s") != "default"
+    interval_s = settings.heartbeat.ttl_s / 3 if has_ttl else METERED_HEARTBEAT_S
+    settings = _with_default(settings, "heartbeat.interval_s", interval_s)
+    settings = _with_default(settings, "heartbeat.ttl_s", 3 * settings.heartbeat.interval_s)
+    settings = _with_default(settings, "metrics.interval_s", METERED_METRICS_S)
+    return _with_default(settings, "executor.watchdog_s", METERED_WATCHDOG_S)
+
+
+def _with_default(settings: Settings, key: str, value: float) -> Settings:
+    if settings.source(key) != "default":
+        return settings
+    table, name = key.split(".")
+    return replace(settings, **{table: replace(getattr(settings, table), **{name: value})})
 
 
 def _with_complete_urls(settings: Settings) -> Settings:

@@ -41,6 +41,7 @@ from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
 from fogactors.tasks.times import UNKNOWN_FOR_S
 from fogactors.tasks.tracing import causation_id
 from fogactors.tasks.tracing import correlation_id as current_correlation
+from fogactors.timings import DEFAULT_TIMINGS
 from fogactors.wire.codec import encode
 from fogactors.wire.topology import EVENTS, EVENTS_MAX_LENGTH
 from fogactors.wire.url import MEMORY
@@ -146,7 +147,8 @@ class EventBus(Connected, EventBusOptions):
     async def _open(self, stack: AsyncExitStack) -> Session:
         self._numbers = itertools.count(1)
         self._subscriptions: dict[str, Subscription] = {}
-        self._store = create_store(self.store, f"{self.source}-events")
+        timings = self.broker.timings if isinstance(self.broker, Session) else DEFAULT_TIMINGS
+        self._store = create_store(self.store, f"{self.source}-events", timings)
         if self._store is not None:
             stack.push_async_callback(close_store, self._store)
             try:

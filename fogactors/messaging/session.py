@@ -108,6 +108,7 @@ class Session:
         timeout: float = 10.0,
         max_body: int = MAX_BODY,
         events: Events | None = None,
+        timings: Timings = DEFAULT_TIMINGS,
     ) -> AsyncGenerator[Session]:
         """Connect to a broker. On exit, stop the actors in reverse order and disconnect.
 
@@ -119,6 +120,7 @@ class Session:
             timeout: Seconds to wait for the broker. Defaults to 10.
             max_body: The maximum size of a message, in bytes. Defaults to 1 MiB.
             events: The destination for all telemetry events. If it is omitted, failures are logged.
+            timings: Internal timeouts and intervals.
 
         Yields:
             The connected session.
@@ -134,13 +136,13 @@ class Session:
         async with AsyncExitStack() as stack:
             if broker.startswith(MEMORY):
                 await stack.enter_async_context(embedded_broker(broker).running())
-            bus = create_bus(broker, name, max_body)
+            bus = create_bus(broker, name, max_body, timings)
             await _connect(bus, timeout)
             actors = await stack.enter_async_context(ActorSystem(events=events))
             if events is None:
                 Log(lambda: bus.is_open).attach(actors.events)
             await actors.start(_recovering(_id(name), link_spec(bus, RECONNECT)))
-            yield cls(name, bus, actors, max_body)
+            yield cls(name, bus, actors, max_body, timings)
 
     async def publish(
         self, exchange: str, key: str, message: Message, *, mandatory: bool = True, timeout: float = PUBLISH_TIMEOUT_S

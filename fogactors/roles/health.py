@@ -16,6 +16,7 @@ from fogactors.core import Actor, ChildSpec, StopRequested, SupervisorSpec
 from fogactors.errors import FogError
 from fogactors.role_config import HeartbeatConfig
 from fogactors.store import Store
+from fogactors.timings import DEFAULT_TIMINGS, Timings
 
 Check = Callable[[], str | None]
 """A function that returns a short description of a problem, or `None` if there is no problem."""
@@ -86,12 +87,13 @@ def _run_check(check: Check) -> str:
 
 
 class StoreWatch(Actor[Any]):
-    """An actor that checks every two seconds whether the store accepts writes. It runs only if probes are configured.
+    """An actor that periodically checks whether the store accepts writes. It runs only if probes are configured.
 
     Polling is necessary because there is no persistent connection to monitor, and a full store still responds.
     """
 
-    def __init__(self, store: Store, health: Health, interval_s: float) -> None:
+    def __init__(self, store: Store, health: Health, interval_s: float, timings: Timings) -> None:
+        self._timings = timings
         self._interval_s = interval_s
         self._store = store
         self._health = health
@@ -108,12 +110,14 @@ class StoreWatch(Actor[Any]):
                 self._error = None
             except FogError as error:
                 self._error = str(error)
-            with anyio.move_on_after(self._interval_s):
+            with anyio.move_on_after(self._interval_s if self._error else self._timings.idle_s(self._interval_s)):
                 await self.ctx.wait_stop()
         raise StopRequested
 
 
-def store_watch(store: Store, health: Health, interval_s: float = 2.0) -> SupervisorSpec:
+def store_watch(
+    store: Store, health: Health, interval_s: float = 2.0, timings: Timings = DEFAULT_TIMINGS
+) -> SupervisorSpec:
     """Return the store check's supervision tree. It is separate so that a failing check cannot affect the roles."""
-    child = ChildSpec(id="store", factory=lambda: StoreWatch(store, health, interval_s))
+    child = ChildSpec(id="store", factory=lambda: StoreWatch(store, health, interval_s, timings))
     return SupervisorSpec(id="probe", exceeded="pause", children=(child,))

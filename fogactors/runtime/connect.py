@@ -42,7 +42,7 @@ from fogactors.store.connect import close_store, create_store, embedded_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.tiers import Tiers
-from fogactors.timings import DEFAULT_TIMINGS, Timings
+from fogactors.timings import Timings
 from fogactors.wire.topology import WORK_MAX_LENGTH, WORK_MAX_ON_DISK, Topology
 from fogactors.wire.url import is_redis_url, parse_redis_url
 
@@ -87,14 +87,16 @@ class Clients:
     def store(self) -> Store:
         """The store client, which connects on its first request."""
         if self._store is None:
-            self._store = create_store(self.settings.store.url, f"{self.settings.node.name}-{self._name}")
+            settings = self.settings
+            self._store = create_store(settings.store.url, f"{settings.node.name}-{self._name}", settings.timings)
             self._stack.push_async_callback(close_store, self._store)
         return self._store
 
     def create_bus(self, name: str) -> Bus:
         """Return an additional broker client, which the caller opens and closes."""
         bus = self.settings.bus
-        return create_bus(bus.url, name if bus.is_embedded else f"{self.settings.node.name}/{name}", bus.max_body_bytes)
+        name = name if bus.is_embedded else f"{self.settings.node.name}/{name}"
+        return create_bus(bus.url, name, bus.max_body_bytes, self.settings.timings)
 
     async def open_bus(self, timeout: float | None = None) -> Bus:
         """Return the broker client, making one connection attempt if it is not already connected.
@@ -162,7 +164,7 @@ def create_submitter(
     *,
     routes: TaskRoutes | None = None,
     now: Callable[[], datetime] | None = None,
-    timings: Timings = DEFAULT_TIMINGS,
+    timings: Timings | None = None,
 ) -> Submitter:
     """Return a `Submitter` for a service's tasks, or for `@task` functions if no service is given."""
     return Submitter(
@@ -177,7 +179,7 @@ def create_submitter(
         result_ttl_s=settings.store.result_ttl_s,
         history=settings.history.retention_s > 0,
         now=now,
-        timings=timings,
+        timings=timings or settings.timings,
     )
 
 

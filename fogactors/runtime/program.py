@@ -125,7 +125,7 @@ class Program:
             context = role_context(clients, registry, request_stop, health, service, tier, is_alone=is_alone)
             system = await stack.enter_async_context(ActorSystem(events=events))
             if health is not None and settings.probe.port:
-                await system.start(store_watch(context.store, health))
+                await system.start(store_watch(context.store, health, timings=context.timings))
             await system.start(up_tree(context, roles, (tier,), added_later))
             program = cls(settings, system, context, clients, tier)
             context.health.program = OK
@@ -164,6 +164,7 @@ class Program:
             time_limit_s=settings.tasks.time_limit_s,
             result_ttl_s=settings.store.result_ttl_s,
             is_draining=self._drain_started.is_set,
+            timings=context.timings,
         )
         tree = with_link(context, name, bus, ChildSpec(id="scheduler", factory=lambda: SchedulerActor(scheduler)))
         await root.ask(StartChild(tree), timeout=START_S)
@@ -247,6 +248,7 @@ def role_context(
         create_bus=clients.create_bus,
         create_pool=create_pool,
         executor=executor_configs(settings, store, service, is_alone=is_alone),
+        timings=settings.timings,
         heartbeat=settings.heartbeat,
         dlq=settings.dlq,
         history=settings.history,
@@ -279,5 +281,6 @@ def executor_configs(
         routes=routes_of(settings, service),
         feed=not service and settings.executor.feed == "each",
         history=settings.history.retention_s > 0,
+        timings=settings.timings,
         **values,
     )

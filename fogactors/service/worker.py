@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 
 def open_session(settings: Settings, name: str) -> AbstractAsyncContextManager[Session]:
     """Open a broker connection that reconnects automatically. See `Session.open`."""
-    bus = settings.bus
-    return Session.open(bus.url, f"{settings.node.name}-{name}", timeout=bus.boot_wait_s, max_body=bus.max_body_bytes)
+    bus, name = settings.bus, f"{settings.node.name}-{name}"
+    return Session.open(bus.url, name, timeout=bus.boot_wait_s, max_body=bus.max_body_bytes, timings=settings.timings)
 
 
 @asynccontextmanager

@@ -19,6 +19,7 @@ from fogactors.store.embedded.local import LocalTransport
 from fogactors.store.idempotency import Claim
 from fogactors.store.results import CANCEL_KEEP_S, RESULT_TTL_S, Recorded
 from fogactors.store.statuses import StatusStore, StatusUpdate
+from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.url import MEMORY, is_redis_url, with_quoted_login
 
 CLOSE_S: Final = 3.0
@@ -43,10 +44,10 @@ def local_store(keyspace: Keyspace, clock: Clock | None = None) -> Store:
 
 
 @overload
-def create_store(url: str, name: str) -> Store: ...
+def create_store(url: str, name: str, timings: Timings = ...) -> Store: ...
 @overload
-def create_store(url: str | None, name: str) -> Store | None: ...
-def create_store(url: str | None, name: str) -> Store | None:
+def create_store(url: str | None, name: str, timings: Timings = ...) -> Store | None: ...
+def create_store(url: str | None, name: str, timings: Timings = DEFAULT_TIMINGS) -> Store | None:
     """Return a store client that connects on first use. Raises `ConfigError` if the URL is invalid."""
     if url is None:
         return None
@@ -62,7 +63,7 @@ def create_store(url: str | None, name: str) -> Store | None:
     from fogactors.store.redis import RedisTransport  # Imported late because redis-py is slow to import.
 
     try:
-        return Store(RedisTransport(with_quoted_login(url), name))
+        return Store(RedisTransport(with_quoted_login(url), name, timings))
     except ConfigError as error:
         raise ConfigError(f"{name}: invalid store URL: {error}") from None
     except ValueError:  # The original message could contain the password.

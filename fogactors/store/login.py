@@ -6,12 +6,15 @@ server has renamed or denied `CLIENT`. The handshakes in this module ignore that
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
 from redis.asyncio import ConnectionPool
 from redis.exceptions import ResponseError
+
+from fogactors.timings import METERED_IDLE_S, Timings
 
 
 class NamedPool(ConnectionPool):
@@ -47,6 +50,14 @@ def blocking_login(name: str) -> Callable[[Any], None]:
             connection.read_response()
 
     return log_in
+
+
+def keepalive_options(timings: Timings) -> dict[str, Any]:
+    """Return the TCP keepalive options for redis-py, which by default probes each idle connection every 30 seconds."""
+    if not (timings.is_metered and hasattr(socket, "TCP_KEEPIDLE")):
+        return {}
+    idle_s = METERED_IDLE_S + 10  # A connection that is polled needs no probes.
+    return {"socket_keepalive_options": {socket.TCP_KEEPIDLE: idle_s, socket.TCP_KEEPINTVL: 5, socket.TCP_KEEPCNT: 3}}
 
 
 def _set_default_user(connection: Any) -> None:

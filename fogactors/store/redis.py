@@ -42,12 +42,13 @@ from fogactors.store.capabilities import (
     unsupported_reason,
 )
 from fogactors.store.clock import clock_of
-from fogactors.store.login import NamedPool, blocking_login
+from fogactors.store.login import NamedPool, blocking_login, keepalive_options
 from fogactors.store.mismatch import is_open_sentinel, tls_mismatch
 from fogactors.store.outage import monitor_of
 from fogactors.store.replication import Replication
 from fogactors.store.sentinel import Discovery, isolate_lookups
 from fogactors.store.transport import Argument, BlockingTransport, LuaScript, Notifications, Transport
+from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.url import RedisUrl, parse_redis_url
 
 CONNECT_TIMEOUT_S: Final = 1.0
@@ -98,9 +99,10 @@ class RedisTransport(Transport):
     Args:
         url: A URL such as `redis://user:password@host:6379/0`. With a Redis Sentinel URL, the pool follows the primary.
         name: The name shown by `CLIENT LIST`.
+        timings: The timings, which specify how often idle connections are checked.
     """
 
-    def __init__(self, url: str, name: str) -> None:
+    def __init__(self, url: str, name: str, timings: Timings = DEFAULT_TIMINGS) -> None:
         super().__init__(clock_of(url))
         self._url = parse_redis_url(url)
         if self._url.options:
@@ -108,7 +110,8 @@ class RedisTransport(Transport):
         self._monitor = monitor_of(url)
         self._passed = passed_checks(url)
         self._name = name
-        self._discovery = Discovery(self._url) if self._url.primary_name else None
+        self._timings = timings
+        self._discovery = Discovery(self._url, timings) if self._url.primary_name else None
         self._clients: dict[str, Any] = {}
         # With Redis Sentinel, the first request replaces this client before it has connected.
         self._client = self._client_at(self._url.addresses[0])
@@ -145,7 +148,7 @@ class RedisTransport(Transport):
     async def listen(self, channel: str) -> AsyncGenerator[Notifications]:
         async with self._request("listen", "SUBSCRIBE"):  # This selects the client for the current primary.
             pubsub = self._client.pubsub()
-        notifications = _Notifications(pubsub, partial(self._check_primary, self._client))
+        notifications = _Notifications(pubsub, partial(self._check_primary, self._client), self._timings)
         self._subscriptions.add(notifications)
         try:
             async with self._request("listen", "SUBSCRIBE"):
@@ -159,13 +162,13 @@ class RedisTransport(Transport):
                 await pubsub.aclose()
 
     def blocking(self) -> BlockingTransport:
-        discovery = Discovery(self._url) if self._discovery else None
+        discovery = Discovery(self._url, self._timings) if self._discovery else None
         clients: dict[str, Any] = {}
 
         def client() -> Any:
             address = discovery.primary_blocking(CALL_TIMEOUT_S) if discovery else self._url.addresses[0]
             if address not in clients:
-                options = _options(Retry) | {"redis_connect_func": blocking_login(f"{self._name}-beat")}
+                options = _options(Retry, self._timings) | {"redis_connect_func": blocking_login(f"{self._name}-beat")}
                 clients[address] = redis.Redis.from_url(self._url.of_server(address), **options)  # pyright: ignore[reportUnknownMemberType]
             return clients[address]
 
@@ -263,7 +266,8 @@ class RedisTransport(Transport):
     def _client_at(self, address: str) -> Any:
         """Return the client for a server, as `Any` because redis-py's type hints mix synchronous and async replies."""
         if address not in self._clients:
-            pool = NamedPool.from_url(self._url.of_server(address), name=self._name, **_options(AsyncRetry))  # pyright: ignore[reportUnknownMemberType]
+            options = _options(AsyncRetry, self._timings)
+            pool = NamedPool.from_url(self._url.of_server(address), name=self._name, **options)  # pyright: ignore[reportUnknownMemberType]
             if self._discovery:
                 isolate_lookups(pool)
             self._clients[address] = redis.asyncio.Redis.from_pool(pool)
@@ -314,8 +318,10 @@ class _Notifications:
     sends pings to detect that case.
     """
 
-    def __init__(self, pubsub: PubSub, check_primary: Callable[[], Awaitable[None]]) -> None:
+    def __init__(self, pubsub: PubSub, check_primary: Callable[[], Awaitable[None]], timings: Timings) -> None:
         self.closed = False
+        self._quiet_s = timings.idle_s(0.0)
+        """How long the subscription may be silent before it starts sending pings."""
         self._check_primary = check_primary
         self._pubsub = pubsub
         self._received_at = anyio.current_time()
@@ -338,7 +344,9 @@ class _Notifications:
         raise StopAsyncIteration
 
     async def _ping(self) -> None:
-        silent_s = anyio.current_time() - self._received_at
+        silent_s = anyio.current_time() - self._received_at - self._quiet_s
+        if silent_s < 0:
+            return
         if silent_s > SILENCE_S:
             raise StoreUnavailable(f"listen: no reply from Redis for {silent_s:.1f} s")
         await self._pubsub.ping()  # pyright: ignore[reportUnknownMemberType]
@@ -356,13 +364,14 @@ async def _wait_subscribed(pubsub: PubSub) -> None:
                 return
 
 
-def _options(retry: type[AsyncRetry | Retry]) -> dict[str, Any]:
+def _options(retry: type[AsyncRetry | Retry], timings: Timings) -> dict[str, Any]:
     return {
         "protocol": 2,  # RESP3 requires HELLO, which some servers and proxies lack.
         "driver_info": None,  # Skip CLIENT SETINFO. Redis 7.0 lacks this command and rejects an ACL that lists it.
         "socket_connect_timeout": CONNECT_TIMEOUT_S,
         "socket_timeout": REPLY_TIMEOUT_S,
         "retry": retry(ExponentialBackoff(cap=0.1, base=0.05), RETRIES, supported_errors=RETRY_AFTER),
+        **keepalive_options(timings),
     }
 
 

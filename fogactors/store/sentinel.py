@@ -32,9 +32,10 @@ from redis.retry import Retry
 
 from fogactors.bridge import in_new_thread
 from fogactors.errors import StoreError, StoreRejected, StoreUnreachable, StoreUnsupported
-from fogactors.store.login import blocking_login
+from fogactors.store.login import blocking_login, keepalive_options
 from fogactors.store.mismatch import tls_mismatch
 from fogactors.store.replication import Member, Replication
+from fogactors.timings import Timings
 from fogactors.wire.url import RedisUrl, join_address
 
 TIMEOUT_S: Final = 1.0
@@ -71,9 +72,10 @@ class Discovery:
     Use each instance from one thread only.
     """
 
-    def __init__(self, url: RedisUrl) -> None:
+    def __init__(self, url: RedisUrl, timings: Timings) -> None:
+        self._refresh_s = timings.idle_s(REFRESH_S)
         self._name = url.primary_name
-        self._sentinels = [_Sentinel(url, address) for address in url.addresses]
+        self._sentinels = [_Sentinel(url, address, timings) for address in url.addresses]
         self._majority = len(self._sentinels) // 2 + 1
         self._primary = ""
         self._has_seen_replica = False
@@ -145,7 +147,7 @@ class Discovery:
         """Start the queries that are due. Return the primary, or an empty string if the caller should wait."""
         now = time.monotonic()
         age_s = now - self._asked_at
-        if age_s >= (RETRY_S if self._is_in_doubt else REFRESH_S):
+        if age_s >= (RETRY_S if self._is_in_doubt else self._refresh_s):
             if self._is_in_doubt or age_s >= 2 * REFRESH_S:
                 self._wait_until = now + MAJORITY_WAIT_S
             self._asked_at, self._is_in_doubt = now, False
@@ -190,7 +192,7 @@ class _Sentinel:
         is_busy: Whether a query is running.
     """
 
-    def __init__(self, url: RedisUrl, address: str) -> None:
+    def __init__(self, url: RedisUrl, address: str, timings: Timings) -> None:
         self.address = address
         self.reply: Report | StoreError | None = None
         self.is_busy = False
@@ -199,7 +201,7 @@ class _Sentinel:
         self._has_replied = False
         # A Sentinel that has no password rejects every login, so the second client does not log in.
         logins = dict.fromkeys((url.sentinel_login, ""))
-        self._clients = [_client(url.of_sentinel(address, login)) for login in logins]
+        self._clients = [_client(url.of_sentinel(address, login), timings) for login in logins]
 
     def refresh(self) -> None:
         """Start a query that updates `reply`, unless one is already running."""
@@ -314,7 +316,7 @@ class _TlsConnection(_Connection, SSLConnection):
     pass
 
 
-def _client(url: str) -> Any:
+def _client(url: str, timings: Timings) -> Any:
     return redis.Redis.from_url(  # pyright: ignore[reportUnknownMemberType]
         url,
         protocol=2,
@@ -325,6 +327,7 @@ def _client(url: str) -> Any:
         socket_connect_timeout=TIMEOUT_S,
         socket_timeout=TIMEOUT_S,
         retry=Retry(NoBackoff(), 1, supported_errors=(redis.ConnectionError,)),
+        **keepalive_options(timings),
     )
 
 

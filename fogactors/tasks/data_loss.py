@@ -79,7 +79,7 @@ class LossWatcher:
                 busy_until = anyio.current_time() + IDLE_MARK_S
             await anyio.sleep(timings.loss_mark_s)
             is_alert = anyio.current_time() < busy_until or is_urgent()
-            with anyio.move_on_after(timings.loss_poll_s if is_alert else IDLE_MARK_S):
+            with anyio.move_on_after(timings.idle_s(timings.loss_poll_s if is_alert else IDLE_MARK_S)):
                 await self._touched.wait()
 
 

@@ -62,11 +62,12 @@ class AmqpBus:
         max_body: int = MAX_BODY,
         max_payload: int | None = None,
         heartbeat_s: int = HEARTBEAT_S,
+        is_metered: bool = False,
         connector: Connector | None = None,
     ) -> None:
         self.name = name or f"fogactors-{secrets.token_hex(4)}"
         self.stats = BusStats()
-        self._connector = connector or Connector(url, self.name, heartbeat_s)
+        self._connector = connector or Connector(url, self.name, heartbeat_s, is_metered=is_metered)
         self.user = self._connector.hosts.user
         self._max_body = max_body
         self._max_payload = max_payload

@@ -253,6 +253,7 @@ class AmqpConnection(asyncio.Protocol):
         self.control = ControlChannel(self, address)
         self._unwritten: list[bytes] = []
         self._unwritten_bytes = 0
+        self._keepalive_idle_s, self._keepalive_interval_s = KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S
         self._is_paused = False
         self._silent_ticks = 0
         self._has_written = False
@@ -267,9 +268,14 @@ class AmqpConnection(asyncio.Protocol):
         sock = self._transport.get_extra_info("socket") if self._transport and not self.close_reason else None
         if sock is not None and hasattr(socket, "TCP_USER_TIMEOUT"):  # Linux only
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_IDLE_S)
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_INTERVAL_S)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, self._keepalive_idle_s)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, self._keepalive_interval_s)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, user_timeout_ms)
+
+    def set_keepalive(self, idle_s: int, interval_s: int) -> None:
+        """Send the first TCP keepalive probe after `idle_s` seconds of silence, and repeat it every `interval_s`."""
+        self._keepalive_idle_s, self._keepalive_interval_s = idle_s, interval_s
+        self._set_tcp_timeouts(TCP_USER_TIMEOUT_MS)
 
     def tune(self, frame_max: int, channel_max: int, heartbeat_s: int) -> None:
         """Apply the negotiated limits. A value of 0 means no limit."""

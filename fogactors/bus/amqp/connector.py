@@ -28,6 +28,13 @@ HEARTBEAT_S: Final = 30
 With this value, the event loop can be blocked for 30 s without losing the connection. Heartbeats detect a frozen broker
 within 90 s. The kernel detects an unreachable host within 7 s.
 """
+METERED_HEARTBEAT_S: Final = 60
+METERED_KEEPALIVE_IDLE_S: Final = 65
+METERED_KEEPALIVE_INTERVAL_S: Final = 10
+"""The heartbeat and TCP keepalive times on a metered link, in seconds.
+
+The idle time exceeds the heartbeat interval, so the kernel sends a probe only if a heartbeat is overdue.
+"""
 CLOSE_S: Final = 1.0
 """The timeout for the broker to confirm that a connection or a channel is closed, in seconds.
 
@@ -85,15 +92,17 @@ class Connector:
         url: The broker URL, which may list several cluster hosts.
         name: The connection name that the broker shows.
         heartbeat_s: The heartbeat interval in seconds.
+        is_metered: Whether to use the heartbeat and keepalive times for a metered link instead.
 
     Raises:
         ConfigError: The URL is invalid.
     """
 
-    def __init__(self, url: str, name: str, heartbeat_s: int = HEARTBEAT_S) -> None:
+    def __init__(self, url: str, name: str, heartbeat_s: int = HEARTBEAT_S, *, is_metered: bool = False) -> None:
         self.hosts = parse_hosts(url)
         self._name = name
-        self._heartbeat_s = heartbeat_s
+        self._heartbeat_s = METERED_HEARTBEAT_S if is_metered else heartbeat_s
+        self._is_metered = is_metered
         self._rng = random.Random()  # noqa: S311 - only shuffles the hosts
         self._lock = anyio.Lock()
         self._pair: ConnectionPair | None = None
@@ -126,7 +135,11 @@ class Connector:
             self._dropped_unresponsive = False
         self._awaits_first_confirm = was_lost = old is not None and old.is_lost
         order = self.hosts.order(self._last_host, self._rng, lost=self._last_host if was_lost else None)
-        return await connect_any(self.hosts, order, deadline, self._open_host)
+        pair = await connect_any(self.hosts, order, deadline, self._open_host)
+        if self._is_metered:
+            for connection in (pair.publishing, pair.consuming):
+                connection.set_keepalive(METERED_KEEPALIVE_IDLE_S, METERED_KEEPALIVE_INTERVAL_S)
+        return pair
 
     async def _open_host(self, index: int, timeout: float) -> ConnectionPair:
         deadline = anyio.current_time() + timeout

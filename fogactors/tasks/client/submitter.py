@@ -597,7 +597,7 @@ class Submitter:
         Workers and other server roles read the clock on each heartbeat, but clients do not send heartbeats.
         """
         while True:
-            await anyio.sleep(CLOCK_S if is_checked else self._timings.retry_s)
+            await anyio.sleep(self._timings.idle_s(CLOCK_S) if is_checked else self._timings.retry_s)
             is_checked = await self._check_store()
 
     async def _check_store(self) -> bool:

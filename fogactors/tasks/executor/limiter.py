@@ -275,10 +275,10 @@ class Limiter:
             if not self._rules.items() <= rules.items():  # A redefinition counts as a deploy, but a new task does not.
                 self._deployed_at = self._loop.time()
             self._rules, renew_s = rules, self._config.timings.limit_renew_s
+            interval_s = self._config.timings.idle_s(renew_s)
             with suppress(StoreError):  # Until an announcement succeeds, another worker's rules may apply.
-                self._has_rules = await self._send_rules(RENEW_WITHIN_S)
-                if not self._has_rules:
-                    renew_s = math.inf
+                self._has_rules = await self._send_rules(RENEW_WITHIN_S + interval_s - renew_s)
+                renew_s = interval_s if self._has_rules else math.inf
             await _is_set_within(renew_s, self._is_redefined)
 
     async def _send_rules(self, ttl_s: float) -> bool:

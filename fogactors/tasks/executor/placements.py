@@ -67,7 +67,7 @@ class Placements(Loader):
     async def poll(self) -> None:
         """Reload periodically, in case an announcement was missed or the store has lost its data."""
         while True:
-            await anyio.sleep(self._timings.placement_poll_s)
+            await anyio.sleep(self._timings.idle_s(self._timings.placement_poll_s))
             self.refresh()
 
     async def reload(self) -> None:

@@ -201,15 +201,16 @@ async def test_idle_connection_stays_open(rabbit: RabbitMQ, n: Names):
         await send(it.bus, n, b"still here")
 
 
-async def test_socket_options_detect_unreachable_host(rabbit: RabbitMQ, n: Names):
-    async with far(rabbit, n) as it:
+@pytest.mark.parametrize(("is_metered", "idle_s"), [(False, 2), (True, 65)])
+async def test_socket_options_detect_unreachable_host(rabbit: RabbitMQ, n: Names, is_metered: bool, idle_s: int):
+    async with far(rabbit, n, is_metered=is_metered) as it:
         ours = [each for each in psutil.Process().net_connections("tcp") if each.raddr[1:] == (it.proxy.port,)]
         assert len(ours) == 2
         for connection in ours:
             with socket.socket(fileno=os.dup(connection.fd)) as sock:
                 assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 4000
                 assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == 1
-                assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 2
+                assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == idle_s
 
 
 # -- several hosts

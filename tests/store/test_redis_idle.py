@@ -1,0 +1,44 @@
+"""The Redis notifications that idle workers wait for."""
+
+from unittest.mock import AsyncMock, Mock
+
+import anyio
+import pytest
+
+from fogactors.errors import StoreUnavailable
+from fogactors.store.connect import create_store
+from fogactors.store.redis import RedisTransport
+from fogactors.timings import METERED_IDLE_S, Timings
+from tests.store.restricted import RestrictedRedis, started
+from tests.store.test_contract_schedules import stored
+from tests.tasks.crash_points import run_virtual
+
+
+def test_metered_subscription_detects_dead_connection_with_few_pings():
+    replies = [{"type": "subscribe"}]
+
+    async def get_message(timeout):
+        return replies.pop() if replies else await anyio.sleep(timeout)
+
+    async def scenario():
+        pubsub = AsyncMock(get_message=get_message)
+        transport = RedisTransport("redis://silent", "test", Timings(is_metered=True))
+        transport._client = Mock(pubsub=lambda: pubsub)
+        async with transport.listen("news") as notifications:
+            with pytest.raises(StoreUnavailable), anyio.fail_after(METERED_IDLE_S + 10):
+                await anext(notifications)
+        assert anyio.current_time() > METERED_IDLE_S
+        assert 0 < pubsub.ping.call_count <= 5
+
+    run_virtual(scenario())
+
+
+@pytest.mark.services
+@pytest.mark.asyncio
+async def test_schedule_is_written_even_if_notification_is_denied():
+    async with started(RestrictedRedis(denied=("publish",))) as server:
+        store = create_store(server.user_url, "test")
+        try:
+            assert await store.schedules.swap("shop/a", "", stored("shop/a", "1"), notify=True)
+        finally:
+            await store.close()
