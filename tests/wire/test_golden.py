@@ -31,6 +31,7 @@ from fogactors.messages import (
     TaskMessage,
     TaskResult,
     TierLoad,
+    UplinkReport,
 )
 from fogactors.wire import JSON, MSGPACK, decode, encode
 
@@ -121,6 +122,7 @@ MESSAGES = {
     "dead_letter_fate-full": DeadLetterUpdate(
         id="d-1", generation=1, state="replayed", at=LATER, by="edge-1/dlq-reaper", replayed_as=3
     ),
+    "uplink": UplinkReport(is_connected=True, messages=1, size=2, limit=3, age_s=4.0, rejected=5, dropped=6, error="e"),
     "beat-minimal": Heartbeat(node="edge-1", role="executor", at=AT),
     "beat-full": Heartbeat(
         node="edge-1",
@@ -317,6 +319,9 @@ GOLDEN_JSON = {
         b'{"schema":"dead_letter_fate/1","id":"d-1","generation":1,"state":"replayed",'
         b'"at":"2026-01-02T03:04:06.250000Z","by":"edge-1/dlq-reaper","replayed_as":3}'
     ),
+    "uplink": (
+        b'{"is_connected":true,"messages":1,"size":2,"limit":3,"age_s":4.0,"rejected":5,"dropped":6,"error":"e"}'
+    ),
     "beat-minimal": b'{"schema":"beat/1","node":"edge-1","role":"executor","at":"2026-01-02T03:04:05Z"}',
     "beat-full": (
         b'{"schema":"beat/1","node":"edge-1","role":"executor","at":"2026-01-02T03:04:06.250000Z",'
@@ -476,6 +481,10 @@ GOLDEN_MSGPACK = {
         "ab7265706c617965645f617303"
     ),
     # A struct with more than 15 fields is encoded with a map16 header. Readers accept either header.
+    "uplink": (
+        "88ac69735f636f6e6e6563746564c3a86d6573736167657301a473697a6502a56c696d697403a56167655f73cb401000"
+        "0000000000a872656a656374656405a764726f7070656406a56572726f72a165"
+    ),
     "beat-minimal": (
         "de0004a6736368656d61a6626561742f31a46e6f6465a6656467652d31a4726f6c65a86578656375746f72a26174d6ff695735a5"
     ),
