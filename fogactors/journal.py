@@ -132,6 +132,7 @@ class Journal:
             This mapping is meant to be read once and then cleared.
         returned: The messages that were delivered but never acknowledged or rejected. The code that reads `waiting`
             also consumes these messages.
+        sizes: The total size in bytes of the messages found at startup, keyed by queue.
         last_id: The highest message ID.
         entries: The key-value entries found at startup, keyed by kind and key. Each one is a pair containing the
             expiration time as a Unix timestamp and the value.
@@ -156,6 +157,7 @@ class Journal:
         self._inbox: SimpleQueue[_Changes | _Read | None] = SimpleQueue()
         self.waiting: dict[tuple[str, int], deque[int]] = {}
         self.returned: list[SavedMessage] = []
+        self.sizes: dict[str, int] = {}
         self.last_id = 0
         self.entries: dict[str, dict[str, tuple[float | None, bytes]]] = {}
         self.large_strings: dict[str, tuple[float | None, int]] = {}
@@ -204,6 +206,9 @@ class Journal:
             if ids is None:
                 ids = self.waiting[queue, priority] = deque()
             ids.append(id_)
+        # GROUP BY would sort the messages in memory.
+        for queue, size in self._connection.execute("SELECT queue, length(record) FROM messages"):
+            self.sizes[queue] = self.sizes.get(queue, 0) + size
         self.last_id = self._connection.execute("SELECT coalesce(max(id), 0) FROM messages").fetchone()[0]
         for kind, key, expires, value in self._connection.execute("SELECT kind, key, expires, value FROM entries"):
             if kind == "string" and len(value) >= self.LARGE_BYTES:
@@ -227,7 +232,7 @@ class Journal:
 
     def add(self, message: SavedMessage) -> None:
         """Save a message. Its ID must be higher than all previous IDs."""
-        each = message
+        each, self.last_id = message, message.id
         self._now().added.append((each.id, each.queue, each.seq, each.expires, each.record, each.priority))
 
     def mark_delivered(self, id: int, returns: int) -> None:  # noqa: A002

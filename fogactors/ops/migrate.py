@@ -7,19 +7,15 @@ confirmed it, so a crash between those two operations leaves the message in both
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
-from contextlib import asynccontextmanager
-from math import isfinite
-from typing import TYPE_CHECKING, Final, Literal, TypeVar, cast
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager, closing
+from typing import TYPE_CHECKING, Final, Literal
 
 import anyio
 from msgspec import Struct
-from msgspec.structs import replace
 
-from fogactors.bus.base import Delivery, Message
 from fogactors.bus.embedded import MemoryBroker
-from fogactors.bus.embedded.client import MemoryBus
+from fogactors.bus.embedded.shovel import Batch, Errors, Shovel, attempt_all, message_of, move
 from fogactors.config.settings import Settings
 from fogactors.config.topology import topology_of
 from fogactors.errors import FogError, QueueFull, TopologyMismatch
@@ -32,17 +28,12 @@ from fogactors.wire.topology import DLQ_STREAM, RPC_PREFIX, Topology, delayed_s,
 
 if TYPE_CHECKING:
     from fogactors.bus.admin import BrokerAdmin
-    from fogactors.bus.embedded.channel import MemoryDelivery
 
 MIGRATION: Final = "fogactors.migrate"
 """The name of the RPC service that runs migration steps inside `fogactors up`."""
 BATCH_SIZE: Final = 500
 """The maximum number of messages or store keys in flight."""
-CONSUMER_PRIORITY: Final = 100
-"""The priority of the migration's consumers. A high priority lets them receive messages before the workers do."""
 READ_TIMEOUT_S: Final = 1.0
-
-T = TypeVar("T")
 
 
 class MigrationStep(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -120,22 +111,16 @@ async def run_step(settings: Settings, broker: MemoryBroker, store: Keyspace, st
         )
     from fogactors.bus.admin import BrokerAdmin  # aio-pika is slow to import.
 
-    source = MemoryBus(broker, name="migrate")
-    await source.open()
-    try:
-        async with BrokerAdmin.open(step.to, "fogactors migrate") as target:
-            deadline = anyio.current_time() + step.duration_s
-            match step.part:
-                case "store":
-                    await _prepare(target, topology_of(settings), broker.topology())
-                    return MigrationProgress(counts={} if step.store is None else await _copy_store(store, step.store))
-                case "queues":
-                    return await _move_queues(broker, source, target, deadline)
-                case "letters":
-                    return await _move(broker, source, target, DLQ_STREAM, deadline, step.after or 0)
-    finally:
-        with anyio.CancelScope(shield=True):
-            await source.close()
+    async with BrokerAdmin.open(step.to, "fogactors migrate") as target:
+        deadline = anyio.current_time() + step.duration_s
+        match step.part:
+            case "store":
+                await _prepare(target, topology_of(settings), broker.topology())
+                return MigrationProgress(counts={} if step.store is None else await _copy_store(store, step.store))
+            case "queues":
+                return await _move_queues(broker, target, deadline)
+            case "letters":
+                return await _move(broker, target, DLQ_STREAM, deadline, step.after or 0)
 
 
 async def _prepare(target: BrokerAdmin, wanted: Topology, declared: Topology) -> None:
@@ -163,9 +148,7 @@ def _is_moved(queue: str) -> bool:
 # -- Messages
 
 
-async def _move_queues(
-    broker: MemoryBroker, source: MemoryBus, target: BrokerAdmin, deadline: float
-) -> MigrationProgress:
+async def _move_queues(broker: MemoryBroker, target: BrokerAdmin, deadline: float) -> MigrationProgress:
     names = [each.name for each in broker.topology().queues if _is_moved(each.name) and each.name != DLQ_STREAM]
     # Move the delay queues first. Otherwise, a message whose delay expires could be routed to a queue that has already
     # been moved.
@@ -173,7 +156,7 @@ async def _move_queues(
     counts, full = dict[str, int](), tuple[str, ...]()
     for name in names:
         if broker.depths()[name].ready and (not counts or anyio.current_time() < deadline):
-            moved = await _move(broker, source, target, name, deadline)
+            moved = await _move(broker, target, name, deadline)
             counts |= moved.counts
             full += moved.full
     depths = [each for name, each in broker.depths().items() if name in names]
@@ -186,65 +169,34 @@ async def _move_queues(
 
 
 async def _move(
-    broker: MemoryBroker, source: MemoryBus, target: BrokerAdmin, queue: str, deadline: float, offset: int | None = None
+    broker: MemoryBroker, target: BrokerAdmin, queue: str, deadline: float, offset: int | None = None
 ) -> MigrationProgress:
     """Move a queue's messages to the same queue on the target broker. Stop when the deadline is reached.
 
     A stream is copied instead of moved, starting at `offset`.
     """
-    waiting: list[Delivery] = []
-    moved, is_full = 0, False
-    consumer = await source.consume(
-        queue, waiting.append, prefetch=BATCH_SIZE, priority=CONSUMER_PRIORITY, offset=offset
-    )
-    try:
+    moved, errors = 0, list[FogError]()
+    with closing(Shovel(broker, queue, "migrate", offset)) as shovel:
         async with target.forwarding_to(queue) as forward:
-            while not is_full and (waiting or await _wait_for_messages(broker, queue, waiting)):
-                if moved and anyio.current_time() >= deadline:
+
+            async def send(batch: Batch) -> Errors:
+                return await attempt_all(lambda each: forward(each.routing_key, message_of(each)), batch)
+
+            while not errors and (not moved or anyio.current_time() < deadline):
+                with anyio.move_on_after(READ_TIMEOUT_S):
+                    while shovel.source.is_reading:
+                        await broker.next_change().wait()
+                if not (batch := shovel.take(BATCH_SIZE)):
                     break
-                batch = waiting.copy()
-                waiting.clear()
-
-                async def move(delivery: Delivery) -> None:
-                    nonlocal moved, is_full
-                    try:
-                        await forward(delivery.routing_key, _message(delivery))
-                    except QueueFull:
-                        is_full = True
-                    else:
-                        await delivery.ack()
-                        moved += 1
-
                 with anyio.CancelScope(shield=True):  # Cancellation could leave the same message in both brokers.
-                    await _run_all(move, batch)
+                    errors = await move(batch, send)
+                moved += len(batch) - len(errors)
                 offset = None if batch[-1].offset is None else batch[-1].offset + 1
-        full = (queue,) if is_full else ()
-        return MigrationProgress(counts={queue: moved} if moved else {}, left=len(waiting), after=offset, full=full)
-    finally:
-        await consumer.close()
-
-
-async def _wait_for_messages(broker: MemoryBroker, queue: str, waiting: list[Delivery]) -> bool:
-    """Wait for the broker to load more messages from disk, and return whether any messages are available."""
-    with anyio.move_on_after(READ_TIMEOUT_S):
-        while not waiting and broker.depths()[queue].ready and not broker.queue(queue).is_stream:
-            await broker.next_change().wait()
-    return bool(waiting)
-
-
-async def _run_all(function: Callable[[T], Awaitable[object]], items: Iterable[T]) -> None:
-    """Call a function on each item concurrently, and raise the first error after all calls have finished."""
-    for result in await asyncio.gather(*map(function, items), return_exceptions=True):
-        if isinstance(result, BaseException):
-            raise result
-
-
-def _message(delivery: Delivery) -> Message:
-    """Convert a delivery to a message, preserving its remaining time to live."""
-    stored, left_s = cast("MemoryDelivery", delivery).stored, None
-    if isfinite(stored.expires) and delivery.offset is None:
-        left_s = max(0.0, stored.expires - anyio.current_time())
-    return replace(stored.message, message_id=stored.message_id, expiration=left_s)
+        for error in errors:
+            if not isinstance(error, QueueFull):
+                raise error
+        counts, full = {queue: moved} if moved else {}, (queue,) if errors else ()
+        return MigrationProgress(counts=counts, left=shovel.remaining, after=offset, full=full)
 
 
 # -- The store
@@ -258,7 +210,8 @@ async def _copy_store(source: Keyspace, url: str) -> dict[str, int]:
         plan = copy_plan(source, target)
         for copy, items in plan.values():
             for start in range(0, len(items), BATCH_SIZE):
-                await _run_all(copy, items[start : start + BATCH_SIZE])
+                for error in filter(None, await attempt_all(copy, items[start : start + BATCH_SIZE])):
+                    raise error
         return {kind: len(items) for kind, (_, items) in plan.items()}
     finally:
         await close_store(target)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager
 from itertools import count
 from typing import Any, Literal, Self
@@ -70,6 +70,8 @@ class MemoryBroker:
         dead_letter_retry_s: float = 5.0,
     ) -> None:
         self.faults = Faults(self._drop_all)
+        self.admit: Callable[[Sequence[str], Message], None] | None = None
+        """A function that is called with the target queues of each published message. It may raise `QueueFull`."""
         self._timers = Timers(clock)
         self._pump = Pump()
         self._retry_s = dead_letter_retry_s
@@ -142,6 +144,9 @@ class MemoryBroker:
                 queue.restore(log.decode(saved))
         journal.waiting.clear()
         journal.returned.clear()
+        for queue in self._queues.values():
+            if isinstance(queue, MemoryQueue) and queue.log is not None:
+                queue.size = journal.sizes.get(queue.name, 0)
         for queue in self._queues.values():
             self._pump.wake(queue)
 
@@ -236,6 +241,11 @@ class MemoryBroker:
         is_transient = self._exchanges[target].auto_delete if binding.to_exchange else self._queues[target].is_transient
         return not (is_transient or self._exchanges[binding.exchange].auto_delete)
 
+    @property
+    def queues(self) -> Mapping[str, MemoryQueue | MemoryStream]:
+        """All queues and streams, keyed by name."""
+        return self._queues
+
     def depths(self) -> dict[str, QueueDepth]:
         """Return the message counts for all queues and streams, keyed by name."""
         return {name: queue.depth() for name, queue in self._queues.items()}
@@ -243,7 +253,8 @@ class MemoryBroker:
     def head(self, name: str) -> Message | None:
         """Return the message that a queue will deliver next, or `None` if there is none in memory."""
         queue = self._queues.get(name)
-        return queue.head if isinstance(queue, MemoryQueue) else None
+        stored = queue.peek() if isinstance(queue, MemoryQueue) else None
+        return stored and stored.message
 
     def undelivered(self) -> Iterator[tuple[str, str, Message]]:
         """Yield `(queue, routing key, message)` for each queued message that is in memory."""
@@ -369,6 +380,8 @@ class MemoryBroker:
             raise QueueFull(f"exchange {exchange!r} rejected the message due to an injected fault", unsent=message)
         if not names and mandatory:
             raise Unroutable(f"no queue is bound to exchange {exchange!r} for routing key {key!r}", unsent=message)
+        if self.admit is not None:
+            self.admit(names, message)
         message_id = message.message_id or f"m-{next(self._ids)}"
         rejected: list[str] = []
         for name in names:

@@ -57,6 +57,8 @@ class StoredMessage:
         self.key = key
         self.deaths = deaths
         self.id = 0
+        self.size = 0
+        """The size of the message in the journal, in bytes."""
         self.seq = 0
         self.expires = inf
         self.returns = 0
@@ -136,6 +138,8 @@ class MemoryConsumer:
         self.priority = priority
         self.active = True
         self.in_ring = False
+        self.keeps_order = False
+        """Whether the messages that this consumer releases return to their original positions."""
         self.next_offset = 0
         self.deliver = on_delivery
         self._on_lost = on_lost

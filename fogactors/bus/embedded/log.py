@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from itertools import count
 from math import inf, isfinite
 from typing import Final, TypeVar
 
@@ -48,14 +47,13 @@ class QueueLog:
         self.journal = journal
         self._ahead_s = time.time() - clock()
         """The offset in seconds that converts the broker's clock to Unix time."""
-        self._last = journal.last_id
-        self._ids = count(self._last + 1)
 
     # -- called by the queues
 
     def added(self, queue: str, stored: StoredMessage, priority: int = DEFAULT_PRIORITY) -> None:
-        stored.id = self._last = next(self._ids)
+        stored.id = self.journal.last_id + 1
         record = msgspec.msgpack.encode((stored.exchange, stored.key, stored.message_id, stored.message, stored.deaths))
+        stored.size = len(record)
         expires = stored.expires + self._ahead_s if isfinite(stored.expires) else None
         self.journal.add(SavedMessage(stored.id, queue, stored.seq, expires, record, priority))
 
@@ -68,7 +66,7 @@ class QueueLog:
 
     def emptied(self, queue: str) -> None:
         """Remove all of a queue's messages from the journal."""
-        self.journal.remove_queue(queue, self._last)
+        self.journal.remove_queue(queue, self.journal.last_id)
 
     def read(self, ids: Sequence[int], found: Callable[[int, dict[int, StoredMessage]], None]) -> None:
         """Read messages from the journal and pass them to the `found` callback.
@@ -97,7 +95,7 @@ class QueueLog:
     def decode(self, saved: SavedMessage) -> StoredMessage:
         record = _decoder.decode(saved.record)
         stored = StoredMessage(record.message, record.message_id, record.exchange, record.key, record.deaths)
-        stored.id, stored.seq = saved.id, saved.seq
+        stored.id, stored.seq, stored.size = saved.id, saved.seq, len(saved.record)
         stored.expires = inf if saved.expires is None else saved.expires - self._ahead_s
         stored.returns = 0 if saved.returns is None else saved.returns + 1
         return stored

@@ -105,6 +105,11 @@ class Pump:
             self._change = None
 
 
+def _position(stored: StoredMessage) -> tuple[int, int]:
+    """Return a sort key for the order of arrival. Unlike `seq`, the journal ID stays valid after a restart."""
+    return stored.id, stored.seq
+
+
 class ReadyList:
     """The messages that are ready for delivery. Requeued messages come first; the rest are ordered by priority and age.
 
@@ -134,8 +139,8 @@ class ReadyList:
 
     def push_returned(self, stored: StoredMessage, *, in_order: bool = False) -> None:
         """Requeue a message after the other requeued messages, or at its original position if `in_order` is true."""
-        if in_order and self._returned and stored.seq < self._returned[-1].seq:
-            insort(self._returned, stored, key=lambda each: each.seq)
+        if in_order and self._returned and _position(stored) < _position(self._returned[-1]):
+            insort(self._returned, stored, key=_position)
         else:
             self._returned.append(stored)
         self._length += 1
@@ -390,6 +395,9 @@ class MemoryQueue(MessageSource):
         self.exclusive_to = exclusive_to
         self.auto_delete = auto_delete
         self.is_transient = auto_delete or exclusive_to is not None
+        self.size = 0
+        """The size of the queue's messages in the journal, in bytes, including those that consumers hold."""
+        self._unsettled_size = 0
         self._faults = faults
         self._ready = ReadyList()
         self._ring = ConsumerRing()
@@ -426,6 +434,7 @@ class MemoryQueue(MessageSource):
         priority = self._priority(message)
         if self.log is not None:
             self.log.added(self.name, stored, priority)
+            self.size += stored.size
         if self._ready.has_capacity(priority) or not self.is_on_disk:
             self._ready.push(stored, priority)
         else:
@@ -498,11 +507,12 @@ class MemoryQueue(MessageSource):
 
     def settled(self, subscription: MemoryConsumer, stored: StoredMessage, outcome: Settlement) -> None:
         self.unsettled -= 1
+        self._unsettled_size -= stored.size
         if outcome is Settlement.REJECT:
             self._discard(stored, "rejected")
         elif outcome is Settlement.RELEASE:
             stored.was_released = True
-            self._ready.push_returned(stored, in_order=self.is_transient)
+            self._ready.push_returned(stored, in_order=self.is_transient or subscription.keeps_order)
         elif outcome is Settlement.REQUEUE or self._faults.take_redelivery(self.name):
             self._requeue(stored)
         else:
@@ -515,6 +525,7 @@ class MemoryQueue(MessageSource):
         """Requeue the unsettled messages of a closed channel or connection."""
         self.unsettled -= len(stored)
         for each in stored:
+            self._unsettled_size -= each.size
             self._requeue(each)
         self._pump.wake(self)
 
@@ -524,6 +535,10 @@ class MemoryQueue(MessageSource):
             self._discard(stored, "delivery_limit")
         else:
             self._ready.push_returned(stored, in_order=self.is_transient)
+
+    def _log_removal(self, stored: StoredMessage) -> None:
+        self.size -= stored.size
+        super()._log_removal(stored)
 
     # -- the pump
 
@@ -550,6 +565,7 @@ class MemoryQueue(MessageSource):
             self.unsettled += 1
             if self.log is not None:
                 self.log.delivered(stored)
+                self._unsettled_size += stored.size
             delivery = subscription.assign(stored)
             if subscription.has_capacity:
                 ring.add(subscription)
@@ -663,11 +679,9 @@ class MemoryQueue(MessageSource):
         """Yield the undelivered messages that are in memory."""
         return self._ready.in_memory()
 
-    @property
-    def head(self) -> Message | None:
-        """The next message to be delivered, if it is in memory."""
-        stored = self._ready.peek()
-        return stored and stored.message
+    def peek(self) -> StoredMessage | None:
+        """Return the next message to be delivered, if it is in memory."""
+        return self._ready.peek()
 
     def info(self) -> QueueInfo:
         # A quorum queue also counts cancelled consumers until they have settled all their messages.
@@ -680,6 +694,7 @@ class MemoryQueue(MessageSource):
 
     def purge(self) -> int:
         purged, self._ready = self._ready, ReadyList()
+        self.size = self._unsettled_size + sum(each.stored.size for each in (*self._rejected, *self._waiting))
         if self.log is not None:
             for id_ in purged.ids():
                 self.log.gone(id_)
