@@ -195,6 +195,8 @@ FEATURES = [
     [
         call("claim", name, task, ttl_s=seconds),
         call("confirm", name, task, ttl_s=seconds),
+        call("claim_many", st.lists(st.tuples(name, task, seconds), min_size=1, max_size=3)),
+        call("confirm_many", st.lists(st.tuples(name, task, seconds), min_size=1, max_size=3)),
         call("steps.put", task, name, one("1", '"é"'), seconds),
         call("steps.get", task, name),
         call("steps.expire", task, seconds | one(0)),

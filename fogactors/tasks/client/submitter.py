@@ -121,6 +121,8 @@ class Submitter:
         self.id = secrets.token_hex(8)
         self._bus = bus
         self._store = store
+        self._outcomes = store
+        """The store that holds the results and flows. It differs from `_store` only at an edge site."""
         self._timings = timings
         self._routes = routes or TaskRoutes(tiers.names)
         self._select_tier = lru_cache(partial(place, tiers, is_service=bool(self._routes.service)))
@@ -131,7 +133,7 @@ class Submitter:
         self._now = now or store.clock.now
         self._max_body = max_body
         self._history = HistoryWriter(store) if history else None
-        self._keys = IdempotencyKeys(store, self._publish, idempotency_ttl_s, self._routes.name, timings)
+        self._keys = IdempotencyKeys(store, idempotency_ttl_s, self._routes.name, timings)
         self._tracker = Tracker(bus, store, result_ttl_s=result_ttl_s, now=self._now)
         self._advancer = Advancer(bus, store, self._now, result_ttl_s, "submitter", log_event, self._history, timings)
         self._ids = (f"{self.id}-{number:x}" for number in itertools.count(1))
@@ -368,7 +370,7 @@ class Submitter:
     @property
     def flows(self) -> FlowStore:
         """The store interface for reading and writing flows."""
-        return self._store.flows
+        return self._outcomes.flows
 
     async def submission(self, flow: Flow[R]) -> Submission[R]:
         """Prepare a flow for submission, without storing the flow or publishing anything.
@@ -382,13 +384,16 @@ class Submitter:
         Raises:
             StoreUnavailable: The store is unavailable.
         """
-        id_ = marked_flow_id(next(self._ids), await self._store.loss.mark())
-        return Submission(flow, id_, self._route_step, self._placements.prepare, self._advancer)
+        id_ = marked_flow_id(next(self._ids), await self._outcomes.loss.mark())
+        return Submission(flow, id_, self._route_step, self._prepare_step_queues, self._advancer)
 
     @property
     def replacer(self) -> Replacer:
         """The client with which an executor stores the flows that its steps return."""
-        return Replacer(self._store.flows, self._route_step, self._placements.prepare, self._timings)
+        return Replacer(self._outcomes.flows, self._route_step, self._prepare_step_queues, self._timings)
+
+    async def _prepare_step_queues(self, placement: str) -> None:
+        await self._placements.prepare(placement)
 
     def _route_step(self, task: TaskMessage) -> TaskMessage:
         """Check that a step of a flow can run, and fill in its tier and queue. This method is thread-safe."""
@@ -510,7 +515,7 @@ class Submitter:
                     try:
                         if (result := await self._tracker.result(task_id)) is not None:
                             return result
-                        if is_woken and await has_expired(self._store, task_id):
+                        if is_woken and await has_expired(self._outcomes, task_id):
                             raise ResultExpired(
                                 f"{task_id} has finished, but its result has expired or was evicted; read it sooner, "
                                 "increase the task's result_ttl, or run `fogactors status` to check the store's memory"
@@ -559,7 +564,7 @@ class Submitter:
             if not self._routes.is_fixed(task.tier):
                 await self._placements.prepare(task.tier)
             if task.idempotency_key is not None:
-                task_id = await self._keys.publish(task, task.idempotency_key)
+                task_id = await self._publish_once(task)
                 if outgoing is not None:
                     outgoing.id = task_id
                 return task_id
@@ -567,10 +572,17 @@ class Submitter:
             await self._publish(task, deadline_s if task.deadline is None and not task.wait_s else None)
             return task.id
 
+    async def _publish_once(self, task: TaskMessage) -> str:
+        return await self._keys.publish(task, self._publish)
+
+    def _delay_s(self, task: TaskMessage) -> float:
+        """Return how long a task should wait in this broker's delay queues, in seconds."""
+        return task.wait_s or 0.0
+
     async def _publish(self, task: TaskMessage, expires_s: float | None = None) -> None:
         exchange, key, queue = self._route(task.priority, task.tier)
         level = task.level if self._routes.levels else None
-        rest_s = task.wait_s or 0.0
+        rest_s = self._delay_s(task)
         if rest_s >= RETRY_STEPS_S[0]:
             # Omit the AMQP priority. Messages expire only at the head of a queue, and priorities would reorder them.
             exchange, key, level = (
@@ -620,7 +632,7 @@ class Submitter:
     async def _listen(self) -> None:
         while True:
             try:
-                async with self._store.listen(done_channel(f"{self.id}-")) as notifications:
+                async with self._outcomes.listen(done_channel(f"{self.id}-")) as notifications:
                     async for task_ids in notifications:
                         self._wake(task_ids.split(" "))
             except StoreError:
@@ -637,18 +649,18 @@ class Submitter:
             await anyio.sleep(self._timings.result_poll_s)
             task_ids = list(self._waiting)
             try:
-                self._wake(await self._store.finished(task_ids))
+                self._wake(await self._outcomes.finished(task_ids))
                 unchecked = list(self._unchecked)
-                self._wake(await self._store.expired(unchecked))
+                self._wake(await self._outcomes.expired(unchecked))
                 self._unchecked.difference_update(unchecked)
                 if anyio.current_time() >= measured + MEMORY_S:
                     self._is_store_full = self._has_flow_backpressure = False
                     if task_ids:
-                        measured, memory = anyio.current_time(), await self._store.budget.usage()
+                        measured, memory = anyio.current_time(), await self._outcomes.budget.usage()
                         self._is_store_full = memory.has_backpressure or memory.used >= memory.limit
                         self._has_flow_backpressure = memory.has_flow_backpressure
                 flow_ids = [each for each in task_ids if each.endswith(FLOW)]
-                if flow_ids and (loss := await self._store.loss.check()) != known:
+                if flow_ids and (loss := await self._outcomes.loss.check()) != known:
                     known = loss
                     self._wake(flow_ids)
                 self._store_error = ""

@@ -162,7 +162,7 @@ class Tracker:
             record = await self._record(task_id, name)
         except StoreError as unavailable:
             try:
-                notified = _status_of(await self._ask("cancel", task_id, wait_s))
+                notified = _status_of(await self.ask_workers("cancel", task_id, wait_s))
             except BusError as error:
                 notified = f"the executors could not be notified either ({error})"
             # Keep the exception type, so that callers can distinguish an outage from a rejected request.
@@ -183,7 +183,7 @@ class Tracker:
                 note=f"it had already {outcome}",
             )
         try:
-            held = await self._ask("cancel", task_id, wait_s)
+            held = await self.ask_workers("cancel", task_id, wait_s)
         except BusError as error:
             raise type(error)(
                 f"{task_id} is recorded as cancelled, but the executors could not be notified: {error}; "
@@ -216,7 +216,7 @@ class Tracker:
         try:
             return await self._read_status(task_id, wait_s)
         except (StoreError, WireError, ConfigError) as error:
-            if (held := await self._ask("where", task_id, wait_s)) is not None:
+            if (held := await self.ask_workers("where", task_id, wait_s)) is not None:
                 return _unfinished(task_id, held)
             # The task queue has no store, so the executors' replies are conclusive.
             if not isinstance(error, StoreError | WireError):
@@ -268,7 +268,7 @@ class Tracker:
             await self._store.check_writable(RESULT_PREFIX)
         except StoreError:
             with suppress(BusError):
-                return await self._ask("where", task_id, wait_s)
+                return await self.ask_workers("where", task_id, wait_s)
         return None
 
     async def _record(self, task_id: str, name: str) -> TaskResult | None:
@@ -295,7 +295,9 @@ class Tracker:
         """Return whether the task was replayed after this result was recorded. If so, it may be queued or running."""
         return await _latest_generation(self._store, record.task_id) > record.generation
 
-    async def _ask(self, command: Command, task_id: str, wait_s: float) -> HeldTaskStatus | None:
+    async def ask_workers(self, command: Command, task_id: str, wait_s: float) -> HeldTaskStatus | None:
+        """Send a command to all executors, and return the status from the one that holds the task, if any."""
+
         def enough(replies: list[ControlReply]) -> bool:
             return any(_held(reply) is not None for reply in replies)
 

@@ -117,7 +117,7 @@ async def test_submit_reuses_id_after_crash_before_publish():
 @virtual
 async def test_crash_before_key_confirmation_may_rerun_task_but_records_one_result():
     async with fog(timings=TIMINGS) as system:
-        store = Hanging(local_store(system.store), "confirm")
+        store = Hanging(local_store(system.store), "confirm_many")
         async with Submitter(system.bus, store, system.tiers) as dying, anyio.create_task_group() as group:
             group.start_soon(dying.submit, tasks.hold.options(idempotency_key="order-7"), "a")
             await eventually(lambda: store.asked, "the attempt to confirm the key")
@@ -136,7 +136,7 @@ async def test_crash_before_key_confirmation_may_rerun_task_but_records_one_resu
 @virtual
 async def test_finished_task_with_unconfirmed_key_is_not_republished():
     async with fog(timings=TIMINGS) as system:
-        store = Hanging(local_store(system.store), "confirm")
+        store = Hanging(local_store(system.store), "confirm_many")
         async with Submitter(system.bus, store, system.tiers) as dying:
             with anyio.move_on_after(0.05):
                 await dying.submit(ORDER_7, "a")
@@ -153,7 +153,7 @@ async def test_key_is_confirmed_after_store_recovers():
 
         class Losing(Hanging):
             def __getattr__(self, name):
-                if name != "confirm" or len(lost) == 3:
+                if name != "confirm_many" or len(lost) == 3:
                     return getattr(self._store, name)
 
                 async def confirm(*args, **kwargs):
@@ -177,7 +177,7 @@ async def test_key_confirmation_is_retried_until_store_accepts_it():
         refusing = []
 
         def wrap(store):
-            refusing.append(Refusing(store, "confirm"))
+            refusing.append(Refusing(store, "confirm_many"))
             return refusing[0]
 
         shop = await shops.shop(wrap)
@@ -195,7 +195,7 @@ async def test_key_confirmation_is_retried_until_store_accepts_it():
 async def test_task_with_unconfirmed_key_runs_again_once_it_is_forgotten():
     """The next submit republishes the task, and the earlier attempts must not prevent it from running."""
     async with fog(timings=TIMINGS) as system:
-        store = Hanging(local_store(system.store), "confirm")
+        store = Hanging(local_store(system.store), "confirm_many")
         system.fail_next(tasks.note, ValueError("no"))
         again = ORDER_7.options(retry=RetryPolicy(attempts=3))
         async with Submitter(system.bus, store, system.tiers) as dying:
@@ -211,7 +211,7 @@ async def test_task_with_unconfirmed_key_runs_again_once_it_is_forgotten():
 @virtual
 async def test_task_with_unconfirmed_key_is_not_republished_after_its_result_expires():
     async with fog(timings=TIMINGS) as system:
-        async with Submitter(system.bus, Hanging(local_store(system.store), "confirm"), system.tiers) as dying:
+        async with Submitter(system.bus, Hanging(local_store(system.store), "confirm_many"), system.tiers) as dying:
             with anyio.move_on_after(0.05):
                 await dying.submit(ORDER_7, "a")
         await system.recorder.wait_for(TaskFinished, state="succeeded")
