@@ -53,15 +53,16 @@ AccessRole = Literal[
     "event-subscriber",
     "rpc-caller",
     "rpc-server",
+    "site",
     "operator",
     "admin",
     "redis-admin",
 ]
 """The roles that a user can have.
 
-The first four roles are used by `fogactors run`. The roles from `submitter` to `rpc-server` are for applications, and
-`operator` is for people who monitor and control the system. `admin` administers both the broker and Redis, and
-`redis-admin` administers only Redis.
+The first four roles are used by `fogactors run`. The roles from `submitter` to `rpc-server` are for applications,
+`site` is for an edge site, and `operator` is for people who monitor and control the system. `admin` administers both
+the broker and Redis, and `redis-admin` administers only Redis.
 """
 ACCESS_ROLES: Final[tuple[AccessRole, ...]] = get_args(AccessRole)
 
@@ -86,6 +87,7 @@ class Grant:
         inspects: The name prefixes of queues whose existence it checks. RabbitMQ requires a permission on the queue
             for this check, so the role is granted write permission.
         tasks: Whether it consumes from the task queues of its tiers.
+        pinned: Whether it declares and consumes from the queues of the tasks that have `on="<user>"`.
         control: Whether it has private queues, named `ctl.<user>.*`.
         everything: Whether it has all permissions in the virtual host.
         on_broker: Whether it needs a broker account.
@@ -98,6 +100,7 @@ class Grant:
     declares: tuple[str, ...] = ()
     inspects: tuple[str, ...] = ()
     tasks: bool = False
+    pinned: bool = False
     control: bool = False
     everything: bool = False
     on_broker: bool = True
@@ -107,6 +110,7 @@ class Grant:
 
 _RETRY: Final = tuple(retry_exchange(step) for step in RETRY_STEPS_S)
 _ALL: Final = ".*"
+_WORK_PREFIXES: Final = (WORK_PREFIX, due_queue(WORK_PREFIX))
 
 # The Redis selectors list individual commands rather than categories. `@write` includes commands that return data, such
 # as XCLAIM, and categories grow with each release. Redis also checks each command that a script calls.
@@ -263,13 +267,13 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         read=_SUBMITTER.read,
         inspects=(WORK_PREFIX,),
         control=True,
-        redis=(*_SUBMITTER.redis, _SCHEDULES, "~fog:placements:* +sadd", "~fog:beat:* +mget", "~fog:beats +smembers"),
+        redis=(*_SUBMITTER.redis, _SCHEDULES, _PLACEMENTS, "~fog:beat:* +mget", "~fog:beats +smembers"),
     ),
     # This role also publishes scheduled runs, and cancels runs that have been replaced.
     "task-worker": Grant(
         write=(RESULTS, REPLIES, METRICS, DLX, *_RETRY, TASK_QUEUES, TASK_CONTROL),
         read=(CONTROL, TASK_CONTROL, TASK_QUEUES),
-        declares=(WORK_PREFIX, due_queue(WORK_PREFIX)),
+        declares=_WORK_PREFIXES,
         control=True,
         redis=(*_EXECUTE, *_AWAIT_RESULTS, _CANCEL, _SCHEDULES, "&fog:schedule:wake:* +subscribe", _PLACEMENTS),
     ),
@@ -279,6 +283,15 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
     ),
     "rpc-caller": Grant(write=(RPC,), read=(REPLIES,), inspects=(RPC_PREFIX,), control=True),
     "rpc-server": Grant(write=(REPLIES,), read=(RPC,), declares=(RPC_PREFIX,)),
+    # A site submits tasks and events like an application, but it receives only the tasks that are addressed to it.
+    "site": Grant(
+        write=(RESULTS, REPLIES, DLX, *_RETRY, TASK_QUEUES, TASK_CONTROL, EVENTS),
+        read=(CONTROL, TASK_CONTROL, TASK_QUEUES, REPLIES),
+        inspects=(WORK_PREFIX,),
+        pinned=True,
+        control=True,
+        redis=(*_EXECUTE, *_SUBMITTER.redis, _PLACEMENTS),
+    ),
     "operator": Grant(
         write=(*_SUBMITTER.write, TASK_QUEUES, CONTROL, DLQ_STREAM),
         read=(_ALL,),
@@ -395,6 +408,7 @@ def permissions(user: User, tiers: Sequence[str]) -> Permissions:
     reads += [_quoted(name) for name in user.reads]
     writes = [_quoted(name) for names in (*(grant.write for grant in grants), user.writes) for name in names]
     declared = control + [_family(prefix, user.services) for grant in grants for prefix in grant.declares]
+    declared += _pinned(user)
     seen = [_family(prefix) for grant in grants for prefix in grant.inspects]
     read = _anchored(declared + reads)
     binds = {exchange: keys for exchange, keys in _binds(user).items() if re.search(read, exchange)}
@@ -409,11 +423,19 @@ def _binds(user: User) -> dict[str, str]:
     """
     if any(_ALL in grant.read for grant in user.grants):
         return dict.fromkeys((REPLIES, TASK_QUEUES, RPC), "^.*$")
+    served = [_family(prefix, user.services) for prefix in _WORK_PREFIXES]
     return {
         REPLIES: _anchored([_quoted(reply_key(user.name, "")) + ".+"]),
-        TASK_QUEUES: _anchored(_family(prefix, user.services) for prefix in (WORK_PREFIX, due_queue(WORK_PREFIX))),
+        TASK_QUEUES: _anchored(served if "task-worker" in user.roles else _pinned(user) or served),
         RPC: _anchored([_named(user.services)]),
     }
+
+
+def _pinned(user: User) -> list[str]:
+    """Return the patterns for the queues of the tasks that have `on="<user>"`, if the user may consume from them."""
+    if not any(grant.pinned for grant in user.grants):
+        return []
+    return [f"{_family(prefix, user.services)}@{_quoted(user.name)}(\\.high|\\.low)?" for prefix in _WORK_PREFIXES]
 
 
 def _quoted(name: str) -> str:

@@ -524,7 +524,7 @@ KEYS = {
 MADE = [
     *("ctl.ME.x", "ctl.other.x", "ctl.ME", "xctl.ME.x", "amq.gen-x", "mine", "tasks.mine"),
     *("rpc.shop", "rpc.shop.orders", "rpc.shops", "rpc.bank", "rpcx", "work.shop", "workx", "due.work.shop", "due.x"),
-    *("events.shop.x", "live.events.x"),
+    *("events.shop.x", "live.events.x", "work.shop.light@ME.high", "work.shop.light@other", "work.bank.light@ME"),
 ]
 """Queues that could be created at runtime."""
 

@@ -76,11 +76,12 @@ MAY = {
     "event-subscriber": {"claim", "confirm"},
     "rpc-caller": set(),
     "rpc-server": set(),
+    "site": BEATS | RUNS | SUBMITS,
     "operator": BEATS | OPERATES,
     "admin": BEATS | OPERATES | RUNS | REAPS | CLUSTER,
     "redis-admin": BEATS | OPERATES | RUNS | REAPS | CLUSTER,
 }
-WORKERS, READERS = ("tier-executor", "task-worker"), ("operator", "admin", "redis-admin")
+WORKERS, READERS = ("tier-executor", "task-worker", "site"), ("operator", "admin", "redis-admin")
 for operation, roles in {
     "history_append": (*WORKERS, *READERS, "dlq-reaper", "submitter", "task-submitter"),
     "history_limit": ("dlq-reaper", "admin", "redis-admin"),

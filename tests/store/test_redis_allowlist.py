@@ -14,8 +14,8 @@ from fogactors.wire.access import ACCESS_ROLES
 
 pytestmark = pytest.mark.services
 
-EXECUTORS = "tier-executor task-worker"
-SUBMITTERS = "submitter task-submitter operator"
+EXECUTORS = "tier-executor task-worker site"
+SUBMITTERS = "submitter task-submitter operator site"
 RECORDERS = f"{EXECUTORS} {SUBMITTERS} dlq-reaper"
 EVICTORS = f"{EXECUTORS} dlq-reaper"
 PURGERS = "operator dlq-reaper"
@@ -100,7 +100,7 @@ ALLOWED = {
     "fog:history:index:state": {RECORDERS: "hdel hget hincrby hset lindex lpop rpush", "event-subscriber": "hget"},
     "fog:history:limits": {RECORDERS: "hmget", "dlq-reaper": "hset"},
     "fog:paused": {EXECUTORS: "smembers", "operator": "sadd smembers srem"},
-    "fog:placements:a": {"task-worker operator": "sadd smembers", "task-submitter": "sadd"},
+    "fog:placements:a": {"task-worker task-submitter operator site": "sadd smembers"},
     "fog:beat:a:b": {PROCESSES: "del get mget set", "task-submitter": "mget"},
     "fog:beats": {PROCESSES: "sadd smembers srem", "task-submitter": "smembers"},
     "fog:done:a": {RECORDERS: "publish", f"{SUBMITTERS} task-worker": "subscribe"},
