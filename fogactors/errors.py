@@ -145,8 +145,8 @@ class BusError(FogError):
         unsent: The message that could not be published, if any, so that the caller can retry or save it.
     """
 
-    def __init__(self, message: str | None = None, *, unsent: Any = None) -> None:
-        super().__init__(message)
+    def __init__(self, message: str | None = None, *, unsent: Any = None, code: ErrorCode | None = None) -> None:
+        super().__init__(message, code=code)
         self.unsent = unsent
 
 

@@ -191,6 +191,12 @@ class BusStats:
     connections: int = 0
 
 
+class Publishes(Protocol):
+    """The part of `Bus` that a component needs if it only publishes."""
+
+    async def publish(self, exchange: str, key: str, message: Message, *, mandatory: bool, timeout: float) -> None: ...
+
+
 @runtime_checkable
 class Bus(Protocol):
     """A client's connection to the broker.

@@ -16,6 +16,7 @@ import msgspec
 import typer
 
 from fogactors.config.check import check
+from fogactors.config.load import override
 from fogactors.config.settings import URL_VARIABLE, Settings, load, with_urls
 from fogactors.errors import ConfigError
 from fogactors.runtime import boot
@@ -50,7 +51,11 @@ OutFile = Annotated[Path | None, typer.Option("--out", "-o", metavar="FILE", hel
 
 
 def load_settings(
-    imports: list[str] | None = None, urls: Mapping[str, str | None] | None = None, *, is_client: bool = True
+    imports: list[str] | None = None,
+    urls: Mapping[str, str | None] | None = None,
+    *,
+    is_client: bool = True,
+    options: Mapping[str, str | None] | None = None,
 ) -> Settings:
     """Load settings from `--config`, from `./actors.toml` or from the defaults. Raises `ConfigError`.
 
@@ -58,8 +63,9 @@ def load_settings(
         imports: Additional task modules.
         urls: The URLs from the command line, under the keys `bus` and `store`.
         is_client: Whether to use the broker that `FOGACTORS_URL` specifies.
+        options: Other settings from the command line, by dotted key.
     """
-    env = with_urls(os.environ, **(urls or {}))
+    env = override(with_urls(os.environ, **(urls or {})), options or {})
     if not is_client:
         env.pop(URL_VARIABLE, None)
     settings = load(state.config, env, default_ok=True)
@@ -98,9 +104,10 @@ def checked_settings(
     urls: Mapping[str, str | None] | None = None,
     *,
     is_client: bool = True,
+    options: Mapping[str, str | None] | None = None,
 ) -> Settings:
     """Load settings like `load_settings`, but raise `ConfigError` if `fogactors check` would report an error."""
-    settings = load_settings(imports, urls, is_client=is_client)
+    settings = load_settings(imports, urls, is_client=is_client, options=options)
     errors = [finding for finding in check(settings) if finding.level == "error"]
     if errors:
         more = f" (and {len(errors) - 1} more; see `fogactors check`)" if len(errors) > 1 else ""

@@ -12,7 +12,7 @@ from difflib import get_close_matches
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Annotated, Literal, cast
+from typing import TYPE_CHECKING, Annotated, Literal, cast
 
 import anyio
 import typer
@@ -38,6 +38,7 @@ from fogactors.cli.unit import OPTION, unit_file
 from fogactors.config.container import capacity_of, low_memory_warning, memory_limit_mb
 from fogactors.config.load import masked
 from fogactors.config.settings import Settings
+from fogactors.config.tables import UplinkSettings
 from fogactors.core import Events
 from fogactors.core.scopes import background
 from fogactors.errors import ConfigError, StoppedAtBoot, StoreError, StoreRejected, exit_code
@@ -65,6 +66,9 @@ from fogactors.tasks.resources import opened
 from fogactors.tasks.task import default_registry
 from fogactors.tasks.tiers import MAX_SLOTS, Tiers
 from fogactors.timings import DEFAULT_TIMINGS
+
+if TYPE_CHECKING:
+    from fogactors.edge.site import Site
 
 
 def _parse_memory(text: str) -> int:
@@ -184,6 +188,13 @@ def up(
         str | None,
         typer.Option("--listen", metavar="HOST:PORT", help="The broker address. Defaults to a port on 127.0.0.1."),
     ] = None,
+    uplink: Annotated[
+        str | None,
+        typer.Option("--uplink", metavar="URL", help="Run as an edge site that forwards other services' tasks here."),
+    ] = None,
+    name: Annotated[
+        str | None, typer.Option("--name", metavar="NAME", help="The node or site name. Defaults to the host name.")
+    ] = None,
     reload: Reload = False,
     no_live: Annotated[bool, typer.Option("--no-live", hidden=True)] = False,
     service_file: Annotated[
@@ -196,17 +207,23 @@ def up(
     del no_live  # This option is ignored. It is accepted because existing unit files and scripts pass it.
     if reload and service_file:
         raise ConfigError(f"--reload is for development, and cannot be combined with {OPTION}")
+    if uplink and service_file and masked(uplink) != uplink:
+        raise ConfigError(
+            "a unit file must not contain the password in --uplink; set FOGACTORS_UPLINK__URL_FILE instead"
+        )
+    options = {"uplink.url": uplink, "node.name": name}
     scratch = run_with_reloader([*(services or ()), *(imports or ())], data) if reload else None
     try:
         found = [find_service(each) for each in dict.fromkeys(services or ())]
         _check_services(found)
-        settings, is_loaded = checked_settings(imports, is_client=False), True
+        settings, is_loaded = checked_settings(imports, is_client=False, options=options), True
     except ConfigError as error:
         if not reload:
             raise
         # Run the broker and the store anyway, so that clients can submit tasks while the developer fixes the error.
-        settings, is_loaded, found = load_settings(is_client=False), False, []
-        settings = replace(settings, tasks=replace(settings.tasks, modules=()))
+        settings, is_loaded, found = load_settings(is_client=False, options=options), False, []
+        # Without the services, an uplink would mistake their tasks for those of the center.
+        settings = replace(settings, tasks=replace(settings.tasks, modules=()), uplink=UplinkSettings())
         print_stderr(f"{error}; running without workers, and waiting for a change")
     settings = _with_labels(settings, labels)
     address = None if listen is None else parse_address(listen)
@@ -216,6 +233,9 @@ def up(
         )
     if data is not None and memory:
         raise ConfigError("--data and --memory are mutually exclusive; specify only one")
+    if settings.uplink.url and (memory or not settings.bus.is_embedded):
+        conflict = "--memory" if memory else "[bus] url"
+        raise ConfigError(f"an edge site keeps its backlog in the embedded broker's data directory; remove {conflict}")
     size = _largest(settings, tier)
     if service_file:
         print(unit_file(sys.argv[1:], _stop_budget_s(settings, found)), end="")
@@ -229,7 +249,11 @@ def up(
     _preload(*services or (), *settings.tasks.modules)
     # An executor with no registered tasks would only delay tasks that are meant for other executors.
     roles = UP if is_loaded and default_registry.names() else tuple(role for role in UP if role != "tier-executor")
-    hint = "next, in another terminal: fogactors worker MODULE:NAME" if is_loaded and not found else ""
+    hint = (
+        "next, in another terminal: fogactors worker MODULE:NAME"
+        if is_loaded and not (found or settings.uplink.url)
+        else ""
+    )
 
     async def main() -> int:
         if not settings.bus.is_embedded:
@@ -424,13 +448,14 @@ async def _serve(
                 hosting(settings, hosted, state.config),
                 opened(service.resources, retry_open=True, stop=stopping.event) if service else nullcontext(),
                 retry_start(partial(start, health), settings.bus.boot_wait_s) as program,
+                _uplink(program, journal, others) as site,
                 _share_servers(program, at, others, hint) if at else nullcontext(settings) as client_settings,
                 background(partial(_check_store, program, roles, stopping)),
                 _console(program, client_settings, name) if name in ("up", CONSOLE) else nullcontext(),
                 anyio.create_task_group() as workers,
             ):
                 for each in others:
-                    workers.start_soon(_work, program, each, stopping.event)
+                    workers.start_soon(_work, program, each, site, stopping.event)
                 _announce(settings, name)
                 await stopping.event.wait()
     return stopping.finish()
@@ -474,15 +499,34 @@ def _needs(service: Service | None) -> tuple[str, ...]:
     return ("heartbeat", "task-worker") if service.registry.names() else ("heartbeat",)
 
 
-async def _work(program: Program, service: Service, stop: anyio.Event) -> None:
+async def _work(program: Program, service: Service, site: Site | None, stop: anyio.Event) -> None:
     # The broker is already running at this point, so opening a service's resources cannot delay the broker's startup.
     with suppress(StoppedAtBoot), service.connection.pinned():
         async with (
             opened(service.resources, retry_open=True, stop=stop),
             serve(service, program, program.settings.store.url),
+            background(partial(site.serve, service.name, service.registry)) if site else nullcontext(),
         ):
             print_stderr(f"worker-{service.name} is up")
             await stop.wait()
+
+
+@asynccontextmanager
+async def _uplink(
+    program: Program, journal: Journal | None, services: Sequence[Service]
+) -> AsyncGenerator[Site | None]:
+    """Run the uplink if this process is an edge site."""
+    settings = program.settings
+    if journal is None or not settings.uplink.url:
+        yield None
+        return
+    from fogactors.edge.site import Site  # Only an edge site needs this package.
+
+    names = [each.name for each in services]
+    async with Site.start(program, journal, names) as site:
+        local = ", ".join(sorted({*names, *settings.uplink.local})) or "none"
+        print_stderr(f"site {settings.node.name} forwards to {masked(settings.uplink.url)}; local services: {local}")
+        yield site
 
 
 @asynccontextmanager

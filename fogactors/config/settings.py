@@ -214,6 +214,27 @@ def with_tls(url: str, tls: TlsSettings) -> str:
     return f"{secure}://{login}{at}{hosts}{slash}{path}" + (f"?{query}" if query else "")
 
 
+def center_settings(settings: Settings) -> Settings:
+    """Return the settings with which an edge site connects to the central broker and store."""
+    bus = replace(settings.bus, url=settings.uplink.url)
+    center = _with_complete_urls(
+        replace(settings, bus=bus, store=replace(settings.store, url=settings.uplink.store_url))
+    )
+    store = replace(center.store, url=center.store.url or _default_store_url(center.bus.url))
+    return _with_link_defaults(replace(center, store=store))
+
+
+def _default_store_url(broker_url: str) -> str:
+    broker = parse_hosts(broker_url)
+    if (broker.scheme, broker.user) == ("amqp", "up"):  # `fogactors up` serves its store on the broker's port.
+        return broker_url
+    host, options = broker.hosts[0][0], dict(broker.options)
+    login = f"{quote(broker.user, safe='')}:{quote(broker.password, safe='')}"
+    ca_file, cert_file, key_file = (options.get(name, "") for name in _TLS_OPTIONS["amqps"])
+    tls = TlsSettings(enabled=broker.scheme == "amqps", ca_file=ca_file, cert_file=cert_file, key_file=key_file)
+    return with_tls(f"redis://{login}@{f'[{host}]' if ':' in host else host}:6379/0", tls)
+
+
 def users_of(settings: Settings) -> tuple[User, ...]:
     """Return every user and their permissions on application exchanges and queues, even if the user has no password."""
     return tuple(
@@ -253,6 +274,7 @@ def _writes(user: str, exchanges: Sequence[ExchangeSettings], queues: Sequence[Q
 def conflicts(settings: Settings) -> Iterator[Conflict]:
     """Yield a `Conflict` for each set of contradictory settings, and for each invalid value that type checks miss."""
     yield from _url_conflicts(settings)
+    yield from _uplink_conflicts(settings)
     for smaller, larger in zip(settings.tiers, settings.tiers[1:], strict=False):
         for key in ("cpu", "memory_mb"):
             low, high = getattr(smaller, key), getattr(larger, key)
@@ -306,6 +328,25 @@ def _url_conflicts(settings: Settings) -> Iterator[Conflict]:
             f"set the other URL too, e.g. with FOGACTORS_{'BUS' if settings.bus.is_embedded else 'STORE'}__URL"
         )
         yield ("store.url", "bus.url"), text
+
+
+def _uplink_conflicts(settings: Settings) -> Iterator[Conflict]:
+    uplink = settings.uplink
+    for key, url, schemes in (
+        ("url", uplink.url, ("amqp", "amqps")),
+        ("store_url", uplink.store_url, (*REDIS_SCHEMES, "amqp")),
+    ):
+        if url and not url.startswith(tuple(f"{scheme}://" for scheme in schemes)):
+            yield (f"uplink.{key}",), f"expected a URL with one of these schemes: {', '.join(schemes)}"
+        elif url and (problem := _url_problem(url)):
+            yield (f"uplink.{key}",), problem
+    for pattern in uplink.events:
+        from fogactors.messaging.event import check_pattern  # Only an edge site needs this module.
+
+        try:
+            check_pattern(pattern)
+        except ConfigError as error:
+            yield ("uplink.events",), str(error)
 
 
 def _url_problem(url: str) -> str | None:

@@ -280,6 +280,16 @@ class UpSettings:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class UplinkSettings:
+    url: str = field(default="", repr=False)  # The URLs may contain a password.
+    store_url: str = field(default="", repr=False)
+    events: tuple[str, ...] = ()
+    local: tuple[ServiceName, ...] = ()
+    budget_mb: Annotated[float, Meta(gt=0, le=1 << 30)] = 1024.0
+    overflow: Literal["reject", "drop-oldest"] = "reject"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ShutdownSettings:
     timeout_s: Seconds = 30.0
 
@@ -306,6 +316,7 @@ class Tables:
     metrics: MetricsConfig = field(default_factory=MetricsConfig)
     history: HistoryConfig = field(default_factory=HistoryConfig)
     up: UpSettings = UpSettings()
+    uplink: UplinkSettings = UplinkSettings()
     console: ConsoleSettings = ConsoleSettings()
     console_users: tuple[ConsoleUserSettings, ...] = ()
     cluster: ClusterConfig = field(default_factory=ClusterConfig)

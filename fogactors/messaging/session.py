@@ -198,7 +198,7 @@ class Session:
                 return
             fix = f"user {self.bus.user} lacks permission to create it; start a worker first"
         if missing := await self.bus.check(Topology(queues=tuple(map(Queue, routes.queues)))):
-            raise TopologyMismatch(f"{routes.name}: {'; '.join(missing)}; {fix}")
+            raise TopologyMismatch(f"{routes.name}: {'; '.join(missing)}; {fix}", code="no_queue")
 
     async def start(self, child: ChildSpec, *, timeout: float = 10.0) -> Ref[Any]:
         """Start an actor that uses the connection. The actor is restarted after each reconnect.

@@ -11,7 +11,7 @@ from fogactors.bus.base import Bus
 from fogactors.bus.link import RECONNECT, LinkState, link_spec
 from fogactors.cluster.config import ClusterConfig
 from fogactors.core import Backoff, ChildSpec, Intensity, SupervisorSpec
-from fogactors.messages import Control
+from fogactors.messages import Control, UplinkReport
 from fogactors.role_config import HeartbeatConfig, MetricsConfig
 from fogactors.roles.health import Health
 from fogactors.roles.metrics.reports import MetricsServer, Reports
@@ -26,6 +26,13 @@ from fogactors.tasks.task import Registry
 from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import utc_now
 from fogactors.timings import DEFAULT_TIMINGS, Timings
+
+
+@dataclass(slots=True)
+class UplinkState:
+    """The latest report of an edge site's uplink. The event loop replaces it, and heartbeat threads read it."""
+
+    report: UplinkReport | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,6 +85,7 @@ class RoleContext:
     labels: tuple[str, ...] = ()
     process: str = "heartbeat"
     instance: str = ""
+    uplink: UplinkState = field(default_factory=UplinkState)
     cluster: ClusterConfig = field(default_factory=ClusterConfig)
     broker_url: str = field(default="", repr=False)
     definitions: Callable[[bool], Mapping[str, Any]] | None = None

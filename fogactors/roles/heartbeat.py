@@ -143,7 +143,11 @@ class _HeartbeatThread:
             silent_s = now - self.last_tick
             self._check_loop(silent_s)
             # Send a heartbeat as soon as the node's capacity is known, and whenever its problems change.
-            if (problems := [load.quarantined + load.stuck for load in self.loads]) and problems != reported:
+            problems = [load.quarantined + load.stuck for load in self.loads]
+            if (uplink := self._context.uplink.report) is not None:
+                # At the site itself, a heartbeat costs no traffic, so it also follows the size of the backlog.
+                problems.append((uplink.error, str(uplink.messages) if self._context.store.transport.is_local else ""))
+            if problems and problems != reported:
                 next_beat, reported = now, problems
             if now >= next_beat and silent_s < config.loop_dead_s:
                 written = self._beat(max(0.0, silent_s - TICK_S))
@@ -156,7 +160,7 @@ class _HeartbeatThread:
         node, ttl_s = self._context.node, self._context.heartbeat.ttl_s
         beat = Heartbeat(node=node, role=self._context.process, at=self._clock.now(), lag_s=round(lag_s, 3))
         beat.services, beat.labels = self._context.services, self._context.labels
-        beat.instance = self._context.instance
+        beat.instance, beat.uplink = self._context.instance, self._context.uplink.report
         if loads := self.loads:
             beat.tier = ",".join(load.tier for load in loads)
             beat.cpu = round(sum(load.size.cpu for load in loads), 3)

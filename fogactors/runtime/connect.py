@@ -165,9 +165,10 @@ def create_submitter(
     routes: TaskRoutes | None = None,
     now: Callable[[], datetime] | None = None,
     timings: Timings | None = None,
+    factory: type[Submitter] = Submitter,
 ) -> Submitter:
     """Return a `Submitter` for a service's tasks, or for `@task` functions if no service is given."""
-    return Submitter(
+    return factory(
         bus,
         store,
         tiers_of(settings),

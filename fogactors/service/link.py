@@ -15,7 +15,9 @@ import anyio
 from fogactors.bus.base import CONNECT_TIMEOUT_S
 from fogactors.config.settings import Settings, load, with_urls
 from fogactors.core import Events
-from fogactors.errors import BusError, StoreUnavailable
+from fogactors.edge.client import CentralStore, SiteSubmitter, is_forwarded
+from fogactors.edge.protocol import RelayCalls, ask_relay
+from fogactors.errors import BusError, StoreError, StoreUnavailable, TopologyMismatch
 from fogactors.messaging.events import EventBus
 from fogactors.messaging.rpc_client import RPCClient
 from fogactors.messaging.session import Connected, Session
@@ -27,6 +29,7 @@ from fogactors.service.connection import current_host, remote_hosts
 from fogactors.service.in_process import Fallback, report_unfinished
 from fogactors.service.nodes import Node, live_nodes
 from fogactors.service.worker import open_session, serve, serve_messages
+from fogactors.store import Store, placements_key
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.event_log import Log
 from fogactors.tasks.resources import opened
@@ -52,6 +55,7 @@ class Link:
         nodes: A function that lists the nodes that run the service's tasks and have the given label, if any.
         drain: A function that waits for the work running in this process, or `None` if the link has no workers.
         check: A function that raises an error if the link must not accept new work.
+        site_store: The store of the edge site through which the service is reached, if it runs at the center.
     """
 
     submitter: Submitter
@@ -61,6 +65,7 @@ class Link:
     nodes: Callable[[str | None], Awaitable[list[Node]]]
     drain: Callable[[], Awaitable[None]] | None = None
     check: Callable[[], None] = lambda: None
+    site_store: Store | None = None
     _clients: dict[object, Any] = field(default_factory=dict[object, Any])
     _lock: anyio.Lock = field(default_factory=anyio.Lock)
 
@@ -70,6 +75,8 @@ class Link:
 
     async def call(self, function: str, request: Any, timeout: float, returns: Any) -> Any:
         """Call a remote function. See `RPCClient.call`."""
+        if self.site_store is not None:
+            await ask_relay(self.site_store, RelayCalls(function))
         return await (await self._client(RPCClient)).call(function, request, timeout=timeout, returns=returns)
 
     async def _client(self, kind: Callable[..., C], **options: Any) -> C:
@@ -117,8 +124,8 @@ async def open_link(service: Service) -> AsyncGenerator[Link]:
     is_hosted = host is not None and settings is host.settings
     opener = _open_in_process if settings.bus.is_embedded and not is_hosted else _open_clients
     async with opener(service, settings) as link:
-        if settings.uses_up and not is_hosted and service.registry.names():
-            await _warn_without_worker(link.session, routes_of(settings, service.name))
+        if settings.uses_up and not is_hosted and service.registry.names() and link.site_store is None:
+            await _warn_without_worker(link, routes_of(settings, service.name))
         yield link
 
 
@@ -144,9 +151,26 @@ async def _open_clients(service: Service, settings: Settings) -> AsyncGenerator[
             with suppress(StoreUnavailable):
                 await clients.store.check_writable()
         if service.registry.names():
-            await session.ensure_queues(routes_of(settings, name))
-        submitter = await stack.enter_async_context(create_submitter(settings, session.bus, clients.store, name))
-        yield Link(submitter, session, ScheduleClient(clients.store), stack, partial(live_nodes, clients.store, name))
+            await _ensure_queues(session, clients.store, routes_of(settings, name))
+        may_be_site = settings.uses_up or settings.bus.is_embedded
+        is_central = may_be_site and await is_forwarded(clients.store, name)
+        factory, store = (SiteSubmitter, CentralStore(clients.store)) if is_central else (Submitter, clients.store)
+        submitter = create_submitter(settings, session.bus, clients.store, name, factory=factory)
+        await stack.enter_async_context(submitter)
+        link = Link(submitter, session, ScheduleClient(store), stack, partial(live_nodes, store, name))
+        link.site_store = clients.store if is_central else None
+        yield link
+
+
+async def _ensure_queues(session: Session, store: Store, routes: TaskRoutes) -> None:
+    try:
+        await session.ensure_queues(routes)
+    except TopologyMismatch as error:
+        # A service that runs only at edge sites has no tier queues, because a site may create only its own queues.
+        with suppress(StoreError):
+            if error.code == "no_queue" and await store.members(placements_key(routes.service)):
+                return
+        raise
 
 
 @asynccontextmanager
@@ -182,9 +206,11 @@ def _only(node: Node) -> Callable[[str | None], Awaitable[list[Node]]]:
     return nodes
 
 
-async def _warn_without_worker(session: Session, routes: TaskRoutes) -> None:
-    with suppress(BusError):
+async def _warn_without_worker(link: Link, routes: TaskRoutes) -> None:
+    with suppress(BusError, StoreError):
         for queue in routes.queues:
-            if (await session.bus.inspect(queue)).consumers:
+            if (await link.session.bus.inspect(queue)).consumers:
                 return
+        if any(node.is_site for node in await link.nodes(None)):  # A site does not consume from the tier queues.
+            return
         _log.warning("service %s has no worker; its tasks stay queued until `fogactors worker` starts", routes.name)

@@ -17,12 +17,14 @@ class Node(Struct, frozen=True):
         labels: The labels of its workers, sorted. The name is not included.
         cpu: The number of cores of its largest worker, or `None` if unknown.
         memory_mb: The memory of its largest worker in MiB, or `None` if unknown.
+        is_site: Whether the node is an edge site, which takes only the central tasks that specify its name.
     """
 
     name: str
     labels: tuple[str, ...] = ()
     cpu: float | None = None
     memory_mb: int | None = None
+    is_site: bool = False
 
 
 async def live_nodes(store: Store, service: str, label: str | None) -> list[Node]:
@@ -36,5 +38,5 @@ async def live_nodes(store: Store, service: str, label: str | None) -> list[Node
     beats = (beat for beat in await store.heartbeats(prune=False) if service in beat.services)
     for beat in sorted(beats, key=lambda beat: (beat.node, beat.cpu or 0, beat.memory_mb or 0)):
         labels = {*nodes.get(beat.node, Node(beat.node)).labels, *beat.labels}
-        nodes[beat.node] = Node(beat.node, tuple(sorted(labels)), beat.cpu, beat.memory_mb)
+        nodes[beat.node] = Node(beat.node, tuple(sorted(labels)), beat.cpu, beat.memory_mb, beat.uplink is not None)
     return [node for node in nodes.values() if label in (None, node.name, *node.labels)]

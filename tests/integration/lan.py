@@ -52,6 +52,7 @@ class Lan:
     def __init__(self, lan: Tree, hosts: dict[str, Host]) -> None:
         self._lan = lan
         self.hosts = hosts
+        self.enter = _enter(lan)
 
     @classmethod
     @contextmanager
@@ -139,7 +140,7 @@ class Lan:
         self._on_lan("ip", "link", "set", card, "master", network, "up")
 
     def _on_lan(self, *command: str) -> None:
-        run((*_enter(self._lan), *command))
+        run((*self.enter, *command))
 
 
 def _enter(tree: Tree) -> tuple[str, ...]:

@@ -10,10 +10,11 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
+from tests.integration.lan import OUTSIDE
 from tests.services import RabbitMQ, RedisServer, ServiceFailed
 from tests.services.routes import HOME
 
-_NAMES = "subjectAltName=DNS:localhost,IP:127.0.0.1"
+_NAMES = f"subjectAltName=DNS:localhost,IP:127.0.0.1,IP:{OUTSIDE}"
 
 
 def _openssl(*words: str | Path) -> None:

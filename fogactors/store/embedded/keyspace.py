@@ -44,7 +44,7 @@ class Keyspace:
     # With `__slots__`, assigning to a misspelled flag raises an error.
     __slots__ = (
         "__weakref__", "_clock", "_epoch", "_has_written", "_lock", "_lua", "_outbox", "_subscribers", "_unsaved",
-        "_wall_clock", "database", "drop_notifications", "full", "max_memory", "unavailable",
+        "_wall_clock", "database", "drop_notifications", "extensions", "full", "max_memory", "unavailable",
     )  # fmt: skip
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
@@ -53,6 +53,8 @@ class Keyspace:
         self.full = False
         self.drop_notifications = False
         self.database = Database()
+        self.extensions: dict[bytes, Callable[[bytes, Callable[[bytes], None]], None]] = {}
+        """Additional commands, by name. Each is called with its only argument and a callback for its reply."""
         self._clock = clock
         self._epoch = time.time() - clock()
         self._lock = threading.RLock()
@@ -86,6 +88,13 @@ class Keyspace:
             respond: Receives the list of replies, or a `StoreError`.
             durable: If false, the response and the notifications do not wait for the journal.
         """
+        match commands:
+            case [[name, argument]] if name in self.extensions:
+                return self.extensions[name](argument, lambda reply: respond([reply]))
+            case _:
+                return self._submit(commands, respond, durable)
+
+    def _submit(self, commands: Sequence[Sequence[bytes]], respond: Callable[[Any], None], durable: bool) -> None:
         database, response = self.database, None
         with self._lock:
             self.update_time()

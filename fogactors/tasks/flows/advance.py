@@ -23,7 +23,7 @@ import anyio
 from msgspec import Raw
 from msgspec.structs import asdict, replace
 
-from fogactors.bus.base import Bus, Message
+from fogactors.bus.base import Message, Publishes
 from fogactors.calls import error_info, from_json, to_json
 from fogactors.errors import BusError, FlowNotResumable, FogError, MessageTooLarge, StoreError, WireError
 from fogactors.messages import ErrorInfo, TaskMessage, TaskResult
@@ -66,7 +66,7 @@ class Advancer:
         failed_ttl_s: How long a failed flow is kept so that it can be resumed, in seconds.
     """
 
-    bus: Bus
+    bus: Publishes
     store: Store
     now: Callable[[], datetime]
     result_ttl_s: float

@@ -1,0 +1,179 @@
+"""The messages at an edge site that are waiting to be forwarded to the center.
+
+The backlog is not a separate data structure. It consists of the ordinary task queues of the services that do not run at
+the site, and one queue for the selected events. Clients therefore publish as usual, and commands such as `fogactors
+queues` and `fogactors dlq replay` need no special cases.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from functools import lru_cache
+from typing import Final
+
+import msgspec
+
+from fogactors.bus.base import Message
+from fogactors.bus.embedded import MemoryBroker
+from fogactors.bus.embedded.channel import StoredMessage
+from fogactors.bus.embedded.queue import MemoryQueue
+from fogactors.bus.embedded.shovel import Batch, Shovel
+from fogactors.config.tables import UplinkSettings
+from fogactors.errors import QueueFull, WireError
+from fogactors.journal import Journal
+from fogactors.messages import EventMessage, TaskMessage, UplinkReport
+from fogactors.store.clock import Clock
+from fogactors.wire.codec import decode
+from fogactors.wire.topology import EVENTS, WORK_PREFIX, Binding, Queue, Topology
+
+EVENT_QUEUE: Final = "uplink.events"
+CLOCK_TOLERANCE_S: Final = 0.5
+"""The smallest clock offset or clock step that is corrected, in seconds."""
+DROP_BATCH: Final = 100
+MAX_STEPS: Final = 1000
+"""The number of recent clock steps to remember."""
+
+
+class Backlog:
+    """The queues that are forwarded to the center, and their disk budget.
+
+    Args:
+        broker: The site's broker.
+        journal: The broker's journal.
+        settings: The budget and the patterns of the events to forward.
+        local: The names of the services that run at the site.
+    """
+
+    def __init__(
+        self, broker: MemoryBroker, journal: Journal, settings: UplinkSettings, local: Collection[str]
+    ) -> None:
+        self.broker = broker
+        self.journal = journal
+        self.steps = ClockSteps(journal)
+        self.rejected = self.dropped = 0
+        self._settings = settings
+        self._limit = int(settings.budget_mb * 2**20)
+        self._shovels: dict[MemoryQueue, Shovel] = {}
+
+        @lru_cache(10_000)
+        def is_forwarded(queue: str) -> bool:
+            is_local = any(f"{queue}.".startswith(f"{WORK_PREFIX}{name}.") for name in local)
+            return queue == EVENT_QUEUE or (queue.startswith(WORK_PREFIX) and not is_local)
+
+        self._is_forwarded = is_forwarded
+        # These bindings are not saved. Otherwise, the queue would keep growing after the uplink has been removed.
+        broker.declare(Topology(queues=(Queue(EVENT_QUEUE),)))
+        bindings = tuple(Binding(EVENTS, pattern, EVENT_QUEUE) for pattern in settings.events)
+        broker.declare(Topology(bindings=bindings), auto_delete=True)
+        broker.admit = self._admit
+
+    @property
+    def size(self) -> int:
+        """The size of the messages in the journal, in bytes."""
+        return sum(queue.size for queue in self._queues())
+
+    def shovels(self) -> dict[MemoryQueue, Shovel]:
+        """Return the shovel of each queue. Clients can create and delete queues at any time."""
+        known = self._shovels
+        self._shovels = {it: known.pop(it, None) or Shovel(self.broker, it.name, "uplink") for it in self._queues()}
+        for shovel in known.values():
+            shovel.close()
+        return self._shovels
+
+    def take_excess(self) -> Batch:
+        """Take some of the oldest messages if they must be dropped to meet the budget."""
+        batch: Batch = []
+        excess = self.size - self._limit if self._settings.overflow == "drop-oldest" else 0
+        while excess > 0 and len(batch) < DROP_BATCH:
+            shovels = self.shovels()
+            heads = {stored.id: shovel for queue, shovel in shovels.items() if (stored := queue.peek())}
+            if not heads or any(queue.is_reading for queue in shovels):
+                break
+            for delivery in heads[min(heads)].take(1):
+                batch.append(delivery)
+                excess -= delivery.stored.size
+        return batch
+
+    def report(self) -> UplinkReport:
+        """Return the size and age of the backlog."""
+        queues = self._queues()
+        return UplinkReport(
+            messages=sum(queue.info().ready + queue.unsettled for queue in queues),
+            size=self.size,
+            limit=self._limit,
+            age_s=round(max(map(self._age_s, queues), default=0.0)),
+            rejected=self.rejected,
+            dropped=self.dropped,
+        )
+
+    def _queues(self) -> list[MemoryQueue]:
+        queues = (queue for name, queue in self.broker.queues.items() if self._is_forwarded(name))
+        return [queue for queue in queues if isinstance(queue, MemoryQueue) and not queue.is_transient]
+
+    def _admit(self, queues: Sequence[str], message: Message) -> None:
+        if not any(map(self._is_forwarded, queues)):
+            return
+        self.steps.check()
+        kept = self.size if self._settings.overflow == "reject" else 0
+        if kept + len(message.body) > self._limit:
+            self.rejected += 1
+            text = f"the uplink backlog has reached its budget of {self._settings.budget_mb:g} MiB ([uplink] budget_mb)"
+            raise QueueFull(text, unsent=message)
+
+    def _age_s(self, queue: MemoryQueue) -> float:
+        if (stored := queue.peek()) is not None:
+            with suppress(WireError):
+                content = read(queue.name, stored.message)
+                created = content.created if isinstance(content, TaskMessage) else content.timestamp
+                age = datetime.now(UTC) - created - timedelta(seconds=self.steps.since(stored))
+                return min(max(0.0, age.total_seconds()), 1e9)
+        return 0.0
+
+
+def read(queue: str, message: Message) -> TaskMessage | EventMessage:
+    """Decode a message from one of the backlog's queues. Raises `WireError`."""
+    kind = EventMessage if queue == EVENT_QUEUE else TaskMessage
+    return decode(message.body, kind, message.content_type)
+
+
+class ClockSteps:
+    """A durable record of the steps of the system clock, relative to the messages in the journal.
+
+    A machine without a real-time clock often has the wrong time until its uplink recovers and NTP corrects it. By the
+    time the backlog is forwarded, the clock is correct, but the timestamps in the messages are not.
+
+    Args:
+        journal: The journal that holds the messages and the record.
+        wall_clock: A function that returns the system time in seconds.
+    """
+
+    def __init__(self, journal: Journal, wall_clock: Callable[[], float] = time.time) -> None:
+        self._journal = journal
+        self._wall_clock = wall_clock
+        self._boot_time = wall_clock() - Clock.steady()
+        _, saved = journal.entries.pop("uplink", {}).get("clock steps", (None, b"[]"))
+        # After a restart, the journal reuses the IDs above that of its newest message.
+        steps = msgspec.json.decode(saved, type=list[tuple[int, float]])
+        self._steps = [(min(last_id, journal.last_id), step_s) for last_id, step_s in steps]
+        """The ID of the last message before each step, and the size of the step in seconds."""
+        self._save()
+
+    def check(self) -> None:
+        """Record a step if the clock has been set since the last call."""
+        step_s = self._wall_clock() - Clock.steady() - self._boot_time
+        if abs(step_s) >= CLOCK_TOLERANCE_S:
+            self._boot_time += step_s
+            self._steps = [*self._steps, (self._journal.last_id, step_s)][-MAX_STEPS:]
+            self._save()
+
+    def since(self, stored: StoredMessage) -> float:
+        """Return the number of seconds by which the clock has been set forward since a message was published."""
+        self.check()
+        return sum(step_s for last_id, step_s in self._steps if stored.id <= last_id)
+
+    def _save(self) -> None:
+        if self._steps:
+            self._journal.put("uplink", "clock steps", msgspec.json.encode(self._steps))

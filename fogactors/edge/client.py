@@ -1,0 +1,173 @@
+"""The clients that a program at an edge site uses for a service that runs at the center.
+
+Tasks are published to the site's broker, where they join the backlog. Everything else goes through the relay.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import AbstractAsyncContextManager, suppress
+from dataclasses import dataclass, replace
+from typing import Any, TypeVar, cast
+
+import anyio
+import msgspec
+
+from fogactors.bus.base import Bus, Message
+from fogactors.edge.protocol import DUPLICATE_OF, AskWorkers, IsForwarded, PrepareQueue, Publish, RunCommand, ask_relay
+from fogactors.errors import BusUnavailable, QueueFull, ResultTimeout, StoreRejected, StoreUnavailable
+from fogactors.messages import Command, TaskMessage, TaskResult
+from fogactors.store import Store
+from fogactors.store.clock import Clock
+from fogactors.store.embedded.protocol import to_bytes
+from fogactors.store.transport import Argument, BlockingTransport, Notifications, Transport
+from fogactors.tasks.client.idempotency import check_key
+from fogactors.tasks.client.submitter import Submitter
+from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker
+from fogactors.tasks.flows.define import Flow
+from fogactors.tasks.flows.submit import Submission
+from fogactors.tasks.requests import HeldTaskStatus
+from fogactors.tasks.tiers import Tiers
+
+R = TypeVar("R")
+
+
+async def is_forwarded(store: Store, service: str) -> bool:
+    """Return whether the `fogactors up` that serves `store` forwards a service's tasks. Raises `StoreUnavailable`."""
+    with suppress(StoreRejected):  # An instance without an uplink does not know the command.
+        return await ask_relay(store, IsForwarded(service))
+    return False
+
+
+class _RelayTransport(Transport):
+    """The transport to the central store. Notifications come from the site's store, so central results are polled."""
+
+    def __init__(self, local: Store) -> None:
+        super().__init__(Clock())
+        self._local = local
+
+    async def command(self, operation: str, *command: Argument, durable: bool = True) -> Any:
+        try:
+            return await ask_relay(self._local, RunCommand(operation, to_bytes(command), durable))
+        except BusUnavailable as error:
+            raise StoreUnavailable(f"{operation}: {error}") from None
+
+    def listen(self, channel: str) -> AbstractAsyncContextManager[Notifications]:
+        return self._local.listen(channel)
+
+    def blocking(self) -> BlockingTransport:
+        return self._local.transport.blocking()
+
+    async def disconnect(self) -> None:
+        """Do nothing, because the site's store client owns the connection."""
+
+
+class CentralStore(Store):
+    """The central store, with the addition of the local results of tasks that never left the site."""
+
+    def __init__(self, local: Store) -> None:
+        super().__init__(_RelayTransport(local))
+        self.local = local
+
+    async def local_result(self, task_id: str) -> TaskResult | None:
+        """Return the result that the site has recorded for a task, unless the task has been replayed since."""
+        if (result := await self.local.result(task_id)) is None:
+            return None
+        dead_letter = await self.local.dlq.get(task_id)
+        return None if dead_letter is not None and dead_letter.latest_generation > result.generation else result
+
+    async def result(self, task_id: str) -> TaskResult | None:
+        return await self.local_result(task_id) or await super().result(task_id)
+
+    async def finished(self, task_ids: Sequence[str]) -> list[str]:
+        found = await self.local.finished(task_ids)
+        try:
+            return found + await super().finished(task_ids)
+        except StoreUnavailable:
+            if not found:
+                raise
+            return found
+
+
+@dataclass(frozen=True, slots=True)
+class _RelayPublisher:
+    """The publisher for flow steps, which bypass the backlog because the center expects them promptly."""
+
+    local: Store
+
+    async def publish(self, exchange: str, key: str, message: Message, *, mandatory: bool, timeout: float) -> None:
+        del timeout  # The relay applies its own timeout.
+        try:
+            await ask_relay(self.local, Publish(exchange, key, message, mandatory))
+        except StoreUnavailable as error:
+            raise BusUnavailable(str(error), unsent=message, sent=True) from error
+
+
+class _CentralTracker(Tracker):
+    async def ask_workers(self, command: Command, task_id: str, wait_s: float) -> HeldTaskStatus | None:
+        status = await ask_relay(cast("CentralStore", self._store).local, AskWorkers(command, task_id, wait_s))
+        return msgspec.convert(status, HeldTaskStatus | None)
+
+
+class SiteSubmitter(Submitter):
+    """A submitter that needs only the site to submit a task, and asks the center for everything else.
+
+    The arguments are those of `Submitter`, with the site's broker and store.
+    """
+
+    def __init__(self, bus: Bus, store: Store, tiers: Tiers, **options: Any) -> None:
+        options["history"] = False  # The site's history would list the task as queued forever.
+        super().__init__(bus, store, tiers, **options)
+        self._outcomes = self._central = central = CentralStore(store)
+        self._tracker = _CentralTracker(bus, central, result_ttl_s=options["result_ttl_s"], now=central.clock.now)
+        self._advancer = replace(self._advancer, bus=_RelayPublisher(store), store=central, now=central.clock.now)
+
+    async def submission(self, flow: Flow[R]) -> Submission[R]:
+        await self._central.read_clock()
+        return await super().submission(flow)
+
+    async def wait(self, task_id: str, timeout: float) -> TaskResult:
+        deadline = anyio.current_time() + timeout
+        result = await super().wait(task_id, timeout)
+        if (holder := _holder(result)) is None:
+            return result
+        try:
+            return await super().wait(holder, round(max(0.0, deadline - anyio.current_time()), 3))
+        except ResultTimeout as error:
+            raise type(error)(f"{task_id} has the same idempotency key as {holder}: {error}") from None
+
+    async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:
+        await self._central.read_clock()
+        return await super().cancel(await self._resolve(task_id), name=name)
+
+    async def where(self, task_id: str) -> TaskStatus:
+        return await super().where(await self._resolve(task_id))
+
+    async def _resolve(self, task_id: str) -> str:
+        return _holder(await self._central.local_result(task_id)) or task_id
+
+    async def _prepare_step_queues(self, placement: str) -> None:
+        await ask_relay(self._store, PrepareQueue(self._route("normal", placement).queue))
+
+    async def _publish_once(self, task: TaskMessage) -> str:
+        check_key(task)  # The forwarder claims the key at the center.
+        await self._publish(task)
+        return task.id
+
+    def _delay_s(self, task: TaskMessage) -> float:
+        return 0.0  # The task waits at the center, so that it starts on time even if the uplink is down by then.
+
+    async def _publish(self, task: TaskMessage, expires_s: float | None = None) -> None:
+        try:
+            await super()._publish(task, expires_s)
+        except QueueFull as error:
+            text = f"the site cannot store task {task.name} for the center: {error}"
+            raise QueueFull(
+                f"{text}; `fogactors status` shows the backlog and disk errors", unsent=error.unsent
+            ) from None
+
+
+def _holder(result: TaskResult | None) -> str | None:
+    """Return the ID of the task that holds the idempotency key, if the result belongs to a duplicate."""
+    note = (result and result.note) or ""
+    return note.removeprefix(DUPLICATE_OF) if note.startswith(DUPLICATE_OF) else None

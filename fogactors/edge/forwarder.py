@@ -1,0 +1,169 @@
+"""Decide which messages of the backlog to send next, and how many may be unconfirmed at a time."""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+import anyio
+
+from fogactors.bus.embedded.shovel import Batch, Errors, Shovel, move
+from fogactors.core import Backoff
+from fogactors.core.scopes import background
+from fogactors.edge.backlog import Backlog
+from fogactors.edge.sender import Sender
+from fogactors.errors import FogError
+
+BATCH_SIZE: Final = 250
+MIN_WINDOW: Final = 4 * 1024
+MAX_WINDOW: Final = 4 * 1024 * 1024
+MAX_BATCHES: Final = 16
+"""The maximum number of unconfirmed batches. It limits the number of duplicates that a lost connection can cause."""
+TARGET_DELAY_S: Final = 0.3
+"""The delay that the backlog may add to the other traffic on the uplink, in seconds."""
+RETRY: Final = Backoff(first_s=0.5, max_s=10.0)
+
+
+@dataclass(slots=True)
+class Window:
+    """The limit on unconfirmed bytes, which adapts to the link.
+
+    A window that is too small leaves the link idle. One that is too large fills the network's buffers, where urgent
+    tasks and store requests cannot overtake the backlog. As in LEDBAT (RFC 6817), the window grows until the latency
+    exceeds the lowest observed latency by a target delay.
+    """
+
+    limit: float = MIN_WINDOW
+    used: int = 0
+    base_s: float = math.inf
+
+    def confirmed(self, size: int, latency_s: float, *, has_backlog: bool) -> None:
+        """Adjust the limit after a batch of `size` bytes was confirmed. It at most doubles in each round trip."""
+        self.base_s = min(self.base_s, latency_s)
+        # A trickle of messages says nothing about the link's capacity, so it does not enlarge the window.
+        factor = min(2 if has_backlog else 1, (self.base_s + TARGET_DELAY_S) / max(latency_s, 0.001))
+        self.limit = min(max(self.limit * factor ** min(1, size / self.limit), MIN_WINDOW), MAX_WINDOW)
+
+
+@dataclass(slots=True, eq=False)
+class _QueueState:
+    """The forwarding state of one queue. An error pauses only the queue that it applies to.
+
+    Attributes:
+        batches: The number of unconfirmed batches.
+        is_blocked: Whether the next batch must wait, because it could overtake the latest one.
+        failures: The number of consecutive failures.
+    """
+
+    shovel: Shovel
+    batches: int = 0
+    is_blocked: bool = False
+    served_at: float = 0.0
+    error: FogError | None = None
+    failures: int = 0
+    retry_at: float = 0.0
+
+    @property
+    def must_wait(self) -> bool:
+        return self.is_blocked or self.shovel.source.is_reading
+
+    @property
+    def rank(self) -> tuple[int, bool, float]:
+        """The sort key: higher priorities come first, and queues with the same priority take turns."""
+        return {"high": 0, "low": 2}.get(self.shovel.source.name.rpartition(".")[2], 1), self.must_wait, self.served_at
+
+    def is_paused(self, now: float) -> bool:
+        return self.error is not None and (self.batches > 0 or now < self.retry_at)
+
+
+class Forwarder:
+    """The loop that forwards the backlog for the duration of one connection to the center."""
+
+    def __init__(self, backlog: Backlog, sender: Sender) -> None:
+        self._backlog = backlog
+        self._sender = sender
+        self._window = Window()
+        self._queues: dict[Shovel, _QueueState] = {}
+        self._changed = anyio.Event()
+        self._rng = random.Random()  # noqa: S311 - jitter
+
+    @property
+    def errors(self) -> dict[str, FogError]:
+        """The reason why each paused queue is paused."""
+        waiting = (each for each in self._queues.values() if each.batches or each.shovel.remaining)
+        return {each.shovel.source.name: each.error for each in waiting if each.error is not None}
+
+    async def run(self) -> None:
+        """Forward messages until cancelled. Unconfirmed messages then return to their queues."""
+        async with background(self._watch_broker), anyio.create_task_group() as tasks:
+            while True:
+                self._changed = anyio.Event()
+                while taken := self._take():
+                    tasks.start_soon(self._forward, *taken)
+                now = anyio.current_time()
+                retries = (each.retry_at for each in self._queues.values() if each.retry_at > now)
+                with anyio.CancelScope(deadline=min(retries, default=math.inf)):
+                    await self._changed.wait()
+
+    async def _watch_broker(self) -> None:
+        while True:
+            self._changed.set()
+            await self._backlog.broker.next_change().wait()
+
+    def _take(self) -> tuple[_QueueState, Batch] | None:
+        """Take the next batch, if there is one and the window allows it."""
+        window, now = self._window, anyio.current_time()
+        if window.used >= window.limit or sum(each.batches for each in self._queues.values()) >= MAX_BATCHES:
+            return None
+        self._queues = {each: self._queues.get(each) or _QueueState(each) for each in self._backlog.shovels().values()}
+        ready = (each for each in self._queues.values() if each.shovel.remaining and not each.is_paused(now))
+        if (queue := min(ready, key=lambda each: each.rank, default=None)) is None or queue.must_wait:
+            return None
+        # Retry with a single message, so that a lasting error does not use up a metered link.
+        if not (batch := queue.shovel.take(1 if queue.error else BATCH_SIZE, window.limit / 4)):
+            return None
+        window.used += _size(batch)
+        queue.batches, queue.is_blocked, queue.served_at = queue.batches + 1, True, now
+        return queue, batch
+
+    async def _forward(self, queue: _QueueState, batch: Batch) -> None:
+        started, failures, is_blocking = anyio.current_time(), queue.failures, True
+
+        def unblock() -> None:
+            nonlocal is_blocking
+            if is_blocking:
+                is_blocking = queue.is_blocked = False
+            self._changed.set()
+
+        try:
+            errors = await move(batch, lambda batch: self._send(queue, batch, failures, unblock))
+        except FogError as error:
+            errors = [error]
+        now = anyio.current_time()
+        self._window.used -= _size(batch)
+        queue.batches -= 1
+        unblock()
+        if queue.failures != failures:
+            return  # An earlier batch has already paused the queue.
+        if errors:
+            queue.error, queue.retry_at = errors[0], now + RETRY.delay(failures, self._rng)
+            queue.failures += 1
+        else:
+            queue.error, queue.failures = None, 0
+            self._window.confirmed(_size(batch), now - started, has_backlog=queue.shovel.remaining > 0)
+
+    async def _send(self, queue: _QueueState, batch: Batch, failures: int, unblock: Callable[[], None]) -> Errors:
+        outgoing = await self._sender.prepare(batch)
+        if queue.failures != failures:  # An earlier batch has failed, and this one must not overtake it.
+            return [queue.error] * len(batch)
+        # The next batch may repeat an idempotency key, so it must wait until these claims are confirmed.
+        if not any(each.has_claim for each in outgoing):
+            unblock()
+        return await self._sender.send(outgoing)
+
+
+def _size(batch: Batch) -> int:
+    return sum(len(delivery.body) for delivery in batch)

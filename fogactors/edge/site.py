@@ -1,0 +1,277 @@
+"""The supervision tree that connects `fogactors up` to a center.
+
+uplink                     one_for_one
+  forwarder                connects to the center and forwards the backlog
+  monitor                  enforces the disk budget and reports problems
+  heartbeat                lists the site in the center's `fogactors status`
+  tier-executor-<service>  runs the central tasks that have `on="<site>"`; added after the first connection
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import AsyncGenerator, Collection, Iterator
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from secrets import token_hex
+from typing import Any, Final
+
+import anyio
+from msgspec import Struct, structs
+
+from fogactors.bus.connect import close_bus, sharing_connections
+from fogactors.bus.embedded.registry import embedded_broker
+from fogactors.bus.embedded.shovel import move
+from fogactors.bus.link import OPEN_TIMEOUT_S
+from fogactors.config.settings import center_settings
+from fogactors.core import Actor, Backoff, ChildSpec, RemoveChild, StartChild, StopRequested, SupervisorSpec
+from fogactors.core.scopes import background, move_on_when
+from fogactors.edge.backlog import Backlog
+from fogactors.edge.center import Center
+from fogactors.edge.forwarder import Forwarder
+from fogactors.edge.protocol import UPLINK
+from fogactors.edge.relay import Relay
+from fogactors.edge.sender import Sender
+from fogactors.errors import AccessRefused, ActorError, BusError, BusUnavailable, FogError, StoreError, Unroutable
+from fogactors.journal import Journal
+from fogactors.messages import UplinkReport
+from fogactors.roles import ROOT, heartbeat, tier_executor
+from fogactors.runtime.connect import Clients, connect, routes_of
+from fogactors.runtime.program import START_S, Program, executor_configs, role_context
+from fogactors.store.connect import embedded_store
+from fogactors.store.outage import monitor_of
+from fogactors.tasks.executor.config import ExecutorConfig
+from fogactors.tasks.placement import Placement, place
+from fogactors.tasks.task import Registry
+from fogactors.tasks.worker import EXECUTOR
+from fogactors.wire.topology import Topology
+
+NAME: Final = "uplink"
+RECONNECT: Final = Backoff(first_s=0.1, max_s=10.0)
+STABLE_S: Final = 1.0
+"""How long a connection must last to reset the reconnect backoff, in seconds."""
+MONITOR_S: Final = 0.2
+REPEAT_S: Final = 3600.0
+"""The minimum time between two warnings about the same problem, in seconds. It keeps a flapping link quiet."""
+LASTING_S: Final = 60.0
+"""The duration in seconds after which a problem is logged regardless of `REPEAT_S`."""
+
+
+class UplinkProblem(Struct, frozen=True):
+    """The site cannot forward some or all of its backlog, which has `backlog` messages."""
+
+    error: str
+    backlog: int
+
+    level = "warning"
+    logger = "fogactors.connection"
+
+
+class UplinkHealthy(Struct, frozen=True):
+    """The site is connected to the center, and no queue is paused."""
+
+    backlog: int
+
+    logger = "fogactors.connection"
+
+
+class Site:
+    """The uplink of a running `fogactors up`. Create one with `Site.start`."""
+
+    def __init__(self, program: Program, clients: Clients, backlog: Backlog, services: tuple[str, ...]) -> None:
+        self.program = program
+        self.backlog = backlog
+        self.center = Center(clients)
+        self.sender = Sender(backlog, program.clients, self.center, program.system.events)
+        self.forwarder: Forwarder | None = None
+        self._worker_errors: dict[str, BusError] = {}
+        self._store_monitor = monitor_of(clients.settings.store.url)
+        self._store_monitor.is_muted = True
+        names = [tier_executor.name_of(program.tier, service) for service in services]
+        # This context has separate health checks, because a site is ready even if its uplink is down.
+        self._context = replace(
+            role_context(clients, request_stop=_reject_drain, tier=program.tier),
+            budget=program.context.budget,
+            uplink=program.context.uplink,
+            executors=tuple(f"{parent}/{name}/{EXECUTOR}" for parent in (ROOT, f"{ROOT}/{NAME}") for name in names),
+            services=services,
+            process="site",
+            instance=token_hex(4),
+        )
+
+    @classmethod
+    @asynccontextmanager
+    async def start(cls, program: Program, journal: Journal, services: Collection[str]) -> AsyncGenerator[Site]:
+        """Forward to the center until the `with` block exits. This method does not wait for a connection.
+
+        Args:
+            program: The program that runs the site's embedded broker and store.
+            journal: The broker's journal.
+            services: The names of the services that the program runs.
+        """
+        settings, center = program.settings, center_settings(program.settings)
+        local, root = {*services, *settings.uplink.local}, program.system.ref(ROOT)
+        backlog = Backlog(embedded_broker(settings.bus.url), journal, settings.uplink, local)
+        with sharing_connections(center.bus.url, f"{settings.node.name}/site", center.timings):
+            async with connect(center, NAME) as clients:
+                site = cls(program, clients, backlog, tuple(services))
+                relay = Relay(site.center, await program.clients.open_bus(), local)
+                tree, extensions = site._tree(), embedded_store(settings.store.url).extensions
+                await root.ask(StartChild(tree), timeout=START_S)
+                extensions[UPLINK] = relay.submit
+                try:
+                    async with background(relay.run):
+                        yield site
+                finally:
+                    del extensions[UPLINK]
+                    with anyio.CancelScope(shield=True), suppress(ActorError):
+                        await root.ask(RemoveChild(NAME), timeout=settings.shutdown.timeout_s)
+
+    async def serve(self, service: str, registry: Registry) -> None:
+        """Wait for the uplink, and start an executor for the service's central tasks that name this site."""
+        if not registry.names():
+            return
+        center, context, routes = self.center, self._context, routes_of(self.center.settings, service)
+        needs = (task.settings for task in registry.definitions())
+        sizes = {place(context.tiers, each.tier, each.cpu, each.memory_mb, is_service=True) for each in needs}
+        placements = tuple(sorted(str(Placement(size, context.node)) for size in sizes))
+
+        def configure(tier: str) -> ExecutorConfig:
+            config = executor_configs(center.settings, center.store, service)(tier)
+            return replace(config, labels=(), pinned=placements)
+
+        context = replace(context, service=service, registry=registry, executor=configure)
+        topology = sum(map(routes.topology_of, placements), Topology())
+        while True:
+            await center.bus.wait_open()
+            try:
+                await center.bus.declare(topology)
+                self._worker_errors.pop(service, None)
+                child = StartChild(tier_executor.tree(context, self.program.tier))
+                await self.program.system.ref(f"{ROOT}/{NAME}").ask(child, timeout=2 * START_S)
+                return
+            except (BusUnavailable, ActorError):
+                await anyio.sleep(context.timings.retry_s)
+            except BusError as error:
+                self._worker_errors[service] = error
+                await anyio.sleep(context.timings.placement_poll_s)
+
+    def problems(self) -> Iterator[tuple[object, str]]:
+        """Yield the current problems, each as a key that identifies the kind of problem, and a description."""
+        if not self.center.bus.is_open:
+            if (error := self.center.error) is not None:
+                yield type(error), f"cannot connect to the center ([uplink] url): {error}"
+            return
+        if (error := self._store_monitor.error) is not None:
+            yield type(error), _explain(error)
+        for queue, error in self.forwarder.errors.items() if self.forwarder else ():
+            yield type(error), f"{queue} is paused: {_explain(error)}"
+        for service, error in self._worker_errors.items():
+            fix = f"the site's user must be named {self._context.node}, like the site, and its services must include it"
+            yield service, f"cannot receive the tasks of service {service} from the center; {fix}: {error}"
+
+    def _tree(self) -> SupervisorSpec:
+        children = (
+            ChildSpec(id="forwarder", factory=lambda: ForwarderActor(self)),
+            ChildSpec(id="monitor", factory=lambda: UplinkMonitor(self)),
+            heartbeat.tree(self._context),
+        )
+        return SupervisorSpec(id=NAME, exceeded="pause", children=children)
+
+
+class ForwarderActor(Actor[Any]):
+    """The actor that owns the connection to the center, and runs a `Forwarder` on it.
+
+    Unlike a `BusLink`, it does not exit when the connection fails, because being offline is a normal state for a site.
+    """
+
+    def __init__(self, site: Site) -> None:
+        self._site = site
+
+    async def run(self) -> None:
+        failures, rng = 0, random.Random()  # noqa: S311 - jitter
+        async with move_on_when(self.ctx.wait_stop):
+            while True:
+                failures = 0 if await self._connect_and_forward() >= STABLE_S else failures + 1
+                await anyio.sleep(RECONNECT.delay(failures, rng))
+        raise StopRequested
+
+    async def _connect_and_forward(self) -> float:
+        """Forward the backlog until the connection is lost, and return how many seconds the connection lasted."""
+        site, center = self._site, self._site.center
+        try:
+            await center.bus.open(timeout=OPEN_TIMEOUT_S)
+        except FogError as error:
+            center.error = error
+            return 0.0
+        started, site.forwarder = self.ctx.now(), Forwarder(site.backlog, site.sender)
+        try:
+            async with background(site.forwarder.run):
+                center.error = BusUnavailable(f"the connection was lost: {await center.bus.wait_lost()}")
+        finally:
+            await close_bus(center.bus)
+        return self.ctx.now() - started
+
+
+class UplinkMonitor(Actor[Any]):
+    """The actor that drops messages beyond the disk budget, updates the heartbeats' report, and logs problems."""
+
+    def __init__(self, site: Site) -> None:
+        self._site = site
+        self._logged: set[object] | None = None
+        """The problems that have been logged since the uplink was last healthy, or `None` until anything is logged."""
+        self._warned_at: dict[object, float] = {}
+        self._started_at: dict[object, float] = {}
+        self._overflows = 0
+
+    async def run(self) -> None:
+        async with move_on_when(self.ctx.wait_stop):
+            while True:
+                self._report()
+                if batch := self._site.backlog.take_excess():
+                    await move(batch, self._site.sender.drop)
+                await anyio.sleep(0 if batch else MONITOR_S)
+        raise StopRequested
+
+    def _report(self) -> None:
+        site, problems = self._site, dict(self._site.problems())
+        site.backlog.shovels()  # Attach to new queues even while offline, so that they do not appear to be abandoned.
+        error, is_connected = "; ".join(problems.values())[:1000], site.center.bus.is_open
+        report = structs.replace(site.backlog.report(), is_connected=is_connected, error=error)
+        site.program.context.uplink.report = report
+        if disk_error := site.backlog.journal.last_error:
+            problems["disk"] = f"new messages are rejected, because {disk_error}"
+        if report.rejected + report.dropped > self._overflows:
+            self._overflows = report.rejected + report.dropped
+            effect = "the oldest messages are dropped" if report.dropped else "new messages are rejected"
+            problems["budget"] = f"the backlog has reached [uplink] budget_mb, so {effect}"
+        self._log(problems, report)
+
+    def _log(self, problems: dict[object, str], report: UplinkReport) -> None:
+        now = self.ctx.now()
+        self._started_at = {kind: self._started_at.get(kind, now) for kind in problems}
+        for kind, text in problems.items():
+            due = min(self._warned_at.get(kind, -math.inf) + REPEAT_S, self._started_at[kind] + LASTING_S)
+            if kind not in (self._logged or ()) and now >= due:
+                self._logged, self._warned_at[kind] = {kind, *(self._logged or ())}, now
+                self.ctx.emit(UplinkProblem(text, report.messages))
+        if report.is_connected and not problems and self._logged != set():
+            self._logged = set()
+            self.ctx.emit(UplinkHealthy(report.messages))
+
+
+def _explain(error: FogError) -> str:
+    match error:
+        case Unroutable():
+            return f"the center has no such queue; start a worker for the service there ({error})"
+        case AccessRefused():
+            return f'the site\'s user needs the role "site" ({error})'
+        case StoreError():
+            return f"a request to the central store ([uplink] store_url) failed: {error}"
+        case _:
+            return str(error)
+
+
+def _reject_drain() -> None:
+    raise ActorError("a site cannot be drained from the center, because that would also stop its local services")

@@ -1,0 +1,251 @@
+"""Test how an edge site stores and forwards tasks and events."""
+
+from __future__ import annotations
+
+import time
+from datetime import timedelta
+
+import pytest
+
+from fogactors import Service
+from fogactors.bus.base import Message
+from fogactors.bus.embedded.queue import IN_MEMORY
+from fogactors.edge.backlog import ClockSteps
+from fogactors.edge.forwarder import MIN_WINDOW, TARGET_DELAY_S, Window
+from fogactors.edge.site import UplinkProblem
+from fogactors.errors import QueueFull, TaskExpired, TaskFailed
+from fogactors.runtime.connect import create_submitter, routes_of
+from fogactors.store.connect import embedded_store
+from fogactors.store.results import result_key
+from fogactors.wire.topology import EVENTS, TASK_QUEUES, Binding, Queue, Topology, work_policy
+from tests.edge.network import Network
+from tests.support.errors import Mentions, raises
+from tests.support.polling import TIMEOUT_S, eventually
+
+pytestmark = pytest.mark.asyncio
+
+
+async def test_task_submitted_offline_returns_result_after_reconnect(tmp_path):
+    async with Network.open(tmp_path, online=False) as net, net.worker(), net.running_site():
+        handle = await net.echo.submit(7)
+        await net.connect()
+        assert await handle.result(TIMEOUT_S) == 7
+
+
+async def test_backlog_keeps_ids_and_order_across_restart(tmp_path):
+    async with Network.open(tmp_path, online=False) as net:
+        async with net.running_site() as site:
+            ids = await net.hub.submit_many(net.echo.call(n) for n in range(IN_MEMORY + 500))
+            size = site.backlog.size
+        async with net.running_site() as site:
+            assert site.backlog.size == size > 0
+            await net.drain()
+            assert site.backlog.size == 0
+        assert [task.id for task in net.queued()] == ids
+
+
+async def test_high_priority_overtakes_backlog(tmp_path):
+    async with Network.open(tmp_path, online=False) as net, net.running_site():
+        net.broker.declare(Topology(queues=(Queue("all"),), bindings=(Binding(TASK_QUEUES, "#", "all"),)))
+        for priority in ("low", "normal", "high"):
+            await net.hub.submit_many(net.echo.options(priority=priority).call(n) for n in range(100))
+        await net.drain()
+        assert [task.priority for task in net.queued("all")] == ["high"] * 100 + ["normal"] * 100 + ["low"] * 100
+
+
+async def test_tasks_of_local_services_are_not_forwarded(tmp_path):
+    async with Network.open(tmp_path) as net, net.running_site(local=("hub",)) as site:
+        await net.echo.submit(1)
+        await net.drain()
+        assert (site.backlog.broker.depths()["work.hub"].ready, net.queued()) == (1, [])
+
+
+async def test_only_selected_events_are_forwarded(tmp_path):
+    async with Network.open(tmp_path, online=False) as net:
+        net.broker.declare(Topology(queues=(Queue("all"),), bindings=(Binding(EVENTS, "#", "all"),)))
+        for pattern in ("door.*.opened", "door.*.closed"):
+            async with net.running_site(events=(pattern,)):
+                await net.hub.publish("door.front.opened")
+                await net.hub.publish("door.front.closed")
+                await net.drain()
+        keys = [key for queue, key, _ in net.broker.undelivered() if queue == "all"]
+        assert keys == ["door.front.opened", "door.front.closed"]
+
+
+@pytest.mark.parametrize("has_expired", [False, True])
+async def test_unconfirmed_task_is_kept_and_has_one_outcome(tmp_path, has_expired):
+    async with Network.open(tmp_path) as net, net.worker(), net.running_site() as site:
+        await net.echo.submit("first")
+        await net.drain()
+        net.proxy.half_open()
+        handle = await net.echo.submit("unconfirmed")
+        await eventually(lambda: net.center.clients.store.result(handle.id))
+        await net.disconnect()
+        assert site.backlog.report().messages == 1
+        if has_expired:
+            embedded_store(net.center.settings.store.url).execute("DEL", result_key(handle.id))
+        await net.drain()
+        await eventually(lambda: not (net.queued() or net.broker.depths()["work.hub"].unsettled))
+        assert net.ran == ["first", "unconfirmed"]
+
+
+async def test_missing_queue_pauses_only_its_own_tasks(tmp_path):
+    async with Network.open(tmp_path) as net, net.running_site():
+        other = Service("other", url=net.hub.url, store=net.hub.store)
+        task = other.task(name="echo", priority="high")(net.echo.fn)
+        async with other:
+            ids = await other.submit_many(task.call(n) for n in range(50))
+        await eventually(lambda: net.report.error == Mentions("work.other.high", "no such queue"))
+        await net.echo.submit(1)
+        await eventually(net.queued)
+        net.broker.declare(routes_of(net.center.settings, "other").topology)
+        await net.drain()
+        assert [task.id for task in net.queued("work.other.high")] == ids
+
+
+async def test_full_queue_pauses_forwarding_and_keeps_order(tmp_path):
+    async with Network.open(tmp_path, online=False) as net, net.running_site() as site:
+        net.broker.delete_queue("work.hub")
+        binding = Binding(TASK_QUEUES, "work.hub", "work.hub")
+        net.broker.declare(Topology(queues=(Queue("work.hub", policy=work_policy(60)),), bindings=(binding,)))
+        ids = await net.hub.submit_many(net.echo.call(n) for n in range(100))
+        await net.connect()
+        queue = site.backlog.broker.queue("work.hub")
+        await eventually(lambda: net.report.error == Mentions("work.hub", "full") and not queue.unsettled)
+        first = net.queued()
+        net.broker.queue("work.hub").purge()
+        await net.drain()
+        assert [task.id for task in first + net.queued()] == ids
+
+
+async def test_wrong_password_is_reported_and_loses_nothing(tmp_path):
+    async with Network.open(tmp_path) as net:
+        async with net.running_site(password="incorrect-secret"):
+            await net.echo.submit(1)
+            problem = await net.recorder.wait_for(UplinkProblem, timeout=TIMEOUT_S)
+            assert problem.error == Mentions("[uplink] url", "password")
+            assert "incorrect-secret" not in problem.error
+        async with net.running_site():
+            await net.drain()
+        assert len(net.queued()) == 1
+
+
+async def test_malformed_message_is_dead_lettered_at_site(tmp_path):
+    async with Network.open(tmp_path) as net, net.running_site() as site:
+        site.backlog.broker.publish(TASK_QUEUES, "work.hub", Message(b"\xff", message_id="bad"), mandatory=True)
+        handle = await net.echo.submit(1)
+        await net.drain()
+        await eventually(lambda: site.program.clients.store.dlq.get("bad"))
+        assert [task.id for task in net.queued()] == [handle]
+
+
+async def test_task_too_large_for_center_fails_at_site(tmp_path, monkeypatch):
+    async with Network.open(tmp_path, online=False) as net, net.running_site():
+        large, small = await net.echo.submit("x" * 50_000), await net.echo.submit(1)
+        monkeypatch.setattr("fogactors.bus.embedded.server.channel.BODY_MAX", 10_000)
+        await net.drain()
+        with raises(TaskFailed, "MessageTooLarge"):
+            await large.result(TIMEOUT_S)
+        assert [task.id for task in net.queued()] == [small]
+
+
+async def test_flapping_link_is_logged_once(tmp_path):
+    async with Network.open(tmp_path) as net, net.running_site():
+        for _ in range(2):
+            await eventually(lambda: net.report.is_connected)
+            await net.disconnect()
+            await eventually(lambda: not net.report.is_connected)
+            await net.connect()
+        await eventually(lambda: net.report.is_connected)
+        assert sum("[uplink] url" in each.error for each in net.recorder.of(UplinkProblem)) == 1
+
+
+class TestIdempotency:
+    @pytest.mark.parametrize("options", [{"idempotency_key": "order-7"}, {"unique": "args"}])
+    async def test_duplicates_in_backlog_share_one_result(self, tmp_path, options):
+        async with Network.open(tmp_path, online=False) as net, net.worker(), net.running_site():
+            handles = await net.hub.submit_many(net.echo.options(**options).call(7) for _ in range(30))
+            await net.drain()
+            assert [await each.result(TIMEOUT_S) for each in handles] == [7] * 30
+            assert (await handles[-1].status()).task_id == handles[0]
+            assert net.ran == [7]
+
+    @pytest.mark.parametrize("options", [{}, {"priority": "high", "tier": "medium"}, {"on": "center"}])
+    async def test_key_is_shared_with_central_submitters(self, tmp_path, options):
+        async with Network.open(tmp_path) as net, net.worker(), net.running_site():
+            task, clients = net.echo.options(idempotency_key="order-7", **options), net.center.clients
+            await create_submitter(clients.settings, await clients.open_bus(), clients.store, "hub").submit(task, 1)
+            assert await (await task.submit(2)).result(TIMEOUT_S) == 1
+
+    async def test_full_central_store_pauses_forwarding(self, tmp_path):
+        async with Network.open(tmp_path) as net, net.running_site():
+            keyspace = embedded_store(net.center.settings.store.url)
+            keyspace.full = True
+            ids = [await net.echo.options(idempotency_key="order-7").submit(1), await net.echo.submit(2)]
+            await eventually(lambda: net.report.error == Mentions("central store", "full"))
+            keyspace.full = False
+            await net.drain()
+            assert [task.id for task in net.queued()] == ids
+
+
+class TestBudget:
+    async def test_full_backlog_rejects_and_counts_new_tasks(self, tmp_path):
+        async with Network.open(tmp_path, online=False) as net, net.running_site(budget_mb=0.1) as site:
+            ids = [await net.echo.submit("x" * 30_000) for _ in range(3)]
+            with raises(QueueFull, "backlog"):
+                await net.echo.submit("x" * 30_000)
+            assert site.backlog.report().rejected == 1
+            await net.drain()
+            assert [task.id for task in net.queued()] == ids
+            await net.echo.submit("x" * 30_000)
+
+    async def test_drop_oldest_expires_and_counts_old_tasks(self, tmp_path):
+        options = {"budget_mb": 0.1, "overflow": "drop-oldest"}
+        async with Network.open(tmp_path, online=False) as net, net.running_site(**options):
+            handles = [await net.echo.submit("x" * 30_000) for _ in range(5)]
+            await eventually(lambda: net.report.dropped == 2)
+            with raises(TaskExpired, "budget_mb"):
+                await handles[0].result(TIMEOUT_S)
+            await net.drain()
+            assert [task.id for task in net.queued()] == handles[2:]
+
+    async def test_purge_frees_budget(self, tmp_path):
+        async with Network.open(tmp_path, online=False) as net, net.running_site() as site:
+            await net.echo.submit(1)
+            site.backlog.broker.queue("work.hub").purge()
+            assert site.backlog.size == 0
+
+
+class TestClock:
+    async def test_delayed_task_waits_at_center(self, tmp_path):
+        async with Network.open(tmp_path) as net, net.worker(), net.running_site():
+            await net.echo.options(delay_s=5000).submit(1)
+            await eventually(lambda: net.queued("retry.4096"))
+
+    async def test_clock_step_corrects_only_earlier_tasks_after_restart(self, tmp_path):
+        async with Network.open(tmp_path, online=False) as net:
+            async with net.running_site() as site:
+                error_s = -86_400
+                site.backlog.steps = ClockSteps(site.backlog.journal, lambda: time.time() + error_s)
+                await net.echo.options(deadline_s=600).submit("before")
+                error_s = 0
+                await net.echo.options(deadline_s=600).submit("after")
+            async with net.running_site():
+                await net.drain()
+            before, after = net.queued()
+            assert abs(before.deadline - after.deadline - timedelta(days=1)) < timedelta(minutes=1)
+
+
+class TestWindow:
+    @pytest.mark.parametrize(("round_trip_s", "bytes_per_s"), [(0.1, 1_250_000), (0.6, 250_000), (0.05, 16_000)])
+    async def test_window_fills_link_with_bounded_delay(self, round_trip_s, bytes_per_s):
+        window = Window(base_s=round_trip_s)
+        for _ in range(100):
+            window.confirmed(window.limit // 4, max(round_trip_s, window.limit / bytes_per_s), has_backlog=True)
+        assert window.limit / bytes_per_s == pytest.approx(round_trip_s + TARGET_DELAY_S, rel=0.05)
+
+    async def test_trickle_does_not_enlarge_window(self):
+        window = Window()
+        for _ in range(100):
+            window.confirmed(300, 0.1, has_backlog=False)
+        assert window.limit == MIN_WINDOW
