@@ -4,7 +4,7 @@
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
-.PHONY: help venv demo shop kitt failover screenshots fmt services services-stop images clean
+.PHONY: help venv demo shop kitt edge failover screenshots fmt services services-stop images clean
 .PHONY: bench bench-scheduling bench-parts bench-check
 .PHONY: check docs servers test test-system test-python test-compatibility test-full
 .PHONY: secrets certs label doctor up update status rabbitmq redis scale logs backup restore down
@@ -63,6 +63,9 @@ shop: $(RUNTIME) ## Run the example in examples/shop, on the embedded broker or 
 
 kitt: $(RUNTIME) ## Run the example in examples/kitt, on the embedded broker or on RabbitMQ
 	@$(PY) -m examples.kitt
+
+edge: $(RUNTIME) ## Run the example in examples/edge: two sites, a center and an uplink outage
+	@cd examples/edge && ../../$(PY) run.py
 
 check: $(DEV) ## Check formatting, lint, import rules and types
 	@echo "== format"

@@ -1,0 +1,28 @@
+"""The service that runs at the center. It collects the readings and image findings of all sites."""
+
+from collections import defaultdict
+
+from fogactors import Service
+
+hub = Service("hub")
+
+# A task can run twice, so the data is keyed by its sequence number. A real application would use a database.
+readings: defaultdict[str, dict[int, float]] = defaultdict(dict)
+findings: defaultdict[str, dict[int, int]] = defaultdict(dict)
+
+
+@hub.task
+async def save_reading(site: str, number: int, celsius: float) -> None:
+    readings[site][number] = celsius
+
+
+@hub.task(priority="high")
+async def save_finding(site: str, number: int, hot_pixels: int) -> None:
+    """Save the analysis of an image. After an outage, these tasks overtake the backlog of readings."""
+    findings[site][number] = hot_pixels
+
+
+@hub.rpc
+async def received(site: str) -> tuple[int, int, int]:
+    """Return the numbers of readings, images and images with a hot spot that have arrived from a site."""
+    return len(readings[site]), len(findings[site]), sum(pixels > 0 for pixels in findings[site].values())

@@ -1,0 +1,124 @@
+"""Run a center and two sites on this machine, cut one site's uplink, and check that nothing was lost."""
+
+import asyncio
+import json
+import os
+import sys
+from collections.abc import AsyncGenerator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from pathlib import Path
+from subprocess import PIPE
+from tempfile import TemporaryDirectory
+from urllib.parse import urlsplit
+
+from center import hub, received
+from edge import site, stop_measuring
+
+SITES = ("north", "south")
+FOGACTORS = (sys.executable, "-m", "fogactors")
+TIMEOUT_S = 180
+
+
+class Cable:
+    """A TCP proxy that represents an uplink."""
+
+    def __init__(self, port: int | None) -> None:
+        self.port = port
+        self.is_cut = False
+        self.writers: list[asyncio.StreamWriter] = []
+
+    def cut(self) -> None:
+        self.is_cut = True
+        while self.writers:
+            self.writers.pop().close()
+
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        center_reader, center_writer = await asyncio.open_connection("127.0.0.1", self.port)
+        self.writers += writer, center_writer
+        if self.is_cut:
+            self.cut()
+        await asyncio.gather(self.copy(reader, center_writer), self.copy(center_reader, writer))
+
+    async def copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with suppress(OSError):
+            while data := await reader.read(65_536):
+                writer.write(data)
+                await writer.drain()
+        writer.close()
+
+
+@asynccontextmanager
+async def up(data: Path, service: str, uplink: str = "") -> AsyncGenerator[str]:
+    """Run `fogactors up` as the node `data.name`, and yield its URL."""
+    settings = {"NODE__NAME": data.name, "UPLINK__URL": uplink, "CONSOLE__PORT": "0", "RUNTIME_DIR": str(data)}
+    env = os.environ | {f"FOGACTORS_{key}": value for key, value in settings.items()}
+    with (log := data.with_suffix(".log")).open("w") as file:
+        process = await asyncio.create_subprocess_exec(*FOGACTORS, "up", service, "--data", data, env=env, stderr=file)
+    try:
+        while f"worker-{service.partition(':')[2]} is up" not in log.read_text():
+            if process.returncode is not None:
+                raise RuntimeError(f"{data.name} did not start:\n{log.read_text()}")
+            await asyncio.sleep(0.1)
+        yield json.loads((data / "up.json").read_text())["url"]
+    finally:
+        with suppress(ProcessLookupError):
+            process.terminate()
+        await process.wait()
+
+
+async def show(url: str) -> int:
+    """Print what has reached the center, and return the size of the backlog that the site at `url` reports."""
+    env = os.environ | {"FOGACTORS_URL": url}
+    process = await asyncio.create_subprocess_exec(*FOGACTORS, "nodes", "--json", env=env, stdout=PIPE)
+    (output, _), _ = await asyncio.gather(process.communicate(), asyncio.sleep(1))
+    backlog = sum((node.get("uplink") or {}).get("messages", 0) for node in json.loads(output))
+    counts = [f"{name} {(await received.call(name))[0]:4}" for name in SITES]
+    print(f"  readings at the center: {', '.join(counts)}   backlog at north: {backlog:4} {'#' * (backlog // 15)}")
+    return backlog
+
+
+async def tally(name: str) -> bool:
+    """Stop a site's sensors, and print whether all of their data reaches the center."""
+    sent = await (await stop_measuring.options(on=name).submit()).result(timeout=TIMEOUT_S)
+    for _ in range(300):
+        readings, images, hot = await received.call(name)
+        if (readings, images) == sent:
+            break
+        await asyncio.sleep(0.1)
+    print(
+        f"{name}: {readings} of {sent[0]} readings and {images} of {sent[1]} image findings arrived ({hot} hot spots)"
+    )
+    return (readings, images) == sent
+
+
+async def main(folder: Path) -> bool:
+    async with AsyncExitStack() as stack, asyncio.timeout(TIMEOUT_S):
+        print("Starting a center and two sites")
+        center = await stack.enter_async_context(up(folder / "center", "center:hub"))
+        cable = Cable(urlsplit(center).port)
+        proxy = await stack.enter_async_context(await asyncio.start_server(cable.serve, "127.0.0.1"))
+        through_cable = f"{center.rpartition(':')[0]}:{proxy.sockets[0].getsockname()[1]}"
+        north = await stack.enter_async_context(up(folder / "north", "edge:site", through_cable))
+        await stack.enter_async_context(up(folder / "south", "edge:site", center))
+        os.environ["FOGACTORS_URL"] = center
+        async with hub, site:
+            await show(north)
+            print("Cutting the uplink of north")
+            cable.cut()
+            for _ in range(5):
+                await show(north)
+            print("Restoring the uplink")
+            cable.is_cut = False
+            while await show(north) > 10:
+                pass
+            return all([await tally(name) for name in SITES])
+
+
+if __name__ == "__main__":
+    for variable in [each for each in os.environ if each.startswith("FOGACTORS_")]:
+        del os.environ[variable]  # Do not use a broker that the shell has configured.
+    with TemporaryDirectory() as directory:
+        os.environ["FOGACTORS_RUNTIME_DIR"] = directory
+        if not asyncio.run(main(Path(directory))):
+            sys.exit("Some data did not arrive.")
+    print("Nothing was lost.")

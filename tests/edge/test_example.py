@@ -1,0 +1,18 @@
+"""Run the example that `make edge` runs."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.system
+
+
+def test_example_drains_its_backlog_and_loses_nothing():
+    folder = Path(__file__).parents[2] / "examples" / "edge"
+    done = subprocess.run([sys.executable, "run.py"], cwd=folder, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done
+    backlog = [int(each) for each in re.findall(r"backlog at north: +(\d+)", done.stdout)]
+    assert max(backlog) > backlog[-1]
