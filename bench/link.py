@@ -1,0 +1,104 @@
+"""Measure a worker that reaches RabbitMQ and Redis through one simulated link, and compare it with loopback.
+
+    .venv/bin/python -m tests.services run -- .venv/bin/python bench/link.py [--round-trip-ms 100] [--mbit 10]
+
+* start: The seconds from starting the worker process until the result of a queued task. The queues already exist.
+* throughput: The tasks per second for a backlog of 50 ms tasks, including the time that the prefetch takes to adapt.
+* chain: The median seconds from submitting a chain of three no-op tasks until its result.
+
+The submitter connects to the servers directly, unless `--remote-submitter` is given.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import statistics
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import anyio
+
+from fogactors import Service, chain
+
+sys.path.append(str(Path(__file__).parents[1]))
+from tests.support.proxy import Link, TcpProxy
+
+TIMEOUT_S = 120
+
+bench = Service("bench-link")
+
+
+@bench.task(name="increment")
+async def increment(number: int) -> int:
+    return number + 1
+
+
+@bench.task(name="wait")
+async def wait() -> float:
+    await anyio.sleep(0.05)
+    return time.time()
+
+
+async def throughput(tasks: int) -> float:
+    handles = await bench.submit_many(wait.call() for _ in range(tasks))
+    finished = [await handle.result(timeout=TIMEOUT_S) for handle in handles]
+    return (tasks - 1) / (max(finished) - min(finished))
+
+
+async def chain_s() -> float:
+    await anyio.sleep(0.5)  # Let the worker close the previous flow.
+    started = time.monotonic()
+    handle = await chain(increment.call(0), increment, increment).submit()
+    await handle.result(timeout=TIMEOUT_S)
+    return time.monotonic() - started
+
+
+def urls(broker: str, store: str) -> dict[str, str]:
+    return {"FOGACTORS_BUS__URL": broker, "FOGACTORS_STORE__URL": store}
+
+
+async def measure(link: Link, broker_url: str, store_url: str, args: argparse.Namespace) -> tuple[float, float, float]:
+    """Return the start time, the throughput and the chain latency of a worker behind `link`."""
+    command = [sys.executable, "-m", "fogactors", "worker", "link:bench"]
+    command += ["--concurrency", args.concurrency] if args.concurrency else []
+    async with TcpProxy.to_url(broker_url, link) as broker, TcpProxy.to_url(store_url, link) as store:
+        remote = urls(broker.url, store.url)
+        os.environ.update(remote if args.remote_submitter else {})
+        env = os.environ | remote | {"FOGACTORS_LOG__LEVEL": "warning"}
+        async with bench:
+            handle, started = await increment.submit(0), time.monotonic()
+            async with await anyio.open_process(command, cwd=Path(__file__).parent, env=env, stderr=None) as worker:
+                try:
+                    await handle.result(timeout=TIMEOUT_S)
+                    start_s = time.monotonic() - started
+                    latency_s = statistics.median([await chain_s() for _ in range(7)])
+                    return start_s, await throughput(args.tasks), latency_s
+                finally:
+                    worker.terminate()
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--round-trip-ms", type=float, default=100)
+    parser.add_argument("--mbit", type=float, default=10, help="the bandwidth of each direction, in Mbit/s")
+    parser.add_argument("--tasks", type=int, default=2000, help="the size of the backlog")
+    parser.add_argument("--concurrency", help="the worker's concurrency; by default, it depends on the machine")
+    parser.add_argument("--remote-submitter", action="store_true", help="submit through the link too")
+    args = parser.parse_args()
+
+    servers = os.environ["FOGACTORS_TEST_AMQP_URL"], os.environ["FOGACTORS_TEST_REDIS_URL"]
+    os.environ.update(urls(*servers), FOGACTORS_BUS__MANAGEMENT_URL=os.environ["FOGACTORS_TEST_MANAGEMENT_URL"])
+    subprocess.run([sys.executable, "-m", "fogactors", "topology", "apply"], check=True, stdout=subprocess.DEVNULL)
+    link = Link(args.round_trip_ms / 1000, args.mbit)
+    near, far = (anyio.run(measure, each, *servers, args) for each in (Link(), link))
+    print(f"{'':20} {'loopback':>8} {'link':>8}")
+    print(f"start (s)            {near[0]:8.2f} {far[0]:8.2f}   {far[0] - near[0]:.1f} s more")
+    print(f"throughput (tasks/s) {near[1]:8.0f} {far[1]:8.0f}   {far[1] / near[1]:.0%} of loopback")
+    print(f"chain (s)            {near[2]:8.2f} {far[2]:8.2f}   {far[2] / link.round_trip_s:.1f} round trips")
+
+
+if __name__ == "__main__":
+    main()
