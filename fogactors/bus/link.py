@@ -18,11 +18,11 @@ from fogactors.core import Actor, Backoff, ChildSpec, Exit, StopRequested
 from fogactors.core.scopes import background, move_on_when
 from fogactors.errors import AccessRefused, BusError, BusUnavailable
 
-RECONNECT: Final = Backoff(first_s=0.05, max_s=0.25)
+RECONNECT: Final = Backoff(first_s=0.1, max_s=5.0, factor=1.05)
 """The backoff between reconnection attempts.
 
-It is shorter than the backoff for other actor restarts, because connection attempts are cheap and a long delay would
-extend the outage.
+The small factor keeps the delay at about 5% of the outage so far, so that a failover is barely extended. The maximum is
+below the publish timeout, so a publish that starts after the broker has recovered succeeds.
 """
 
 OPEN_TIMEOUT_S: Final = 10.0

@@ -92,7 +92,9 @@ async def test_rejected_login_is_reported_and_retried_with_long_backoff():
         broker.faults.login_rejected = "mq:5672 refuses user 'reaper': wrong name or password"
         broker.faults.drop_connections()
         slow = await recorder.wait_for(
-            SupervisorPaused, where=lambda event: event.delay_s > 2 * RECONNECT.max_s, timeout=10
+            SupervisorPaused,
+            where=lambda event: event.delay_s > 4 * RECONNECT.first_s * RECONNECT.factor**event.pauses,
+            timeout=10,
         )
         assert slow.path == "fogactors/dlq-reaper"
         refused = Mentions(broker.faults.login_rejected)
