@@ -229,6 +229,11 @@ class Bus(Protocol):
         ...
 
     @property
+    def round_trip_s(self) -> float:
+        """The measured round-trip time to the broker in seconds, or 0 if there is no network connection."""
+        ...
+
+    @property
     def stats(self) -> BusStats: ...
 
     async def open(self, timeout: float = 10.0) -> None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+from collections import deque
 from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from itertools import count
@@ -19,6 +20,7 @@ from weakref import WeakSet
 
 import anyio
 from pamqp import commands
+from pamqp.base import Frame
 
 from fogactors.bus.amqp.connection import BY_CLIENT, AmqpChannel, AmqpConnection
 from fogactors.bus.amqp.connector import CLOSE_S, HEARTBEAT_S, ConnectionPair, Connector
@@ -95,6 +97,10 @@ class AmqpBus:
     def is_blocked(self) -> bool:
         # A bus that does not publish is unaffected by an alarm, even if it shares a blocked connection.
         return self._publisher is not None and self._publisher.connection.is_blocked
+
+    @property
+    def round_trip_s(self) -> float:
+        return 0.0 if self._pair is None else self._pair.consuming.round_trip.seconds
 
     async def open(self, timeout: float = 10.0) -> None:
         """Connect, reusing the connector's connections if they are open. See `Connector.connect` for the errors."""
@@ -250,7 +256,7 @@ class AmqpBus:
         channel = self._owned(AmqpChannel(self._connected(purpose), purpose))
         try:
             with _written(purpose):
-                await channel.open()
+                channel.start_opening()
                 yield channel
         finally:
             channel.start_closing()
@@ -272,35 +278,22 @@ class AmqpBus:
     async def declare(self, topology: Topology, *, policies_as_arguments: bool = False) -> None:
         """Declare exchanges, queues and bindings. Call `Management.apply_policies` first to set the queue policies."""
         async with self._channel("declare the topology") as channel:
-            for exchange in topology.exchanges:
-                declare = commands.Exchange.Declare(exchange=exchange.name, exchange_type=exchange.type, durable=True)
-                await channel.call(declare, DECLARE_TIMEOUT_S)
-            for queue in topology.queues:
-                arguments: dict[str, Any] = {"x-queue-type": queue.type}
-                if policies_as_arguments:
-                    arguments |= {f"x-{key}": value for key, value in policy_definition(queue).items()}
-                await channel.call(
-                    commands.Queue.Declare(0, queue.name, durable=True, arguments=arguments), DECLARE_TIMEOUT_S
-                )
-            for binding, key, arguments in topology.amqp_bindings():
-                bind = commands.Exchange.Bind if binding.to_exchange else commands.Queue.Bind
-                await channel.call(
-                    bind(0, binding.queue, binding.exchange, key, arguments=arguments), DECLARE_TIMEOUT_S
-                )
+            await channel.call_all(_declarations(topology, policies_as_arguments), DECLARE_TIMEOUT_S)
 
     async def check(self, topology: Topology) -> list[str]:
+        declare = {"exchange": commands.Exchange.Declare, "queue": commands.Queue.Declare}
+        unchecked = deque(("exchange", each.name) for each in topology.exchanges)
+        unchecked.extend(("queue", each.name) for each in topology.queues)
         missing: list[str] = []
-        for exchange in topology.exchanges:
+        while unchecked:  # A missing item closes the channel, so the remaining items need another round trip.
             try:
-                async with self._channel(f"check {exchange.name}") as channel:
-                    await channel.call(commands.Exchange.Declare(exchange=exchange.name, passive=True))
+                async with self._channel("check the topology") as channel:
+                    for reply in [channel.pipeline(declare[kind](0, name, passive=True)) for kind, name in unchecked]:
+                        await channel.wait_reply(reply)
+                        unchecked.popleft()
             except QueueMissing:
-                missing.append(f"exchange {exchange.name} is missing")
-        for queue in topology.queues:
-            try:
-                await self.inspect(queue.name)
-            except QueueMissing:
-                missing.append(f"queue {queue.name} is missing")
+                kind, name = unchecked.popleft()
+                missing.append(f"{kind} {name} is missing")
         return missing
 
     async def open_exclusive(
@@ -312,9 +305,21 @@ class AmqpBus:
         async with self._channel(f"open the exclusive queue {name}") as channel:
             queue = (await channel.call(commands.Queue.Declare(queue=name, exclusive=True, arguments=arguments))).queue
             self._exclusive_queues.add(queue)
-            for exchange, key in bindings:
-                await channel.call(commands.Queue.Bind(queue=queue, exchange=exchange, routing_key=key))
+            await channel.call_all(commands.Queue.Bind(0, queue, exchange, key) for exchange, key in bindings)
             return queue
+
+
+def _declarations(topology: Topology, policies_as_arguments: bool) -> Generator[Frame]:
+    for exchange in topology.exchanges:
+        yield commands.Exchange.Declare(exchange=exchange.name, exchange_type=exchange.type, durable=True)
+    for queue in topology.queues:
+        arguments: dict[str, Any] = {"x-queue-type": queue.type}
+        if policies_as_arguments:
+            arguments |= {f"x-{key}": value for key, value in policy_definition(queue).items()}
+        yield commands.Queue.Declare(0, queue.name, durable=True, arguments=arguments)
+    for binding, key, arguments in topology.amqp_bindings():
+        bind = commands.Exchange.Bind if binding.to_exchange else commands.Queue.Bind
+        yield bind(0, binding.queue, binding.exchange, key, arguments=arguments)
 
 
 async def _release(consuming: AmqpConnection, channels: list[AmqpChannel], exclusive_queues: set[str]) -> None:

@@ -14,7 +14,7 @@ import os
 import socket
 import ssl
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar, cast
 
@@ -32,6 +32,7 @@ from fogactors.bus.amqp.frames import (
     read_method,
 )
 from fogactors.errors import AccessRefused, BusError, BusUnavailable, QueueMissing, TopologyMismatch
+from fogactors.latency import RoundTrip
 
 REPLY_TIMEOUT_S: Final = 10.0
 """The timeout for the broker's reply to a method."""
@@ -97,6 +98,9 @@ class CloseReason:
 
 BY_CLIENT: Final = CloseReason("closed by this client", by_client=True)
 
+PendingReply = asyncio.Future[Frame | CloseReason | None]
+"""The future for the reply to a method. `None` indicates a timeout."""
+
 
 class AmqpChannel:
     """A channel that sends methods, waits for their replies, and reassembles incoming messages.
@@ -112,7 +116,7 @@ class AmqpChannel:
         self.closed: asyncio.Future[None] = connection.loop.create_future()
         """A future that completes when the broker confirms that the channel is closed."""
         self.number = connection.add(self)
-        self._replies: deque[asyncio.Future[Frame | CloseReason | None]] = deque()
+        self._replies: deque[PendingReply] = deque()
         # These fields hold the message that is currently being received.
         self._method = b""
         self._header = b""
@@ -125,23 +129,39 @@ class AmqpChannel:
     def send(self, method: Frame) -> None:
         self.connection.write(frame.marshal(method, self.number))
 
-    def pipeline(self, method: Frame) -> None:
-        """Send a method and discard its reply. If the method fails, the channel closes and the next `call` fails."""
+    def start_opening(self) -> None:
+        """Open the channel without waiting. The broker replies immediately, which measures the round trip."""
+        loop, round_trip = self.connection.loop, self.connection.round_trip
+        sent_at = loop.time()
+        self.pipeline(commands.Channel.Open()).add_done_callback(lambda _: round_trip.record(sent_at, loop.time()))
+
+    def pipeline(self, method: Frame) -> PendingReply:
+        """Send a method without waiting. If the method fails, the channel closes and all later methods fail too."""
         if self.close_reason is None:
             self.send(method)
-            self._replies.append(self.connection.loop.create_future())
+        return self.expect_reply()
 
     async def call(self, method: Frame, timeout: float = REPLY_TIMEOUT_S) -> Any:
         """Send a method and return the broker's reply. Raises `BusError` if the call fails."""
-        if self.close_reason is not None:
-            raise self.close_reason.error(self.purpose)
-        self.send(method)
-        return await self.wait_reply(timeout)
+        return await self.wait_reply(self.pipeline(method), timeout)
 
-    async def wait_reply(self, timeout: float = REPLY_TIMEOUT_S) -> Any:
-        """Return the next reply. The broker replies in the order that the methods were sent."""
-        future: asyncio.Future[Frame | CloseReason | None] = self.connection.loop.create_future()
-        self._replies.append(future)
+    async def call_all(self, methods: Iterable[Frame], timeout: float = REPLY_TIMEOUT_S) -> None:
+        """Call several methods in one round trip. `timeout` applies to each reply."""
+        for reply in [self.pipeline(method) for method in methods]:
+            await self.wait_reply(reply, timeout)
+
+    def expect_reply(self) -> PendingReply:
+        """Return a future for the next reply. The broker replies in the order that the methods were sent."""
+        future: PendingReply = self.connection.loop.create_future()
+        if self.close_reason is None:
+            self._replies.append(future)
+        else:
+            future.set_result(self.close_reason)
+        return future
+
+    async def wait_reply(self, future: PendingReply, timeout: float = REPLY_TIMEOUT_S) -> Any:
+        """Return a pending reply. Raises `BusError` if the method failed."""
+        timeout = self.connection.round_trip.extend(timeout)
         timer = start_timeout(self.connection.loop.time() + timeout, resolve, future, None)
         try:
             reply = await future
@@ -238,6 +258,7 @@ class AmqpConnection(asyncio.Protocol):
         """A future that completes when the socket is closed."""
         self.version: tuple[int, int] = (0, 0)
         self.frame_max = 0
+        self.round_trip = RoundTrip()
         self.is_blocked = False
         """Whether the broker has stopped accepting messages because of a memory or disk alarm."""
         self.has_confirmed = False
@@ -270,7 +291,8 @@ class AmqpConnection(asyncio.Protocol):
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, self._keepalive_idle_s)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, self._keepalive_interval_s)
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, user_timeout_ms)
+            extended_ms = user_timeout_ms and round(1000 * self.round_trip.extend(user_timeout_ms / 1000))
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, extended_ms)
 
     def set_keepalive(self, idle_s: int, interval_s: int) -> None:
         """Send the first TCP keepalive probe after `idle_s` seconds of silence, and repeat it every `interval_s`."""
@@ -281,6 +303,7 @@ class AmqpConnection(asyncio.Protocol):
         """Apply the negotiated limits. A value of 0 means no limit."""
         self.frame_max = self._reader.frame_max = frame_max or 131_072
         self._channel_max = channel_max or 65_535
+        self._set_tcp_timeouts(TCP_USER_TIMEOUT_MS)  # The login has measured the round trip.
         if heartbeat_s:
             self._heartbeat_tick(heartbeat_s / 2)
 

@@ -54,7 +54,7 @@ class AmqpConsumer(AmqpChannel):
         if offset is not None:
             arguments["x-stream-offset"] = offset
         # Use a single round trip, because a worker may be keeping a slot free until this consumer starts.
-        self.pipeline(commands.Channel.Open())
+        self.start_opening()
         self.pipeline(commands.Basic.Qos(prefetch_count=prefetch))
         await self.call(commands.Basic.Consume(queue=self.queue, consumer_tag=CONSUMER_TAG, arguments=arguments))
         if self.close_reason is not None:  # The channel closed right after the reply, so `on_lost` was not called.

@@ -135,7 +135,9 @@ def tls_context(hosts: Hosts, address: str) -> ssl.SSLContext | None:
 async def _handshake(connection: AmqpConnection, hosts: Hosts, name: str, heartbeat_s: int) -> None:
     control = connection.control
     connection.write(PROTOCOL_HEADER)
-    start = await control.wait_reply()
+    sent_at = connection.loop.time()
+    start = await control.wait_reply(control.expect_reply())
+    connection.round_trip.record(sent_at, connection.loop.time())
     version = str(start.server_properties.get("version"))
     connection.version = parse_version(version)
     if start.server_properties.get("product") == "RabbitMQ":
@@ -145,7 +147,9 @@ async def _handshake(connection: AmqpConnection, hosts: Hosts, name: str, heartb
         raise AccessRefused(f"{control.purpose} does not support {mechanism} login; it supports {start.mechanisms}")
     properties: Any = CLIENT | {"connection_name": name, "capabilities": CAPABILITIES}
     response = f"\0{hosts.user}\0{hosts.password}" if mechanism == "PLAIN" else ""
+    sent_at = connection.loop.time()
     tune = await control.call(commands.Connection.StartOk(properties, mechanism, response))
+    connection.round_trip.record(sent_at, connection.loop.time())
     control.send(commands.Connection.TuneOk(tune.channel_max, tune.frame_max, heartbeat_s))
     connection.tune(tune.frame_max, tune.channel_max, heartbeat_s)
     await control.call(commands.Connection.Open(hosts.vhost))

@@ -51,6 +51,7 @@ class MemoryBus:
     version = (4, 3)
     user = "guest"
     is_blocked = False
+    round_trip_s = 0.0
 
     def __init__(
         self, broker: MemoryBroker, *, name: str = "", max_body: int = MAX_BODY, max_payload: int | None = None

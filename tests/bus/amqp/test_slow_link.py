@@ -9,6 +9,7 @@ import pytest
 
 from fogactors.bus import Message
 from fogactors.bus.amqp.connector import FIRST_CONFIRM_S
+from fogactors.wire.topology import Exchange, Topology
 from tests.bus.amqp.support import failing, far
 from tests.bus.support import DEADLINE_S, Inbox, Names
 from tests.services import RabbitMQ
@@ -54,3 +55,21 @@ async def test_progress_does_not_extend_timeout_beyond_expiration(rabbit: Rabbit
         it.proxy.link.mbit_s = 1
         await failing(it.bus.publish(n("x"), "k", Message(MEGABYTE, expiration=0.5), timeout=0.5))
         it.proxy.cut()
+
+
+@pytest.mark.parametrize("operation", ["declare", "check"])
+async def test_topology_is_sent_without_waiting_for_replies(rabbit: RabbitMQ, n: Names, operation: str):
+    topology = Topology(exchanges=tuple(Exchange(n(f"{number:0>50}"), "direct") for number in range(20)))
+    async with far(rabbit, n) as it, anyio.create_task_group() as tasks:
+        it.proxy.half_open()
+        before = it.proxy.link.up.bytes
+        tasks.start_soon(failing, getattr(it.bus, operation)(topology))
+        await eventually(lambda: it.proxy.link.up.bytes - before > 20 * 50)
+        it.proxy.cut()
+
+
+async def test_login_measures_round_trip(rabbit: RabbitMQ):
+    async with far(rabbit) as it:
+        it.proxy.link.round_trip_s = 0.05
+        await it.bus.open()
+        assert it.bus.round_trip_s > 0.04
