@@ -20,6 +20,7 @@ from typing import Final
 import anyio
 
 from fogactors.bus import Bus, MemoryBroker
+from fogactors.bus.base import CONNECT_TIMEOUT_S
 from fogactors.bus.connect import close_bus, create_bus
 from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.config.settings import Settings
@@ -206,12 +207,12 @@ async def embedded_servers(
 
 
 async def wait_for_servers(
-    settings: Settings, required: Topology, stop: anyio.Event | None = None, *, runs_scripts: bool = False
+    clients: Clients, required: Topology, stop: anyio.Event | None = None, *, runs_scripts: bool = False
 ) -> None:
     """Wait until the required topology exists and neither the broker nor the store rejects the credentials.
 
     An unavailable store does not delay startup, because results are kept on the broker until it recovers. See
-    `Store.check` for `runs_scripts`.
+    `Store.check` for `runs_scripts`. The clients stay connected.
 
     Raises:
         BusUnavailable: The broker is unreachable after `[bus] boot_wait_s`.
@@ -221,27 +222,28 @@ async def wait_for_servers(
     """
     stop = stop or anyio.Event()
     async with move_on_when(stop.wait):
-        await _poll_servers(settings, required, runs_scripts)
+        await _poll_servers(clients, required, runs_scripts)
     if stop.is_set():
         raise StoppedAtBoot
 
 
-async def _poll_servers(settings: Settings, required: Topology, runs_scripts: bool) -> None:
+async def _poll_servers(clients: Clients, required: Topology, runs_scripts: bool) -> None:
+    settings = clients.settings
     started, boot_wait_s = anyio.current_time(), settings.bus.boot_wait_s
     for attempt in count():
         try:
-            async with connect(settings, "boot") as clients:
-                bus = await clients.open_bus(min(5.0, started + boot_wait_s - anyio.current_time()))
-                await _check_topology(bus, required)
-                with suppress(StoreUnavailable):
-                    await clients.store.check(2.0, runs_scripts=runs_scripts)
-                return
+            bus = await clients.open_bus(min(CONNECT_TIMEOUT_S, started + boot_wait_s - anyio.current_time()))
+            await _check_topology(bus, required)
+            with suppress(StoreUnavailable):
+                await clients.store.check(2.0, runs_scripts=runs_scripts)
+            return
         except BusUnavailable as error:
             if anyio.current_time() >= started + boot_wait_s:
                 raise BusUnavailable(f"{error} (waited {boot_wait_s:g} s; see [bus] boot_wait_s)") from error
         except (AccessRefused, StoreRejected, _TopologyIncomplete):  # Users and queues may not exist yet.
             if anyio.current_time() >= started + settings.bus.setup_wait_s:
                 raise
+        await close_bus(clients.bus)
         await anyio.sleep(_BOOT_BACKOFF.delay(attempt, random.Random()))  # noqa: S311 - jitter
 
 

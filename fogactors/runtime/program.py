@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import anyio
 
+from fogactors.bus.connect import close_bus
 from fogactors.config.check import overlong
 from fogactors.config.cluster import broker_definitions
 from fogactors.config.container import capacity_of
@@ -118,15 +119,17 @@ class Program:
         async with AsyncExitStack() as stack:
             if settings.bus.is_embedded:
                 await stack.enter_async_context(embedded_servers(settings, journal))
-            elif needs_broker:
-                required = _required_topology(settings, needs or roles, tier)
-                await wait_for_servers(settings, required, stop, runs_scripts=runs_scripts(roles))
             clients = await stack.enter_async_context(connect(settings, "roles"))
+            if must_wait := needs_broker and not settings.bus.is_embedded:
+                required = _required_topology(settings, needs or roles, tier)
+                await wait_for_servers(clients, required, stop, runs_scripts=runs_scripts(roles))
             context = role_context(clients, registry, request_stop, health, service, tier, is_alone=is_alone)
             system = await stack.enter_async_context(ActorSystem(events=events))
             if health is not None and settings.probe.port:
                 await system.start(store_watch(context.store, health, timings=context.timings))
             await system.start(up_tree(context, roles, (tier,), added_later))
+            if must_wait:  # This client has kept the shared connections open, so that the roles need not log in again.
+                await close_bus(clients.bus)
             program = cls(settings, system, context, clients, tier)
             context.health.program = OK
             yield program

@@ -20,7 +20,7 @@ from fogactors.core import Events
 from fogactors.errors import StoppedAtBoot, StoreRejected
 from fogactors.roles.heartbeat import HeartbeatLost, HeartbeatRecovered
 from fogactors.roles.sentinel.state import BrokerStarted, ClusterSettled, ShutdownStep, StoreLost
-from fogactors.runtime.connect import wait_for_servers
+from fogactors.runtime.connect import connect, wait_for_servers
 from fogactors.runtime.program import Program
 from fogactors.testing import EventRecorder
 from fogactors.wire import Topology
@@ -57,7 +57,8 @@ def settings(redis: Answering, setup_wait_s: float = 0.0, cluster: ClusterConfig
 async def opened(asked: Settings, up: anyio.Event, stop: anyio.Event | None = None) -> None:
     async with MemoryBroker().running() as broker:
         bus = replace(asked.bus, url=register_broker(broker))
-        await wait_for_servers(replace(asked, bus=bus), Topology(), stop)
+        async with connect(replace(asked, bus=bus), "boot") as clients:
+            await wait_for_servers(clients, Topology(), stop)
     up.set()
 
 

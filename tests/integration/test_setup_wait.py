@@ -12,7 +12,7 @@ from fogactors.config.settings import Settings
 from fogactors.config.tables import BusSettings, StoreSettings
 from fogactors.config.topology import topology_of
 from fogactors.errors import AccessRefused, TopologyMismatch
-from fogactors.runtime.connect import wait_for_servers
+from fogactors.runtime.connect import connect, wait_for_servers
 from tests.integration.fog import DEADLINE_S, apply_topology
 from tests.support.errors import raises
 
@@ -25,7 +25,8 @@ def settings(services, wait_s: float, url: str = "") -> Settings:
 
 
 async def opened(asked: Settings, up: anyio.Event) -> None:
-    await wait_for_servers(asked, topology_of(asked))
+    async with connect(asked, "boot") as clients:
+        await wait_for_servers(clients, topology_of(asked))
     up.set()
 
 
@@ -72,4 +73,5 @@ async def test_topology_mismatch_fails_without_waiting(services):
     wanted = topology_of(asked)
     other = replace(wanted.exchanges[0], type="headers")
     with anyio.fail_after(DEADLINE_S), raises(TopologyMismatch, "fogactors topology diff"):
-        await wait_for_servers(asked, replace(wanted, exchanges=(other, *wanted.exchanges[1:])))
+        async with connect(asked, "boot") as clients:
+            await wait_for_servers(clients, replace(wanted, exchanges=(other, *wanted.exchanges[1:])))

@@ -23,7 +23,7 @@ from fogactors.errors import (
     TaskArgumentError,
 )
 from fogactors.runtime.boot import START_RETRY_S, exit_code, report, retry_start, run
-from fogactors.runtime.connect import wait_for_servers
+from fogactors.runtime.connect import connect, wait_for_servers
 from fogactors.wire import Topology
 from tests.support.errors import Mentions
 from tests.tasks.crash_points import run_virtual
@@ -73,7 +73,8 @@ async def test_stop_interrupts_wait_for_broker():
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(stop_soon, stop)
             with pytest.raises(StoppedAtBoot):
-                await wait_for_servers(settings, Topology(), stop)
+                async with connect(settings, "boot") as clients:
+                    await wait_for_servers(clients, Topology(), stop)
 
 
 @pytest.mark.parametrize(
