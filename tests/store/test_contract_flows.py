@@ -112,7 +112,8 @@ async def test_first_failure_or_cancellation_ends_flow(store, number):
     await store.flows.add(HEAD, joined(), 60)
     await store.cancel(result(number, "cancelled"))
     await store.record(result(2, "failed"))
-    assert await store.flows.take(ID, 10, 60) == FlowWork(is_finished=True)
+    work = await store.flows.take(ID, 10, 60)
+    assert (work.is_finished, work.steps, work.state) == (True, (), await store.flows.state(ID))
     assert await store.flows.state(ID) == FlowState(HEAD, 3, 1 + bool(number), number, has_failed=bool(number))
     assert await store.flows.results(ID, number, 0) == ResultPage([result(number, "cancelled")], is_gather=False)
     assert await states(store) == ["cancelled", "failed", "cancelled"]
@@ -244,7 +245,8 @@ async def test_handler_is_taken_again_until_it_is_confirmed(store, harness):
         await store.flows.close(ID, 60, 0)
         await harness.advance(0.1)
     await store.flows.confirm_handlers(ID, [run.name])
-    assert await store.flows.take(ID, 10, 60) == FlowWork(is_finished=True)
+    work = await store.flows.take(ID, 10, 60)
+    assert (work.is_finished, work.steps, work.state) == (True, (), await store.flows.state(ID))
 
 
 async def resumed(store) -> None:

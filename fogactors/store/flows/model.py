@@ -170,6 +170,8 @@ class FlowWork(Struct, frozen=True):
         is_finished: Whether the flow has finished but is not yet closed.
         in_flight: The number of steps that have been taken but have not finished, if the flow is still running.
         handlers: The handler runs to publish and then pass to `confirm_handlers`.
+        state: The state of the flow, if it has finished.
+        last_results: The results of the node that finished the flow, unless that node is a gather.
     """
 
     steps: tuple[ReadyStep, ...] = ()
@@ -177,6 +179,8 @@ class FlowWork(Struct, frozen=True):
     is_finished: bool = False
     in_flight: int = 0
     handlers: tuple[HandlerRun, ...] = ()
+    state: FlowState | None = None
+    last_results: ResultPage | None = None
 
 
 class FlowState(Struct, frozen=True):

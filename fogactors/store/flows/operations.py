@@ -245,30 +245,11 @@ end
 redis.call('ZADD', DUE, 'LT', now_ms(), id)
 """)
 
-_STATE: Final = script("""
-local state = redis.call('HMGET', flow, 'head', 'steps', 'unused', 'ended', END, 'generation:0')
-state[7], state[8] = has_failed(flow) and 1 or 0, redis.call('ZSCORE', DUE, id) and 0 or 1
-return state
-""")
+_STATE: Final = script(f"{outbox.READING}return read_state()")
 
 _GENERATION: Final = script("return tonumber(redis.pcall('HGET', flow, 'generation:' .. ARGV[2])) or 0")
 
-_RESULTS: Final = script("""
--- ARGV: node, start. Returns the fields of `ResultPage`, or nil.
-local number = tonumber(ARGV[2]) > 0 and redis.call('HGET', flow, ARGV[2] .. ':0') or ARGV[2]
-if tonumber(number) >= 0 then
-  local result = redis.call('HGET', flow, 'result:' .. number)
-  return result and state_of(result) ~= 'replaced' and {{result}, 1, 0, 0}
-end
-if not has(flow, 'ok:' .. number) then return false end
-local gather, items, size = node_of(flow, number), {}, 0
-while ARGV[3] + #items < (gather.members or 0) and #items < PAGE and size < PAGE_BYTES do
-  local member = redis.call('HGET', flow, number .. ':' .. (ARGV[3] + #items))
-  local result = redis.call('HGET', flow, 'result:' .. member)
-  items[#items + 1], size = result or tonumber(member), size + #(result or '')
-end
-return {items, gather.members or 0, gather.returns_errors and 1 or 0, 1}
-""")
+_RESULTS: Final = script(f"{outbox.READING}return read_results(ARGV[2], ARGV[3])")
 
 _STEPS: Final = script("""
 -- ARGV: start. Returns the number, the name, the state and the parent of each step.
@@ -354,10 +335,11 @@ class FlowStore(Operations):
         """
         args = (window, round(lease_s * 1000), *((turn.queue, turn.steps) if turn else ()))
         reply = await self._run("advance a flow", outbox.TAKE, flow_id, *args)
-        found, has_more, is_finished, in_flight, runs = reply
+        found, has_more, outcome, in_flight, runs = reply
         steps = tuple(ReadyStep(number, Raw(task), bool(again), *rest) for number, task, again, *rest in found)
         handlers = tuple(HandlerRun(name.decode(), Raw(task), why, bool(again)) for name, task, why, again in runs)
-        return FlowWork(steps, bool(has_more), bool(is_finished), in_flight, handlers)
+        state, page = (_decode_state(flow_id, outcome[0]), _decode_page(outcome[1])) if outcome else (None, None)
+        return FlowWork(steps, bool(has_more), bool(outcome), in_flight, handlers, state, page)
 
     async def release(self, queue: str, sequence: int, window: int, lease_s: float, limit: int) -> list[Turn]:
         """Record that the steps up to `sequence` have left a queue, and share the free slots among waiting flows.
@@ -466,15 +448,7 @@ class FlowStore(Operations):
 
     async def state(self, flow_id: str) -> FlowState | None:
         """Return the progress of a flow, or `None` if the flow does not exist."""
-        reply = await self._run("read a flow", _STATE, flow_id)
-        head, steps, unused, finished, end, generation, has_failed, is_closed = reply
-        if head is None:
-            return None
-        try:
-            counts = int(steps) - int(unused or 0), int(finished or 0), None if end is None else int(end)
-            return FlowState(decode(head, FlowHead), *counts, bool(has_failed), bool(is_closed), int(generation or 0))
-        except (TypeError, ValueError) as error:
-            raise WireError(f"the state of flow {flow_id} cannot be read: {error}") from error
+        return _decode_state(flow_id, await self._run("read a flow", _STATE, flow_id))
 
     async def results(self, flow_id: str, node: int, start: int) -> ResultPage | None:
         """Return a step's result, or a page of a gather's results starting at position `start`.
@@ -482,11 +456,7 @@ class FlowStore(Operations):
         A replaced step that has no slot has the results of the flow that it returned. Return `None` if the node has not
         finished.
         """
-        if not (found := await self._run("read the results of a flow", _RESULTS, flow_id, node, start)):
-            return None
-        bodies, total, returns_errors, is_gather = found
-        items = [each if isinstance(each, int) else decode(each, TaskResult) for each in bodies]
-        return ResultPage(items, total, bool(returns_errors), bool(is_gather))
+        return _decode_page(await self._run("read the results of a flow", _RESULTS, flow_id, node, start))
 
     async def steps(self, flow_id: str, start: int) -> list[StepStatus]:
         """Return one page of step statuses, starting at step number `start`."""
@@ -495,6 +465,25 @@ class FlowStore(Operations):
             StepStatus(f"{flow_id}.{number}", name.decode(), state.decode(), f"{flow_id}.{parent}" if parent else None)
             for number, name, state, parent in found
         ]
+
+
+def _decode_state(flow_id: str, reply: Any) -> FlowState | None:
+    head, steps, unused, finished, end, generation, has_failed, is_closed = reply
+    if head is None:
+        return None
+    try:
+        counts = int(steps) - int(unused or 0), int(finished or 0), None if end is None else int(end)
+        return FlowState(decode(head, FlowHead), *counts, bool(has_failed), bool(is_closed), int(generation or 0))
+    except (TypeError, ValueError) as error:
+        raise WireError(f"the state of flow {flow_id} cannot be read: {error}") from error
+
+
+def _decode_page(found: Any) -> ResultPage | None:
+    if not found:
+        return None
+    bodies, total, returns_errors, is_gather = found
+    items = [each if isinstance(each, int) else decode(each, TaskResult) for each in bodies]
+    return ResultPage(items, total, bool(returns_errors), bool(is_gather))
 
 
 def _encode_nodes(nodes: Sequence[FlowNode]) -> bytes:

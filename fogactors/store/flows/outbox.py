@@ -70,7 +70,33 @@ local function take_handlers(now, expires)
 end
 """
 
-TAKE: Final = script(f"""{_READY}{_TAKING_HANDLERS}
+READING: Final = """
+-- Returns the data for a `FlowState`.
+local function read_state()
+  local state = redis.call('HMGET', flow, 'head', 'steps', 'unused', 'ended', END, 'generation:0')
+  state[7], state[8] = has_failed(flow) and 1 or 0, redis.call('ZSCORE', DUE, id) and 0 or 1
+  return state
+end
+
+-- Returns the fields of `ResultPage`, or false.
+local function read_results(node, start)
+  local number = tonumber(node) > 0 and redis.call('HGET', flow, node .. ':0') or node
+  if tonumber(number) >= 0 then
+    local result = redis.call('HGET', flow, 'result:' .. number)
+    return result and state_of(result) ~= 'replaced' and {{result}, 1, 0, 0}
+  end
+  if not has(flow, 'ok:' .. number) then return false end
+  local gather, items, size = node_of(flow, number), {}, 0
+  while start + #items < (gather.members or 0) and #items < PAGE and size < PAGE_BYTES do
+    local member = redis.call('HGET', flow, number .. ':' .. (start + #items))
+    local result = redis.call('HGET', flow, 'result:' .. member)
+    items[#items + 1], size = result or tonumber(member), size + #(result or '')
+  end
+  return {items, gather.members or 0, gather.returns_errors and 1 or 0, 1}
+end
+"""
+
+TAKE: Final = script(f"""{_READY}{_TAKING_HANDLERS}{READING}
 -- ARGV: window, lease, and optionally the queue and the steps of a `Turn`. Returns the fields of `FlowWork`. If the
 -- reply is lost, its steps are taken again after their lease expires.
 if not redis.call('ZSCORE', DUE, id) then return {{{{}}, 0, 0, 0, {{}}}} end
@@ -90,7 +116,9 @@ end
 if has(flow, END) then
   for queue in ready_queues() do redis.call('ZREM', read_window(queue, now).waiting, id) end
   redis.call('ZADD', DUE, next_lease or now + ARGV[3], id)
-  return {{{{}}, 0, next_lease and 0 or 1, 0, runs}}
+  if next_lease then return {{{{}}, 0, 0, 0, runs}} end
+  local last = redis.call('HGET', flow, END)
+  return {{{{}}, 0, {{read_state(), tonumber(last) >= 0 and read_results(last, 0)}}, 0, runs}}
 end
 lease = math.min(lease, next_lease or math.huge)
 local window_size, interval = tonumber(ARGV[2]), tonumber(ARGV[3])

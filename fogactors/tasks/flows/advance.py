@@ -29,7 +29,7 @@ from fogactors.errors import BusError, FlowNotResumable, FogError, MessageTooLar
 from fogactors.messages import ErrorInfo, TaskMessage, TaskResult
 from fogactors.store import Store
 from fogactors.store.breaker import is_corrupt
-from fogactors.store.flows import FLOW_CANCELLED, START, FlowHead, HandlerRun, ReadyStep, Resumption, Turn
+from fogactors.store.flows import FLOW_CANCELLED, START, FlowHead, FlowWork, HandlerRun, ReadyStep, Resumption, Turn
 from fogactors.tasks.data_loss import LOST, finish_if_lost
 from fogactors.tasks.events import FlowDelayed, FlowLost
 from fogactors.tasks.flows.results import FlowFailure, error_of
@@ -93,7 +93,7 @@ class Advancer:
             while True:
                 taken, turn = await self.store.flows.take(flow_id, window, self.timings.flow_lease_s, turn), None
                 if taken.is_finished:
-                    await self._finish(flow_id)
+                    await self._finish(flow_id, taken)
                 elif taken.handlers:
                     await self._publish_handlers(flow_id, taken.handlers)
                 elif taken.steps:
@@ -222,12 +222,10 @@ class Advancer:
         if self.history is not None:
             self.history.add(task, queue, "queued", task.created)
 
-    async def _finish(self, flow_id: str) -> None:
-        flows = self.store.flows
-        state = await flows.state(flow_id)
+    async def _finish(self, flow_id: str, taken: FlowWork) -> None:
+        flows, state, page = self.store.flows, taken.state, taken.last_results
         if state is None or state.end is None:
             return
-        page = await flows.results(flow_id, state.end, 0) if state.end >= START else None
         last = page.items[0] if page is not None else None
         result = replace(failure_of(state.head, _ABANDONED, self.now()), generation=state.generation)
         if state.end < START:
