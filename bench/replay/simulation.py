@@ -120,6 +120,7 @@ class Worker:
         self._speed = node.speed
         self._slot = None if is_sized else capacity.need(_TIERS.lightest)
         self._state = WorkerState(Budget(capacity.size), sources)
+        self._state.round_trip_s = simulation.round_trip_s
         self._consumers: dict[Subscription[Entry], Consumer] = {}
         self._timer_at = math.inf
 

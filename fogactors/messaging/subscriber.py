@@ -36,6 +36,7 @@ from fogactors.calls import BAD_VALUE, Function, brief, error_info, is_json, rea
 from fogactors.core import ChildSpec
 from fogactors.core.timers import TIMED_OUT
 from fogactors.errors import BusError, TimeLimitExceeded, WireError
+from fogactors.latency import RoundTrip
 from fogactors.messages import DeadLetter, ErrorInfo, EventMessage, Reason
 from fogactors.messaging.consumer import ConcurrentConsumer
 from fogactors.messaging.event import Event
@@ -110,7 +111,8 @@ class Deduplicator:
         self._me = secrets.token_hex(8)
         self._until: OrderedDict[str, float] = OrderedDict()
         self._holder: dict[str, str] = {}
-        self._breaker = CircuitBreaker(STORE_TIMEOUT_S, DEFAULT_TIMINGS.retry_s)
+        round_trip = store.round_trip if store else RoundTrip()
+        self._breaker = CircuitBreaker(STORE_TIMEOUT_S, DEFAULT_TIMINGS.retry_s, round_trip=round_trip)
 
     async def handled(self, event_id: str) -> bool:
         """Return whether an event was already handled by this process or is recorded as handled in the store."""

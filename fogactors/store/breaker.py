@@ -10,6 +10,7 @@ from typing import Final, TypeVar
 import anyio
 
 from fogactors.errors import StoreError, StoreUnavailable, WireError
+from fogactors.latency import RoundTrip
 from fogactors.store.budget import Backpressure
 
 T = TypeVar("T")
@@ -47,6 +48,7 @@ class CircuitBreaker:
         retry_s: The delay between a failure and the next trial call.
         on_change: Called with the error message when the breaker opens, and with an empty string when it closes.
         opens_on: The errors that count as failures. By default these include rejections, such as a missing permission.
+        round_trip: The round-trip time to the store, which extends the timeout.
         is_open: Whether the store is considered unavailable.
     """
 
@@ -54,6 +56,7 @@ class CircuitBreaker:
     retry_s: float
     on_change: Callable[[str], None] = lambda _: None
     opens_on: type[StoreError] = StoreError
+    round_trip: RoundTrip = field(default_factory=RoundTrip)
     is_open: bool = field(default=False, init=False)
     _retry_at: float = field(default=0.0, init=False)
 
@@ -71,13 +74,14 @@ class CircuitBreaker:
             WireError: The reply is malformed.
             Backpressure: The store replied that it is low on memory.
         """
+        timeout_s = self.round_trip.extend(self.timeout_s)
         if self.is_open:
             now = anyio.current_time()
             if not can_close or now < self._retry_at:
                 raise StoreUnavailable("request not sent: the store has not recovered from an earlier failure")
-            self._retry_at = now + self.timeout_s + self.retry_s  # Allow one trial call at a time.
+            self._retry_at = now + timeout_s + self.retry_s  # Allow one trial call at a time.
         try:
-            reply = await within(self.timeout_s, function(*args))
+            reply = await within(timeout_s, function(*args))
         except (StoreError, WireError, Backpressure) as error:
             if isinstance(error, self.opens_on) and not is_corrupt(error):
                 self._retry_at = anyio.current_time() + self.retry_s

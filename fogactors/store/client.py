@@ -40,11 +40,13 @@ class Store(
 
     Attributes:
         clock: The store's clock, which is authoritative whenever two machines must agree on a time.
+        round_trip: The measured round-trip time to the store.
     """
 
     def __init__(self, transport: Transport) -> None:
         super().__init__(transport)
         self.clock = transport.clock
+        self.round_trip = transport.round_trip
         self.budget = BudgetStore(transport)
         self.holds = HoldStore(transport)
         self.flows = FlowStore(transport)

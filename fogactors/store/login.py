@@ -11,9 +11,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+import anyio
 from redis.asyncio import ConnectionPool
 from redis.exceptions import ResponseError
 
+from fogactors.latency import RoundTrip
 from fogactors.timings import METERED_IDLE_S, Timings
 
 
@@ -23,9 +25,10 @@ class NamedPool(ConnectionPool):
     The pool does not use the `redis_connect_func` option, which emits a `DeprecationWarning` on Python 3.14.
     """
 
-    def __init__(self, *, name: str, **options: Any) -> None:
+    def __init__(self, *, name: str, round_trip: RoundTrip, **options: Any) -> None:
         super().__init__(**options)  # pyright: ignore[reportUnknownMemberType]
         self._name = name
+        self._round_trip = round_trip
 
     def make_connection(self) -> Any:
         connection: Any = super().make_connection()
@@ -34,9 +37,12 @@ class NamedPool(ConnectionPool):
         return connection
 
     async def _set_name(self, connection: Any) -> None:
+        sent_at = anyio.current_time()
         await connection.send_command("CLIENT", "SETNAME", self._name)
         with suppress(ResponseError):
             await connection.read_response()
+        # On a slow link, the first request may time out. This measurement extends the timeout of the next one.
+        self._round_trip.record(sent_at, anyio.current_time())
 
 
 def blocking_login(name: str) -> Callable[[Any], None]:

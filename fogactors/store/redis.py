@@ -251,9 +251,10 @@ class RedisTransport(Transport):
         """Wait for a free connection, apply the request timeout and translate errors."""
         self.check_open(operation)
         queued_at, can_end = anyio.current_time(), command not in SERVED_WHILE_LOADING
-        with self._monitor.watch(operation, can_end=can_end), _request_timeout(operation), _translated(operation):
+        timeout = _request_timeout(operation, self.round_trip.extend(CALL_TIMEOUT_S))
+        with self._monitor.watch(operation, can_end=can_end), timeout, _translated(operation):
             async with self._slots:
-                if anyio.current_time() - queued_at > QUEUE_TIMEOUT_S:
+                if (sent_at := anyio.current_time()) - queued_at > QUEUE_TIMEOUT_S:
                     text = f"Redis did not reply to earlier requests within {QUEUE_TIMEOUT_S:g} s"
                     raise StoreUnreachable(f"{operation}: {text}")
                 if self._discovery is None:
@@ -262,12 +263,15 @@ class RedisTransport(Transport):
                     await self._follow_primary(self._discovery)
                     with self._discovery.watch():
                         yield
+        if command != "SUBSCRIBE":  # `listen` also uses this method without sending anything.
+            self.round_trip.record(sent_at, anyio.current_time())
 
     def _client_at(self, address: str) -> Any:
         """Return the client for a server, as `Any` because redis-py's type hints mix synchronous and async replies."""
         if address not in self._clients:
             options = _options(AsyncRetry, self._timings)
-            pool = NamedPool.from_url(self._url.of_server(address), name=self._name, **options)  # pyright: ignore[reportUnknownMemberType]
+            url = self._url.of_server(address)
+            pool = NamedPool.from_url(url, name=self._name, round_trip=self.round_trip, **options)  # pyright: ignore[reportUnknownMemberType]
             if self._discovery:
                 isolate_lookups(pool)
             self._clients[address] = redis.asyncio.Redis.from_pool(pool)
@@ -412,12 +416,12 @@ def _translated(operation: str) -> Generator[None]:
 
 
 @contextmanager
-def _request_timeout(operation: str) -> Generator[None]:
+def _request_timeout(operation: str, timeout_s: float = CALL_TIMEOUT_S) -> Generator[None]:
     try:
-        with anyio.fail_after(CALL_TIMEOUT_S):
+        with anyio.fail_after(timeout_s):
             yield
     except TimeoutError:
-        raise StoreUnreachable(f"{operation}: Redis did not reply within {CALL_TIMEOUT_S:g} s") from None
+        raise StoreUnreachable(f"{operation}: Redis did not reply within {timeout_s:g} s") from None
 
 
 @contextmanager

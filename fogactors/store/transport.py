@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, Final
 
 from fogactors.errors import StoreUnavailable
+from fogactors.latency import RoundTrip
 from fogactors.store.clock import Clock
 from fogactors.store.replication import Replication
 
@@ -86,6 +87,7 @@ class Transport(ABC):
 
     def __init__(self, clock: Clock) -> None:
         self.clock = clock
+        self.round_trip = RoundTrip()
         self.is_closed = False
 
     @property

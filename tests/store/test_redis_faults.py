@@ -12,6 +12,7 @@ import redis.asyncio
 from msgspec import structs
 
 from fogactors.errors import StoreFull, StoreRejected, StoreUnavailable
+from fogactors.latency import SAMPLES
 from fogactors.messages import DeadLetterUpdate, Heartbeat, TaskResult
 from fogactors.ops.flows import report, unfinished
 from fogactors.store import Store, done_channel
@@ -164,6 +165,14 @@ async def test_cancelled_call_does_not_mix_up_replies(server: RedisServer):
             found = await store.result(task_id)
             assert found is not None
             assert found.task_id == task_id
+
+
+async def test_requests_measure_round_trip(server: RedisServer):
+    async with far(server) as (store, proxy):
+        proxy.link.round_trip_s = 0.05
+        for _ in range(SAMPLES):
+            await store.read_clock()
+        assert store.round_trip.seconds > 0.04
 
 
 # -- lost replies, which redis-py retries

@@ -50,8 +50,11 @@ class RemoteTransport(Transport):
         self.check_open(operation)
         with self._monitor.watch(operation):
             connection = await self._connect(operation)
+            sent_at = anyio.current_time()
             reply = await connection.request([to_bytes(command)], durable=durable)
-            return _values(operation, reply, is_lost=reply is connection.failure)[0]
+            values = _values(operation, reply, is_lost=reply is connection.failure)
+        self.round_trip.record(sent_at, anyio.current_time())
+        return values[0]
 
     @asynccontextmanager
     async def listen(self, channel: str) -> AsyncGenerator[Notifications]:

@@ -351,7 +351,7 @@ class TierExecutor(Actor[Any]):
                 await self._bus.wait_open()
                 outage.cancel_scope.cancel()
             # Commands may have been missed during the outage, so read the store before taking any tasks.
-            with anyio.move_on_after(self._config.timings.store_timeout_s):
+            with anyio.move_on_after(self._store.round_trip.extend(self._config.timings.store_timeout_s)):
                 async with anyio.create_task_group() as loading:
                     loading.start_soon(self._cancelled.reload)
                     loading.start_soon(self._paused_queues.reload)
@@ -379,6 +379,7 @@ class TierExecutor(Actor[Any]):
     def _step(self) -> None:
         self._is_step_scheduled = False
         state, now, actions = self._state, self.ctx.now(), self._actions
+        state.round_trip_s = max(self._bus.round_trip_s, self._store.round_trip.seconds)
         for instruction in state.step(now):
             if isinstance(instruction, tuple):
                 actions[instruction[0]](instruction[1])
@@ -560,6 +561,8 @@ class TierExecutor(Actor[Any]):
             self._limiter.forget(held)
         if held.started is not None:
             await self._crashes.recount(held)
+        if isinstance(outcome, Succeeded):
+            self._flows.on_recording(held.task)
         is_recorded = await self._settler.settle(held, outcome)
         if limit is not None and held.started is None and isinstance(outcome, NEVER_RUNS):
             self._jobs.start(self._limiter.withdraw(held, limit))

@@ -130,7 +130,10 @@ class Cancellations(Loader):
     async def close(self) -> None:
         """Check for data loss one last time, because no other worker may remember these cancellations."""
         if self:
-            with anyio.move_on_after(self._timings.store_timeout_s), suppress(StoreError):
+            with (
+                anyio.move_on_after(self._store.round_trip.extend(self._timings.store_timeout_s)),
+                suppress(StoreError),
+            ):
                 await self._write_back()
 
     def add(self, task_id: str) -> None:
@@ -146,7 +149,7 @@ class Cancellations(Loader):
     async def look_up(self, task_id: str) -> None:
         """Look up which generation of a task was cancelled. A later replay has a newer generation, and must run."""
         try:
-            with anyio.fail_after(self._timings.store_timeout_s):
+            with anyio.fail_after(self._store.round_trip.extend(self._timings.store_timeout_s)):
                 result = await self._store.result(task_id)
         except (StoreError, WireError, TimeoutError):
             return

@@ -7,6 +7,7 @@ afterward.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from functools import partial
@@ -18,6 +19,7 @@ from msgspec.structs import replace
 
 from fogactors.calls import BAD_VALUE, error_info, from_json, to_json
 from fogactors.errors import FogError, StoreError, StoreUnavailable, TaskResultError, WireError
+from fogactors.latency import REMOTE_S
 from fogactors.messages import TaskMessage
 from fogactors.store.flows import ResultPage, Turn, node_of
 from fogactors.tasks import slot
@@ -44,6 +46,8 @@ from fogactors.wire.codec import amend, encode
 
 COLLECT_S: Final = 0.1
 """The delay in seconds before advancing a flow that has a full window in flight. Larger batches are cheaper."""
+HEAD_START_S: Final = 0.003
+"""The delay in seconds between sending a step's result and advancing its flow early. See `on_recording`."""
 TURNS: Final = 8
 """The maximum number of waiting flows per queue that an executor advances concurrently."""
 _PAST_END: Final = 2**32
@@ -70,6 +74,7 @@ class FlowSteps:
         self._jobs = jobs
         self._is_cancelled = is_cancelled
         self._finished_cache: dict[str, asyncio.Future[Cancelled | None]] = {}
+        self._advanced_early_at = -math.inf
         self._advancing: dict[str, bool] = {}
         """Maps each flow that is being advanced to whether another of its steps has finished in the meantime."""
         self._received: dict[str, int] = {}
@@ -81,8 +86,16 @@ class FlowSteps:
         if (flow_id := flow_of(task)) is None:
             return task
         self._on_received(task)
-        if outcome := await (self._hand_over(task) if is_replay(task) else self._check_flow(task, flow_id)):
-            return outcome
+        if is_replay(task):
+            return await self._hand_over(task) or await self._add_input(held, flow_id)
+        if task.parameter is None:
+            return await self._check_flow(task, flow_id) or task
+        # The two requests share one round trip. An error must not cancel the check, which other steps may await.
+        outcome, prepared = await asyncio.gather(self._check_flow(task, flow_id), self._add_input(held, flow_id))
+        return outcome or prepared
+
+    async def _add_input(self, held: HeldTask, flow_id: str) -> TaskMessage | Outcome:
+        task = held.task
         if task.after is None or task.parameter is None:
             return task
         parameter = held.definition.parameters.get(task.parameter)
@@ -129,6 +142,23 @@ class FlowSteps:
     def forget(self, flow_id: str) -> None:
         """Discard a flow's cached state, so that its next step reads the state from the store."""
         self._finished_cache.pop(flow_id, None)
+
+    def on_recording(self, task: TaskMessage) -> None:
+        """On a remote worker, advance a step's flow while its result is still in transit, which saves a round trip.
+
+        Advancing a flow is always safe. If this request overtakes the result, it finds no work, and `on_settled`
+        advances the flow as usual. To limit the extra load, this happens at most once per round trip.
+        """
+
+        async def advance(flow_id: str) -> None:
+            await asyncio.sleep(HEAD_START_S)
+            await self._advancer.advance(flow_id, is_cancelled=self._is_cancelled(flow_id), has_step=True)
+
+        now, round_trip_s = anyio.current_time(), self._advancer.store.round_trip.seconds
+        is_due = REMOTE_S <= round_trip_s <= now - self._advanced_early_at
+        if is_due and (flow_id := flow_of(task)) is not None and not self._store.is_unavailable:
+            self._advanced_early_at = now
+            self._jobs.start(advance(flow_id))
 
     def on_settled(self, task: TaskMessage) -> None:
         """Advance a step's flow. If the store is unavailable, the reaper advances the flow later."""

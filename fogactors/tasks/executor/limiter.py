@@ -161,6 +161,10 @@ class Limiter:
 
     # -- acquiring
 
+    @property
+    def _timeout_s(self) -> float:
+        return self._store.round_trip.extend(STORE_TIMEOUT_S)
+
     async def acquire(self, held: HeldTask, limit: Limit) -> float | None:
         """Request a permit for a task.
 
@@ -254,7 +258,7 @@ class Limiter:
         """Remove a task that will never run from the waiting list, so that it does not delay the next task."""
         if not self._breaker.is_open:
             with suppress(StoreError, TaskArgumentError):
-                await within(STORE_TIMEOUT_S, self._store.limits.release(self._permit(held, limit), 0.0))
+                await within(self._timeout_s, self._store.limits.release(self._permit(held, limit), 0.0))
 
     async def run(self) -> None:
         """Announce this worker's limits and manage its waiting tasks, until cancelled."""
@@ -284,7 +288,7 @@ class Limiter:
     async def _send_rules(self, ttl_s: float) -> bool:
         uptime_s = self._loop.time() - self._deployed_at
         request = self._store.limits.announce(self._channel, self._owner, uptime_s, self._rules, ttl_s)
-        return await within(STORE_TIMEOUT_S, request)
+        return await within(self._timeout_s, request)
 
     async def retract(self) -> None:
         """Retract this worker's announcement, so that its limits no longer apply after it stops."""
@@ -323,7 +327,7 @@ class Limiter:
             for name, requests in by_limit.items():
                 ttls_s = {each.permit.entry: self._ticket_ttl_s(each.held) for each in requests}
                 try:
-                    missing = await within(STORE_TIMEOUT_S, self._store.limits.renew_tickets(name, ttls_s))
+                    missing = await within(self._timeout_s, self._store.limits.renew_tickets(name, ttls_s))
                 except StoreError:
                     self._call_first(self._waiting.values())  # Another worker may be able to reach the store.
                     break
@@ -424,7 +428,7 @@ class Limiter:
                     expiry = self._loop.call_at(asked + (sure_s if is_held else 0.0), lose)
             run_s = self._loop.time() - since if held.started else 0.0
             with suppress(StoreError):  # If the release fails, the permit is freed when its lease expires.
-                await within(STORE_TIMEOUT_S, self._store.limits.release(permit, run_s))
+                await within(self._timeout_s, self._store.limits.release(permit, run_s))
         finally:
             expiry.cancel()
             del self._keepers[held]

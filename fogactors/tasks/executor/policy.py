@@ -32,12 +32,23 @@ STARVED_UTILIZATION: Final = 0.35
 """The utilization below which a queue that runs out of credit is assumed to be limited by its prefetch."""
 MIN_UTILIZATION: Final = 0.025
 """The lowest utilization used to extrapolate throughput. It limits the lookahead to two seconds' worth of tasks."""
+REFILL_ROUND_TRIPS: Final = 4
+"""The round trips that a remote worker allows between finishing a task and receiving its replacement.
+
+The result waits for the previous batch, the store records it, and the acknowledgment triggers a delivery. The fourth
+round trip is a margin.
+"""
+FULL_UTILIZATION: Final = 0.9
+"""The utilization above which a remote worker would not benefit from a higher prefetch."""
+IDLE_RATE: Final = 0.1
+"""The number of starts per second below which a remote worker considers a queue idle."""
+MIN_RUN_S: Final = 0.001
 
 
 def adjust_lookahead(source: Source[Any], slots: int, utilization: float, current_utilization: float) -> int:
     """Return a queue's new lookahead, given the worker's recent and current utilization as fractions of capacity.
 
-    On a slow link, the prefetch itself limits the throughput: the queue runs out of credit while the worker is mostly
+    For short tasks, the prefetch itself limits the throughput: the queue runs out of credit while the worker is mostly
     idle. The lookahead is then based on the throughput that the worker would reach if it were fully utilized.
     """
     most = lookahead_for(source.rate / max(utilization, MIN_UTILIZATION), slots)
@@ -48,12 +59,25 @@ def adjust_lookahead(source: Source[Any], slots: int, utilization: float, curren
     return source.lookahead if source.lookahead / 2 < wanted < 2 * source.lookahead else wanted
 
 
-def lookahead_for(rate: float, slots: int) -> int:
+def adjust_remote_lookahead(source: Source[Any], slots: int, utilization: float, refill_s: float) -> int:
+    """Return a queue's new lookahead on a worker that needs `refill_s` seconds to replace a finished task.
+
+    Such a worker receives tasks in bursts, which makes its recent throughput unreliable. The lookahead is therefore
+    based on the duration of the tasks (Little's law).
+    """
+    if source.run_s is None or source.rate < IDLE_RATE:
+        return 0
+    wanted = lookahead_for(slots / max(source.run_s, MIN_RUN_S), slots, refill_s)
+    must_grow = source.ran_out and utilization < FULL_UTILIZATION and wanted > 1.25 * source.lookahead
+    return wanted if must_grow or wanted <= source.lookahead / 2 else source.lookahead
+
+
+def lookahead_for(rate: float, slots: int, refill_s: float = ROUND_TRIP_S) -> int:
     """Return how many extra tasks to prefetch from a queue that starts `rate` tasks per second in `slots` slots.
 
-    This is the number of tasks that start during one round trip. It is 0 if tasks take much longer than a round trip.
+    This is the number of tasks that start within `refill_s` seconds. It is 0 if tasks take much longer than that.
     """
-    per_round_trip = int(rate * ROUND_TRIP_S)
+    per_round_trip = int(rate * refill_s)
     return 0 if per_round_trip < max(2, slots / 2) else min(per_round_trip, MAX_LOOKAHEAD)
 
 

@@ -119,6 +119,7 @@ class Source(Generic[T]):
         started_at: When a task from this queue last started.
         starts: The number of tasks started since `rate` was last updated.
         rate: The recent number of task starts per second.
+        run_s: The moving average of the duration of an attempt, or `None` if no attempt has finished.
         ran_out: Whether the credit has been used up since `rate` was last updated.
         lookahead: The part of the prefetch that compensates for the round trip to the broker.
         skipped: How many other tasks of the same priority have started while this queue was waiting.
@@ -151,6 +152,7 @@ class Source(Generic[T]):
     started_at: float = -math.inf
     starts: int = 0
     rate: float = 0.0
+    run_s: float | None = None
     ran_out: bool = False
     lookahead: int = 0
     skipped: int = 0
@@ -248,6 +250,10 @@ class Source(Generic[T]):
                 self.ran_out = True
                 if self.credit + self.settling <= 0:
                     self.expected_until = -math.inf
+
+    def ran_for(self, seconds: float) -> None:
+        """Update `run_s` with the duration of an attempt."""
+        self.run_s = seconds if self.run_s is None else self.run_s + (seconds - self.run_s) / 8
 
     def finished(self, subscription: Subscription[T], now: float) -> None:
         """Record that a delivery is about to be settled."""

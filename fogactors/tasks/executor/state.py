@@ -17,6 +17,7 @@ from typing import Any, Final, Generic, Literal, Self, TypeVar
 
 from msgspec import Struct
 
+from fogactors.latency import REMOTE_S
 from fogactors.tasks.capacity import Budget
 from fogactors.tasks.executor.outcomes import (
     CONCLUSIVE,
@@ -28,7 +29,7 @@ from fogactors.tasks.executor.outcomes import (
     Recycled,
     Returned,
 )
-from fogactors.tasks.executor.policy import Policy, adjust_lookahead
+from fogactors.tasks.executor.policy import REFILL_ROUND_TRIPS, Policy, adjust_lookahead, adjust_remote_lookahead
 from fogactors.tasks.executor.sources import ConsumerInstruction, Source, Subscription
 from fogactors.tasks.tiers import MAX_SLOTS, Amount
 
@@ -134,6 +135,7 @@ class Entry(Struct, eq=False):
         stage: The current state.
         outcome: The outcome. It is set before the attempt finishes if the executor stops the attempt.
         queued_at: When the task last entered `queued`.
+        dequeued_at: When the task last left `queued` in order to start.
         orphaned_at: When the task first entered `orphaned`.
         retry_at: When to try again to record an orphaned task's outcome.
         has_capacity: Whether `amount` is reserved.
@@ -148,6 +150,7 @@ class Entry(Struct, eq=False):
     stage: Stage = "received"
     outcome: Outcome | None = None
     queued_at: float = 0.0
+    dequeued_at: float = 0.0
     orphaned_at: float = math.inf
     retry_at: float = math.inf
     has_capacity: bool = False
@@ -194,6 +197,7 @@ class WorkerState(Generic[T]):
         stuck: The tasks whose threads kept running after the attempt ended. They hold capacity until `reclaim`.
         suspect: The task that must run alone, if any.
         rate: The recent number of task starts per second.
+        round_trip_s: The round-trip time to the broker and the store, which the executor keeps up to date.
         wake_at: The time at which `step` must run again if no event occurs first.
     """
 
@@ -211,6 +215,7 @@ class WorkerState(Generic[T]):
         self.suspect: T | None = None
         self.is_connected = False
         self.rate = 0.0
+        self.round_trip_s = 0.0
         self.wake_at = math.inf
         self._wake = wake
         self._fixed_lookahead = fixed_lookahead
@@ -235,6 +240,11 @@ class WorkerState(Generic[T]):
     def is_idle(self) -> bool:
         """Whether all tasks have been settled and all consumers have been closed."""
         return len(self.tasks) == len(self._orphans) and not any(each.subscriptions for each in self.sources)
+
+    @property
+    def _refill_s(self) -> float:
+        """The time that a remote worker needs to replace a finished task, or 0 if the servers are nearby."""
+        return REFILL_ROUND_TRIPS * self.round_trip_s if self.round_trip_s >= REMOTE_S else 0.0
 
     def attempt_of(self, key: Hashable) -> T | None:
         """Return the running or orphaned task that matches a delivery's key, or `None` if there is no match."""
@@ -409,6 +419,7 @@ class WorkerState(Generic[T]):
         """Record the end of an attempt. If `is_stuck` is true, its capacity is held until `thread_exited` is called."""
         if self._resuming:
             self._stop_resuming(task)
+        task.subscription.source.ran_for(now - task.dequeued_at)
         if is_stuck:
             self.stuck[task] = None
             if task.has_capacity:
@@ -544,6 +555,7 @@ class WorkerState(Generic[T]):
 
     def _start_next(self, source: Source[T], now: float) -> None:
         task = source.waiting.popleft()
+        task.dequeued_at = now
         source.starts += 1
         source.started_at, source.returned_at = now, -math.inf
         self._reserve(task)
@@ -626,7 +638,9 @@ class WorkerState(Generic[T]):
         if not source.is_returning and len(source.waiting) > allowed:
             since = source.waiting[0].queued_at
             hold_s = BUSY_HOLD_S if source.lookahead or self.rate * BUSY_HOLD_S >= 2 else HOLD_S
-            if now < (due := min(max(since, source.started_at) + hold_s, since + MAX_HOLD_S)):
+            # A remote worker prefetches tasks that take up to twice the refill time, so a slot may be busy that long.
+            extra_s = 2 * self._refill_s if source.lookahead else 0.0
+            if now < (due := min(max(since, source.started_at) + hold_s, since + MAX_HOLD_S) + extra_s):
                 return self._wake_by(due)
             self._start_returning(source)
         # Wait until the consumers are cancelled, or the broker would immediately redeliver the tasks to them.
@@ -664,7 +678,11 @@ class WorkerState(Generic[T]):
         for source in self.sources:
             source.rate, source.starts = max(source.starts / elapsed_s, source.rate / 2), 0
             slots = self.budget.size.count(source.need)
-            wanted, source.ran_out = adjust_lookahead(source, slots, utilization, self._utilization), False
+            if self._refill_s:
+                wanted = adjust_remote_lookahead(source, slots, utilization, self._refill_s)
+            else:
+                wanted = adjust_lookahead(source, slots, utilization, self._utilization)
+            source.ran_out = False
             if (
                 wanted != source.lookahead
                 and self._fixed_lookahead is None

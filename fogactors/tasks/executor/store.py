@@ -53,7 +53,9 @@ class GuardedStore:
         self._now = config.now
         self._result_ttl_s = config.result_ttl_s
         self._scope = config.routes.name if config.routes else ""
-        self._breaker = CircuitBreaker(config.timings.store_timeout_s, config.timings.retry_s, self._report)
+        self._breaker = CircuitBreaker(
+            config.timings.store_timeout_s, config.timings.retry_s, self._report, round_trip=store.round_trip
+        )
         self._waiting_line = anyio.Lock()
         self._warn_at = -math.inf
         self.unrecorded = 0
@@ -146,7 +148,7 @@ class GuardedStore:
 
         This call is made even while the store is considered unavailable, because an unreleased start counts as a crash.
         """
-        with anyio.move_on_after(self._breaker.timeout_s), suppress(StoreError):
+        with anyio.move_on_after(self._store.round_trip.extend(self._breaker.timeout_s)), suppress(StoreError):
             await self._store.release_start(start)
             return True
         return False
