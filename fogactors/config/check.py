@@ -17,7 +17,7 @@ from fogactors.tasks.executor.config import DRAIN_MARGIN_S
 from fogactors.tasks.task import Registry, default_registry
 from fogactors.tasks.times import time_limit_error
 
-SILENT_CLIENT_S: Final = 90.0
+SILENT_CLIENT_S: Final = {"unmetered": 90.0, "metered": 180.0}
 """The maximum time in seconds that the broker takes to detect an unresponsive client and redeliver its tasks."""
 
 
@@ -72,10 +72,10 @@ def _ports(settings: Settings) -> Iterator[Finding]:
 
 
 def _results(settings: Settings) -> Iterator[Finding]:
-    store, bus = settings.store, settings.bus
-    if store.result_ttl_s <= SILENT_CLIENT_S:
+    store, bus, silent_s = settings.store, settings.bus, SILENT_CLIENT_S[settings.node.link]
+    if store.result_ttl_s <= silent_s:
         text = (
-            f"{store.result_ttl_s} must exceed the {SILENT_CLIENT_S:g} s that the broker takes to detect an "
+            f"{store.result_ttl_s} must exceed the {silent_s:g} s that the broker takes to detect an "
             "unresponsive worker; otherwise a redelivered task would be recorded a second time"
         )
         yield Finding("warning", "store.result_ttl_s", text)
