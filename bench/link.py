@@ -7,12 +7,16 @@
 * chain: The median seconds from submitting a chain of three no-op tasks until its result.
 
 The submitter connects to the servers directly, unless `--remote-submitter` is given.
+
+`--idle metered` measures the monthly traffic of an idle worker instead, which takes 12 minutes. It reads the kernel's
+TCP counters with `ss` (Linux only), because a proxy sees neither acknowledgments nor keepalives.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
+import re
 import statistics
 import subprocess
 import sys
@@ -27,6 +31,9 @@ sys.path.append(str(Path(__file__).parents[1]))
 from tests.support.proxy import Link, TcpProxy
 
 TIMEOUT_S = 120
+SETTLE_S, IDLE_S, MONTH_S = 130, 600, 30 * 86_400
+HEADER_BYTES = 52
+"""The size of the IPv4 and TCP headers, including the timestamp option."""
 
 bench = Service("bench-link")
 
@@ -80,6 +87,29 @@ async def measure(link: Link, broker_url: str, store_url: str, args: argparse.Na
                     worker.terminate()
 
 
+async def traffic(pid: int) -> int:
+    """Return the bytes that a process's open TCP connections have sent and received, including headers."""
+    listing = (await anyio.run_process(["ss", "--tcp", "--info", "--processes", "--oneline"])).stdout.decode()
+    sockets = " ".join(line for line in listing.splitlines() if f"pid={pid}," in line)
+    payload = sum(map(int, re.findall(r" bytes_(?:sent|received):(\d+)", sockets)))
+    return payload + HEADER_BYTES * sum(map(int, re.findall(r" segs_(?:in|out):(\d+)", sockets)))
+
+
+async def idle_mb(link: str) -> float:
+    """Return the megabytes per month that a worker with this `[node] link` uses after it has run one task."""
+    command = [sys.executable, "-m", "fogactors", "worker", "link:bench"]
+    env = os.environ | {"FOGACTORS_NODE__LINK": link}
+    async with bench, await anyio.open_process(command, cwd=Path(__file__).parent, env=env, stderr=None) as worker:
+        try:
+            await (await increment.submit(0)).result(timeout=TIMEOUT_S)
+            await anyio.sleep(SETTLE_S)
+            before = await traffic(worker.pid)
+            await anyio.sleep(IDLE_S)
+            return (await traffic(worker.pid) - before) / IDLE_S * MONTH_S / 1e6
+        finally:
+            worker.terminate()
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--round-trip-ms", type=float, default=100)
@@ -87,11 +117,15 @@ def main() -> None:
     parser.add_argument("--tasks", type=int, default=2000, help="the size of the backlog")
     parser.add_argument("--concurrency", help="the worker's concurrency; by default, it depends on the machine")
     parser.add_argument("--remote-submitter", action="store_true", help="submit through the link too")
+    parser.add_argument("--idle", choices=("metered", "unmetered"), help="measure the idle traffic on such a link")
     args = parser.parse_args()
 
     servers = os.environ["FOGACTORS_TEST_AMQP_URL"], os.environ["FOGACTORS_TEST_REDIS_URL"]
     os.environ.update(urls(*servers), FOGACTORS_BUS__MANAGEMENT_URL=os.environ["FOGACTORS_TEST_MANAGEMENT_URL"])
     subprocess.run([sys.executable, "-m", "fogactors", "topology", "apply"], check=True, stdout=subprocess.DEVNULL)
+    if args.idle:
+        print(f"idle traffic: {anyio.run(idle_mb, args.idle):.0f} MB a month")
+        return
     link = Link(args.round_trip_ms / 1000, args.mbit)
     near, far = (anyio.run(measure, each, *servers, args) for each in (Link(), link))
     print(f"{'':20} {'loopback':>8} {'link':>8}")
