@@ -292,6 +292,7 @@ class UplinkReport(Struct, kw_only=True, omit_defaults=True, frozen=True):
         rejected: The number of new messages that were rejected at the budget since the site started.
         dropped: The number of old messages that were dropped at the budget since the site started.
         error: The reason why forwarding is paused, or an empty string.
+        overflowed_at: The time of the last heartbeat at which `rejected` or `dropped` had increased.
     """
 
     is_connected: bool = False
@@ -302,6 +303,7 @@ class UplinkReport(Struct, kw_only=True, omit_defaults=True, frozen=True):
     rejected: Count = 0
     dropped: Count = 0
     error: Text = ""
+    overflowed_at: UTC | None = None
 
 
 class Heartbeat(Struct, kw_only=True, omit_defaults=True):
@@ -312,6 +314,9 @@ class Heartbeat(Struct, kw_only=True, omit_defaults=True):
         lag_s: The event loop lag in seconds.
         clock_skew_s: The offset of the machine's clock from the store's clock, in seconds. The value is positive if the
             machine's clock is ahead.
+        cpu_percent: The machine's CPU usage across all cores since the previous heartbeat.
+        memory_percent: The share of the machine's memory that is in use.
+        round_trip_s: The duration of a request to the store, in seconds.
         tier: A comma-separated list of the tiers that the process serves. This field and the following ones are set
             only by processes that run tasks.
         cpu, memory_mb: The resources available to tasks.
@@ -333,6 +338,9 @@ class Heartbeat(Struct, kw_only=True, omit_defaults=True):
     at: UTC
     lag_s: Number = 0.0
     clock_skew_s: Number = 0.0
+    cpu_percent: Count | None = None
+    memory_percent: Count | None = None
+    round_trip_s: Seconds | None = None
     tier: Text | None = None
     cpu: Number | None = None
     memory_mb: Count | None = None
@@ -347,6 +355,31 @@ class Heartbeat(Struct, kw_only=True, omit_defaults=True):
     labels: tuple[Text, ...] = ()
     instance: Text = ""
     uplink: UplinkReport | None = None
+
+
+class NodeState(Struct, kw_only=True, omit_defaults=True, frozen=True):
+    """The last known state of a node or an edge site.
+
+    Attributes:
+        at: The time of the last contact, according to the store's clock.
+        is_lost: Whether the node's heartbeats expired without a graceful stop.
+        labels: The labels of the node's workers.
+        cpu_percent, memory_percent, round_trip_s, uplink: See `Heartbeat`.
+        ttl_s: In a stored record, the age in seconds at which the node counts as lost.
+        writer: In a stored record, the ID of the process that wrote it.
+    """
+
+    schema: str = _schema("node/1")
+    name: Text
+    at: UTC
+    is_lost: bool = False
+    labels: tuple[Text, ...] = ()
+    cpu_percent: Count | None = None
+    memory_percent: Count | None = None
+    round_trip_s: Seconds | None = None
+    uplink: UplinkReport | None = None
+    ttl_s: Seconds = 0.0
+    writer: Text = ""
 
 
 ClusterCondition = Literal[
@@ -475,6 +508,7 @@ class ProcessTotals(Struct, kw_only=True, omit_defaults=True):
         queues: The number of ready messages in selected queues.
         store_memory: The memory usage of the store, as seen by a reaper.
         limits: The backlog of each limit that has waiting tasks, as seen by a reaper.
+        nodes: The state of each node, as seen by a reaper.
         bounds_s: The bucket bounds of all histograms, in seconds.
     """
 
@@ -495,6 +529,7 @@ class ProcessTotals(Struct, kw_only=True, omit_defaults=True):
     queues: dict[Text, Count] = {}
     store_memory: StoreMemory | None = None
     limits: tuple[LimitBacklog, ...] = ()
+    nodes: tuple[NodeState, ...] = ()
     bounds_s: list[Number] = []
     queue_totals: list[QueueTotals] = field(default=[], name="lanes")
 

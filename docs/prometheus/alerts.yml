@@ -155,6 +155,47 @@ groups:
             The kernel kills processes when memory runs out. `fogactors nodes` shows how much memory each tier's tasks
             use. Set `[node] memory_mb` to limit it.
 
+  - name: fogactors-fleet
+    rules:
+      - alert: FogactorsNodeLost
+        # The delay gives running nodes time to reconnect after a store outage.
+        expr: max by (node) (fogactors_node_lost) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: '{{ $labels.node }} is lost.'
+          description: >-
+            Its heartbeats stopped without a graceful shutdown. Check the machine and its network. This alert resolves
+            when the node returns, or when you run `fogactors nodes forget NODE`.
+
+      - alert: FogactorsUplinkDown
+        expr: max by (node) (fogactors_uplink_forwarding unless fogactors_node_lost > 0) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The uplink of {{ $labels.node }} is offline or paused.'
+          description: Messages for the center are waiting on the site's disk. `fogactors status` shows the cause.
+
+      - alert: FogactorsUplinkBacklog
+        expr: max by (node) (fogactors_uplink_backlog_bytes / (fogactors_uplink_budget_bytes > 0)) >= 0.8
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The backlog of {{ $labels.node }} uses {{ $value | humanizePercentage }} of its budget.'
+          description: >-
+            At the budget, the site rejects new messages or drops the oldest. Restore the uplink, or raise
+            `[uplink] budget_mb`.
+
+      - alert: FogactorsUplinkOverflow
+        # increase() on the counters would miss a site that overflowed before its first contact.
+        expr: time() - max by (node) (fogactors_uplink_overflow_timestamp_seconds > 0) < 3600
+        labels: {severity: critical}
+        annotations:
+          summary: '{{ $labels.node }} rejected or dropped messages because its backlog was full.'
+          description: >-
+            These messages will not reach the center. `fogactors status` shows how many there were. Restore the uplink,
+            or raise `[uplink] budget_mb`.
+
   - name: fogactors-broker
     rules:
       - alert: FogactorsBrokerBlocked

@@ -1,4 +1,4 @@
-"""The `fogactors nodes` command, which lists running processes.
+"""The `fogactors nodes` command, which lists nodes and their processes, and forgets lost nodes.
 
 The command reads heartbeats from Redis, so it works even if the broker is unavailable.
 """
@@ -7,25 +7,43 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import datetime
-from typing import Final
+from typing import Annotated, Final
+
+import typer
+from rich.text import Text
 
 from fogactors.cli.common import Json, in_loop, print_json, print_line, print_stderr, remote_settings
-from fogactors.messages import Heartbeat
+from fogactors.errors import ConfigError
+from fogactors.messages import Heartbeat, NodeState
 from fogactors.observe.terminal import PlainTable, create_console
+from fogactors.ops.formats import span
+from fogactors.ops.nodes import condition_of, forget_nodes, lost_nodes, read_nodes
+from fogactors.ops.problems import backlog_text, count_of
 from fogactors.runtime.connect import connect
 from fogactors.store.clock import SKEW_WARNING_S, skew_text
 
 EXIT_NO_PROCESSES: Final = 1
+EXIT_NOT_LOST: Final = 1
+
+nodes = typer.Typer()
+
+
+@nodes.callback(invoke_without_command=True)
+def list_by_default(context: typer.Context, json: Json = False) -> None:
+    """List nodes and their running processes.
+
+    With --json, prints the heartbeat of each process. Exits 1 if no process is running."""
+    if context.invoked_subcommand is None:
+        _list(json)
 
 
 @in_loop
-async def nodes(json: Json = False) -> int:
-    """List running processes with their resource usage and labels.
-
-    Exits 1 if no process is running."""
+async def _list(json: bool) -> int:
     async with connect(remote_settings(), "nodes") as clients:
         store = await clients.open_store()
         beats, now = await store.heartbeats(), store.clock.now()
+        if not json and (states := await read_nodes(store, beats)):
+            create_console().print(node_table(states, now), "")
     if json:
         print_json(beats)
     elif beats:
@@ -33,6 +51,51 @@ async def nodes(json: Json = False) -> int:
     else:
         print_stderr("no heartbeats found; check that the roles are running and use this Redis")
     return 0 if beats else EXIT_NO_PROCESSES
+
+
+@nodes.command()
+@in_loop
+async def forget(
+    names: Annotated[list[str] | None, typer.Argument(metavar="[NODE]...", help="The names of lost nodes.")] = None,
+    everything: Annotated[bool, typer.Option("--all", help="Forget all lost nodes.")] = False,
+) -> int:
+    """Stop reporting lost nodes or sites.
+
+    A forgotten node is listed again if it returns. Exits 1 if a named node is not lost."""
+    if bool(names) == everything:
+        raise ConfigError("specify either the names of lost nodes or --all")
+    async with connect(remote_settings(), "nodes") as clients:
+        store = await clients.open_store()
+        forgotten = await forget_nodes(store, names or await lost_nodes(store))
+    print_line(f"forgot {count_of(len(forgotten), 'lost node')}")
+    skipped = [name for name in names or () if name not in forgotten]
+    for name in skipped:
+        print_stderr(f"{name} is not a lost node; see `fogactors nodes`")
+    return EXIT_NOT_LOST if skipped else 0
+
+
+def node_table(states: Sequence[NodeState], now: datetime) -> PlainTable:
+    """Return a table with a row for each node, omitting empty columns. `now` is the store's time."""
+    rows = [_node_cells(node, now) for node in states]
+    headers = [header for header in rows[0] if any(row[header] for row in rows)]
+    table = PlainTable(*headers, numbers=("cpu", "memory", "round trip"), wrapped=("backlog",))
+    for row in rows:
+        table.add_row(*(row[header] for header in headers))
+    return table
+
+
+def _node_cells(node: NodeState, now: datetime) -> dict[str, str | Text]:
+    condition, ago_s = condition_of(node), int((now - node.at).total_seconds())
+    return {
+        "node": node.name,
+        "state": condition if condition == "up" else Text(condition.upper(), style="bold red"),
+        "contact": f"{span(ago_s)} ago" if ago_s > 0 else "just now",
+        "round trip": span(node.round_trip_s),
+        "cpu": "" if node.cpu_percent is None else f"{node.cpu_percent}%",
+        "memory": "" if node.memory_percent is None else f"{node.memory_percent}%",
+        "labels": ",".join(node.labels),
+        "backlog": backlog_text(node.uplink) if node.uplink else "",
+    }
 
 
 def print_heartbeats(beats: list[Heartbeat], now: datetime) -> None:

@@ -15,7 +15,7 @@ from rich.text import Text
 
 from fogactors.cli.common import Json, in_loop, print_json, remote_settings
 from fogactors.cli.dlq_output import age
-from fogactors.cli.nodes import heartbeat_table
+from fogactors.cli.nodes import heartbeat_table, node_table
 from fogactors.cli.queues import consumer_lines, limit_table, queue_table
 from fogactors.observe.terminal import create_console
 from fogactors.ops.problems import Problem, count_of, memory_text, problems_of
@@ -36,7 +36,7 @@ async def status(
 ) -> int:
     """Show system health and suggested fixes.
 
-    Covers the broker, store, processes and queues. Exits 1 if a problem needs attention, and 0 otherwise."""
+    Covers the broker, store, nodes, processes and queues. Exits 1 if a problem needs attention, and 0 otherwise."""
     settings = remote_settings()
     snapshot = await read_status(settings)
     if watch and not json and sys.stdout.isatty():
@@ -61,6 +61,8 @@ def view(snapshot: SystemStatus) -> RenderableType:
     """Render a snapshot as the status screen."""
     parts: list[RenderableType] = [*problem_lines(problems_of(snapshot)), Text()]
     parts += [_line(f"{what:<8} {text}") for what, text in _figures(snapshot)]
+    if snapshot.nodes:
+        parts += [Text(), node_table(snapshot.nodes, snapshot.at)]
     if snapshot.processes:
         parts += [Text(), heartbeat_table(snapshot.processes, snapshot.at)]
     if snapshot.queues:

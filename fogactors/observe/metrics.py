@@ -19,10 +19,12 @@ from fogactors.messages import (
     Histogram,
     LimitBacklog,
     NodeMetrics,
+    NodeState,
     Reason,
     StoreMemory,
     TaskState,
     TierLoad,
+    UplinkReport,
 )
 from fogactors.observe.http import Handler, HttpServer
 from fogactors.roles.metrics.reports import ReceivedReport, Reports
@@ -47,6 +49,25 @@ _TIER_GAUGES: Final[tuple[tuple[str, str, Callable[[TierLoad], float]], ...]] = 
     ("memory_used_bytes", "Memory reserved by the worker's running tasks", lambda load: load.memory_used_mb * MIB),
     ("running_tasks", "Tasks that are currently running", lambda load: load.running),
     ("waiting_tasks", "Received tasks that are waiting for a free slot", lambda load: load.waiting),
+)
+_FLEET_GAUGES: Final[tuple[tuple[str, str, Callable[[NodeState], float | None]], ...]] = (
+    ("lost", "1 if the node's heartbeats expired without a graceful stop", lambda node: node.is_lost),
+    ("last_contact_timestamp_seconds", "Unix time of the node's last heartbeat", lambda node: node.at.timestamp()),
+    ("round_trip_seconds", "Duration of a request from the node to the store", lambda node: node.round_trip_s),
+)
+_UPLINK_SERIES: Final[tuple[tuple[str, str, Callable[[UplinkReport], float]], ...]] = (
+    ("forwarding", "0 while the uplink is offline or paused", lambda uplink: uplink.is_connected and not uplink.error),
+    ("backlog_messages", "Messages that the center has not confirmed", lambda uplink: uplink.messages),
+    ("backlog_bytes", "Size of the backlog", lambda uplink: uplink.size),
+    ("backlog_age_seconds", "Age of the oldest message in the backlog", lambda uplink: uplink.age_s),
+    ("budget_bytes", "Disk budget of the backlog", lambda uplink: uplink.limit),
+    ("rejected_total", "New messages rejected at the budget", lambda uplink: uplink.rejected),
+    ("dropped_total", "Old messages dropped at the budget", lambda uplink: uplink.dropped),
+    (
+        "overflow_timestamp_seconds",
+        "Unix time at which a message was last rejected or dropped, or 0",
+        lambda uplink: uplink.overflowed_at.timestamp() if uplink.overflowed_at else 0,
+    ),
 )
 
 
@@ -94,6 +115,24 @@ def _nodes(alive: list[ReceivedReport]) -> Iterator[Metric]:
     if measured := [seen.process for seen in in_time if seen.process.store_memory is not None]:
         yield from _store_memory(cast("StoreMemory", measured[-1].store_memory))
         yield from _limits(measured[-1].limits)
+    if fleets := [seen.process.nodes for seen in in_time if seen.process.nodes]:
+        yield from _fleet(fleets[-1])
+
+
+def _fleet(nodes: tuple[NodeState, ...]) -> Iterator[Metric]:
+    for name, description, value in _FLEET_GAUGES:
+        family = GaugeMetricFamily(f"fogactors_node_{name}", description, labels=("node",))
+        for node in nodes:
+            if (measured := value(node)) is not None:
+                family.add_metric((node.name,), measured)
+        yield family
+    for name, description, value in _UPLINK_SERIES:
+        kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
+        family = kind(f"fogactors_uplink_{name}", description, labels=("node",))
+        for node in nodes:
+            if node.uplink:
+                family.add_metric((node.name,), value(node.uplink))
+        yield family
 
 
 def _limits(backlogs: tuple[LimitBacklog, ...]) -> Iterator[Metric]:

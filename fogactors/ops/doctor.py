@@ -89,8 +89,8 @@ async def _test_dead_lettering(setup: Installation) -> None:
 
 def findings_of(setup: Installation) -> list[Problem]:
     """Return all findings: current failures first, then configuration problems."""
-    # Dead letters indicate an application failure rather than a problem with the installation.
-    current = [problem for problem in problems_of(setup.snapshot) if problem.code != "dead_letters"]
+    # Dead letters and lost nodes are records of failures rather than problems with the installation.
+    current = [each for each in problems_of(setup.snapshot) if each.code not in ("dead_letters", "node_lost")]
     checks = (_check_redis, _check_version, _check_delays, _check_topology, _check_permissions, _check_container)
     return current + [problem for check in checks for problem in check(setup)]
 

@@ -8,13 +8,16 @@ from __future__ import annotations
 import shlex
 from collections import Counter
 from collections.abc import Iterator
+from datetime import timedelta
 from difflib import get_close_matches
 from typing import Final
 
 from msgspec import Struct, field
 
-from fogactors.messages import Heartbeat, LiveKind, StoreMemory
+from fogactors.messages import Heartbeat, LiveKind, StoreMemory, UplinkReport
 from fogactors.ops.fleet import Fleet, service_and_tier, size_of
+from fogactors.ops.formats import span
+from fogactors.ops.nodes import condition_of
 from fogactors.ops.queues import QueueState, with_full_workers
 from fogactors.ops.status import UP, StoreStatus, SystemStatus
 from fogactors.store.budget import HEADROOM, MIN_RETENTION_S
@@ -27,7 +30,11 @@ from fogactors.wire.access import control_queue
 from fogactors.wire.topology import DLQ, RESULTS_PENDING
 
 NEAR: Final = 0.8
-"""The usage threshold, as a fraction of the limit, at which a queue or the store is considered nearly full."""
+"""The usage threshold, as a fraction of the limit, at which a queue, a backlog or the store is nearly full."""
+OVERFLOW_WARNING: Final = timedelta(hours=1)
+"""How long a site is reported after it last rejected or dropped a message."""
+NAMED_NODES: Final = 5
+"""The maximum number of lost nodes that a problem names."""
 
 _LIVE_DATA: Final[dict[LiveKind, tuple[str, str]]] = {
     "flows": (
@@ -77,6 +84,8 @@ def problems_of(snapshot: SystemStatus) -> list[Problem]:
         _check_replication,
         _check_store_memory,
         _check_data_loss,
+        _check_nodes,
+        _check_uplinks,
         _check_workers,
         _check_placements,
         _check_threads,
@@ -269,6 +278,52 @@ def _check_data_loss(snapshot: SystemStatus) -> Iterator[Problem]:
             f"earlier due times. This warning expires at {loss.detected + WARN_FOR:%Y-%m-%d %H:%M} UTC.",
             "repeat recent cancellations and pauses, check `fogactors schedule list`, and search the logs for FlowLost",
         )
+
+
+def _check_nodes(snapshot: SystemStatus) -> Iterator[Problem]:
+    if not (lost := [node for node in snapshot.nodes or () if node.is_lost]):
+        return
+    named, others = lost[:NAMED_NODES], len(lost[NAMED_NODES:])
+    names = ", ".join(
+        f"{node.name} (last contact {span((snapshot.at - node.at).total_seconds())} ago)" for node in named
+    )
+    arguments = "--all" if others else shlex.join(node.name for node in named)
+    yield Problem(
+        "node_lost",
+        f"{count_of(len(lost), 'node')} {_are(len(lost))} lost: {names}{f' and {others:,} more' if others else ''}",
+        "Heartbeats stopped without a graceful shutdown. Check the machine, its network and its processes."
+        + (" A site that is only disconnected keeps its backlog on disk." if any(node.uplink for node in lost) else ""),
+        f"fogactors nodes forget {arguments}    (if the loss is permanent)",
+    )
+
+
+def _check_uplinks(snapshot: SystemStatus) -> Iterator[Problem]:
+    for node in snapshot.nodes or ():
+        if (uplink := node.uplink) is None or node.is_lost:  # The report of a lost site is out of date.
+            continue
+        if (condition := condition_of(node)) != "up":
+            yield Problem(
+                "uplink_paused" if uplink.is_connected else "uplink_offline",
+                f"the uplink of {node.name} is {condition}{f': {uplink.error}' if uplink.error else ''}",
+                f"Messages for the center wait on the site's disk (backlog: {backlog_text(uplink)}).",
+                f"check the log on {node.name} and fix the cause; forwarding resumes automatically",
+            )
+        fix = f"restore the uplink, submit fewer messages, or raise [uplink] budget_mb on {node.name}"
+        if uplink.limit and uplink.size >= NEAR * uplink.limit:
+            yield Problem(
+                "uplink_nearly_full",
+                f"the backlog of {node.name} uses {size_text(uplink.size)} of its {size_text(uplink.limit)} budget",
+                "At the budget, the site rejects new messages, or drops the oldest if it is configured to.",
+                fix,
+            )
+        if uplink.overflowed_at and snapshot.at - uplink.overflowed_at < OVERFLOW_WARNING:
+            yield Problem(
+                "uplink_overflowed",
+                f"the backlog of {node.name} reached its budget: {count_of(uplink.rejected, 'message')} rejected and "
+                f"{uplink.dropped:,} dropped since the site started",
+                "These messages will not reach the center. This warning expires an hour after the last one.",
+                fix,
+            )
 
 
 def _check_workers(snapshot: SystemStatus) -> Iterator[Problem]:
@@ -532,6 +587,13 @@ def _worker_command(queue: QueueState, tiers: tuple[str, ...]) -> str:
 def size_text(size: int) -> str:
     """Format a number of bytes in MiB."""
     return f"{size / (1 << 20):,.1f} MiB"
+
+
+def backlog_text(uplink: UplinkReport) -> str:
+    """Describe the backlog of an uplink, such as `1,200 messages, 3.5 MiB, oldest 12 min`."""
+    if not uplink.messages:
+        return "empty"
+    return f"{count_of(uplink.messages, 'message')}, {size_text(uplink.size)}, oldest {span(uplink.age_s)}"
 
 
 def memory_text(memory: StoreMemory) -> str:

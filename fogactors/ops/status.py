@@ -18,8 +18,9 @@ from msgspec import Struct, field
 from fogactors.bus import Bus
 from fogactors.config.settings import Settings
 from fogactors.errors import AccessRefused, BusError, BusUnavailable, ConfigError, StoreError, StoreUnavailable
-from fogactors.messages import Heartbeat, StoreMemory
+from fogactors.messages import Heartbeat, NodeState, StoreMemory
 from fogactors.ops.dlq import Selection, find
+from fogactors.ops.nodes import read_nodes
 from fogactors.ops.queues import Queues, read_queues, with_current_reaper
 from fogactors.ops.topology import open_management
 from fogactors.runtime.connect import Clients, connect
@@ -119,7 +120,8 @@ class SystemStatus(Struct, kw_only=True):
 
     `at` is the snapshot time according to the store's clock. A field is `None` if the server that provides its data is
     unavailable. `replication` is `None` unless the store uses Redis Sentinel. `schedule_errors` holds the errors of the
-    first few failing schedules, by schedule ID.
+    first few failing schedules, by schedule ID. `nodes` is also `None` while the store rejects writes, because every
+    node would appear lost.
     """
 
     at: datetime
@@ -129,6 +131,7 @@ class SystemStatus(Struct, kw_only=True):
     replication: Replication | None = None
     queues: Queues | None = None
     processes: tuple[Heartbeat, ...] | None = None
+    nodes: tuple[NodeState, ...] | None = None
     letters: DeadLetterSummary | None = None
     schedule_errors: dict[str, str] | None = None
 
@@ -233,6 +236,8 @@ async def _read_store(clients: Clients, status: SystemStatus, known: DeadLetterS
     with suppress(StoreUnavailable):
         status.processes = tuple(await store.heartbeats())
         status.letters = await _read_dead_letters(store, known)
+        if not status.store.write_error:
+            status.nodes = tuple(await read_nodes(store, status.processes))
 
 
 def _redis_status(address: str, info: Mapping[str, Any]) -> StoreStatus:

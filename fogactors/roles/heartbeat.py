@@ -3,7 +3,7 @@
 Heartbeats are written from a separate thread, so that a handler that briefly blocks the event loop does not make a
 healthy node look dead. Each heartbeat includes the event loop lag. The thread stops writing heartbeats once the loop
 has been blocked for `loop_dead_s`, so that a hung process does not appear to be alive. A process deletes its last
-heartbeat when it stops gracefully.
+heartbeat when it stops gracefully. Otherwise, its node's record remains (see `fogactors.store.nodes`).
 """
 
 from __future__ import annotations
@@ -21,11 +21,13 @@ from typing import Any, Final
 
 import anyio
 import anyio.to_thread
+import psutil
 from msgspec import Struct
+from msgspec.structs import replace
 
 from fogactors.core import Actor, ChildSpec, Exit, StopRequested, SupervisorSpec
 from fogactors.errors import ActorError, StoreError
-from fogactors.messages import Heartbeat
+from fogactors.messages import Heartbeat, UplinkReport
 from fogactors.roles.base import RoleContext
 from fogactors.roles.metrics.loads import loads_of
 from fogactors.store.clock import SKEW_WARNING_S, skew_text
@@ -40,6 +42,8 @@ RETRY_S: Final = 1.0
 
 The delay is short, so that running nodes are listed again soon after a store outage.
 """
+MAX_WITHDRAW_S: Final = 3.0
+"""The longest time in seconds that a stopping process waits to withdraw its heartbeat over a slow link."""
 
 
 class LoopBlocked(Struct, frozen=True, kw_only=True):
@@ -112,6 +116,7 @@ class _HeartbeatThread:
         self.stopped = threading.Event()
         self.is_leaving = False
         self.error: Exception | None = None
+        self.round_trip_s = 0.0
         self._context = context
         self._loop = loop
         self._loop_thread = threading.get_ident()
@@ -119,6 +124,9 @@ class _HeartbeatThread:
         self._clock = context.store.clock
         self._writer = context.store.heartbeat_writer()
         self._written: Heartbeat | None = None
+        # A process that contains the store needs no record, because the store cannot outlive it.
+        self._has_record = not context.store.transport.is_local
+        self._uplink = UplinkReport()
         self._alarmed = False
         self._unavailable = False
         self._skewed = False
@@ -128,6 +136,8 @@ class _HeartbeatThread:
             self._run_until_stopped()
             if self.is_leaving and self._written is not None:
                 with suppress(StoreError):  # If the heartbeat cannot be deleted, it expires on its own.
+                    if self._has_record:
+                        self._writer.withdraw_node(self._written)
                     self._writer.withdraw(self._written)
         except Exception as error:  # Save the error, so that the actor can raise it when it next polls the thread.
             self.error = error
@@ -146,7 +156,8 @@ class _HeartbeatThread:
             problems = [load.quarantined + load.stuck for load in self.loads]
             if (uplink := self._context.uplink.report) is not None:
                 # At the site itself, a heartbeat costs no traffic, so it also follows the size of the backlog.
-                problems.append((uplink.error, str(uplink.messages) if self._context.store.transport.is_local else ""))
+                backlog = str(uplink.messages) if self._context.store.transport.is_local else ""
+                problems.append((str(uplink.is_connected), uplink.error, backlog))
             if problems and problems != reported:
                 next_beat, reported = now, problems
             if now >= next_beat and silent_s < config.loop_dead_s:
@@ -172,12 +183,20 @@ class _HeartbeatThread:
             beat.stuck = dict(Counter(name for load in loads for name in load.stuck))
             beat.quarantined = tuple(sorted({queue for load in loads for queue in load.quarantined}))
             beat.too_large = {name: (need.cpu, need.memory_mb) for load in loads for name, need in load.too_large}
+        # Each call measures the time since this thread's previous call, so the first value is meaningless.
+        cpu_percent = round(psutil.cpu_percent())
+        beat.cpu_percent = cpu_percent if self._written else None
+        beat.memory_percent = round(psutil.virtual_memory().percent)
+        beat.uplink = beat.uplink and self._with_overflow_time(beat.uplink)
         error = ""
         try:
-            self._writer.read_clock()
+            self._read_clock()
+            beat.round_trip_s = self.round_trip_s
             beat.at, beat.clock_skew_s = self._clock.now(), round(self._clock.skew_s, 1)
             self._writer.write(beat, ttl_s)
             self._written = beat
+            if self._has_record:
+                self._writer.record_node(beat, ttl_s)
             if broker := self._context.broker_node():
                 self._writer.broker_heartbeat(broker, ttl_s)
         except StoreError as failure:
@@ -196,6 +215,21 @@ class _HeartbeatThread:
             else:
                 self._emit(ClockSynchronized(at=beat.at, node=node, skew_s=beat.clock_skew_s))
         return not error
+
+    def _read_clock(self) -> None:
+        """Read the store's clock, and measure the round trip."""
+        if self._written is None or self._unavailable:
+            self._writer.read_clock()  # Connect first, so that the measurement excludes the handshake.
+        started = time.monotonic()
+        self._writer.read_clock()
+        self.round_trip_s = round(time.monotonic() - started, 4)
+
+    def _with_overflow_time(self, uplink: UplinkReport) -> UplinkReport:
+        """Add the time of the last overflow, which a reader cannot derive from one report's cumulative counts."""
+        last = self._uplink
+        has_overflowed = uplink.rejected > last.rejected or uplink.dropped > last.dropped
+        self._uplink = replace(uplink, overflowed_at=self._clock.now() if has_overflowed else last.overflowed_at)
+        return self._uplink
 
     def _check_loop(self, silent_s: float) -> None:
         """Report that the event loop has been blocked for too long. Each incident is reported only once."""
@@ -272,9 +306,10 @@ class HeartbeatActor(Actor[Any]):
         self._heartbeat.is_leaving = self.ctx.stop_requested
         self._heartbeat.stopped.set()
         # Do not wait long, because the thread may be blocked on an unavailable store. It is a daemon thread, so it does
-        # not prevent the process from exiting.
-        with anyio.move_on_after(1.0, shield=True):
-            await anyio.to_thread.run_sync(self._heartbeat.thread.join, 1.0, abandon_on_cancel=True)
+        # not prevent the process from exiting. Withdrawing takes four round trips.
+        wait_s = min(1.0 + 4 * self._heartbeat.round_trip_s, MAX_WITHDRAW_S)
+        with anyio.move_on_after(wait_s, shield=True):
+            await anyio.to_thread.run_sync(self._heartbeat.thread.join, wait_s, abandon_on_cancel=True)
 
 
 def tree(context: RoleContext) -> SupervisorSpec:

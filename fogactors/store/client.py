@@ -21,6 +21,7 @@ from fogactors.store.idempotency import IdempotencyOperations
 from fogactors.store.leases import LeaseOperations
 from fogactors.store.limits import LimitStore
 from fogactors.store.loss import LossDetector
+from fogactors.store.nodes import NodeStore
 from fogactors.store.quarantine import QuarantineStore
 from fogactors.store.results import ResultOperations
 from fogactors.store.schedules import ScheduleStore
@@ -55,6 +56,7 @@ class Store(
         self.dlq = DeadLetterIndex(transport)
         self.limits = LimitStore(transport)
         self.loss = LossDetector(transport)
+        self.nodes = NodeStore(transport)
         self.schedules = ScheduleStore(transport)
         self.statuses = StatusStore(transport)
         self.steps = StepStore(transport)

@@ -17,9 +17,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from fogactors.errors import StoreUnavailable, WireError
-from fogactors.messages import Heartbeat
+from msgspec.structs import replace
+
+from fogactors.errors import StoreRejected, StoreUnavailable, WireError
+from fogactors.messages import Heartbeat, NodeState
 from fogactors.store.clock import Clock
+from fogactors.store.nodes import NODES, state_of
 from fogactors.store.transport import Argument, Operations, Transport, transient, ttl_ms
 from fogactors.wire.codec import decode, encode
 
@@ -96,6 +99,20 @@ class HeartbeatWriter:
         if self._transact("withdraw a heartbeat", ["GET", _key(heartbeat)]) == encode(heartbeat):
             self._transact("withdraw a heartbeat", ["DEL", _key(heartbeat)])
 
+    def record_node(self, heartbeat: Heartbeat, ttl_s: float) -> None:
+        """Update the record of a process's node, which counts as lost after `ttl_s` seconds without an update."""
+        record = replace(state_of(heartbeat), ttl_s=ttl_s, writer=_writer_id(heartbeat))
+        # This is not part of the transaction in `write`, because the ACL of an earlier version would reject all of it.
+        with suppress(StoreRejected):
+            self._transact("record a node", ["HSET", NODES, record.name, encode(record)])
+
+    def withdraw_node(self, heartbeat: Heartbeat) -> None:
+        """Delete the record of a process's node, unless another process on that node has replaced it."""
+        with suppress(StoreRejected, WireError):
+            body = self._transact("withdraw a node", ["HGET", NODES, heartbeat.node])
+            if body and decode(body, NodeState).writer == _writer_id(heartbeat):
+                self._transact("withdraw a node", ["HDEL", NODES, heartbeat.node])
+
     def close(self) -> None:
         """Close the connection."""
         self._is_closed = True
@@ -109,6 +126,10 @@ class HeartbeatWriter:
 
 def broker_key(node: str) -> str:
     return f"{_BROKER_PREFIX}{node}:heartbeat"
+
+
+def _writer_id(heartbeat: Heartbeat) -> str:
+    return heartbeat.instance or heartbeat.role
 
 
 def _key(heartbeat: Heartbeat) -> str:

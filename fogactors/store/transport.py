@@ -64,7 +64,7 @@ def ttl_ms(seconds: float) -> int:
 
 @dataclass(frozen=True, slots=True)
 class BlockingTransport:
-    """A connection for a thread without an event loop. It may only write transient keys.
+    """A connection for a thread without an event loop. If the store is local, it may only write transient keys.
 
     Attributes:
         transact: Runs a list of commands atomically and returns their replies. Its first argument describes the

@@ -18,6 +18,7 @@ from fogactors.calls import BAD_VALUE, reason
 from fogactors.errors import ConfigError, FlowNotResumable, FogError, ScheduleError, TaskResultError, leaves
 from fogactors.messages import PRIORITIES, Command
 from fogactors.ops.dlq import Operator, Selection, edited, find, task_of
+from fogactors.ops.nodes import forget_nodes, lost_nodes
 from fogactors.ops.queues import set_paused
 from fogactors.runtime.connect import create_submitter
 from fogactors.store.flows import FLOW
@@ -169,6 +170,13 @@ async def _command(command: Command, monitor: Monitor, job: BulkJob, ids: Sequen
             job.note(f"{id_}: {replies[0].error if replies else 'no reply'}")
 
 
+async def _forget_nodes(monitor: Monitor, job: BulkJob, ids: Sequence[str]) -> None:
+    forgotten = await forget_nodes(monitor.store, ids)
+    job.done += len(forgotten)
+    for name in set(ids).difference(forgotten):
+        job.note(f"{name} is not a lost node")
+
+
 async def _on_schedules(
     act: Callable[[ScheduleClient, str], Awaitable[object]], monitor: Monitor, job: BulkJob, ids: Sequence[str]
 ) -> None:
@@ -216,6 +224,7 @@ _FAILED_FLOWS: Final = Subject("flow", "/tasks", partial(_flows, FAILURES))
 _DEAD_LETTERS: Final = Subject("dead letter", "/letters", _dead_letters)
 _QUEUES: Final = Subject("queue", "/queues", _queues)
 _EXECUTORS: Final = Subject("executor", "/workers", _executors)
+_LOST_NODES: Final = Subject("lost node", "/workers", lambda monitor, _: lost_nodes(monitor.store))
 _SCHEDULES: Final = Subject("schedule", "/schedules", _schedules)
 
 ACTIONS: Final = {
@@ -251,6 +260,12 @@ ACTIONS: Final = {
         partial(_command, "pause"),
     ),
     "resume": Action("Resume", _EXECUTORS, "The executors will accept tasks again.", partial(_command, "resume")),
+    "forget-nodes": Action(
+        "Forget",
+        _LOST_NODES,
+        "A forgotten node is no longer reported. It is listed again if it returns.",
+        _forget_nodes,
+    ),
     "run-schedules": Action(
         "Run", _SCHEDULES, "Each schedule will get one extra run now.", partial(_on_schedules, ScheduleClient.run)
     ),

@@ -198,10 +198,7 @@ async def queues(monitor: Monitor, query: Query) -> Values:
 
 async def workers(monitor: Monitor, _: Query) -> Values:
     running = [pair for _, _, each in monitor.executors for pair in each.running.items()]
-    return {
-        "running": sorted(running, key=lambda pair: pair[1].since),
-        "machines": {node: each.machine for node, _, each in monitor.executors},
-    }
+    return {"running": sorted(running, key=lambda pair: pair[1].since)}
 
 
 async def letters(monitor: Monitor, query: Query) -> Values:

@@ -32,7 +32,8 @@ from starlette.types import ASGIApp
 
 from fogactors.errors import BusUnavailable, DeadLetterMissing, FogError, StoreError
 from fogactors.ops import formats
-from fogactors.ops.problems import memory_text, problems_of
+from fogactors.ops.nodes import condition_of
+from fogactors.ops.problems import backlog_text, memory_text, problems_of
 from fogactors.text import printable
 from fogactors.web import actions, pages
 from fogactors.web.access import Access, relative_url
@@ -90,7 +91,7 @@ class ConsoleApp:
             lstrip_blocks=True,
         )
         filters: Any = (formats.clock, formats.indented, formats.number, formats.span, formats.unix, memory_text)
-        filters += (formats.limit_text,)
+        filters += (formats.limit_text, backlog_text, condition_of)
         shared: Any = {
             "url": self._url,
             "flow_of": pages.flow_of,

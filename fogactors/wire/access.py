@@ -117,7 +117,13 @@ _WORK_PREFIXES: Final = (WORK_PREFIX, due_queue(WORK_PREFIX))
 _CONNECT: Final = "+ping +select +time +client|setname"
 _REPLICATE: Final = "&fog:replication +publish +wait"  # Durable requests use these commands to wait for a replica.
 _SCRIPTS: Final = "~fog:* ~rabbitmq:* +evalsha +script|load"
-_HEARTBEATS: Final = ("~fog:beat:* +get +mget +set +del", "~fog:beats +smembers +sadd +srem", "+multi +exec")
+_HEARTBEATS: Final = (
+    "~fog:beat:* +get +mget +set +del",
+    "~fog:beats +smembers +sadd +srem",
+    "~fog:nodes +hget +hdel +hset",
+    "+multi +exec",
+)
+_READ_NODES: Final = "~fog:nodes +hgetall"
 _BUDGET: Final = (
     "+info",
     "~fog:budget:usage +hdel +hget +hincrby +hmget +hset",
@@ -236,6 +242,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
             "~fog:loss:survivors +sadd",
             "~fog:history:limits +hset",
             _READ_LIMITS,
+            _READ_NODES,
         ),
     ),
     "metrics-sink": Grant(
@@ -308,6 +315,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
             "~fog:history:log +xrange",
             "~fog:budget:ledger +zrange",  # `fogactors flow list` finds the largest flows in the ledger.
             _READ_LIMITS,
+            _READ_NODES,
             "~rabbitmq:cluster:master ~fog:cluster:* +get",
             "&fog:cluster:events +subscribe",
         ),

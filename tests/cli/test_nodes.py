@@ -7,8 +7,9 @@ from datetime import UTC, datetime, timedelta
 from typer.testing import CliRunner
 
 from fogactors.cli import app
-from fogactors.cli.nodes import print_heartbeats
-from fogactors.messages import Heartbeat
+from fogactors.cli.nodes import node_table, print_heartbeats
+from fogactors.messages import Heartbeat, NodeState, UplinkReport
+from fogactors.observe.terminal import create_console
 from tests.support.errors import Mentions
 
 NOW = datetime(2030, 1, 2, 3, 4, 5, tzinfo=UTC)
@@ -51,3 +52,13 @@ def test_labels_are_listed_if_a_worker_has_any(capsys):
     print_heartbeats([plain, Heartbeat(node="edge2", role="worker-lab", at=NOW, labels=("berlin", "gpu"))], NOW)
     header, _, labeled = capsys.readouterr().out.splitlines()
     assert (header.split()[-1], labeled.split()[-1]) == ("labels", "berlin,gpu")
+
+
+def test_node_row_shows_usage_and_backlog(capsys):
+    uplink = UplinkReport(messages=1200, size=3 << 20, age_s=240)
+    node = NodeState(name="north", at=NOW, cpu_percent=0, memory_percent=61, round_trip_s=0.104, uplink=uplink)
+    create_console().print(node_table([node], NOW + timedelta(seconds=8)))
+    assert [line.rstrip() for line in capsys.readouterr().out.splitlines()] == [
+        "node   state    contact  round trip  cpu  memory  backlog",
+        "north  OFFLINE  8 s ago      104 ms   0%     61%  1,200 messages, 3.0 MiB, oldest 4 min",
+    ]

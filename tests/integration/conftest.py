@@ -42,7 +42,7 @@ def services(shared_services: Services) -> Iterator[Services]:
     if not shared_services.is_up:
         # A killed worker's heartbeat outlives it, and would make that worker appear to serve this module's queues.
         with redis.Redis.from_url(shared_services.redis_url) as client:
-            client.delete("fog:beats", *client.scan_iter("fog:beat:*"))
+            client.delete("fog:beats", "fog:nodes", *client.scan_iter("fog:beat:*"))
     with own_vhost(shared_services) as own:
         anyio.run(apply_topology, own)
         yield own

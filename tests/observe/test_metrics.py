@@ -16,10 +16,12 @@ from fogactors.messages import (
     Histogram,
     LimitBacklog,
     NodeMetrics,
+    NodeState,
     ProcessTotals,
     QueueTotals,
     StoreMemory,
     TierLoad,
+    UplinkReport,
 )
 from fogactors.observe.metrics import serve_metrics
 from fogactors.roles.metrics.reports import Reports
@@ -58,6 +60,11 @@ FULL = NodeMetrics(
             used=5, limit=10, pressure=0.5, kinds={"flows": 1}, limits={"flows": 4}, has_flow_backpressure=True
         ),
         limits=(LimitBacklog(service="shop", task="mail", waiting=12, wait_s=720.0),),
+        nodes=(
+            NodeState(
+                name="north", at=AT, is_lost=True, round_trip_s=0.1, uplink=UplinkReport(size=9, overflowed_at=AT)
+            ),
+        ),
         bounds_s=[0.005, 0.5],
         queue_totals=[
             QueueTotals(
@@ -116,6 +123,11 @@ def test_every_report_value_is_exported_as_series(reports, scrape):
     assert 0 <= age < 60
     mib = 1 << 20
     assert samples == {
+        ("fogactors_node_lost", "north"): 1,
+        ("fogactors_node_last_contact_timestamp_seconds", "north"): AT.timestamp(),
+        ("fogactors_node_round_trip_seconds", "north"): 0.1,
+        ("fogactors_uplink_backlog_bytes", "north"): 9,
+        ("fogactors_uplink_overflow_timestamp_seconds", "north"): AT.timestamp(),
         ("fogactors_limit_waiting_tasks", "shop", "mail"): 12,
         ("fogactors_limit_wait_seconds", "shop", "mail"): 720,
         ("fogactors_store_used_bytes",): 5,

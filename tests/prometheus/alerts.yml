@@ -302,3 +302,40 @@ tests:
             value: 1
           - labels: 'ALERTS{alertname="FogactorsBrokerNodeDown",alertstate="firing",severity="warning",instance="a"}'
             value: 1
+
+  - name: a site is lost, and is later forgotten
+    interval: 1m
+    input_series:
+      - *reports
+      - *reaper
+      - {series: 'fogactors_node_lost{node="north"}', values: '0x5 1x75 stale'}
+      - {series: 'fogactors_uplink_forwarding{node="north"}', values: '0x81 stale'}
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 80m
+        exp_samples:
+          - labels: 'ALERTS{alertname="FogactorsNodeLost",alertstate="firing",severity="critical",node="north"}'
+            value: 1
+      - {expr: ALERTS, eval_time: 90m, exp_samples: []}
+
+  - name: a paused uplink fills its budget, and then recovers
+    interval: 1m
+    input_series:
+      - *reports
+      - *reaper
+      - {series: 'fogactors_node_lost{node="south"}', values: '0x90'}
+      - {series: 'fogactors_uplink_forwarding{node="south"}', values: '0x20 1x70'}
+      - {series: 'fogactors_uplink_backlog_bytes{node="south"}', values: '99x20 0x70'}
+      - {series: 'fogactors_uplink_budget_bytes{node="south"}', values: '100x90'}
+      - {series: 'fogactors_uplink_overflow_timestamp_seconds{node="south"}', values: '0x10 660x80'}
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 20m
+        exp_samples:
+          - labels: 'ALERTS{alertname="FogactorsUplinkDown",alertstate="firing",severity="warning",node="south"}'
+            value: 1
+          - labels: 'ALERTS{alertname="FogactorsUplinkBacklog",alertstate="firing",severity="warning",node="south"}'
+            value: 1
+          - labels: 'ALERTS{alertname="FogactorsUplinkOverflow",alertstate="firing",severity="critical",node="south"}'
+            value: 1
+      - {expr: ALERTS, eval_time: 90m, exp_samples: []}

@@ -3,6 +3,7 @@
 import threading
 import time
 from datetime import UTC, datetime
+from functools import partial
 
 import anyio
 import pytest
@@ -10,8 +11,9 @@ from msgspec import Raw
 
 from fogactors.core import ActorExited, ActorStarted
 from fogactors.errors import StoreUnavailable
-from fogactors.messages import Heartbeat
+from fogactors.messages import Heartbeat, UplinkReport
 from fogactors.role_config import HeartbeatConfig
+from fogactors.roles.base import RoleContext, UplinkState
 from fogactors.roles.heartbeat import ClockSkewed, ClockSynchronized, HeartbeatLost, HeartbeatRecovered, LoopBlocked
 from fogactors.tasks.task import Registry, task
 from fogactors.testing.kit import eventually
@@ -120,6 +122,18 @@ async def test_workers_with_same_node_and_role_have_separate_heartbeats():
             await eventually(lambda: len(stored_heartbeats(system)) == 2, "both beats")
             assert len({(beat.node, beat.role) for beat in stored_heartbeats(system)}) == 1
         assert len(stored_heartbeats(system)) == 1
+
+
+async def test_overflow_time_changes_only_when_messages_are_dropped(monkeypatch):
+    uplink = UplinkState(UplinkReport())
+    monkeypatch.setattr("fogactors.testing.kit.RoleContext", partial(RoleContext, uplink=uplink))
+    async with fog() as (_, watched):
+        await eventually(lambda: watched.beats, "a beat")
+        uplink.report = UplinkReport(dropped=1)
+        await eventually(lambda: sum(beat.uplink.dropped for beat in watched.beats) >= 2, "two more beats")
+    first, *_, previous, last = (beat.uplink.overflowed_at for beat in watched.beats)
+    assert first is None
+    assert previous == last is not None
 
 
 async def test_graceful_stop_deletes_heartbeat():

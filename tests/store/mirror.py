@@ -22,6 +22,7 @@ from fogactors.errors import StoreFull, StoreRejected, StoreUnavailable
 from fogactors.store import Clock, Keyspace
 from fogactors.store.embedded.protocol import to_bytes
 from fogactors.store.groups import _EXPIRE_MEMBERS
+from fogactors.store.nodes import _READ_NODES
 from fogactors.store.transport import SCRIPTS, BlockingTransport, Transport
 
 PREAMBLE = """
@@ -69,6 +70,7 @@ UNORDERED: dict[bytes, Callable[[Any], Any]] = {
     b"SCAN": lambda reply: set(reply[1]),
     b"HGETALL": lambda reply: dict(zip(reply[::2], reply[1::2], strict=True)),
     _EXPIRE_MEMBERS.sha.encode(): lambda reply: reply and set(reply),  # It returns part of an SMEMBERS reply.
+    _READ_NODES.sha.encode(): set,  # It returns an HGETALL reply.
 }
 
 

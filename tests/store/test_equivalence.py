@@ -225,6 +225,10 @@ FEATURES = [
         call("writer.write", heartbeat, seconds),
         call("writer.withdraw", heartbeat),
         call("heartbeats"),
+        call("writer.record_node", heartbeat, seconds),
+        call("writer.withdraw_node", heartbeat),
+        call("nodes.read", st.lists(heartbeat, max_size=2)),
+        call("nodes.forget", st.lists(name, max_size=2)),
     ],
     [
         call("quarantine.vouch", name, st.lists(st.tuples(one("queue"), name), max_size=2), seconds),

@@ -103,6 +103,7 @@ ALLOWED = {
     "fog:placements:a": {"task-worker task-submitter operator site": "sadd smembers"},
     "fog:beat:a:b": {PROCESSES: "del get mget set", "task-submitter": "mget"},
     "fog:beats": {PROCESSES: "sadd smembers srem", "task-submitter": "smembers"},
+    "fog:nodes": {PROCESSES: "hdel hget hset", "operator dlq-reaper": "hgetall"},
     "fog:done:a": {RECORDERS: "publish", f"{SUBMITTERS} task-worker": "subscribe"},
     "fog:cluster:stopping": {"node-sentinel": "del get pexpire set", "operator": "get"},
     "fog:cluster:events": {"node-sentinel": "del get pexpire publish set", "operator": "get subscribe"},

@@ -30,7 +30,7 @@ from fogactors.wire.topology import TASK_QUEUES, Queue, Topology
 from tests.integration.fog import Fog, Services, open_store
 from tests.integration.page import free_port
 from tests.integration.tls import make_authority, make_certificate
-from tests.store.heartbeats import write_beat
+from tests.store.heartbeats import record_node, write_beat
 from tests.support.errors import Mentions
 from tests.web import shop
 from tests.web.support import TOKEN, Visitor, install_shop, shopping, start_console, text_of
@@ -177,6 +177,14 @@ async def test_executors_are_paused_and_resumed(operator):
     await operator.act("pause", scope="all")
     await operator.sees("/workers", "tier-executor-shop paused")
     assert "Done: 1 of 1." in await operator.act("resume", scope="all")
+
+
+async def test_lost_node_can_be_forgotten(up, operator):
+    async with open_store(up.services) as store:
+        record_node(store, "north")
+        await operator.sees("/workers", "north lost Forget")
+        assert "Done: 1 of 1." in await operator.act("forget-nodes", id="north")
+        assert "north" not in [node.name for node in await store.nodes.read([])]
 
 
 async def test_schedule_can_be_paused_triggered_and_resumed(operator):

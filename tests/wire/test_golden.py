@@ -23,6 +23,7 @@ from fogactors.messages import (
     Histogram,
     LimitBacklog,
     NodeMetrics,
+    NodeState,
     ProcessTotals,
     QueueTotals,
     RpcReply,
@@ -123,6 +124,19 @@ MESSAGES = {
         id="d-1", generation=1, state="replayed", at=LATER, by="edge-1/dlq-reaper", replayed_as=3
     ),
     "uplink": UplinkReport(is_connected=True, messages=1, size=2, limit=3, age_s=4.0, rejected=5, dropped=6, error="e"),
+    "node-minimal": NodeState(name="north", at=AT),
+    "node-full": NodeState(
+        name="north",
+        at=AT,
+        is_lost=True,
+        labels=("gpu",),
+        cpu_percent=1,
+        memory_percent=2,
+        round_trip_s=0.5,
+        uplink=UplinkReport(overflowed_at=AT),
+        ttl_s=90.0,
+        writer="w",
+    ),
     "beat-minimal": Heartbeat(node="edge-1", role="executor", at=AT),
     "beat-full": Heartbeat(
         node="edge-1",
@@ -322,6 +336,12 @@ GOLDEN_JSON = {
     "uplink": (
         b'{"is_connected":true,"messages":1,"size":2,"limit":3,"age_s":4.0,"rejected":5,"dropped":6,"error":"e"}'
     ),
+    "node-minimal": (b'{"schema":"node/1","name":"north","at":"2026-01-02T03:04:05Z"}'),
+    "node-full": (
+        b'{"schema":"node/1","name":"north","at":"2026-01-02T03:04:05Z","is_lost":true,"labels":["gpu"],"cpu_perce'
+        b'nt":1,"memory_percent":2,"round_trip_s":0.5,"uplink":{"overflowed_at":"2026-01-02T03:04:05Z"},"ttl_s":90'
+        b'.0,"writer":"w"}'
+    ),
     "beat-minimal": b'{"schema":"beat/1","node":"edge-1","role":"executor","at":"2026-01-02T03:04:05Z"}',
     "beat-full": (
         b'{"schema":"beat/1","node":"edge-1","role":"executor","at":"2026-01-02T03:04:06.250000Z",'
@@ -484,6 +504,13 @@ GOLDEN_MSGPACK = {
     "uplink": (
         "88ac69735f636f6e6e6563746564c3a86d6573736167657301a473697a6502a56c696d697403a56167655f73cb401000"
         "0000000000a872656a656374656405a764726f7070656406a56572726f72a165"
+    ),
+    "node-minimal": ("83a6736368656d61a66e6f64652f31a46e616d65a56e6f727468a26174d6ff695735a5"),
+    "node-full": (
+        "8ba6736368656d61a66e6f64652f31a46e616d65a56e6f727468a26174d6ff695735a5a769735f6c6f7374c3a66c6162656c7391"
+        "a3677075ab6370755f70657263656e7401ae6d656d6f72795f70657263656e7402ac726f756e645f747269705f73cb3fe0000000"
+        "000000a675706c696e6b81ad6f766572666c6f7765645f6174d6ff695735a5a574746c5f73cb4056800000000000a67772697465"
+        "72a177"
     ),
     "beat-minimal": (
         "de0004a6736368656d61a6626561742f31a46e6f6465a6656467652d31a4726f6c65a86578656375746f72a26174d6ff695735a5"

@@ -1,4 +1,7 @@
-"""Free memory in the store, and report its usage and the backlogs of limits. This is part of the `dlq-reaper` role."""
+"""Free memory in the store, and report its usage, the backlogs of limits and the state of the nodes.
+
+This is part of the `dlq-reaper` role.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +13,9 @@ from msgspec import Struct
 from fogactors.core import Actor
 from fogactors.core.scopes import move_on_when
 from fogactors.errors import StoreError
-from fogactors.messages import LimitBacklog, StoreMemory
+from fogactors.messages import LimitBacklog, NodeState, StoreMemory
 from fogactors.roles.base import RoleContext
+from fogactors.store.nodes import MAX_LOST
 
 
 class StoreMemoryMeasured(Struct, frozen=True):
@@ -28,6 +32,23 @@ class LimitsMeasured(Struct, frozen=True):
     backlogs: tuple[LimitBacklog, ...]
 
     level = "debug"
+
+
+class NodesMeasured(Struct, frozen=True):
+    """The state of the nodes was read. The metrics report includes the latest measurement."""
+
+    nodes: tuple[NodeState, ...]
+
+    level = "debug"
+
+
+class LostNodesForgotten(Struct, frozen=True, kw_only=True):
+    """More than `limit` nodes were lost, so the `count` nodes with the oldest contact were forgotten."""
+
+    count: int
+    limit: int
+
+    level = "warning"
 
 
 class ResultEvictionStarted(Struct, frozen=True, kw_only=True):
@@ -55,6 +76,7 @@ class BudgetKeeper(Actor[None]):
     """The actor that periodically trims the store. Several instances can safely run at the same time."""
 
     def __init__(self, context: RoleContext) -> None:
+        self._store = context.store
         self._budget = context.store.budget
         self._limits = context.store.limits
         self._interval_s = context.timings.budget_s
@@ -71,7 +93,18 @@ class BudgetKeeper(Actor[None]):
                 await self._budget.trim()
                 self._report(await self._budget.usage())
                 self.ctx.emit(LimitsMeasured(await self._limits.backlogs()))
+                await self._check_nodes()
         self.ctx.send_after(self._interval_s, None)
+
+    async def _check_nodes(self) -> None:
+        nodes = await self._store.nodes.read(await self._store.heartbeats(prune=False))
+        lost = sorted((node for node in nodes if node.is_lost), key=lambda node: node.at)
+        if excess := {node.name for node in lost[:-MAX_LOST]}:
+            await self._store.nodes.forget(sorted(excess))
+            self.ctx.emit(LostNodesForgotten(count=len(excess), limit=MAX_LOST))
+        if lost:  # Every node appears lost while the store rejects heartbeats, so keep the previous measurement.
+            await self._store.check_writable()
+        self.ctx.emit(NodesMeasured(tuple(node for node in nodes if node.name not in excess)))
 
     def _report(self, usage: StoreMemory) -> None:
         self.ctx.emit(StoreMemoryMeasured(usage))

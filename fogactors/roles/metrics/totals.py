@@ -19,13 +19,14 @@ from fogactors.messages import (
     ClusterCondition,
     Histogram,
     LimitBacklog,
+    NodeState,
     Priority,
     ProcessTotals,
     QueueTotals,
     Reason,
     StoreMemory,
 )
-from fogactors.roles.dlq.budget_keeper import LimitsMeasured, StoreMemoryMeasured
+from fogactors.roles.dlq.budget_keeper import LimitsMeasured, NodesMeasured, StoreMemoryMeasured
 from fogactors.roles.heartbeat import HeartbeatLost, HeartbeatRecovered, LoopBlocked
 from fogactors.roles.sentinel.state import BrokerExited, ClusterChanged
 from fogactors.tasks.events import (
@@ -81,6 +82,7 @@ class Totals:
         self._broker_exits = 0
         self._store_memory: StoreMemory | None = None
         self._limits: tuple[LimitBacklog, ...] = ()
+        self._nodes: tuple[NodeState, ...] = ()
         self._seq = 0
 
     def next(self) -> ProcessTotals:
@@ -104,6 +106,7 @@ class Totals:
             broker_exits=self._broker_exits,
             store_memory=self._store_memory,
             limits=self._limits,
+            nodes=self._nodes,
             bounds_s=list(BOUNDS_S),
             queue_totals=list(self.queue_totals.values()),
         )
@@ -145,6 +148,8 @@ class Totals:
                 self._store_memory = event.memory
             case LimitsMeasured():
                 self._limits = event.backlogs
+            case NodesMeasured():
+                self._nodes = event.nodes
             case LoopBlocked():
                 self.loop_blocks += 1
             case RunsMissed():

@@ -99,7 +99,7 @@ class Inspection(Struct, frozen=True):
     load: Load
     pause_reason: Text | None = field(name="refuses")
     running: dict[Text, HeldTaskStatus]
-    machine: Machine
+    machine: Machine  # The console of an earlier version requires this field.
 
 
 def machine() -> Machine:

@@ -1,0 +1,80 @@
+"""Node records, which outlive heartbeats so that a node that disappears is reported as lost.
+
+| Key | Type | Content |
+|---|---|---|
+| `fog:nodes` | hash | The JSON of each node's last `NodeState`, by node name |
+
+Each process overwrites its node's record with every heartbeat, and the last writer deletes it when it stops gracefully.
+A record per process was rejected, because a worker that is restarted after a crash would leave its old record behind.
+
+The store never marks a node as lost. Readers derive that state from the record's age, so a node recovers with its next
+heartbeat, whether the node or the store was unavailable.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from datetime import datetime
+from typing import Final
+
+from msgspec.structs import replace
+
+from fogactors.errors import WireError
+from fogactors.messages import Heartbeat, NodeState
+from fogactors.store.transport import LuaScript, Operations
+from fogactors.wire.codec import decode
+
+NODES: Final = "fog:nodes"
+MAX_LOST: Final = 1000
+"""The number of lost nodes that are kept. Each record takes about 250 bytes."""
+
+_READ_NODES: Final = LuaScript("return redis.call('HGETALL', KEYS[1])")
+
+
+class NodeStore(Operations):
+    """The operations that read and delete node records. `HeartbeatWriter` writes the records."""
+
+    async def read(self, heartbeats: Iterable[Heartbeat]) -> list[NodeState]:
+        """Return the state of each node, given the unexpired heartbeats. Lost nodes come first.
+
+        Raises:
+            StoreRejected: The user may not read the records, or Redis still has the ACL of an earlier version.
+        """
+        reply: list[bytes] = await self.transport.run("read the nodes", _READ_NODES, [NODES], [], durable=False)
+        records: list[NodeState] = []
+        for body in reply[1::2]:
+            with suppress(WireError):  # Skip values that were written by another program.
+                records.append(decode(body, NodeState))
+        return merged(records, heartbeats, self.transport.clock.now())
+
+    async def forget(self, names: Sequence[str]) -> None:
+        """Delete the records of the named nodes. A running node restores its record with its next heartbeat."""
+        if names:
+            await self.transport.command("forget nodes", "HDEL", NODES, *names)
+
+
+def state_of(beat: Heartbeat) -> NodeState:
+    """Return the state of a node according to one of its processes."""
+    return NodeState(
+        name=beat.node,
+        at=beat.at,
+        labels=beat.labels,
+        cpu_percent=beat.cpu_percent,
+        memory_percent=beat.memory_percent,
+        round_trip_s=beat.round_trip_s,
+        uplink=beat.uplink,
+    )
+
+
+def merged(records: Iterable[NodeState], heartbeats: Iterable[Heartbeat], now: datetime) -> list[NodeState]:
+    """Combine records and unexpired heartbeats into one state per node, with lost nodes first and then by name."""
+    # A missing heartbeat does not prove a loss, because the embedded store discards all heartbeats when it restarts.
+    recorded = {each.name: replace(each, is_lost=(now - each.at).total_seconds() > each.ttl_s) for each in records}
+    running: dict[str, NodeState] = {}
+    for beat in sorted(heartbeats, key=lambda beat: beat.at):
+        state = state_of(beat)
+        older = running.get(beat.node, state)
+        labels = tuple(sorted({*older.labels, *state.labels}))
+        running[beat.node] = replace(state, labels=labels, uplink=state.uplink or older.uplink)
+    return sorted((recorded | running).values(), key=lambda node: (not node.is_lost, node.name))
