@@ -38,6 +38,7 @@ from fogactors.errors import (
     TopologyMismatch,
 )
 from fogactors.journal import Journal
+from fogactors.latency import TIMEOUT_ROUND_TRIPS
 from fogactors.store import Keyspace, Store
 from fogactors.store.connect import close_store, create_store, embedded_store
 from fogactors.tasks.client.submitter import Submitter
@@ -235,7 +236,7 @@ async def _poll_servers(clients: Clients, required: Topology, runs_scripts: bool
             bus = await clients.open_bus(min(CONNECT_TIMEOUT_S, started + boot_wait_s - anyio.current_time()))
             await _check_topology(bus, required)
             with suppress(StoreUnavailable):
-                await clients.store.check(2.0, runs_scripts=runs_scripts)
+                await clients.store.check(2.0 + TIMEOUT_ROUND_TRIPS * bus.round_trip_s, runs_scripts=runs_scripts)
             return
         except BusUnavailable as error:
             if anyio.current_time() >= started + boot_wait_s:

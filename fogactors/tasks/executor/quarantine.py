@@ -67,6 +67,7 @@ class Quarantine:
         self._state = state
         self._bus = bus
         self._store = store.quarantine
+        self._round_trip = store.round_trip
         self._config = config
         self._timings = config.timings
         self._jobs = jobs
@@ -114,7 +115,9 @@ class Quarantine:
 
     async def _vouch(self, tasks: list[tuple[str, str]], ttl_s: float) -> None:
         with suppress(StoreError):  # If the request fails, the next tick sends it again.
-            await within(self._timings.store_timeout_s, self._store.vouch(self._id, tasks, ttl_s))
+            await within(
+                self._round_trip.extend(self._timings.store_timeout_s), self._store.vouch(self._id, tasks, ttl_s)
+            )
 
     def _start_review(self, source: Source[HeldTask]) -> None:
         if self._records[source].needs_review and source not in self._reviewing and not self._jobs.is_closed:
@@ -133,9 +136,9 @@ class Quarantine:
         """Check whether a queue's failing tasks succeed on other workers, and whether the queue has other consumers."""
         record, has_others = self._records[source], False
         vouched: list[str] | None = None
-        with anyio.move_on_after(self._timings.store_timeout_s), suppress(StoreError):
+        with anyio.move_on_after(self._round_trip.extend(self._timings.store_timeout_s)), suppress(StoreError):
             vouched = await self._store.withdraw_and_read(self._id, source.queue, list(record.streak))
-        with anyio.move_on_after(self._timings.store_timeout_s), suppress(BusError):
+        with anyio.move_on_after(self._round_trip.extend(self._timings.store_timeout_s)), suppress(BusError):
             # The broker's count includes cancelled consumers that still have unsettled tasks, and consumers that start
             # during the request.
             own = set(source.subscriptions)

@@ -32,6 +32,7 @@ class StatusWriter:
     def __init__(self, reporter: Reporter, store: Store, timings: Timings) -> None:
         self._reporter = reporter
         self._store = store.statuses
+        self._round_trip = store.round_trip
         self._clock = store.clock
         self._timings = timings
         self._known: Mapping[str, HeldTaskStatus] = {}
@@ -65,7 +66,7 @@ class StatusWriter:
     async def close(self) -> None:
         """Remove all statuses when the executor stops."""
         with suppress(StoreError):
-            await within(self._timings.store_timeout_s, self._write({}))
+            await within(self._round_trip.extend(self._timings.store_timeout_s), self._write({}))
 
     def _collect(self) -> Mapping[str, HeldTaskStatus]:
         # Thousands of tasks may be suspended, so check their statuses less often than those of other tasks.

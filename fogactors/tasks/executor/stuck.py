@@ -40,6 +40,7 @@ class StuckThreads:
     ) -> None:
         self._state = state
         self._schedules = store.schedules
+        self._round_trip = store.round_trip
         self._config = config
         self._jobs = jobs
         self._emit = emit
@@ -97,7 +98,7 @@ class StuckThreads:
 
     async def _write(self, call: Awaitable[None]) -> None:
         with suppress(StoreError):  # The next check retries a failed renewal, and leftover records expire.
-            await within(self._config.timings.store_timeout_s, call)
+            await within(self._round_trip.extend(self._config.timings.store_timeout_s), call)
 
 
 def _total(*amounts: Amount) -> Amount:
