@@ -56,6 +56,7 @@ async def test_unconfirmed_reading_is_redelivered_after_a_crash(fog: Fog, mosqui
         await logged(mosquitto, "Sending SUBACK to sensors")
         await mosquitto.publish("sensors/roof", "1.5")
         await logged(mosquitto, "Received PUBACK from sensors")
+        await recorded(worker, "sensors/roof 1.5")
         proxy.refusing = True
         proxy.cut()
         await mosquitto.publish("sensors/door", "2.5")
