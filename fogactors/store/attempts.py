@@ -4,6 +4,7 @@
 |---|---|---|
 | `fog:attempt:<generation>:<task id>` | string | The latest attempt that has started |
 | `fog:attempt:starts:<generation>:<task id>` | set | The unfinished starts of that attempt |
+| `fog:attempt:released:<task id>:<start>` | string | A marker for a start that was released before it arrived |
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ UNCOUNTED: Final = -1
 
 In that case, the attempt is allowed to run.
 """
+LATE_START_S: Final = 300.0
+"""How long a start whose request timed out is assumed to be in transit, in seconds."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -65,9 +68,9 @@ return redis.call('SISMEMBER', KEYS[2], 'of ' .. ARGV[1]) * (redis.call('SCARD',
 """)
 
 _START: Final = LuaScript("""
--- KEYS: attempt, result, starts. ARGV: attempt, mark, hops, ttl in ms, generation, start. Returns 0 if a later attempt
--- or another copy has started, otherwise the number of this copy's starts. If the task has a result, the attempt
--- expires with it. The set of starts has one more member, `of <copy>`, because an older client may change the
+-- KEYS: attempt, result, starts, released. ARGV: attempt, mark, hops, ttl in ms, generation, start. Returns 0 if a
+-- later attempt or another copy has started, otherwise the number of this copy's starts. If the task has a result, the
+-- attempt expires with it. The set of starts has one more member, `of <copy>`, because an older client may change the
 -- attempt without the starts.
 local known = redis.call('TYPE', KEYS[1]).ok == 'string' and redis.call('GET', KEYS[1]) or ''
 local attempt, hops, mark = string.match(known, '^(%d+) (%d+) (.*)$')
@@ -89,7 +92,16 @@ local is_set = redis.call('TYPE', KEYS[3]).ok == 'set'
 if not (known == copy and is_set and redis.call('SISMEMBER', KEYS[3], of) == 1) then redis.call('DEL', KEYS[3]) end
 redis.call('SADD', KEYS[3], of, ARGV[6])
 redis.call('PEXPIRE', KEYS[3], ttl)
-return redis.call('SCARD', KEYS[3]) - 1
+local count = redis.call('SCARD', KEYS[3]) - 1
+if redis.call('TYPE', KEYS[4]).ok == 'string' then redis.call('SREM', KEYS[3], ARGV[6]) end
+return count
+""")
+
+_RELEASE: Final = LuaScript("""
+-- KEYS: starts, released. ARGV: start, ttl in ms. A missing start may still be in transit on another connection, so
+-- leave a marker for it. A full store may reject the marker, but then it also rejects the start.
+if redis.call('SREM', KEYS[1], ARGV[1]) == 0 then redis.pcall('SET', KEYS[2], '1', 'PX', ARGV[2]) end
+return 0
 """)
 
 
@@ -106,7 +118,7 @@ class AttemptOperations(Operations):
         """
         keys = [attempt_key(start.generation, start.task_id), result_key(start.task_id), _starts_key(start)]
         args = [start.attempt, start.mark, start.hops, ttl_ms(ttl_s), start.generation, start.start]
-        return int(await self.transport.run("start an attempt", _START, keys, args))
+        return int(await self.transport.run("start an attempt", _START, [*keys, _released_key(start)], args))
 
     async def count_starts(self, start: AttemptStart) -> Starts:
         """Look up the earlier starts of a task, without recording a new one."""
@@ -116,8 +128,16 @@ class AttemptOperations(Operations):
         return Starts(count >= 0, max(count, 0))
 
     async def release_start(self, start: AttemptStart) -> None:
-        """Remove the record of a started attempt, so that the attempt is not counted as a crash."""
-        await self.transport.command("release the start of an attempt", "SREM", _starts_key(start), start.start)
+        """Remove the record of a started attempt, so that the attempt is not counted as a crash.
+
+        This also applies to a `start_attempt` request that reaches the store up to `LATE_START_S` seconds later.
+        """
+        keys = [_starts_key(start), _released_key(start)]
+        await self.transport.run("release the start of an attempt", _RELEASE, keys, [start.start, ttl_ms(LATE_START_S)])
+
+
+def _released_key(start: AttemptStart) -> str:
+    return f"fog:attempt:released:{start.task_id}:{start.start}"
 
 
 def _starts_key(start: AttemptStart) -> str:

@@ -108,6 +108,9 @@ class Storeless(Store):
     async def start_attempt(self, start: AttemptStart, *, ttl_s: float) -> int:
         return UNCOUNTED
 
+    async def release_start(self, start: AttemptStart) -> None:
+        pass
+
     async def count_starts(self, start: AttemptStart) -> Starts:
         return Starts(has_started=False, unreleased=UNCOUNTED)
 

@@ -160,6 +160,12 @@ async def test_releasing_an_unknown_start_does_nothing(store):
     assert await store.start_attempt(start("n2:b"), ttl_s=60) == 1
 
 
+async def test_start_that_arrives_after_its_release_is_not_counted(store):
+    await store.release_start(start("n1:a"))
+    assert await store.start_attempt(start("n1:a"), ttl_s=60) == 1
+    assert await store.count_starts(COPY) == Starts(has_started=True, unreleased=0)
+
+
 async def test_releasing_a_start_from_before_a_republish_has_no_effect(store, other):
     assert await store.start_attempt(start("n1:a"), ttl_s=60) == 1
     assert await other.start_attempt(start("n2:b", replace(COPY, hops=2)), ttl_s=60) == 1

@@ -35,7 +35,7 @@ RECYCLE_DELAY_S: Final = 16.0
 The delay applies only if the store cannot confirm whether the task has crashed its workers.
 """
 RECHECK_S: Final = 1.0
-"""The delay before rechecking the crash count of a task that seems to have crashed too often, in seconds."""
+"""The time in seconds for a disconnected worker to release its registration before a crash count becomes final."""
 BACKGROUND_REQUESTS: Final = 8
 """The maximum number of concurrent store requests for attempts that have already started.
 
@@ -97,6 +97,7 @@ class CrashCounter:
             held.crashes = None
             # A worker that has only lost its connection may be about to release its registration.
             await anyio.sleep(RECHECK_S)
+            start = self._registered.setdefault(held, start)  # If it was released meanwhile, it needs another release.
             starts = await self._store.start_attempt(start, held.limit_s)
             _update(held, starts)
         return starts != 0
@@ -137,13 +138,31 @@ class CrashCounter:
                 held.crashes = min(held.crashes, _crashes(held, starts.unreleased - 1))
 
     async def count(self, held: HeldTask) -> int | None:
-        """Return a task's crash count without registering an attempt. Return `None` if the store does not reply."""
+        """Return the crash count for a copy of a task's message, or `None` if the store does not reply.
+
+        A later release cannot lower the count in a message, so new crashes are always confirmed with the store.
+        """
         if held.crashes is not None:
-            return held.crashes
-        if held.started is not None or not _failed_deliveries(held):
+            most = held.crashes
+        else:
+            most = held.task.crashes + (_failed_deliveries(held) if held.started is None else 0)
+        if most <= held.task.crashes:
             return held.task.crashes
+        others = await self._count_others(held)
+        if others is not None and others > 0 and not self._store.is_draining:
+            await anyio.sleep(RECHECK_S)
+            others = await self._count_others(held)
+        return None if others is None else min(most, _crashes(held, others))
+
+    async def _count_others(self, held: HeldTask) -> int | None:
+        """Release this worker's registrations of a task, and count the rest. Return `None` during a store outage."""
+        self.release(held)
+        for start in [each for each in self._to_release if each.task_id == held.task.id]:
+            if self._store.is_unavailable or not await self._store.release_start(start):
+                return None
+            self._to_release.pop(start, None)
         starts = await self._store.count_starts(self._start_of(held))
-        return None if starts is None else _crashes(held, starts.unreleased)
+        return None if starts is None else starts.unreleased
 
     async def has_started_before(self, held: HeldTask) -> bool:
         """Return whether any worker has started this task. The task must satisfy `is_always_registered`."""

@@ -216,8 +216,9 @@ class Settler:
                 # Check that the store accepts writes. A full store cannot register attempts, so it would wrongly report
                 # that the task has never crashed.
                 await self._store.probe()
-                held.crashes = await self._crashes.count(held)
-                await self._requeue_copy(held, RECYCLE_DELAY_S if held.crashes is None else 0)
+                crashes = await self._crashes.count(held)
+                delay_s = RECYCLE_DELAY_S if crashes is None else 0
+                await self._requeue_copy(held, delay_s, crashes=crashes or held.task.crashes)
             case Mismatch() | TooLarge():
                 if (instead := await self._pass_on(held, outcome)) is not None:
                     return await self._settle(held, instead)
@@ -379,10 +380,9 @@ class Settler:
         """Publish a copy of the same attempt. Without a delay, the copy goes to the back of the task's queue."""
         # A copy starts with no delivery count on the broker and no record in the store, so it must carry the crash
         # count.
-        changes = {
-            "hops": held.task.hops + 1,
-            "crashes": await self._crashes.count(held) or held.task.crashes,
-        } | changes
+        if "crashes" not in changes:
+            changes["crashes"] = await self._crashes.count(held) or held.task.crashes
+        changes["hops"] = held.task.hops + 1
         if held.started is not None and held.task.deadline is not None:
             changes["deadline"] = None  # The task has met its deadline.
         if not delay_s and not self._routes.declared:  # A worker may lack permission to publish to a custom exchange.

@@ -1,13 +1,16 @@
 """A task that crashes its executors does not cause other tasks to fail."""
 
+from unittest.mock import patch
+
 import anyio
 import pytest
 
 from fogactors.errors import WorkerLost
 from fogactors.messages import DeadLetter, TaskMessage
+from fogactors.store import AttemptStart, Store
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE
-from fogactors.tasks.events import TaskIsolated, TaskRequeued, TaskStarted
-from fogactors.tasks.executor.crashes import BACKGROUND_REQUESTS, CRASHES_ALLOWED, RECYCLE_AFTER
+from fogactors.tasks.events import ResultStoreRecovered, TaskIsolated, TaskRequeued, TaskStarted
+from fogactors.tasks.executor.crashes import BACKGROUND_REQUESTS, CRASHES_ALLOWED, RECHECK_S, RECYCLE_AFTER
 from fogactors.tasks.requests import Pause, Resume
 from fogactors.tasks.tiers import Tier
 from fogactors.testing.kit import eventually
@@ -36,11 +39,11 @@ async def registered(system):
     await eventually(lambda: is_registered(system), "the registration of the attempt")
 
 
-async def submit_with_failed_deliveries(system, count):
+async def submit_with_failed_deliveries(system, count, task=tasks.note):
     """Submit a task, and fail its first deliveries without starting it. Return its handle."""
     await system.executor().ask(Pause())
     await eventually(lambda: not system.broker.depths()["tasks.normal"].consumers, "the pause")
-    handle = await system.submit(tasks.note, "a")
+    handle = await system.submit(task, "a")
     for _ in range(count):
         deliveries = []
         consumer = await system.bus.consume("tasks.normal", deliveries.append, prefetch=1)
@@ -150,6 +153,65 @@ async def test_lost_connections_do_not_count_as_crashes():
         tasks.gate("all").set()
         assert [await each.result(5) for each in held] == list("abc")
         assert not system.recorder.of(TaskIsolated)
+
+
+@virtual
+async def test_registration_that_arrives_after_its_release_is_not_a_crash():
+    """The late registration, the lost delivery and two real crashes must not add up to a permanent failure."""
+    in_transit, start_attempt = [], Store.start_attempt
+
+    async def stall_first(store, start, **options):
+        if not in_transit:
+            in_transit.append(lambda: start_attempt(store, start, **options))
+            await anyio.sleep_forever()
+        return await start_attempt(store, start, **options)
+
+    async with fog() as system:
+        with patch.object(Store, "start_attempt", stall_first):
+            handle = await system.submit(tasks.hold, "a")
+            await system.recorder.wait_for(ResultStoreRecovered)
+        for _ in range(2):  # RabbitMQ can count a single lost connection this many times.
+            await reconnect(system)
+        await anyio.sleep(1)
+        await in_transit[0]()
+        for _ in range(2):
+            system.kill(EXECUTOR)
+            await anyio.sleep(5)
+        tasks.gate("a").set()
+        assert await handle.result(5) == "a"
+
+
+async def register_elsewhere(system, handle):
+    """Register a task's first attempt for another worker, and return a function that releases it."""
+    store, start = system.scheduler.store, AttemptStart(handle.id, 0, 1, "", 0, "other:1")
+    await store.start_attempt(start, ttl_s=600)
+    return lambda: store.release_start(start)
+
+
+@virtual
+async def test_copy_omits_registration_that_is_about_to_be_released():
+    async with fog() as system:
+        handle = await submit_with_failed_deliveries(system, RECYCLE_AFTER)
+        release = await register_elsewhere(system, handle)
+        await system.executor().ask(Resume())
+        await anyio.sleep(RECHECK_S / 2)
+        await release()
+        assert (await handle.outcome(5)).attempts == 1
+
+
+@virtual
+async def test_copy_omits_crashes_that_the_store_cannot_confirm():
+    async with fog(drain_s=0.1) as system:
+        handle = await submit_with_failed_deliveries(system, 1, tasks.hold)
+        release = await register_elsewhere(system, handle)
+        await system.executor().ask(Resume())
+        await system.recorder.wait_for(TaskStarted)
+        await release()
+        system.store.unavailable = True
+        await system.stop()  # The task outlasts the drain, so it is republished.
+        await eventually(lambda: system.ready("tasks.normal") == 1, "the copy")
+        (copy,) = await system.peek("tasks.normal")
+        assert decode(copy.body, TaskMessage).crashes == 0
 
 
 @virtual
