@@ -17,6 +17,7 @@ from fogactors.messages import Command, ControlReply
 from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.runtime.connect import connect
 from fogactors.store.flows import FLOW
+from fogactors.tasks.client.site import SiteTracker
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker
 from fogactors.tasks.commands import COMMAND_WAIT_S, CommandClient
 
@@ -148,7 +149,8 @@ async def _tracker() -> AsyncGenerator[Tracker]:
     async with connect(remote_settings(), "command") as clients:
         # All requests share one connection attempt, so the command times out only once if the broker is unreachable.
         open_bus = cache(lambda: asyncio.create_task(clients.open_bus()))
-        yield Tracker(clients.bus, clients.store, result_ttl_s=clients.settings.store.result_ttl_s, open_bus=open_bus)
+        factory = SiteTracker if clients.settings.uses_up else Tracker
+        yield factory(clients.bus, clients.store, result_ttl_s=clients.settings.store.result_ttl_s, open_bus=open_bus)
 
 
 @in_loop

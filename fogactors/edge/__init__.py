@@ -1,5 +1,5 @@
 """Edge sites: a `fogactors up` that keeps working while its uplink to a central broker and store is down.
 
 `site` assembles the parts. Messages for the center wait in the `backlog`, the `forwarder` decides when to send them,
-and the `sender` delivers them. The site's clients reach the center through the `relay`, as described in `client`.
+and the `sender` delivers them. The site's clients (`tasks.client.site`) reach the center through the `relay`.
 """

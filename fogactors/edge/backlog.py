@@ -63,7 +63,7 @@ class Backlog:
             is_local = any(f"{queue}.".startswith(f"{WORK_PREFIX}{name}.") for name in local)
             return queue == EVENT_QUEUE or (queue.startswith(WORK_PREFIX) and not is_local)
 
-        self._is_forwarded = is_forwarded
+        self.is_forwarded = is_forwarded
         # These bindings are not saved. Otherwise, the queue would keep growing after the uplink has been removed.
         broker.declare(Topology(queues=(Queue(EVENT_QUEUE),)))
         bindings = tuple(Binding(EVENTS, pattern, EVENT_QUEUE) for pattern in settings.events)
@@ -110,11 +110,11 @@ class Backlog:
         )
 
     def _queues(self) -> list[MemoryQueue]:
-        queues = (queue for name, queue in self.broker.queues.items() if self._is_forwarded(name))
+        queues = (queue for name, queue in self.broker.queues.items() if self.is_forwarded(name))
         return [queue for queue in queues if isinstance(queue, MemoryQueue) and not queue.is_transient]
 
     def _admit(self, queues: Sequence[str], message: Message) -> None:
-        if not any(map(self._is_forwarded, queues)):
+        if not any(map(self.is_forwarded, queues)):
             return
         self.steps.check()
         kept = self.size if self._settings.overflow == "reject" else 0

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -15,7 +15,10 @@ from fogactors.bus.base import Bus, Delivery, Message
 from fogactors.bus.replies import ReplyQueue
 from fogactors.calls import error_info
 from fogactors.edge.center import Center
-from fogactors.edge.protocol import (
+from fogactors.errors import BusError, BusUnavailable, CallLost, FogError, NoSuchService, StoreRejected, WireError
+from fogactors.messages import ErrorInfo, RpcReply, RpcRequest
+from fogactors.messaging.rpc_server import service_queue
+from fogactors.store.embedded.uplink import (
     AskWorkers,
     IsForwarded,
     PrepareQueue,
@@ -25,9 +28,6 @@ from fogactors.edge.protocol import (
     Request,
     RunCommand,
 )
-from fogactors.errors import BusError, BusUnavailable, CallLost, FogError, NoSuchService, StoreRejected, WireError
-from fogactors.messages import ErrorInfo, RpcReply, RpcRequest
-from fogactors.messaging.rpc_server import service_queue
 from fogactors.store.transport import SCRIPTS
 from fogactors.tasks.client.tracker import Tracker
 from fogactors.wire.codec import amend, decode, encode
@@ -42,18 +42,18 @@ CALLS: Final = 1000
 
 
 class Relay:
-    """The server for the requests in `fogactors.edge.protocol`.
+    """The server for the requests in `fogactors.store.embedded.uplink`.
 
     Args:
         center: The connection to the center.
         bus: An open connection to the site's broker.
-        local: The names of the services that run at the site.
+        is_forwarded: A function that returns whether a queue is part of the backlog.
     """
 
-    def __init__(self, center: Center, bus: Bus, local: Collection[str]) -> None:
+    def __init__(self, center: Center, bus: Bus, is_forwarded: Callable[[str], bool]) -> None:
         self._center = center
         self._bus = bus
-        self._local = local
+        self._is_forwarded = is_forwarded
         self._jobs = asyncio.Queue[Callable[[], Coroutine[Any, Any, None]]]()
         self._tracker = Tracker(center.bus, center.store)
         self._store_slots = anyio.Semaphore(STORE_REQUESTS)
@@ -82,7 +82,7 @@ class Relay:
 
     async def _perform(self, request: Request) -> Any:
         if isinstance(request, IsForwarded):
-            return request.service not in self._local
+            return self._is_forwarded(request.queue)
         center = self._center
         center.require_connection()
         match request:

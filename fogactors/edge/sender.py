@@ -1,6 +1,6 @@
 """Deliver a batch of the backlog to the center, and do the parts of a submission that need the central store.
 
-A task that will never reach the center gets a result in the site's own store instead, which `client` reads first.
+A task that will never reach the center gets a result in the site's own store instead, where clients also look.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from fogactors.bus.embedded.shovel import Batch, Errors, attempt_all, message_of
 from fogactors.core import Events
 from fogactors.edge.backlog import CLOCK_TOLERANCE_S, Backlog, read
 from fogactors.edge.center import Center
-from fogactors.edge.protocol import DUPLICATE_OF
 from fogactors.errors import FogError, MessageTooLarge, StoreError, WireError
 from fogactors.messages import ErrorInfo, EventMessage, TaskMessage, TaskResult
 from fogactors.runtime.connect import Clients
 from fogactors.store.budget import Backpressure
+from fogactors.store.embedded.uplink import DUPLICATE_OF
 from fogactors.store.flows import FLOW
 from fogactors.tasks.client.idempotency import IdempotencyKeys
 from fogactors.tasks.deadletter import publish_dead_letter, result_of, try_decode_task, unhandled
@@ -78,6 +78,7 @@ class Sender:
             await self.center.store.check()
         await self.center.prepare(batch[0].queue)
         outgoing = list(map(self._read, batch))
+        await self._skip_cancelled(outgoing)
         await self._skip_finished([each for each in outgoing if each.delivery.redelivered])
         await self._claim_keys(outgoing)
         return outgoing
@@ -120,6 +121,12 @@ class Sender:
             due = content.not_before or content.created + timedelta(seconds=content.wait_s)
             outbound.change("wait_s", min(content.wait_s, max(0.0, (due - clock.now()).total_seconds())))
 
+    async def _skip_cancelled(self, outgoing: Sequence[Outbound]) -> None:
+        store, tasks = self.local.store, {task.id: each for each, task in _tasks(outgoing)}
+        for task_id in await store.finished(list(tasks)):
+            if (result := await store.result(task_id)) is not None and result.state == "cancelled":
+                tasks[task_id].is_needed = False
+
     async def _skip_finished(self, resent: Sequence[Outbound]) -> None:
         """Prevent a second outcome for tasks that may have reached the center without being confirmed.
 
@@ -130,7 +137,7 @@ class Sender:
         finished = set(await self.center.store.expired([task.id for _, task in tasks if not task.generation]))
         for each, task in tasks:
             each.change("hops", task.hops + 1)
-            each.is_needed = task.id not in finished
+            each.is_needed &= task.id not in finished
 
     async def _claim_keys(self, outgoing: Sequence[Outbound]) -> None:
         """Claim the idempotency keys, with the protocol that `fogactors.tasks.client.idempotency` describes."""

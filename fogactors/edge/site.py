@@ -30,7 +30,6 @@ from fogactors.core.scopes import background, move_on_when
 from fogactors.edge.backlog import Backlog
 from fogactors.edge.center import Center
 from fogactors.edge.forwarder import Forwarder
-from fogactors.edge.protocol import UPLINK
 from fogactors.edge.relay import Relay
 from fogactors.edge.sender import Sender
 from fogactors.errors import AccessRefused, ActorError, BusError, BusUnavailable, FogError, StoreError, Unroutable
@@ -40,6 +39,7 @@ from fogactors.roles import ROOT, heartbeat, tier_executor
 from fogactors.runtime.connect import Clients, connect, routes_of
 from fogactors.runtime.program import START_S, Program, executor_configs, role_context
 from fogactors.store.connect import embedded_store
+from fogactors.store.embedded.uplink import UPLINK
 from fogactors.store.outage import monitor_of
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.placement import Placement, place
@@ -116,7 +116,7 @@ class Site:
         with sharing_connections(center.bus.url, f"{settings.node.name}/site", center.timings):
             async with connect(center, NAME) as clients:
                 site = cls(program, clients, backlog, tuple(services))
-                relay = Relay(site.center, await program.clients.open_bus(), local)
+                relay = Relay(site.center, await program.clients.open_bus(), backlog.is_forwarded)
                 tree, extensions = site._tree(), embedded_store(settings.store.url).extensions
                 await root.ask(StartChild(tree), timeout=START_S)
                 extensions[UPLINK] = relay.submit

@@ -46,6 +46,7 @@ from fogactors.store.connect import NO_STORE, Storeless, close_store, create_sto
 from fogactors.tasks.binary import binary_paths
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S
+from fogactors.tasks.client.site import SiteSubmitter, is_forwarded
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus
 from fogactors.tasks.context import ProgressReporter, keep, step_decoder
@@ -234,7 +235,8 @@ class TaskQueue(Connected, TaskQueueOptions):
                 f"but the broker runs {found[0]}.{found[1]}; use priority='bands'"
             )
         await session.ensure_queues(self._routes)
-        submitter = Submitter(
+        factory = SiteSubmitter if await is_forwarded(self._store, self._routes) else Submitter
+        submitter = factory(
             session.bus,
             self._store,
             _single_tier("light", 1),

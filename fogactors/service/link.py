@@ -15,8 +15,6 @@ import anyio
 from fogactors.bus.base import CONNECT_TIMEOUT_S
 from fogactors.config.settings import Settings, load, with_urls
 from fogactors.core import Events
-from fogactors.edge.client import CentralStore, SiteSubmitter, is_forwarded
-from fogactors.edge.protocol import RelayCalls, ask_relay
 from fogactors.errors import BusError, StoreError, StoreUnavailable, TopologyMismatch
 from fogactors.messaging.events import EventBus
 from fogactors.messaging.rpc_client import RPCClient
@@ -30,6 +28,8 @@ from fogactors.service.in_process import Fallback, report_unfinished
 from fogactors.service.nodes import Node, live_nodes
 from fogactors.service.worker import open_session, serve, serve_messages
 from fogactors.store import Store, placements_key
+from fogactors.store.embedded.uplink import RelayCalls, ask_relay
+from fogactors.tasks.client.site import CentralStore, SiteSubmitter, is_forwarded
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.event_log import Log
 from fogactors.tasks.resources import opened
@@ -94,6 +94,8 @@ async def settings_of(service: Service) -> Settings:
     host = current_host.get() or next(iter(remote_hosts), None)
     if host is not None and service in host.services:
         return host.settings
+    if host is not None and host.settings.uplink.url and host.settings.bus.is_embedded and service.url is None:
+        return host.settings  # An edge site forwards the tasks of all other services.
     env = with_urls(os.environ, bus=service.url, store=service.store)
     settings = await discover(service, load(host and host.config, env, default_ok=True))
     return host.settings if host is not None and settings.is_unconfigured else settings
@@ -152,8 +154,7 @@ async def _open_clients(service: Service, settings: Settings) -> AsyncGenerator[
                 await clients.store.check_writable()
         if service.registry.names():
             await _ensure_queues(session, clients.store, routes_of(settings, name))
-        may_be_site = settings.uses_up or settings.bus.is_embedded
-        is_central = may_be_site and await is_forwarded(clients.store, name)
+        is_central = await is_forwarded(clients.store, routes_of(settings, name))
         factory, store = (SiteSubmitter, CentralStore(clients.store)) if is_central else (Submitter, clients.store)
         submitter = create_submitter(settings, session.bus, clients.store, name, factory=factory)
         await stack.enter_async_context(submitter)

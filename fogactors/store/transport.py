@@ -82,6 +82,8 @@ class Transport(ABC):
     A failed request raises `StoreRejected` if the error is permanent, and `StoreUnavailable` otherwise.
     """
 
+    is_embedded: ClassVar[bool] = False
+    """Whether the server is the embedded store, in this process or in `fogactors up`."""
     is_local: ClassVar[bool] = False
     """Whether the store runs in this process and therefore uses the same clock."""
 

@@ -24,7 +24,7 @@ class LocalTransport(Transport):
     Redis clients.
     """
 
-    is_local = True
+    is_embedded = is_local = True
 
     def __init__(self, keyspace: Keyspace, clock: Clock) -> None:
         super().__init__(clock)

@@ -39,6 +39,8 @@ class RemoteTransport(Transport):
         url: The `amqp://` URL of `fogactors up`.
     """
 
+    is_embedded = True
+
     def __init__(self, url: str) -> None:
         super().__init__(clock_of(url))
         self._hosts = parse_hosts(url)

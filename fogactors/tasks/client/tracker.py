@@ -113,6 +113,7 @@ class Tracker:
         now: Callable[[], datetime] = utc_now,
         open_bus: Callable[[], Awaitable[object]] | None = None,
     ) -> None:
+        self._bus = bus
         self._open_bus = open_bus
         self._store = store
         self._commands = CommandClient(bus)

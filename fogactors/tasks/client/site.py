@@ -14,29 +14,52 @@ import anyio
 import msgspec
 
 from fogactors.bus.base import Bus, Message
-from fogactors.edge.protocol import DUPLICATE_OF, AskWorkers, IsForwarded, PrepareQueue, Publish, RunCommand, ask_relay
-from fogactors.errors import BusUnavailable, QueueFull, ResultTimeout, StoreRejected, StoreUnavailable
+from fogactors.errors import (
+    BusError,
+    BusUnavailable,
+    QueueFull,
+    ResultTimeout,
+    StoreError,
+    StoreRejected,
+    StoreUnavailable,
+    StoreUnreachable,
+)
 from fogactors.messages import Command, TaskMessage, TaskResult
 from fogactors.store import Store
 from fogactors.store.clock import Clock
 from fogactors.store.embedded.protocol import to_bytes
+from fogactors.store.embedded.uplink import (
+    DUPLICATE_OF,
+    AskWorkers,
+    IsForwarded,
+    PrepareQueue,
+    Publish,
+    RunCommand,
+    ask_relay,
+)
+from fogactors.store.flows import FLOW
 from fogactors.store.transport import Argument, BlockingTransport, Notifications, Transport
 from fogactors.tasks.client.idempotency import check_key
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker
+from fogactors.tasks.commands import COMMAND_WAIT_S
 from fogactors.tasks.flows.define import Flow
 from fogactors.tasks.flows.submit import Submission
 from fogactors.tasks.requests import HeldTaskStatus
+from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.tiers import Tiers
 
 R = TypeVar("R")
 
 
-async def is_forwarded(store: Store, service: str) -> bool:
-    """Return whether the `fogactors up` that serves `store` forwards a service's tasks. Raises `StoreUnavailable`."""
-    with suppress(StoreRejected):  # An instance without an uplink does not know the command.
-        return await ask_relay(store, IsForwarded(service))
-    return False
+async def is_forwarded(store: Store, routes: TaskRoutes) -> bool:
+    """Return whether `store` belongs to an edge site that forwards these routes. Raises `StoreUnreachable`."""
+    try:
+        return store.transport.is_embedded and await ask_relay(store, IsForwarded(routes.queues[0]))
+    except StoreUnreachable:
+        raise
+    except StoreError:  # A store without an uplink does not know the command.
+        return False
 
 
 class _RelayTransport(Transport):
@@ -77,7 +100,11 @@ class CentralStore(Store):
         return None if dead_letter is not None and dead_letter.latest_generation > result.generation else result
 
     async def result(self, task_id: str) -> TaskResult | None:
-        return await self.local_result(task_id) or await super().result(task_id)
+        if (local := await self.local_result(task_id)) is None:
+            return await super().result(task_id)
+        with suppress(StoreUnavailable):  # A task may have reached the center before it was dropped or cancelled.
+            return local if _holder(local) else await super().result(task_id) or local
+        return local
 
     async def finished(self, task_ids: Sequence[str]) -> list[str]:
         found = await self.local.finished(task_ids)
@@ -107,6 +134,26 @@ class _CentralTracker(Tracker):
     async def ask_workers(self, command: Command, task_id: str, wait_s: float) -> HeldTaskStatus | None:
         status = await ask_relay(cast("CentralStore", self._store).local, AskWorkers(command, task_id, wait_s))
         return msgspec.convert(status, HeldTaskStatus | None)
+
+
+class SiteTracker(Tracker):
+    """A tracker for callers that have only a task's ID, and so cannot know whether an edge site has forwarded it."""
+
+    async def cancel(self, task_id: str, *, name: str = "", wait_s: float = COMMAND_WAIT_S) -> Cancellation:
+        local = await super().cancel(task_id, name=name, wait_s=wait_s)
+        if (local.state, local.found) != ("cancelled", "not held") or FLOW in task_id:
+            return local
+        try:
+            await ask_relay(self._store, IsForwarded(""))
+        except StoreRejected:  # This `fogactors up` is not an edge site.
+            return local
+        central = CentralStore(self._store)
+        try:
+            await central.read_clock()
+            return await _CentralTracker(self._bus, central, now=central.clock.now).cancel(task_id, wait_s=wait_s)
+        except (StoreError, BusError) as error:
+            text = f"{task_id} is cancelled if it is still at the site, but may run if it has been forwarded"
+            raise type(error)(f"{text}: {error}") from error
 
 
 class SiteSubmitter(Submitter):

@@ -21,9 +21,9 @@ DUPLICATE_OF: Final = "it has the same idempotency key as "
 
 
 class IsForwarded(Struct, tag=True):
-    """A request to report whether a service runs at the center. It is the only request that works offline."""
+    """A request to report whether a queue is forwarded. It is the only request that works offline."""
 
-    service: str
+    queue: str
 
 
 class RunCommand(Struct, tag=True):
