@@ -5,8 +5,8 @@ A task that will never reach the center gets a result in the site's own store in
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, Final
@@ -19,7 +19,7 @@ from fogactors.bus.embedded.shovel import Batch, Errors, attempt_all, message_of
 from fogactors.core import Events
 from fogactors.edge.backlog import CLOCK_TOLERANCE_S, Backlog, read
 from fogactors.edge.center import Center
-from fogactors.errors import FogError, MessageTooLarge, StoreError, WireError
+from fogactors.errors import FogError, MessageTooLarge, StoreFull, StoreUnavailable, WireError
 from fogactors.messages import ErrorInfo, EventMessage, TaskMessage, TaskResult
 from fogactors.runtime.connect import Clients
 from fogactors.store.budget import Backpressure
@@ -29,12 +29,12 @@ from fogactors.tasks.client.idempotency import IdempotencyKeys
 from fogactors.tasks.deadletter import publish_dead_letter, result_of, try_decode_task, unhandled
 from fogactors.tasks.executor.settle import dead_lettered
 from fogactors.tasks.times import utc_now
+from fogactors.tasks.unique import scoped_key
 from fogactors.wire.codec import amend
 from fogactors.wire.topology import DLX, EVENTS, TASK_QUEUES, WORK_PREFIX
 
-_DROPPED: Final = ErrorInfo(
-    type="TaskExpired", message="it was dropped because the uplink backlog exceeded [uplink] budget_mb"
-)
+EXPIRED_KEYS: Final = 10_000
+"""The number of idempotency keys to remember that expired in the backlog."""
 
 
 @dataclass(slots=True)
@@ -46,6 +46,7 @@ class Outbound:
         changes: The fields to replace in the body. Encoding `content` would drop the fields of newer versions.
         is_needed: Whether the message must be published. It is false for a duplicate.
         has_claim: Whether an idempotency key must be confirmed after the message has been published.
+        result: The local result to record, if the task is a duplicate.
     """
 
     delivery: MemoryDelivery
@@ -53,6 +54,7 @@ class Outbound:
     changes: dict[str, Any] = field(default_factory=dict[str, Any])
     is_needed: bool = True
     has_claim: bool = False
+    result: TaskResult | None = None
     error: WireError | None = None
 
     def change(self, name: str, value: object) -> None:
@@ -68,9 +70,11 @@ class Sender:
     local: Clients
     center: Center
     events: Events
+    _expired_keys: OrderedDict[str, tuple[str, float, float]] = field(default_factory=OrderedDict[str, Any])
+    """The holder of each key that expired in the backlog, and the start and end of its lifetime as Unix times."""
 
     async def prepare(self, batch: Batch) -> list[Outbound]:
-        """Convert the messages to the center's clock, and find the duplicates. Raises `BusError` or `StoreError`."""
+        """Convert the messages to the center's clock, and find the duplicates. Raises `FogError`."""
         # Save the messages' delivery marks first, so that a crash cannot hide that they may have been sent. On a full
         # disk, continue anyway, because forwarding is what frees the space.
         await self.backlog.journal.saved()
@@ -81,6 +85,8 @@ class Sender:
         await self._skip_cancelled(outgoing)
         await self._skip_finished([each for each in outgoing if each.delivery.redelivered])
         await self._claim_keys(outgoing)
+        for error in filter(None, await attempt_all(self._record, [each.result for each in outgoing if each.result])):
+            raise error
         return outgoing
 
     async def send(self, outgoing: Sequence[Outbound]) -> Errors:
@@ -93,8 +99,8 @@ class Sender:
 
     async def drop(self, batch: Batch) -> Errors:
         """Record that the tasks in a batch were dropped from the backlog."""
-        tasks = filter(None, map(try_decode_task, batch))
-        await attempt_all(self._record, [_result(task, state="expired", error=_DROPPED) for task in tasks])
+        results = [_dropped(task, each) for each in batch if (task := try_decode_task(each)) is not None]
+        await attempt_all(self._record, results)  # The budget applies even if the site's store is full.
         self.backlog.dropped += len(batch)
         return [None] * len(batch)
 
@@ -141,27 +147,50 @@ class Sender:
 
     async def _claim_keys(self, outgoing: Sequence[Outbound]) -> None:
         """Claim the idempotency keys, with the protocol that `fogactors.tasks.client.idempotency` describes."""
-        keyed = [(each, task) for each, task in _tasks(outgoing) if task.idempotency_key is not None]
-        # A finished task has released its unique key, and must not claim it again.
-        if not (keyed := [(each, task) for each, task in keyed if each.is_needed or task.unique_until is None]):
-            return
-        claims = await self._keys_of(*keyed[0]).claim_many([task for _, task in keyed])
-        holders, duplicates = set[str](), list[TaskResult]()
+        keyed = [(each, task) for each, task in _tasks(outgoing) if each.is_needed and task.idempotency_key is not None]
+        keyed = [
+            (each, task) for each, task in keyed if task.unique_until is not None or self._apply_window(each, task)
+        ]
+        claims = await self._keys_of(*keyed[0]).claim_many([task for _, task in keyed]) if keyed else []
+        holders = set[str]()
         for (each, task), claim in zip(keyed, claims, strict=True):
-            each.has_claim = not claim.confirmed and claim.task_id not in holders
-            each.is_needed &= each.has_claim
+            each.is_needed = each.has_claim = not claim.confirmed and claim.task_id not in holders
             holders.add(claim.task_id)
             if task.unique_until is not None:
                 each.change("unique_s", task.unique_s)
-            if claim.task_id != task.id:
-                duplicates.append(_result(task, state="succeeded", note=DUPLICATE_OF + claim.task_id))
+            if claim.task_id == task.id:
+                continue
+            each.result = _duplicate(task, claim.task_id)
+            if each.has_claim:  # The holder may not have been published, so this task takes over its ID.
+                each.is_needed = not await self.center.store.expired([claim.task_id])
                 each.change("id", claim.task_id)
                 each.change("hops", task.hops + 1)
-        await attempt_all(self._record, duplicates)
+                await self.local.store.delete_result(claim.task_id)  # The holder may have failed at this site.
+
+    def _apply_window(self, outbound: Outbound, task: TaskMessage) -> bool:
+        """Measure the lifetime of an explicit key from the submission. Return whether the key must still be claimed.
+
+        A backlog compresses hours of submissions into seconds. If lifetimes started at the claim, tasks that reuse a
+        short-lived key would be discarded as duplicates. The center no longer knows the keys that expired in the
+        backlog, so the site compares those itself.
+        """
+        key = scoped_key(_scope(outbound, task), task)
+        expires = task.created.timestamp() + (task.unique_s or self.center.settings.store.idempotency_ttl_s)
+        holder, start, end = self._expired_keys.get(key, (task.id, 0.0, 0.0))
+        if holder != task.id and start <= task.created.timestamp() < end:
+            outbound.is_needed, outbound.result = False, _duplicate(task, holder)
+            return False
+        if (rest_s := expires - self.center.store.clock.now().timestamp()) > 0:
+            task.unique_s = rest_s
+            return True
+        self._expired_keys[key] = task.id, task.created.timestamp(), expires
+        self._expired_keys.move_to_end(key)
+        if len(self._expired_keys) > EXPIRED_KEYS:
+            self._expired_keys.popitem(last=False)
+        return False
 
     def _keys_of(self, outbound: Outbound, task: TaskMessage) -> IdempotencyKeys:
-        name = outbound.delivery.queue.removeprefix(WORK_PREFIX)
-        return self.center.keys(name.removesuffix(f".{task.priority}").removesuffix(f".{task.tier}"))
+        return self.center.keys(_scope(outbound, task))
 
     async def _publish(self, outbound: Outbound) -> None:
         delivery, content = outbound.delivery, outbound.content
@@ -186,15 +215,38 @@ class Sender:
         settings = self.local.settings
         worker = f"{settings.node.name}/uplink"
         dead_letter = replace(unhandled(delivery, error, utc_now(), worker), attempts=0)
-        await publish_dead_letter(await self.local.open_bus(), DLX, dead_letter, timeout=settings.bus.publish_timeout_s)
-        self.events.emit(dead_lettered(dead_letter, worker))
         if (result := result_of(dead_letter, try_decode_task(delivery))) is not None:
             await self._record(result)
+        await publish_dead_letter(await self.local.open_bus(), DLX, dead_letter, timeout=settings.bus.publish_timeout_s)
+        self.events.emit(dead_lettered(dead_letter, worker))
 
     async def _record(self, result: TaskResult) -> None:
-        # A full store must not stop the backlog from draining. `fogactors status` reports the store's condition.
-        with suppress(StoreError, Backpressure):
+        """Record a local result. Raises `FogError` if the site's store has no memory for it."""
+        try:
             await self.local.store.record(result, ttl_s=self.local.settings.store.idempotency_ttl_s, can_wait=True)
+        except (StoreFull, Backpressure):
+            raise FogError("the site's own store is full; increase [store] memory_mb") from None
+        except StoreUnavailable:
+            return  # The disk is full. The journal saves the result once forwarding has freed some space.
+
+
+def _scope(outbound: Outbound, task: TaskMessage) -> str:
+    """Return the name of a task's service or task queue."""
+    return (
+        outbound.delivery.queue.removeprefix(WORK_PREFIX)
+        .removesuffix(f".{task.priority}")
+        .removesuffix(f".{task.tier}")
+    )
+
+
+def _duplicate(task: TaskMessage, holder: str) -> TaskResult:
+    return _result(task, state="succeeded", note=DUPLICATE_OF + holder)
+
+
+def _dropped(task: TaskMessage, delivery: MemoryDelivery) -> TaskResult:
+    text = "it was dropped because the uplink backlog exceeded [uplink] budget_mb"
+    hint = "; it had been sent without a confirm, so it may still have run" if delivery.redelivered else ""
+    return _result(task, state="expired", error=ErrorInfo(type="TaskExpired", message=text + hint))
 
 
 def _tasks(outgoing: Sequence[Outbound]) -> list[tuple[Outbound, TaskMessage]]:

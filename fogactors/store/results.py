@@ -300,6 +300,10 @@ class ResultOperations(Operations):
         body = await self.transport.command("read a result", "GET", result_key(task_id))
         return None if body is None else decode(body, TaskResult)
 
+    async def delete_result(self, task_id: str) -> None:
+        """Delete a task's result, if it has one."""
+        await self.transport.command("delete a result", "UNLINK", result_key(task_id), durable=False)
+
     async def finished(self, task_ids: Sequence[str]) -> list[str]:
         """Return the IDs in `task_ids` that have a stored result."""
         found: list[str] = []
