@@ -24,7 +24,9 @@ MAX_BATCHES: Final = 16
 """The maximum number of unconfirmed batches. It limits the number of duplicates that a lost connection can cause."""
 TARGET_DELAY_S: Final = 0.3
 """The delay that the backlog may add to the other traffic on the uplink, in seconds."""
-RETRY: Final = Backoff(first_s=0.5, max_s=10.0)
+RETRY_S: Final = 10.0
+RETRY_BYTES_PER_S: Final = 1000
+"""The traffic that the retries of a paused queue may cause in the long run. It extends `RETRY_S` for large messages."""
 
 
 @dataclass(slots=True)
@@ -125,12 +127,11 @@ class Forwarder:
         # Retry with a single message, so that a lasting error does not use up a metered link.
         if not (batch := queue.shovel.take(1 if queue.error else BATCH_SIZE, window.limit / 4)):
             return None
-        window.used += _size(batch)
         queue.batches, queue.is_blocked, queue.served_at = queue.batches + 1, True, now
         return queue, batch
 
     async def _forward(self, queue: _QueueState, batch: Batch) -> None:
-        started, failures, is_blocking = anyio.current_time(), queue.failures, True
+        failures, is_blocking = queue.failures, True
 
         def unblock() -> None:
             nonlocal is_blocking
@@ -142,18 +143,16 @@ class Forwarder:
             errors = await move(batch, lambda batch: self._send(queue, batch, failures, unblock))
         except FogError as error:
             errors = [error]
-        now = anyio.current_time()
-        self._window.used -= _size(batch)
         queue.batches -= 1
         unblock()
         if queue.failures != failures:
             return  # An earlier batch has already paused the queue.
         if errors:
-            queue.error, queue.retry_at = errors[0], now + RETRY.delay(failures, self._rng)
+            backoff = Backoff(first_s=0.5, max_s=max(RETRY_S, len(batch[0].body) / RETRY_BYTES_PER_S))
+            queue.error, queue.retry_at = errors[0], anyio.current_time() + backoff.delay(failures, self._rng)
             queue.failures += 1
         else:
             queue.error, queue.failures = None, 0
-            self._window.confirmed(_size(batch), now - started, has_backlog=queue.shovel.remaining > 0)
 
     async def _send(self, queue: _QueueState, batch: Batch, failures: int, unblock: Callable[[], None]) -> Errors:
         outgoing = await self._sender.prepare(batch)
@@ -162,7 +161,15 @@ class Forwarder:
         # The next batch may repeat an idempotency key, so it must wait until these claims are confirmed.
         if not any(each.has_claim for each in outgoing):
             unblock()
-        return await self._sender.send(outgoing)
+        window, size, started = self._window, _size(batch), anyio.current_time()
+        window.used += size
+        try:
+            errors = await self._sender.send(outgoing)
+        finally:
+            window.used -= size
+        if not any(errors) and any(each.is_needed for each in outgoing):
+            window.confirmed(size, anyio.current_time() - started, has_backlog=queue.shovel.remaining > 0)
+        return errors
 
 
 def _size(batch: Batch) -> int:

@@ -113,7 +113,7 @@ class Sender:
                 raise WireError("the task is a step of a flow in the site's store, so it cannot run at the center")
             self._correct_times(outbound := Outbound(delivery, content))
         except (WireError, OverflowError) as error:
-            return Outbound(delivery, error=WireError(str(error)))
+            return Outbound(delivery, is_needed=False, error=WireError(str(error)))
         return outbound
 
     def _correct_times(self, outbound: Outbound) -> None:
