@@ -8,7 +8,7 @@ queues` and `fogactors dlq replay` need no special cases.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
@@ -22,7 +22,7 @@ from fogactors.bus.embedded.channel import StoredMessage
 from fogactors.bus.embedded.queue import MemoryQueue
 from fogactors.bus.embedded.shovel import Batch, Shovel
 from fogactors.config.tables import UplinkSettings
-from fogactors.errors import QueueFull, WireError
+from fogactors.errors import WireError
 from fogactors.journal import Journal
 from fogactors.messages import EventMessage, TaskMessage, UplinkReport
 from fogactors.store.clock import Clock
@@ -64,10 +64,7 @@ class Backlog:
             return queue == EVENT_QUEUE or (queue.startswith(WORK_PREFIX) and not is_local)
 
         self.is_forwarded = is_forwarded
-        # These bindings are not saved. Otherwise, the queue would keep growing after the uplink has been removed.
-        broker.declare(Topology(queues=(Queue(EVENT_QUEUE),)))
-        bindings = tuple(Binding(EVENTS, pattern, EVENT_QUEUE) for pattern in settings.events)
-        broker.declare(Topology(bindings=bindings), auto_delete=True)
+        self._declare_event_queue()
         broker.admit = self._admit
 
     @property
@@ -77,6 +74,8 @@ class Backlog:
 
     def shovels(self) -> dict[MemoryQueue, Shovel]:
         """Return the shovel of each queue. Clients can create and delete queues at any time."""
+        if EVENT_QUEUE not in self.broker.queues:
+            self._declare_event_queue()
         known = self._shovels
         self._shovels = {it: known.pop(it, None) or Shovel(self.broker, it.name, "uplink") for it in self._queues()}
         for shovel in known.values():
@@ -109,19 +108,25 @@ class Backlog:
             dropped=self.dropped,
         )
 
+    def _declare_event_queue(self) -> None:
+        # These bindings are not saved. Otherwise, the queue would keep growing after the uplink has been removed.
+        self.broker.declare(Topology(queues=(Queue(EVENT_QUEUE),)))
+        bindings = tuple(Binding(EVENTS, pattern, EVENT_QUEUE) for pattern in self._settings.events)
+        self.broker.declare(Topology(bindings=bindings), auto_delete=True)
+
     def _queues(self) -> list[MemoryQueue]:
         queues = (queue for name, queue in self.broker.queues.items() if self.is_forwarded(name))
         return [queue for queue in queues if isinstance(queue, MemoryQueue) and not queue.is_transient]
 
-    def _admit(self, queues: Sequence[str], message: Message) -> None:
-        if not any(map(self.is_forwarded, queues)):
-            return
+    def _admit(self, queue: str, message: Message) -> str:
+        if not self.is_forwarded(queue):
+            return ""
         self.steps.check()
         kept = self.size if self._settings.overflow == "reject" else 0
         if kept + len(message.body) > self._limit:
             self.rejected += 1
-            text = f"the uplink backlog has reached its budget of {self._settings.budget_mb:g} MiB ([uplink] budget_mb)"
-            raise QueueFull(text, unsent=message)
+            return f"the uplink backlog has reached its budget of {self._settings.budget_mb:g} MiB ([uplink] budget_mb)"
+        return ""
 
     def _age_s(self, queue: MemoryQueue) -> float:
         if (stored := queue.peek()) is not None:

@@ -70,8 +70,8 @@ class MemoryBroker:
         dead_letter_retry_s: float = 5.0,
     ) -> None:
         self.faults = Faults(self._drop_all)
-        self.admit: Callable[[Sequence[str], Message], None] | None = None
-        """A function that is called with the target queues of each published message. It may raise `QueueFull`."""
+        self.admit: Callable[[str, Message], str] | None = None
+        """A function that returns the reason why a queue must reject a published message, or an empty string."""
         self._timers = Timers(clock)
         self._pump = Pump()
         self._retry_s = dead_letter_retry_s
@@ -380,13 +380,13 @@ class MemoryBroker:
             raise QueueFull(f"exchange {exchange!r} rejected the message due to an injected fault", unsent=message)
         if not names and mandatory:
             raise Unroutable(f"no queue is bound to exchange {exchange!r} for routing key {key!r}", unsent=message)
-        if self.admit is not None:
-            self.admit(names, message)
         message_id = message.message_id or f"m-{next(self._ids)}"
         rejected: list[str] = []
         for name in names:
             stored = StoredMessage(message, message_id, exchange, key)
-            if self.faults.take_rejection(name) or not self._queues[name].offer(stored):
+            if self.admit is not None and (reason := self.admit(name, message)):
+                rejected.append(f"{name}, because {reason}")
+            elif self.faults.take_rejection(name) or not self._queues[name].offer(stored):
                 rejected.append(name)
         if rejected:
             raise QueueFull(f"the message was rejected by {', '.join(rejected)}", unsent=message)
