@@ -7,6 +7,8 @@ import pytest
 
 from fogactors import chain, gather
 from fogactors.errors import BusUnavailable, NoSuchService, RemoteError, ResultTimeout, StoreUnavailable, TaskCancelled
+from fogactors.messaging import TaskQueue
+from fogactors.tasks.client.site import SiteTracker
 from tests.edge.network import Network
 from tests.support.errors import raises
 from tests.support.polling import TIMEOUT_S, eventually
@@ -62,6 +64,31 @@ def _hang(log: list[str]):
             log.append("stopped")
 
     return hang
+
+
+async def test_cancel_by_id_reaches_forwarded_and_waiting_tasks(tmp_path):
+    async with Network.open(tmp_path) as net, net.running_site() as site:
+        tracker = SiteTracker(site.program.clients.bus, site.program.clients.store)
+        forwarded = await net.echo.submit(1)
+        await net.drain()
+        await tracker.cancel(forwarded.id, wait_s=0)
+        assert forwarded in await net.center.clients.store.cancelled()
+        await net.disconnect()
+        with raises(StoreUnavailable, "may run if it has been forwarded"):
+            await tracker.cancel((await net.echo.submit(2)).id, wait_s=0)
+        await net.drain()
+        assert [task.id for task in net.queued()] == [forwarded]
+
+
+async def test_task_queue_at_site_uses_central_store(tmp_path):
+    async with (
+        Network.open(tmp_path) as net,
+        net.running_site(),
+        TaskQueue(net.hub.url, "research.tasks", store=net.hub.store) as queue,
+    ):
+        handle = await queue.submit("search", {"query": "fog"})
+        await handle.cancel()
+        assert handle in await net.center.clients.store.cancelled()
 
 
 async def test_site_submits_central_flow(tmp_path):

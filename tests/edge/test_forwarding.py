@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -14,9 +14,12 @@ from fogactors.edge.backlog import ClockSteps
 from fogactors.edge.forwarder import MIN_WINDOW, TARGET_DELAY_S, Window
 from fogactors.edge.site import UplinkProblem
 from fogactors.errors import QueueFull, TaskExpired, TaskFailed
+from fogactors.messages import TaskMessage
 from fogactors.runtime.connect import create_submitter, routes_of
+from fogactors.store.clock import Clock, clock_of
 from fogactors.store.connect import embedded_store
 from fogactors.store.results import result_key
+from fogactors.wire.codec import encode
 from fogactors.wire.topology import EVENTS, TASK_QUEUES, Binding, Queue, Topology, work_policy
 from tests.edge.network import Network
 from tests.support.errors import Mentions, raises
@@ -160,92 +163,146 @@ async def test_flapping_link_is_logged_once(tmp_path):
         assert sum("[uplink] url" in each.error for each in net.recorder.of(UplinkProblem)) == 1
 
 
-class TestIdempotency:
-    @pytest.mark.parametrize("options", [{"idempotency_key": "order-7"}, {"unique": "args"}])
-    async def test_duplicates_in_backlog_share_one_result(self, tmp_path, options):
-        async with Network.open(tmp_path, online=False) as net, net.worker(), net.running_site():
-            handles = await net.hub.submit_many(net.echo.options(**options).call(7) for _ in range(30))
-            await net.drain()
-            assert [await each.result(TIMEOUT_S) for each in handles] == [7] * 30
-            assert (await handles[-1].status()).task_id == handles[0]
-            assert net.ran == [7]
-
-    @pytest.mark.parametrize("options", [{}, {"priority": "high", "tier": "medium"}, {"on": "center"}])
-    async def test_key_is_shared_with_central_submitters(self, tmp_path, options):
-        async with Network.open(tmp_path) as net, net.worker(), net.running_site():
-            task, clients = net.echo.options(idempotency_key="order-7", **options), net.center.clients
-            await create_submitter(clients.settings, await clients.open_bus(), clients.store, "hub").submit(task, 1)
-            assert await (await task.submit(2)).result(TIMEOUT_S) == 1
-
-    async def test_full_central_store_pauses_forwarding(self, tmp_path):
-        async with Network.open(tmp_path) as net, net.running_site():
-            keyspace = embedded_store(net.center.settings.store.url)
-            keyspace.full = True
-            ids = [await net.echo.options(idempotency_key="order-7").submit(1), await net.echo.submit(2)]
-            await eventually(lambda: net.report.error == Mentions("central store", "full"))
-            keyspace.full = False
-            await net.drain()
-            assert [task.id for task in net.queued()] == ids
+# -- idempotency
 
 
-class TestBudget:
-    async def test_full_backlog_rejects_and_counts_new_tasks(self, tmp_path):
-        async with Network.open(tmp_path, online=False) as net, net.running_site(budget_mb=0.1) as site:
-            ids = [await net.echo.submit("x" * 30_000) for _ in range(3)]
-            with raises(QueueFull, "backlog"):
-                await net.echo.submit("x" * 30_000)
-            assert site.backlog.report().rejected == 1
-            await net.drain()
-            assert [task.id for task in net.queued()] == ids
+@pytest.mark.parametrize("options", [{"idempotency_key": "order-7"}, {"unique": "args"}])
+async def test_duplicates_in_backlog_share_one_result(tmp_path, options):
+    async with Network.open(tmp_path, online=False) as net, net.worker(), net.running_site():
+        handles = await net.hub.submit_many(net.echo.options(**options).call(7) for _ in range(30))
+        await net.drain()
+        assert [await each.result(TIMEOUT_S) for each in handles] == [7] * 30
+        assert (await handles[-1].status()).task_id == handles[0]
+        assert net.ran == [7]
+
+
+@pytest.mark.parametrize("options", [{}, {"priority": "high", "tier": "medium"}, {"on": "center"}])
+async def test_key_is_shared_with_central_submitters(tmp_path, options):
+    async with Network.open(tmp_path) as net, net.worker(), net.running_site():
+        task, clients = net.echo.options(idempotency_key="order-7", **options), net.center.clients
+        await create_submitter(clients.settings, await clients.open_bus(), clients.store, "hub").submit(task, 1)
+        assert await (await task.submit(2)).result(TIMEOUT_S) == 1
+
+
+async def test_key_lifetime_starts_at_submission(tmp_path):
+    async with Network.open(tmp_path, online=False) as net, net.running_site() as site:
+        now = datetime.now(UTC)
+        for minutes in (300, 290, 200, 70, 20, 5, 1):
+            created = now - timedelta(minutes=minutes)
+            task = TaskMessage(id=str(minutes), name="echo", created=created, idempotency_key="k", unique_s=3600)
+            site.backlog.broker.publish(TASK_QUEUES, "work.hub", Message(encode(task)), mandatory=True)
+        await net.drain()
+        assert [task.id for task in net.queued()] == ["300", "200", "70", "5"]
+
+
+async def test_key_of_dead_lettered_task_can_be_reused(tmp_path, monkeypatch):
+    async with Network.open(tmp_path, online=False) as net, net.running_site():
+        task = net.echo.options(idempotency_key="order-7")
+        await task.submit("x" * 50_000)
+        monkeypatch.setattr("fogactors.bus.embedded.server.channel.BODY_MAX", 10_000)
+        await net.drain()
+        handle = await task.submit("small")
+        await net.drain()
+        assert not (await handle.status()).is_finished
+        async with net.worker():
+            assert await handle.result(TIMEOUT_S) == "small"
+
+
+async def test_full_central_store_pauses_forwarding(tmp_path):
+    async with Network.open(tmp_path) as net, net.running_site():
+        keyspace = embedded_store(net.center.settings.store.url)
+        keyspace.full = True
+        ids = [await net.echo.options(idempotency_key="order-7").submit(1), await net.echo.submit(2)]
+        await eventually(lambda: net.report.error == Mentions("central store", "full"))
+        keyspace.full = False
+        await net.drain()
+        assert [task.id for task in net.queued()] == ids
+
+
+# -- budget
+
+
+async def test_full_backlog_rejects_and_counts_new_tasks(tmp_path):
+    async with Network.open(tmp_path, online=False) as net, net.running_site(budget_mb=0.1) as site:
+        ids = [await net.echo.submit("x" * 30_000) for _ in range(3)]
+        with raises(QueueFull, "backlog"):
             await net.echo.submit("x" * 30_000)
+        assert site.backlog.report().rejected == 1
+        await net.drain()
+        assert [task.id for task in net.queued()] == ids
+        await net.echo.submit("x" * 30_000)
 
-    async def test_drop_oldest_expires_and_counts_old_tasks(self, tmp_path):
-        options = {"budget_mb": 0.1, "overflow": "drop-oldest"}
-        async with Network.open(tmp_path, online=False) as net, net.running_site(**options):
-            handles = [await net.echo.submit("x" * 30_000) for _ in range(5)]
-            await eventually(lambda: net.report.dropped == 2)
-            with raises(TaskExpired, "budget_mb"):
-                await handles[0].result(TIMEOUT_S)
+
+async def test_drop_oldest_expires_and_counts_old_tasks(tmp_path):
+    options = {"budget_mb": 0.1, "overflow": "drop-oldest"}
+    async with Network.open(tmp_path, online=False) as net, net.running_site(**options):
+        handles = [await net.echo.submit("x" * 30_000) for _ in range(5)]
+        await eventually(lambda: net.report.dropped == 2)
+        with raises(TaskExpired, "budget_mb"):
+            await handles[0].result(TIMEOUT_S)
+        await net.drain()
+        assert [task.id for task in net.queued()] == handles[2:]
+
+
+async def test_full_backlog_does_not_block_local_event_handlers(tmp_path):
+    async with Network.open(tmp_path, online=False) as net, net.running_site(budget_mb=0.01, events=("#",)) as site:
+        site.backlog.broker.declare(Topology(queues=(Queue("all"),), bindings=(Binding(EVENTS, "#", "all"),)))
+        with pytest.raises(QueueFull):
+            await net.hub.publish("door.front.opened", "x" * 30_000)
+        assert site.backlog.broker.depths()["all"].ready == 1
+
+
+async def test_purge_frees_budget(tmp_path):
+    async with Network.open(tmp_path, online=False) as net, net.running_site() as site:
+        await net.echo.submit(1)
+        site.backlog.broker.queue("work.hub").purge()
+        assert site.backlog.size == 0
+
+
+# -- clock
+
+
+async def test_delayed_task_waits_at_center(tmp_path):
+    async with Network.open(tmp_path) as net, net.worker(), net.running_site():
+        await net.echo.options(delay_s=5000).submit(1)
+        await eventually(lambda: net.queued("retry.4096"))
+
+
+async def test_client_with_outdated_clock_keeps_deadline(tmp_path):
+    async with Network.open(tmp_path) as net, net.running_site():
+        clock_of(net.hub.store).measured(time.time() - 86_400, Clock.steady())
+        await net.echo.options(deadline_s=600).submit(1)
+        await net.drain()
+        assert net.queued()[0].deadline > datetime.now(UTC)
+
+
+async def test_clock_step_corrects_only_earlier_tasks_after_restart(tmp_path):
+    async with Network.open(tmp_path, online=False) as net:
+        async with net.running_site() as site:
+            error_s = -86_400
+            site.backlog.steps = ClockSteps(site.backlog.journal, lambda: time.time() + error_s)
+            await net.echo.options(deadline_s=600).submit("before")
+            error_s = 0
+            await net.echo.options(deadline_s=600).submit("after")
+        async with net.running_site():
             await net.drain()
-            assert [task.id for task in net.queued()] == handles[2:]
-
-    async def test_purge_frees_budget(self, tmp_path):
-        async with Network.open(tmp_path, online=False) as net, net.running_site() as site:
-            await net.echo.submit(1)
-            site.backlog.broker.queue("work.hub").purge()
-            assert site.backlog.size == 0
+        before, after = net.queued()
+        assert abs(before.deadline - after.deadline - timedelta(days=1)) < timedelta(minutes=1)
 
 
-class TestClock:
-    async def test_delayed_task_waits_at_center(self, tmp_path):
-        async with Network.open(tmp_path) as net, net.worker(), net.running_site():
-            await net.echo.options(delay_s=5000).submit(1)
-            await eventually(lambda: net.queued("retry.4096"))
-
-    async def test_clock_step_corrects_only_earlier_tasks_after_restart(self, tmp_path):
-        async with Network.open(tmp_path, online=False) as net:
-            async with net.running_site() as site:
-                error_s = -86_400
-                site.backlog.steps = ClockSteps(site.backlog.journal, lambda: time.time() + error_s)
-                await net.echo.options(deadline_s=600).submit("before")
-                error_s = 0
-                await net.echo.options(deadline_s=600).submit("after")
-            async with net.running_site():
-                await net.drain()
-            before, after = net.queued()
-            assert abs(before.deadline - after.deadline - timedelta(days=1)) < timedelta(minutes=1)
+# -- window
 
 
-class TestWindow:
-    @pytest.mark.parametrize(("round_trip_s", "bytes_per_s"), [(0.1, 1_250_000), (0.6, 250_000), (0.05, 16_000)])
-    async def test_window_fills_link_with_bounded_delay(self, round_trip_s, bytes_per_s):
-        window = Window(base_s=round_trip_s)
-        for _ in range(100):
-            window.confirmed(window.limit // 4, max(round_trip_s, window.limit / bytes_per_s), has_backlog=True)
-        assert window.limit / bytes_per_s == pytest.approx(round_trip_s + TARGET_DELAY_S, rel=0.05)
+@pytest.mark.parametrize(("round_trip_s", "bytes_per_s"), [(0.1, 1_250_000), (0.6, 250_000), (0.05, 16_000)])
+async def test_window_fills_link_with_bounded_delay(round_trip_s, bytes_per_s):
+    window = Window(base_s=round_trip_s)
+    for _ in range(100):
+        window.confirmed(window.limit // 4, max(round_trip_s, window.limit / bytes_per_s), has_backlog=True)
+    assert window.limit / bytes_per_s == pytest.approx(round_trip_s + TARGET_DELAY_S, rel=0.05)
 
-    async def test_trickle_does_not_enlarge_window(self):
-        window = Window()
-        for _ in range(100):
-            window.confirmed(300, 0.1, has_backlog=False)
-        assert window.limit == MIN_WINDOW
+
+async def test_trickle_does_not_enlarge_window():
+    window = Window()
+    for _ in range(100):
+        window.confirmed(300, 0.1, has_backlog=False)
+    assert window.limit == MIN_WINDOW
