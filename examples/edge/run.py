@@ -16,7 +16,7 @@ from edge import site, stop_measuring
 
 SITES = ("north", "south")
 FOGACTORS = (sys.executable, "-m", "fogactors")
-TIMEOUT_S = 180
+TIMEOUT_S = 400
 
 
 class Cable:
@@ -105,11 +105,10 @@ async def main(folder: Path) -> bool:
             await show(north)
             print("Cutting the uplink of north")
             cable.cut()
-            for _ in range(5):
-                await show(north)
+            peak = max([await show(north) for _ in range(5)])
             print("Restoring the uplink")
             cable.is_cut = False
-            while await show(north) > 10:
+            while await show(north) > peak / 4:
                 pass
             return all([await tally(name) for name in SITES])
 

@@ -49,6 +49,8 @@ from fogactors.wire.topology import Topology
 
 NAME: Final = "uplink"
 RECONNECT: Final = Backoff(first_s=0.1, max_s=10.0)
+RETRY_LOGIN: Final = Backoff(first_s=1.0, max_s=60.0)
+"""The backoff after a rejected login or certificate. Each such attempt costs a TLS handshake."""
 STABLE_S: Final = 1.0
 """How long a connection must last to reset the reconnect backoff, in seconds."""
 MONITOR_S: Final = 0.2
@@ -194,7 +196,8 @@ class ForwarderActor(Actor[Any]):
         async with move_on_when(self.ctx.wait_stop):
             while True:
                 failures = 0 if await self._connect_and_forward() >= STABLE_S else failures + 1
-                await anyio.sleep(RECONNECT.delay(failures, rng))
+                backoff = RETRY_LOGIN if isinstance(self._site.center.error, AccessRefused) else RECONNECT
+                await anyio.sleep(backoff.delay(failures, rng))
         raise StopRequested
 
     async def _connect_and_forward(self) -> float:

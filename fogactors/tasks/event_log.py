@@ -128,7 +128,7 @@ class Log:
 
     def _classify(self, event: ActorEvent, is_link: bool) -> tuple[int, dict[str, float]]:
         """Update the actor's outage state, and return the log level and extra fields for the event."""
-        if is_link and _UPLINK in event.path:
+        if event.path.startswith(_UPLINK) and "/connection" in event.path:
             return logging.DEBUG, {}
         key = _LINKS if is_link else event.path
         match event:
