@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, is_dataclass, replace
 from ipaddress import IPv4Network
+from operator import attrgetter
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final, cast
@@ -139,7 +140,7 @@ def _with_link_defaults(settings: Settings) -> Settings:
     if not settings.timings.is_metered:
         return settings
     # The heartbeat's interval and time to live follow each other, so that setting only one cannot make a node expire.
-    has_ttl = settings.source("heartbeat.ttl_s") != "default"
+    has_ttl = _is_customized(settings, "heartbeat.ttl_s")
     interval_s = settings.heartbeat.ttl_s / 3 if has_ttl else METERED_HEARTBEAT_S
     settings = _with_default(settings, "heartbeat.interval_s", interval_s)
     settings = _with_default(settings, "heartbeat.ttl_s", 3 * settings.heartbeat.interval_s)
@@ -147,8 +148,13 @@ def _with_link_defaults(settings: Settings) -> Settings:
     return _with_default(settings, "executor.watchdog_s", METERED_WATCHDOG_S)
 
 
+def _is_customized(settings: Settings, key: str) -> bool:
+    """Return whether a setting was chosen deliberately. A copy of the sample file repeats every default value."""
+    return settings.source(key).startswith("FOGACTORS_") or attrgetter(key)(settings) != attrgetter(key)(Settings())
+
+
 def _with_default(settings: Settings, key: str, value: float) -> Settings:
-    if settings.source(key) != "default":
+    if _is_customized(settings, key):
         return settings
     table, name = key.split(".")
     return replace(settings, **{table: replace(getattr(settings, table), **{name: value})})

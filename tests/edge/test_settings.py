@@ -1,5 +1,7 @@
 """Test the `[uplink]` settings."""
 
+from pathlib import Path
+
 import pytest
 
 from fogactors.config.settings import center_settings, load
@@ -30,7 +32,7 @@ def test_invalid_setting_is_rejected_without_showing_password(key, value):
     assert "secret" not in str(raised.value)
 
 
-def test_metered_link_applies_only_to_center(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    site = load(None, {"FOGACTORS_UPLINK__URL": "amqp://a", "FOGACTORS_NODE__LINK": "metered"}, default_ok=True)
+def test_metered_link_applies_only_to_center():
+    sample = Path(__file__).parents[2] / "actors.toml"
+    site = load(sample, {"FOGACTORS_UPLINK__URL": "amqp://a", "FOGACTORS_NODE__LINK": "metered"}, default_ok=True)
     assert center_settings(site).heartbeat.interval_s > site.heartbeat.interval_s
