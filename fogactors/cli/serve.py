@@ -516,13 +516,12 @@ async def _uplink(
     program: Program, journal: Journal | None, services: Sequence[Service]
 ) -> AsyncGenerator[Site | None]:
     """Run the uplink if this process is an edge site."""
-    settings = program.settings
-    if journal is None or not settings.uplink.url:
+    if journal is None or not program.settings.uplink.url:
         yield None
         return
     from fogactors.edge.site import Site  # Only an edge site needs this package.
 
-    names = [each.name for each in services]
+    settings, names = program.settings, [each.name for each in services]
     async with Site.start(program, journal, names) as site:
         local = ", ".join(sorted({*names, *settings.uplink.local})) or "none"
         print_stderr(f"site {settings.node.name} forwards to {masked(settings.uplink.url)}; local services: {local}")
