@@ -330,6 +330,7 @@ class Heartbeat(Struct, kw_only=True, omit_defaults=True):
         labels: The worker's labels, apart from the name of its node.
         instance: A random ID that distinguishes workers with the same node and role. It is empty for other processes.
         uplink: The state of the uplink, if the process runs an edge site.
+        interval_s: The time in seconds until the next heartbeat is due, or 0 in older versions.
     """
 
     schema: str = _schema("beat/1")
@@ -355,6 +356,7 @@ class Heartbeat(Struct, kw_only=True, omit_defaults=True):
     labels: tuple[Text, ...] = ()
     instance: Text = ""
     uplink: UplinkReport | None = None
+    interval_s: Seconds = 0.0
 
 
 class NodeState(Struct, kw_only=True, omit_defaults=True, frozen=True):

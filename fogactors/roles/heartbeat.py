@@ -170,6 +170,7 @@ class _HeartbeatThread:
         """Write a heartbeat. Return whether that succeeded."""
         node, ttl_s = self._context.node, self._context.heartbeat.ttl_s
         beat = Heartbeat(node=node, role=self._context.process, at=self._clock.now(), lag_s=round(lag_s, 3))
+        beat.interval_s = self._context.heartbeat.interval_s
         beat.services, beat.labels = self._context.services, self._context.labels
         beat.instance, beat.uplink = self._context.instance, self._context.uplink.report
         if loads := self.loads:
