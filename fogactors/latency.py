@@ -5,10 +5,10 @@ from collections import deque
 from typing import Final
 
 REMOTE_S: Final = 0.02
-"""The round-trip time in seconds from which a worker spends extra prefetch and requests on hiding the latency."""
+"""The minimum round-trip time in seconds at which a worker hides latency with extra prefetching and requests."""
 SAMPLES: Final = 4
 TIMEOUT_ROUND_TRIPS: Final = 8
-"""The round trips that a timeout allows for. A request may have to connect, start TLS, log in and load a script."""
+"""The number of round trips added to a timeout. A request may have to connect, start TLS, log in and load a script."""
 MAX_EXTENSION_S: Final = 8
 
 

@@ -289,8 +289,8 @@ class UplinkReport(Struct, kw_only=True, omit_defaults=True, frozen=True):
         size: The size of the backlog in bytes.
         limit: The disk budget of the backlog in bytes.
         age_s: The age of the oldest message in the backlog, in seconds.
-        rejected: The number of new messages that were rejected at the budget since the site started.
-        dropped: The number of old messages that were dropped at the budget since the site started.
+        rejected: The number of new messages rejected because the backlog was full, since the site started.
+        dropped: The number of old messages dropped because the backlog was full, since the site started.
         error: The reason why forwarding is paused, or an empty string.
         overflowed_at: The time of the last heartbeat at which `rejected` or `dropped` had increased.
     """

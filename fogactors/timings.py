@@ -152,7 +152,7 @@ class Timings:
     """
 
     def idle_s(self, interval_s: float) -> float:
-        """Return the interval for a request that even an idle process repeats. A metered link lengthens it."""
+        """Return the interval for a periodic request from an idle process. It is longer on a metered link."""
         return max(interval_s, METERED_IDLE_S) if self.is_metered else interval_s
 
 

@@ -115,7 +115,7 @@ async def main(folder: Path) -> bool:
 
 if __name__ == "__main__":
     for variable in [each for each in os.environ if each.startswith("FOGACTORS_")]:
-        del os.environ[variable]  # Do not use a broker that the shell has configured.
+        del os.environ[variable]  # Do not use a broker that is configured in the environment.
     with TemporaryDirectory() as directory:
         os.environ["FOGACTORS_RUNTIME_DIR"] = directory
         if not asyncio.run(main(Path(directory))):

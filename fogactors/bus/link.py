@@ -21,8 +21,8 @@ from fogactors.errors import AccessRefused, BusError, BusUnavailable
 RECONNECT: Final = Backoff(first_s=0.1, max_s=5.0, factor=1.05)
 """The backoff between reconnection attempts.
 
-The small factor keeps the delay at about 5% of the outage so far, so that a failover is barely extended. The maximum is
-below the publish timeout, so a publish that starts after the broker has recovered succeeds.
+The small factor keeps the delay at about 5% of the elapsed outage, so clients reconnect soon after a failover. The
+maximum is below the publish timeout, so a publish that starts after the broker has recovered succeeds.
 """
 
 OPEN_TIMEOUT_S: Final = 10.0

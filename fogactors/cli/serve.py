@@ -222,7 +222,7 @@ def up(
             raise
         # Run the broker and the store anyway, so that clients can submit tasks while the developer fixes the error.
         settings, is_loaded, found = load_settings(is_client=False, options=options), False, []
-        # Without the services, an uplink would mistake their tasks for those of the center.
+        # The services are not loaded, so an uplink would wrongly forward their tasks to the center.
         settings = replace(settings, tasks=replace(settings.tasks, modules=()), uplink=UplinkSettings())
         print_stderr(f"{error}; running without workers, and waiting for a change")
     settings = _with_labels(settings, labels)

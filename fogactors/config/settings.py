@@ -67,7 +67,7 @@ class Settings(Tables):
 
     @property
     def timings(self) -> Timings:
-        """The internal timings for `[node] link`. The link does not apply to a broker inside this process."""
+        """The internal timings for `[node] link`. That setting does not apply to a broker inside this process."""
         return Timings(is_metered=self.node.link == "metered" and not self.bus.is_embedded)
 
     def source(self, key: str) -> str:
@@ -139,7 +139,7 @@ def _with_link_defaults(settings: Settings) -> Settings:
     """Replace the default intervals with longer ones if the link is metered. Explicit settings are kept."""
     if not settings.timings.is_metered:
         return settings
-    # The heartbeat's interval and time to live follow each other, so that setting only one cannot make a node expire.
+    # If only one of the heartbeat's interval and TTL is set, derive the other, so that a running node cannot expire.
     has_ttl = _is_customized(settings, "heartbeat.ttl_s")
     interval_s = settings.heartbeat.ttl_s / 3 if has_ttl else METERED_HEARTBEAT_S
     settings = _with_default(settings, "heartbeat.interval_s", interval_s)
@@ -149,7 +149,7 @@ def _with_link_defaults(settings: Settings) -> Settings:
 
 
 def _is_customized(settings: Settings, key: str) -> bool:
-    """Return whether a setting was chosen deliberately. A copy of the sample file repeats every default value."""
+    """Return whether a setting was customized. A default value copied from the sample file does not count."""
     return settings.source(key).startswith("FOGACTORS_") or attrgetter(key)(settings) != attrgetter(key)(Settings())
 
 

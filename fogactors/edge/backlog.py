@@ -83,7 +83,7 @@ class Backlog:
         return self._shovels
 
     def take_excess(self) -> Batch:
-        """Take some of the oldest messages if they must be dropped to meet the budget."""
+        """Take a batch of the oldest messages to drop, if the backlog exceeds its budget in `drop-oldest` mode."""
         batch: Batch = []
         excess = self.size - self._limit if self._settings.overflow == "drop-oldest" else 0
         while excess > 0 and len(batch) < DROP_BATCH:
@@ -145,7 +145,7 @@ def read(queue: str, message: Message) -> TaskMessage | EventMessage:
 
 
 class ClockSteps:
-    """A durable record of the steps of the system clock, relative to the messages in the journal.
+    """A durable record of clock steps (jumps in the system time), and of which messages precede each step.
 
     A machine without a real-time clock often has the wrong time until its uplink recovers and NTP corrects it. By the
     time the backlog is forwarded, the clock is correct, but the timestamps in the messages are not.
@@ -160,7 +160,7 @@ class ClockSteps:
         self._wall_clock = wall_clock
         self._boot_time = wall_clock() - Clock.steady()
         _, saved = journal.entries.pop("uplink", {}).get("clock steps", (None, b"[]"))
-        # After a restart, the journal reuses the IDs above that of its newest message.
+        # After a restart, the journal reuses any IDs that are higher than the ID of its newest message.
         steps = msgspec.json.decode(saved, type=list[tuple[int, float]])
         self._steps = [(min(last_id, journal.last_id), step_s) for last_id, step_s in steps]
         """The ID of the last message before each step, and the size of the step in seconds."""

@@ -36,7 +36,7 @@ class Center:
         await self.bus.publish(exchange, key, message, mandatory=mandatory, timeout=self.settings.bus.publish_timeout_s)
 
     async def prepare(self, queue: str) -> None:
-        """Have a queue created if it belongs to a size class or label. See `PlacementClient.prepare`."""
+        """Request the creation of a queue if it belongs to a size class or label. See `PlacementClient.prepare`."""
         if (found := placement_of(queue, tiers_of(self.settings).names)) is None:
             return
         service, placement = found

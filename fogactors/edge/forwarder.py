@@ -1,4 +1,4 @@
-"""Decide which messages of the backlog to send next, and how many may be unconfirmed at a time."""
+"""Decide which messages in the backlog to send next, and how many may be unconfirmed at a time."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ TARGET_DELAY_S: Final = 0.3
 """The delay that the backlog may add to the other traffic on the uplink, in seconds."""
 RETRY_S: Final = 10.0
 RETRY_BYTES_PER_S: Final = 1000
-"""The traffic that the retries of a paused queue may cause in the long run. It extends `RETRY_S` for large messages."""
+"""The maximum long-term retry traffic of a paused queue. For large messages, the delay can exceed `RETRY_S`."""
 
 
 @dataclass(slots=True)
@@ -43,9 +43,9 @@ class Window:
     base_s: float = math.inf
 
     def confirmed(self, size: int, latency_s: float, *, has_backlog: bool) -> None:
-        """Adjust the limit after a batch of `size` bytes was confirmed. It at most doubles in each round trip."""
+        """Adjust the limit after a batch of `size` bytes is confirmed. The limit can at most double per round trip."""
         self.base_s = min(self.base_s, latency_s)
-        # A trickle of messages says nothing about the link's capacity, so it does not enlarge the window.
+        # Light traffic does not reveal the link's capacity, so it does not enlarge the window.
         factor = min(2 if has_backlog else 1, (self.base_s + TARGET_DELAY_S) / max(latency_s, 0.001))
         self.limit = min(max(self.limit * factor ** min(1, size / self.limit), MIN_WINDOW), MAX_WINDOW)
 
@@ -56,7 +56,7 @@ class _QueueState:
 
     Attributes:
         batches: The number of unconfirmed batches.
-        is_blocked: Whether the next batch must wait, because it could overtake the latest one.
+        is_blocked: Whether the next batch must wait, because it could overtake the previous batch.
         failures: The number of consecutive failures.
     """
 
@@ -94,7 +94,7 @@ class Forwarder:
 
     @property
     def errors(self) -> dict[str, FogError]:
-        """The reason why each paused queue is paused."""
+        """The error for each paused queue, by queue name."""
         waiting = (each for each in self._queues.values() if each.batches or each.shovel.remaining)
         return {each.shovel.source.name: each.error for each in waiting if each.error is not None}
 
@@ -124,7 +124,7 @@ class Forwarder:
         ready = (each for each in self._queues.values() if each.shovel.remaining and not each.is_paused(now))
         if (queue := min(ready, key=lambda each: each.rank, default=None)) is None or queue.must_wait:
             return None
-        # Retry with a single message, so that a lasting error does not use up a metered link.
+        # Retry with a single message, so that a persistent error does not waste data on a metered link.
         if not (batch := queue.shovel.take(1 if queue.error else BATCH_SIZE, window.limit / 4)):
             return None
         queue.batches, queue.is_blocked, queue.served_at = queue.batches + 1, True, now

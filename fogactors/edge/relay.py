@@ -1,4 +1,4 @@
-"""Perform operations at the center for the site's clients. While the uplink is down, they fail immediately."""
+"""Perform operations at the center for the site's clients. Operations fail immediately while the uplink is down."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Deliver a batch of the backlog to the center, and do the parts of a submission that need the central store.
+"""Deliver a batch of messages to the center, and perform the submission steps that need the central store.
 
-A task that will never reach the center gets a result in the site's own store instead, where clients also look.
+If a task will never reach the center, its result is recorded in the site's store. Clients check both stores.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from fogactors.wire.codec import amend
 from fogactors.wire.topology import DLX, EVENTS, TASK_QUEUES, WORK_PREFIX
 
 EXPIRED_KEYS: Final = 10_000
-"""The number of idempotency keys to remember that expired in the backlog."""
+"""The maximum size of the cache of idempotency keys that expired in the backlog."""
 
 
 @dataclass(slots=True)
@@ -64,7 +64,7 @@ class Outbound:
 
 @dataclass(frozen=True, slots=True)
 class Sender:
-    """The steps that deliver one queue's batch: `prepare`, and then `send`. Both are safe to repeat."""
+    """A sender of batches to the center. Call `prepare` and then `send` for each batch; both are safe to repeat."""
 
     backlog: Backlog
     local: Clients
@@ -75,8 +75,8 @@ class Sender:
 
     async def prepare(self, batch: Batch) -> list[Outbound]:
         """Convert the messages to the center's clock, and find the duplicates. Raises `FogError`."""
-        # Save the messages' delivery marks first, so that a crash cannot hide that they may have been sent. On a full
-        # disk, continue anyway, because forwarding is what frees the space.
+        # Save the messages' delivery flags first, so that after a crash the site knows that they may have been sent.
+        # Continue even if the disk is full, because forwarding frees disk space.
         await self.backlog.journal.saved()
         if not self.center.store.clock.is_shared:
             await self.center.store.check()
@@ -123,7 +123,7 @@ class Sender:
             for name in ("created", "not_before", "deadline", "timestamp"):
                 if (at := getattr(content, name, None)) is not None:
                     outbound.change(name, at + timedelta(seconds=offset_s))
-        if isinstance(content, TaskMessage) and content.wait_s:  # The time in the backlog counts toward the delay.
+        if isinstance(content, TaskMessage) and content.wait_s:  # Time spent in the backlog counts toward the delay.
             due = content.not_before or content.created + timedelta(seconds=content.wait_s)
             outbound.change("wait_s", min(content.wait_s, max(0.0, (due - clock.now()).total_seconds())))
 
@@ -170,9 +170,9 @@ class Sender:
     def _apply_window(self, outbound: Outbound, task: TaskMessage) -> bool:
         """Measure the lifetime of an explicit key from the submission. Return whether the key must still be claimed.
 
-        A backlog compresses hours of submissions into seconds. If lifetimes started at the claim, tasks that reuse a
-        short-lived key would be discarded as duplicates. The center no longer knows the keys that expired in the
-        backlog, so the site compares those itself.
+        Tasks that were submitted hours apart can be forwarded within seconds. If a key's lifetime started when it was
+        claimed, tasks that reuse a short-lived key would be discarded as duplicates. The center has no record of keys
+        that expired in the backlog, so the site checks those keys for duplicates locally.
         """
         key = scoped_key(_scope(outbound, task), task)
         expires = task.created.timestamp() + (task.unique_s or self.center.settings.store.idempotency_ttl_s)

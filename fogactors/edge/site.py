@@ -55,13 +55,13 @@ STABLE_S: Final = 1.0
 """How long a connection must last to reset the reconnect backoff, in seconds."""
 MONITOR_S: Final = 0.2
 REPEAT_S: Final = 3600.0
-"""The minimum time between two warnings about the same problem, in seconds. It keeps a flapping link quiet."""
+"""The minimum number of seconds between warnings about one problem, so that a flapping link cannot flood the log."""
 LASTING_S: Final = 60.0
 """The duration in seconds after which a problem is logged regardless of `REPEAT_S`."""
 
 
 class UplinkProblem(Struct, frozen=True):
-    """The site cannot forward some or all of its backlog, which has `backlog` messages."""
+    """The site cannot forward some or all of its messages. `backlog` is the number of messages waiting."""
 
     error: str
     backlog: int
@@ -105,7 +105,7 @@ class Site:
     @classmethod
     @asynccontextmanager
     async def start(cls, program: Program, journal: Journal, services: Collection[str]) -> AsyncGenerator[Site]:
-        """Forward to the center until the `with` block exits. This method does not wait for a connection.
+        """Forward messages to the center until the `with` block exits. This method does not wait for a connection.
 
         Args:
             program: The program that runs the site's embedded broker and store.
@@ -160,7 +160,7 @@ class Site:
                 await anyio.sleep(context.timings.placement_poll_s)
 
     def problems(self) -> Iterator[tuple[object, str]]:
-        """Yield the current problems, each as a key that identifies the kind of problem, and a description."""
+        """Yield a `(key, description)` pair for each current problem. The key identifies the kind of problem."""
         if not self.center.bus.is_open:
             if (error := self.center.error) is not None:
                 yield type(error), f"cannot connect to the center ([uplink] url): {error}"
@@ -218,12 +218,12 @@ class ForwarderActor(Actor[Any]):
 
 
 class UplinkMonitor(Actor[Any]):
-    """The actor that drops messages beyond the disk budget, updates the heartbeats' report, and logs problems."""
+    """The actor that enforces the disk budget, updates the uplink report for heartbeats, and logs problems."""
 
     def __init__(self, site: Site) -> None:
         self._site = site
         self._logged: set[object] | None = None
-        """The problems that have been logged since the uplink was last healthy, or `None` until anything is logged."""
+        """The problems logged since the uplink was last healthy, or `None` if nothing has been logged yet."""
         self._warned_at: dict[object, float] = {}
         self._started_at: dict[object, float] = {}
         self._overflows = 0

@@ -24,7 +24,7 @@ async def lost_nodes(store: Store) -> list[str]:
 
 
 async def forget_nodes(store: Store, names: Collection[str]) -> list[str]:
-    """Forget those of the named nodes that are lost, and return their names. Raises `StoreError`."""
+    """Forget each named node that is lost, and return the names of the forgotten nodes. Raises `StoreError`."""
     lost = [name for name in await lost_nodes(store) if name in names]
     await store.nodes.forget(lost)
     return lost

@@ -34,7 +34,7 @@ NEAR: Final = 0.8
 OVERFLOW_WARNING: Final = timedelta(hours=1)
 """How long a site is reported after it last rejected or dropped a message."""
 NAMED_NODES: Final = 5
-"""The maximum number of lost nodes that a problem names."""
+"""The maximum number of lost nodes that are listed in a problem's description."""
 
 _LIVE_DATA: Final[dict[LiveKind, tuple[str, str]]] = {
     "flows": (

@@ -1,7 +1,7 @@
 """Supervise a service's background jobs, which are long-running coroutines or supervision trees.
 
-Each job has a dedicated root supervisor. The job therefore does not restart with a broker link, its failures count
-toward no other restart limit, and a slow start or stop delays no other job.
+Each job has a dedicated root supervisor. The job therefore does not restart with a broker link, its failures do not
+count toward other restart limits, and a slow start or stop does not delay other jobs.
 """
 
 from __future__ import annotations

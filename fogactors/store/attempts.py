@@ -21,7 +21,7 @@ UNCOUNTED: Final = -1
 In that case, the attempt is allowed to run.
 """
 LATE_START_S: Final = 300.0
-"""How long a start whose request timed out is assumed to be in transit, in seconds."""
+"""How long a `start_attempt` request that timed out is assumed to be in transit, in seconds."""
 
 
 @dataclass(slots=True, frozen=True)

@@ -5,7 +5,7 @@
 | `fog:nodes` | hash | The JSON of each node's last `NodeState`, by node name |
 
 Each process overwrites its node's record with every heartbeat, and the last writer deletes it when it stops gracefully.
-A record per process was rejected, because a worker that is restarted after a crash would leave its old record behind.
+Records are not kept per process, because a worker that restarts after a crash would leave its old record behind.
 
 The store never marks a node as lost. Readers derive that state from the record's age, so a node recovers with its next
 heartbeat, whether the node or the store was unavailable.

@@ -230,7 +230,7 @@ class ScheduleStore(Operations):
         return bool(await self.transport.run("write a schedule", _SWAP, keys, [schedule_id, revision, *content]))
 
     def listen(self, service: str) -> AbstractAsyncContextManager[Notifications]:
-        """Subscribe to the notifications that one of a service's schedules is new or has an earlier wake time."""
+        """Subscribe to the notifications sent when a service's schedule is added or gets an earlier wake time."""
         return self.transport.listen(_WAKE + service)
 
     async def upcoming(self, service: str, until: float, limit: int) -> list[tuple[float, str]]:

@@ -130,7 +130,7 @@ class AmqpChannel:
         self.connection.write(frame.marshal(method, self.number))
 
     def start_opening(self) -> None:
-        """Open the channel without waiting. The broker replies immediately, which measures the round trip."""
+        """Open the channel without waiting. The broker's immediate reply is used to measure the round trip."""
         loop, round_trip = self.connection.loop, self.connection.round_trip
         sent_at = loop.time()
         self.pipeline(commands.Channel.Open()).add_done_callback(lambda _: round_trip.record(sent_at, loop.time()))
@@ -160,7 +160,7 @@ class AmqpChannel:
         return future
 
     async def wait_reply(self, future: PendingReply, timeout: float = REPLY_TIMEOUT_S) -> Any:
-        """Return a pending reply. Raises `BusError` if the method failed."""
+        """Wait for a pending reply and return it. Raises `BusError` if the method failed."""
         timeout = self.connection.round_trip.extend(timeout)
         timer = start_timeout(self.connection.loop.time() + timeout, resolve, future, None)
         try:
@@ -303,7 +303,7 @@ class AmqpConnection(asyncio.Protocol):
         """Apply the negotiated limits. A value of 0 means no limit."""
         self.frame_max = self._reader.frame_max = frame_max or 131_072
         self._channel_max = channel_max or 65_535
-        self._set_tcp_timeouts(TCP_USER_TIMEOUT_MS)  # The login has measured the round trip.
+        self._set_tcp_timeouts(TCP_USER_TIMEOUT_MS)  # The round trip was measured during login.
         if heartbeat_s:
             self._heartbeat_tick(heartbeat_s / 2)
 

@@ -163,7 +163,8 @@ class Connector:
         While queues are electing new leaders after a node failure, a broker may accept a connection but not read from
         it. The stall lasts until the broker marks the failed node as down, which takes up to 14 s. Reconnecting avoids
         this wait, because a newer connection is served immediately. If the newer connection is also unresponsive, the
-        problem has a different cause, so that connection is not aborted. Neither is one whose upload is progressing.
+        problem has a different cause, so that connection is not aborted. A connection is also kept open while its
+        upload is making progress.
         """
         connection = upload.connection
 

@@ -32,7 +32,7 @@ class Checkpoint:
 
 
 class Upload(AmqpChannel):
-    """The writer of all messages on a connection, and the channel for its checkpoints. It is opened on first use.
+    """A connection's message writer, which is also its checkpoint channel. The channel is opened on first use.
 
     Attributes:
         last_checkpoint: The checkpoint that was written most recently.

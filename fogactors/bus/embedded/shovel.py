@@ -79,7 +79,7 @@ class Shovel:
 
 
 async def move(batch: Batch, send: Callable[[Batch], Awaitable[Errors]]) -> list[FogError]:
-    """Send a batch, remove the confirmed messages from their queue, and return the errors of the others.
+    """Send a batch, remove the confirmed messages from their queue, and return the errors for the other messages.
 
     The other messages return to their original positions, even if `send` raises an exception or is cancelled.
     """

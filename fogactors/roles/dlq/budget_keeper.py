@@ -43,7 +43,7 @@ class NodesMeasured(Struct, frozen=True):
 
 
 class LostNodesForgotten(Struct, frozen=True, kw_only=True):
-    """More than `limit` nodes were lost, so the `count` nodes with the oldest contact were forgotten."""
+    """More than `limit` nodes were lost, so the `count` least recently seen nodes were forgotten."""
 
     count: int
     limit: int

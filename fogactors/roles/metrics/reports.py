@@ -26,7 +26,7 @@ The limit is needed because any client can send reports, and each process adds a
 MAX_BUCKETS: Final = 50
 """The maximum number of histogram buckets in a report. Each bucket adds a time series."""
 MAX_SILENT_S: Final = 3600.0
-"""The maximum time in seconds for which a report's own interval can keep its process listed."""
+"""The maximum time in seconds that a process stays listed because it has a long report interval."""
 REPLACED: Final = 8
 """The number of previous incarnations to remember for each process, so that their late reports can be ignored."""
 

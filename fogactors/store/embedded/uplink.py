@@ -17,7 +17,7 @@ from fogactors.store import Store
 
 UPLINK: Final = b"UPLINK"
 DUPLICATE_OF: Final = "it has the same idempotency key as "
-"""The note in the local result of a duplicate task. The ID of the task that holds the key follows."""
+"""The prefix of the note in a duplicate task's local result. It is followed by the ID of the key's holder."""
 
 
 class IsForwarded(Struct, tag=True):
@@ -44,7 +44,7 @@ class Publish(Struct, tag=True):
 
 
 class PrepareQueue(Struct, tag=True):
-    """A request to have the central queue for a size class or label created."""
+    """A request to create the central queue for a size class or label."""
 
     queue: str
 

@@ -1,6 +1,6 @@
 """The clients that a program at an edge site uses for a service that runs at the center.
 
-Tasks are published to the site's broker, where they join the backlog. Everything else goes through the relay.
+Tasks are published to the site's broker, where they join the backlog. All other operations use the relay.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ async def is_forwarded(store: Store, routes: TaskRoutes) -> bool:
         return store.transport.is_embedded and await ask_relay(store, IsForwarded(routes.queues[0]))
     except StoreUnreachable:
         raise
-    except StoreError:  # A store without an uplink does not know the command.
+    except StoreError:  # A store without an uplink does not support the command.
         return False
 
 
@@ -86,7 +86,7 @@ class _RelayTransport(Transport):
 
 
 class CentralStore(Store):
-    """The central store, with the addition of the local results of tasks that never left the site."""
+    """A client for the central store that also returns the local results of tasks that never left the site."""
 
     def __init__(self, local: Store) -> None:
         super().__init__(_RelayTransport(local))
@@ -137,7 +137,7 @@ class _CentralTracker(Tracker):
 
 
 class SiteTracker(Tracker):
-    """A tracker for callers that have only a task's ID, and so cannot know whether an edge site has forwarded it."""
+    """A tracker for callers that have only a task's ID, and cannot know whether an edge site has forwarded it."""
 
     async def cancel(self, task_id: str, *, name: str = "", wait_s: float = COMMAND_WAIT_S) -> Cancellation:
         local = await super().cancel(task_id, name=name, wait_s=wait_s)
@@ -157,9 +157,9 @@ class SiteTracker(Tracker):
 
 
 class SiteSubmitter(Submitter):
-    """A submitter that needs only the site to submit a task, and asks the center for everything else.
+    """A submitter that publishes tasks to the site's broker, and relays all other operations to the center.
 
-    The arguments are those of `Submitter`, with the site's broker and store.
+    The arguments are the same as for `Submitter`. Pass the site's broker and store.
     """
 
     def __init__(self, bus: Bus, store: Store, tiers: Tiers, **options: Any) -> None:
@@ -216,9 +216,9 @@ class SiteSubmitter(Submitter):
             ) from None
 
     async def _follow_clock_step(self, task: TaskMessage) -> None:
-        """Correct a new task's times if the site's clock has been set since this client last read it."""
+        """Correct a new task's timestamps if the site's clock has been set since this client last read it."""
         if not self._store.transport.is_local:
-            with suppress(StoreError):  # If the site is unreachable, the publish reports it.
+            with suppress(StoreError):  # If the site is unreachable, publishing raises the error.
                 await self._store.read_clock()
         if abs((step := self._now() - task.created).total_seconds()) >= SKEW_WARNING_S:
             task.created += step

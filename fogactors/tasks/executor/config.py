@@ -37,7 +37,7 @@ class ExecutorConfig:
     labels: tuple[str, ...] = ()
     """The worker's labels. The name of its node is always a label too."""
     pinned: tuple[str, ...] = ()
-    """The placements to consume from the start. If there are any, the worker takes only tasks that have its labels."""
+    """The placements to consume from at startup. If set, the worker takes only tasks that have its labels."""
     runs_everything: bool = False
     """Ignore the labels and resource requirements of tasks. Set this if the system can have only one worker."""
     lookahead: int | None = None

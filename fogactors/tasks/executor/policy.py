@@ -33,10 +33,10 @@ STARVED_UTILIZATION: Final = 0.35
 MIN_UTILIZATION: Final = 0.025
 """The lowest utilization used to extrapolate throughput. It limits the lookahead to two seconds' worth of tasks."""
 REFILL_ROUND_TRIPS: Final = 4
-"""The round trips that a remote worker allows between finishing a task and receiving its replacement.
+"""The number of round trips that a remote worker allows between finishing a task and receiving its replacement.
 
 The result waits for the previous batch, the store records it, and the acknowledgment triggers a delivery. The fourth
-round trip is a margin.
+round trip is a safety margin.
 """
 FULL_UTILIZATION: Final = 0.9
 """The utilization above which a remote worker would not benefit from a higher prefetch."""
