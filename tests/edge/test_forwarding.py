@@ -14,13 +14,14 @@ from fogactors.edge.backlog import ClockSteps
 from fogactors.edge.forwarder import MIN_WINDOW, TARGET_DELAY_S, Window
 from fogactors.edge.site import UplinkProblem
 from fogactors.errors import QueueFull, TaskExpired, TaskFailed
-from fogactors.messages import TaskMessage
+from fogactors.messages import DeadLetter, TaskMessage
 from fogactors.runtime.connect import create_submitter, routes_of
 from fogactors.store.clock import Clock, clock_of
 from fogactors.store.connect import embedded_store
 from fogactors.store.results import result_key
-from fogactors.wire.codec import encode
-from fogactors.wire.topology import EVENTS, TASK_QUEUES, Binding, Queue, Topology, work_policy
+from fogactors.tasks.deadletter import replay_of
+from fogactors.wire.codec import decode, encode
+from fogactors.wire.topology import DLQ_STREAM, EVENTS, TASK_QUEUES, Binding, Queue, Topology, work_policy
 from tests.edge.network import Network
 from tests.support.errors import Mentions, raises
 from tests.support.polling import TIMEOUT_S, eventually
@@ -150,6 +151,19 @@ async def test_task_too_large_for_center_fails_at_site(tmp_path, monkeypatch):
         with raises(TaskFailed, "MessageTooLarge"):
             await large.result(TIMEOUT_S)
         assert [task.id for task in net.queued()] == [small]
+
+
+async def test_replayed_dead_letter_is_forwarded(tmp_path, monkeypatch):
+    async with Network.open(tmp_path, online=False) as net, net.worker(), net.running_site() as site:
+        handle, clients = await net.echo.submit("x" * 50_000), site.program.clients
+        with monkeypatch.context() as patch:
+            patch.setattr("fogactors.bus.embedded.server.channel.BODY_MAX", 10_000)
+            await net.drain()
+        await eventually(lambda: clients.store.dlq.get(handle.id))
+        replay = replay_of(decode(site.backlog.broker.read(DLQ_STREAM)[0].body, DeadLetter))
+        await clients.bus.publish(replay.exchange, replay.key, replay.message)
+        await eventually(lambda: net.center.clients.store.result(handle.id))
+        assert await handle.result(TIMEOUT_S) == "x" * 50_000
 
 
 async def test_flapping_link_is_logged_once(tmp_path):
