@@ -16,7 +16,7 @@ from fogactors.store.client import Store
 from fogactors.store.clock import Clock
 from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.store.embedded.local import LocalTransport
-from fogactors.store.idempotency import Claim
+from fogactors.store.idempotency import Claim, KeyRequest
 from fogactors.store.results import CANCEL_KEEP_S, RESULT_TTL_S, Recorded
 from fogactors.store.statuses import StatusStore, StatusUpdate
 from fogactors.timings import DEFAULT_TIMINGS, Timings
@@ -119,5 +119,5 @@ class Storeless(Store):
     ) -> TaskResult:
         raise ConfigError(f"{self._name}: cannot cancel a task because {NO_STORE}")
 
-    async def claim(self, key: str, task_id: str, *, ttl_s: float) -> Claim:
+    async def claim_many(self, requests: Sequence[KeyRequest]) -> list[Claim]:
         raise ConfigError(f"{self._name}: cannot use idempotency_key because {NO_STORE}")
