@@ -145,6 +145,7 @@ FEATURES = [
         call("budget.trim"),
         call("record_new", st.lists(result, max_size=3), registered=st.lists(result, max_size=1), ttl_s=seconds),
         call("result", task),
+        call("delete_result", task),
         call("finished", st.lists(task, max_size=2)),
         call("expired", st.lists(task, max_size=2), one(0, 1)),
         call("cancel", results(task, "cancelled"), ttl_s=seconds, keep_s=seconds),
