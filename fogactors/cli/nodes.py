@@ -58,6 +58,7 @@ async def _list(json: bool) -> int:
 async def forget(
     names: Annotated[list[str] | None, typer.Argument(metavar="[NODE]...", help="The names of lost nodes.")] = None,
     everything: Annotated[bool, typer.Option("--all", help="Forget all lost nodes.")] = False,
+    json: Json = False,
 ) -> int:
     """Stop reporting lost nodes or sites.
 
@@ -67,7 +68,10 @@ async def forget(
     async with connect(remote_settings(), "nodes") as clients:
         store = await clients.open_store()
         forgotten = await forget_nodes(store, names or await lost_nodes(store))
-    print_line(f"forgot {count_of(len(forgotten), 'lost node')}")
+    if json:
+        print_json({"forgotten": forgotten})
+    else:
+        print_line(f"forgot {count_of(len(forgotten), 'lost node')}")
     skipped = [name for name in names or () if name not in forgotten]
     for name in skipped:
         print_stderr(f"{name} is not a lost node; see `fogactors nodes`")
