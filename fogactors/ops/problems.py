@@ -305,10 +305,10 @@ def _check_uplinks(snapshot: SystemStatus) -> Iterator[Problem]:
             yield Problem(
                 "uplink_paused" if uplink.is_connected else "uplink_offline",
                 f"the uplink of {node.name} is {condition}{f': {uplink.error}' if uplink.error else ''}",
-                f"Messages for the center wait on the site's disk (backlog: {backlog_text(uplink)}).",
-                f"check the log on {node.name} and fix the cause; forwarding resumes automatically",
+                f"The affected messages stay queued (backlog: {backlog_text(uplink)}).",
+                f"if this persists, check the log on {node.name}; forwarding resumes automatically",
             )
-        fix = f"restore the uplink, submit fewer messages, or raise [uplink] budget_mb on {node.name}"
+        fix = f"submit fewer messages while offline, or raise [uplink] budget_mb on {node.name}"
         if uplink.limit and uplink.size >= NEAR * uplink.limit:
             yield Problem(
                 "uplink_nearly_full",
@@ -380,7 +380,16 @@ def _check_placements(snapshot: SystemStatus) -> Iterator[Problem]:
     for queue in _unserved_queues(snapshot):
         if (placed := placement_of(queue.name, snapshot.tiers)) and _lacks_eligible_worker(queue, snapshot):
             waiting[placed] += queue.ready
+    sites = {node.name for node in snapshot.nodes or () if node.uplink and condition_of(node) != "up"}
     for (service, placement), count in waiting.items():
+        if placement.label in sites:  # Starting a worker with this label would run the tasks on the wrong machine.
+            yield Problem(
+                "no_eligible_worker",
+                f"{count_of(count, 'task')} of {service} {_are(count)} waiting for the site {placement.label}",
+                "The tasks stay queued until the site reconnects.",
+                f"run `fogactors status` on {placement.label}",
+            )
+            continue
         needs = [f"the label {placement.label}"] if placement.label else []
         if placement.least:
             needs.append(f"at least {_describe(placement.least)}")

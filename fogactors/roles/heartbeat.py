@@ -155,8 +155,8 @@ class _HeartbeatThread:
             # Send a heartbeat as soon as the node's capacity is known, and whenever its problems change.
             problems = [load.quarantined + load.stuck for load in self.loads]
             if (uplink := self._context.uplink.report) is not None:
-                # A local heartbeat causes no network traffic, so it is also updated when the backlog size changes.
-                backlog = str(uplink.messages) if self._context.store.transport.is_local else ""
+                # A local heartbeat causes no network traffic, so it is also updated whenever the report changes.
+                backlog = str(uplink) if self._context.store.transport.is_local else ""
                 problems.append((str(uplink.is_connected), uplink.error, backlog))
             if problems and problems != reported:
                 next_beat, reported = now, problems

@@ -212,7 +212,8 @@ class SiteSubmitter(Submitter):
         except QueueFull as error:
             text = f"the site cannot store task {task.name} for the center: {error}"
             raise QueueFull(
-                f"{text}; `fogactors status` shows the backlog and disk errors", unsent=error.unsent
+                f"{text}; run `fogactors status` to check the disk and the backlog ([uplink] budget_mb)",
+                unsent=error.unsent,
             ) from None
 
     async def _follow_clock_step(self, task: TaskMessage) -> None:
