@@ -143,6 +143,8 @@ async def survive_outage(edge: Edge, offline_s: float, flaps: int, flap_s: float
             outcomes[task_id] = bytes((await store.result(task_id)).value)
         return len(outcomes) == len(confirmed)
 
+    # If Redis is slow to reply, the worker leaves its results in the broker, and only a reaper records them.
+    await edge.fog.role("dlq-reaper", services=edge.center)
     first = await edge.start_site()
     async with open_store(edge.center) as store, record.service:
         async with background(submit):
