@@ -331,6 +331,7 @@ class Heartbeat(Struct, kw_only=True, omit_defaults=True):
         instance: A random ID that distinguishes workers with the same node and role. It is empty for other processes.
         uplink: The state of the uplink, if the process runs an edge site.
         interval_s: The time in seconds until the next heartbeat is due, or 0 in older versions.
+        failing_jobs: The background jobs that keep failing.
     """
 
     schema: str = _schema("beat/1")
@@ -357,6 +358,7 @@ class Heartbeat(Struct, kw_only=True, omit_defaults=True):
     instance: Text = ""
     uplink: UplinkReport | None = None
     interval_s: Seconds = 0.0
+    failing_jobs: tuple[Text, ...] = ()
 
 
 class NodeState(Struct, kw_only=True, omit_defaults=True, frozen=True):

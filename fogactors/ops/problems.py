@@ -89,6 +89,7 @@ def problems_of(snapshot: SystemStatus) -> list[Problem]:
         _check_workers,
         _check_placements,
         _check_threads,
+        _check_jobs,
         _check_queues,
         _check_schedules,
         _check_reaper,
@@ -427,6 +428,17 @@ def _check_threads(snapshot: SystemStatus) -> Iterator[Problem]:
                 "These tasks timed out or were cancelled, but their threads cannot be stopped. They keep their "
                 "permits, their schedules start no new runs, and their other runs may have to wait.",
                 "restart the process; add timeouts to the tasks' blocking calls, or define them with process=True",
+            )
+
+
+def _check_jobs(snapshot: SystemStatus) -> Iterator[Problem]:
+    for beat in snapshot.processes or ():
+        for job in beat.failing_jobs:
+            yield Problem(
+                "job_failing",
+                f"the background job {job} keeps failing on {beat.node}",
+                "The worker restarts it with increasing delays.",
+                f"search the log on {beat.node} for background-{job}, and fix the cause",
             )
 
 

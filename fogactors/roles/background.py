@@ -7,13 +7,24 @@ count toward other restart limits, and a slow start or stop does not delay other
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final
 
 import anyio
 
-from fogactors.core import Actor, ActorSystem, Backoff, ChildSpec, Exit, Intensity, StopRequested, SupervisorSpec
+from fogactors.core import (
+    Actor,
+    ActorSystem,
+    Backoff,
+    ChildSpec,
+    Exit,
+    Intensity,
+    StopRequested,
+    SupervisorPaused,
+    SupervisorSpec,
+)
 from fogactors.core.scopes import move_on_when
 from fogactors.errors import ActorDead
 
@@ -56,6 +67,22 @@ class CoroutineActor(Actor[Any]):
             raise
         except BaseException as error:  # A `SystemExit` that escaped from this task would stop the event loop.
             self._error = error
+
+
+class FailingJobs:
+    """A record of the jobs that have failed at least twice in a row, and have not yet recovered."""
+
+    def __init__(self) -> None:
+        self._until: dict[str, float] = {}
+
+    def on_paused(self, event: object) -> None:
+        if isinstance(event, SupervisorPaused) and event.path.startswith(_PREFIX) and event.pauses > 1:
+            name = event.path.removeprefix(_PREFIX).partition("/")[0]
+            self._until = self._until | {name: time.monotonic() + event.delay_s + _ALWAYS_PAUSE.period_s}
+
+    def names(self) -> tuple[str, ...]:
+        """Return the names of the failing jobs. This method is thread-safe."""
+        return tuple(name for name, until in self._until.items() if time.monotonic() < until)
 
 
 def tree(name: str, job: ChildSpec | SupervisorSpec, backoff: Backoff) -> SupervisorSpec:

@@ -25,9 +25,10 @@ import psutil
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fogactors.core import Actor, ChildSpec, Exit, StopRequested, SupervisorSpec
+from fogactors.core import Actor, ChildSpec, Exit, StopRequested, SupervisorPaused, SupervisorSpec
 from fogactors.errors import ActorError, StoreError
 from fogactors.messages import Heartbeat, UplinkReport
+from fogactors.roles.background import FailingJobs
 from fogactors.roles.base import RoleContext
 from fogactors.roles.metrics.loads import loads_of
 from fogactors.store.clock import SKEW_WARNING_S, skew_text
@@ -112,6 +113,7 @@ class _HeartbeatThread:
         # Do not subclass Thread: new Python versions add private attributes to it, such as `_context` in 3.14.
         self.thread = threading.Thread(target=self._run, name="fogactors heartbeat", daemon=True)
         self.loads: list[Load] = []
+        self.failing_jobs = FailingJobs()
         self.last_tick = time.monotonic()
         self.stopped = threading.Event()
         self.is_leaving = False
@@ -158,6 +160,8 @@ class _HeartbeatThread:
                 # A local heartbeat causes no network traffic, so it is also updated whenever the report changes.
                 backlog = str(uplink) if self._context.store.transport.is_local else ""
                 problems.append((str(uplink.is_connected), uplink.error, backlog))
+            if jobs := self.failing_jobs.names():
+                problems.append(jobs)
             if problems and problems != reported:
                 next_beat, reported = now, problems
             if now >= next_beat and silent_s < config.loop_dead_s:
@@ -170,7 +174,7 @@ class _HeartbeatThread:
         """Write a heartbeat. Return whether that succeeded."""
         node, ttl_s = self._context.node, self._context.heartbeat.ttl_s
         beat = Heartbeat(node=node, role=self._context.process, at=self._clock.now(), lag_s=round(lag_s, 3))
-        beat.interval_s = self._context.heartbeat.interval_s
+        beat.interval_s, beat.failing_jobs = self._context.heartbeat.interval_s, self.failing_jobs.names()
         beat.services, beat.labels = self._context.services, self._context.labels
         beat.instance, beat.uplink = self._context.instance, self._context.uplink.report
         if loads := self.loads:
@@ -265,6 +269,9 @@ class HeartbeatActor(Actor[Any]):
                 loop.call_soon_threadsafe(self.ctx.emit, event)
 
         self._heartbeat = _HeartbeatThread(self._context, loop, emit)
+        self._unsubscribe = self.ctx.system.events.subscribe(
+            self._heartbeat.failing_jobs.on_paused, lambda kind: kind is SupervisorPaused
+        )
         self._heartbeat.thread.start()
 
     async def run(self) -> None:
@@ -303,6 +310,7 @@ class HeartbeatActor(Actor[Any]):
             unsubscribe()
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
+        self._unsubscribe()
         # After a crash, leave the last heartbeat to expire, so that other processes can detect the crash.
         self._heartbeat.is_leaving = self.ctx.stop_requested
         self._heartbeat.stopped.set()

@@ -15,7 +15,10 @@ from fogactors import Actor, ActorSystem, ChildSpec, Event, Service, SupervisorS
 from fogactors.core import ActorExited, SupervisorPaused
 from fogactors.errors import ConfigError
 from fogactors.roles.background import CoroutineActor
+from fogactors.store.connect import local_store
 from fogactors.testing import eventually
+from tests.ops.test_problems import told
+from tests.support.errors import Mentions
 
 pytestmark = pytest.mark.asyncio
 
@@ -228,3 +231,15 @@ async def test_duplicate_job_name_is_rejected(shop):
     with pytest.raises(ConfigError) as raised:
         shop.background(anyio.sleep_forever)
     assert raised.value.code == "duplicate"
+
+
+async def test_status_reports_job_that_keeps_failing(shop):
+    @shop.background
+    async def watch() -> None:
+        raise OSError("no camera")
+
+    async def is_reported() -> bool:
+        return Mentions("job_failing", "shop.watch") in told(processes=await local_store(system.store).heartbeats())
+
+    async with shop.testing(roles=("heartbeat",)) as system:
+        await eventually(is_reported, "the problem", WAIT_S)
