@@ -114,7 +114,8 @@ def remember(service: str, url: str) -> None:
 def _not_running(link: Path, service: str = "") -> str:
     """Return the error message for a link whose instance is stopped."""
     where = f" in {project}" if (project := _project_of(link)) else ""
-    subject, command = (f"service {service}", f"forget {service}") if service else ("this project", "forget")
+    subject = f"service {service}" if service else "this project"
+    command = f"forget {service}" if link.name == service else "forget"
     return (
         f"{subject} uses `fogactors up`, which is not running (data directory: {_target(link).parent}); "
         f"start it{where}, or run `fogactors {command}` in the project to stop using it"
@@ -204,10 +205,15 @@ def forget(service: str = "") -> list[Path]:
     """Remove all links to the instance of a service, or of the current project. Return the removed links.
 
     Raises:
-        ConfigError: The instance is running, or a link cannot be removed.
+        ConfigError: The service is unknown, the instance is running, or a link cannot be removed.
     """
     if (found := find(service)) is None:
         return []
+    if service and found.name != service:
+        raise ConfigError(
+            f"no service named {service} has used `fogactors up`; omit the name to forget this project's instance, "
+            "or run `fogactors nodes forget` to forget a lost node"
+        )
     if running := running_instance(found):
         raise ConfigError(f"`fogactors up` is still running as process {running.pid}; stop it first", code="in_use")
     directories = {*_project_directories(Path()), *_link_directories(_target(Path(_project_of(found))))}

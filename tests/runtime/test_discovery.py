@@ -219,6 +219,12 @@ def test_client_uses_in_memory_broker_after_its_instance_is_forgotten(home: Path
     assert client_url(home / "shop") == "memory://"
 
 
+def test_forget_rejects_unknown_service(home: Path):
+    stopped_instance(home / "shop", "shop")
+    with chdir(home / "shop"), raises(ConfigError, "north", "nodes forget"):
+        discovery.forget("north")
+
+
 def test_running_instance_cannot_be_forgotten(home: Path):
     with instance(home / "shop", "shop"), raises(ConfigError, code="in_use"):
         discovery.forget()
