@@ -65,7 +65,7 @@ class Reports:
             number of series.
         queues: The queue names allowed in reports.
         silent_s: The number of seconds without a report after which a process is considered stopped. A process that
-            reports less often is given three of its own intervals.
+            reports less often is allowed three times its report interval.
         clock: Returns the current time in seconds.
     """
 

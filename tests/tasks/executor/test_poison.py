@@ -189,7 +189,7 @@ async def register_elsewhere(system, handle):
 
 
 @virtual
-async def test_copy_omits_registration_that_is_about_to_be_released():
+async def test_republish_waits_for_pending_release():
     async with fog() as system:
         handle = await submit_with_failed_deliveries(system, RECYCLE_AFTER)
         release = await register_elsewhere(system, handle)
