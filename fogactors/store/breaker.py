@@ -12,6 +12,7 @@ import anyio
 from fogactors.errors import StoreError, StoreUnavailable, WireError
 from fogactors.latency import RoundTrip
 from fogactors.store.budget import Backpressure
+from fogactors.store.timeouts import RequestTimeout
 
 T = TypeVar("T")
 
@@ -29,8 +30,8 @@ def is_corrupt(error: Exception) -> bool:
 
 
 async def within(timeout_s: float, call: Awaitable[T]) -> T:
-    """Await a store call. Raises `StoreUnavailable` after `timeout_s` seconds."""
-    with anyio.move_on_after(timeout_s):  # `fail_after` is twice as slow.
+    """Await a store call. Raises `StoreUnavailable` after `timeout_s` seconds without progress."""
+    with RequestTimeout(timeout_s):
         return await call
     raise StoreUnavailable(f"the store did not reply within {timeout_s:g} s")
 

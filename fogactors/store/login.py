@@ -1,4 +1,4 @@
-"""The handshake of a Redis connection.
+"""The handshake of a Redis connection, and the tracking of its transfers.
 
 The connection's name only helps with debugging, but the `client_name` option of redis-py fails the connection if the
 server has renamed or denied `CLIENT`. The handshakes in this module ignore that error.
@@ -6,8 +6,9 @@ server has renamed or denied `CLIENT`. The handshakes in this module ignore that
 
 from __future__ import annotations
 
+import asyncio
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any
 
@@ -16,6 +17,7 @@ from redis.asyncio import ConnectionPool
 from redis.exceptions import ResponseError
 
 from fogactors.latency import RoundTrip
+from fogactors.store.timeouts import SEGMENT_BYTES, RequestTimeout, current_timeout, upload_s
 from fogactors.timings import METERED_IDLE_S, Timings
 
 
@@ -34,6 +36,7 @@ class NamedPool(ConnectionPool):
         connection: Any = super().make_connection()
         _set_default_user(connection)
         connection.register_connect_callback(self._set_name)
+        connection.transfers = _Transfers(connection, self._round_trip)
         return connection
 
     async def _set_name(self, connection: Any) -> None:
@@ -43,6 +46,41 @@ class NamedPool(ConnectionPool):
             await connection.read_response()
         # On a slow link, the first request may time out. This measurement extends the timeout of the next one.
         self._round_trip.record(sent_at, anyio.current_time())
+
+
+class _Transfers:
+    """An observer that extends the timeouts of a connection's request while its data is in transit.
+
+    redis-py has no hook for a partial reply, so this class wraps the connection's stream reader.
+    """
+
+    def __init__(self, connection: Any, round_trip: RoundTrip) -> None:
+        self._round_trip = round_trip
+        self._timeout: RequestTimeout | None = None
+        self._parts = 0
+        self._send = connection.send_packed_command
+        connection.send_packed_command = self._send_request
+        connection.register_connect_callback(self._watch_replies)
+
+    async def _send_request(self, command: Iterable[bytes], check_health: bool = True) -> None:
+        parts = list(command)
+        self._timeout, self._parts = current_timeout(), 0
+        if self._timeout and (delay_s := upload_s(sum(map(len, parts)), self._round_trip.seconds)):
+            self._timeout.restart(delay_s)
+        await self._send(parts, check_health)
+
+    def _watch_replies(self, connection: Any) -> None:
+        reader: asyncio.StreamReader = connection._reader
+        feed = reader.feed_data
+
+        def feed_data(data: Any) -> None:
+            # A short first part is a complete reply. It must not extend a timeout that covers several requests.
+            if self._timeout and (self._parts or len(data) >= SEGMENT_BYTES):
+                self._timeout.restart()
+            self._parts += 1
+            feed(data)
+
+        reader.feed_data = feed_data
 
 
 def blocking_login(name: str) -> Callable[[Any], None]:

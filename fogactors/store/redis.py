@@ -47,6 +47,7 @@ from fogactors.store.mismatch import is_open_sentinel, tls_mismatch
 from fogactors.store.outage import monitor_of
 from fogactors.store.replication import Replication
 from fogactors.store.sentinel import Discovery, isolate_lookups
+from fogactors.store.timeouts import RequestTimeout
 from fogactors.store.transport import Argument, BlockingTransport, LuaScript, Notifications, Transport
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.url import RedisUrl, parse_redis_url
@@ -269,7 +270,7 @@ class RedisTransport(Transport):
     def _client_at(self, address: str) -> Any:
         """Return the client for a server, as `Any` because redis-py's type hints mix synchronous and async replies."""
         if address not in self._clients:
-            options = _options(AsyncRetry, self._timings)
+            options = _options(AsyncRetry, self._timings) | {"socket_timeout": None}  # See `_request_timeout`.
             url = self._url.of_server(address)
             pool = NamedPool.from_url(url, name=self._name, round_trip=self.round_trip, **options)  # pyright: ignore[reportUnknownMemberType]
             if self._discovery:
@@ -361,11 +362,10 @@ async def _next(pubsub: PubSub) -> dict[str, Any] | None:
 
 
 async def _wait_subscribed(pubsub: PubSub) -> None:
-    with anyio.fail_after(REPLY_TIMEOUT_S):
-        while True:
-            message = await _next(pubsub)
-            if message is not None and message["type"] == "subscribe":
-                return
+    while True:
+        message = await _next(pubsub)
+        if message is not None and message["type"] == "subscribe":
+            return
 
 
 def _options(retry: type[AsyncRetry | Retry], timings: Timings) -> dict[str, Any]:
@@ -417,11 +417,10 @@ def _translated(operation: str) -> Generator[None]:
 
 @contextmanager
 def _request_timeout(operation: str, timeout_s: float = CALL_TIMEOUT_S) -> Generator[None]:
-    try:
-        with anyio.fail_after(timeout_s):
-            yield
-    except TimeoutError:
-        raise StoreUnreachable(f"{operation}: Redis did not reply within {timeout_s:g} s") from None
+    with RequestTimeout(timeout_s) as scope:
+        yield
+    if scope.cancelled_caught:
+        raise StoreUnreachable(f"{operation}: Redis did not reply within {timeout_s:g} s")
 
 
 @contextmanager

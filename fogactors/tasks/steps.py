@@ -28,6 +28,7 @@ from fogactors.errors import (
     TaskDefinitionError,
     TaskResultError,
 )
+from fogactors.store.timeouts import RequestTimeout
 from fogactors.tasks import slot
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.process import is_worker_process
@@ -134,7 +135,7 @@ async def _with_retry(name: str, timings: Timings, call: Callable[[], Awaitable[
 
 async def _retry(name: str, wait_s: float, call: Callable[[], Awaitable[T]]) -> T:
     reason = "no reply"
-    with anyio.move_on_after(wait_s):
+    with RequestTimeout(wait_s):
         while True:
             try:
                 return await call()

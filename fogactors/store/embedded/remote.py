@@ -6,6 +6,7 @@ import asyncio
 import socket
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from itertools import count
 from typing import Any, Final, cast
 
@@ -14,6 +15,7 @@ from msgspec import DecodeError
 
 from fogactors.bus.hosts import Hosts, parse_hosts
 from fogactors.errors import MessageTooLarge, StoreFull, StoreRejected, StoreUnavailable, StoreUnreachable
+from fogactors.latency import RoundTrip
 from fogactors.store.clock import clock_of
 from fogactors.store.embedded.inbox import Inbox
 from fogactors.store.embedded.protocol import (
@@ -27,9 +29,12 @@ from fogactors.store.embedded.protocol import (
     to_bytes,
 )
 from fogactors.store.outage import OutageMonitor, monitor_of
+from fogactors.store.timeouts import SEGMENT_BYTES, RequestTimeout, current_timeout, upload_s
 from fogactors.store.transport import Argument, BlockingTransport, Notifications, Transport
 
 REPLY_TIMEOUT_S: Final = 5.0
+RESTART_INTERVAL_S: Final = 0.1
+"""The minimum time between restarts of the timeouts, because a busy connection has thousands of pending requests."""
 
 
 class RemoteTransport(Transport):
@@ -94,10 +99,12 @@ class RemoteTransport(Transport):
             raise _unreachable(operation, error) from error
 
     async def _log_in(self, operation: str) -> _StoreClientProtocol:
-        connection = _StoreClientProtocol(self._hosts)
+        connection = _StoreClientProtocol(self._hosts, self.round_trip)
         await asyncio.get_running_loop().create_connection(lambda: connection, *self._hosts.hosts[0])
         try:
+            sent_at = anyio.current_time()
             reply = await connection.send(0, _login(self._hosts))
+            self.round_trip.record(sent_at, anyio.current_time())
             _values(operation, reply, is_lost=reply is connection.failure)
             self.check_open(operation)
         except BaseException:
@@ -106,10 +113,19 @@ class RemoteTransport(Transport):
         return connection
 
 
+@dataclass(slots=True)
+class _Pending:
+    """A request that awaits its reply, with the connection's timer and the caller's timeout."""
+
+    future: asyncio.Future[StoreReply]
+    timer: asyncio.TimerHandle
+    timeout: RequestTimeout | None
+
+
 class _StoreClientProtocol(asyncio.Protocol):
     """A connection that matches replies to requests. After the connection closes, `failure` holds the reason."""
 
-    def __init__(self, hosts: Hosts) -> None:
+    def __init__(self, hosts: Hosts, round_trip: RoundTrip) -> None:
         self.inboxes: set[Inbox] = set()
         self.failure: StoreReply | None = None
         self._hosts = hosts
@@ -117,7 +133,11 @@ class _StoreClientProtocol(asyncio.Protocol):
         self._transport: asyncio.Transport
         self._buffer = bytearray()
         self._ids = count(1)
-        self._pending: dict[int, tuple[asyncio.Future[StoreReply], asyncio.TimerHandle]] = {}
+        self._pending: dict[int, _Pending] = {}
+        self._round_trip = round_trip
+        self._restart_at = 0.0
+        self._uploads: dict[int, float] = {}
+        """The time allowed for sending each large pending request. Later requests wait for these."""
 
     def request(
         self, commands: list[list[bytes]], *, durable: bool, channels: list[str] | None = None
@@ -136,13 +156,29 @@ class _StoreClientProtocol(asyncio.Protocol):
         if self.failure:
             future.set_result(self.failure)
             return future
-        # The timer keeps running if the caller is cancelled, so that a dead connection is replaced even if all callers
-        # use shorter timeouts.
-        timer = self._loop.call_later(REPLY_TIMEOUT_S, self.abort, f"no reply within {REPLY_TIMEOUT_S:g} s")
-        self._pending[request_id] = future, timer
+        if len(data) >= SEGMENT_BYTES:
+            self._uploads[request_id] = upload_s(len(data), self._round_trip.seconds)
+        delay_s, timeout = sum(self._uploads.values()), current_timeout()
+        self._pending[request_id] = _Pending(future, self._start_timer(delay_s), timeout)
+        if timeout and delay_s:
+            timeout.restart(delay_s)
         if not self._transport.is_closing():
             self._transport.write(data)
         return future
+
+    def _start_timer(self, delay_s: float) -> asyncio.TimerHandle:
+        # The timer keeps running if the caller is cancelled, so that a dead connection is replaced even if all callers
+        # use shorter timeouts.
+        return self._loop.call_later(delay_s + REPLY_TIMEOUT_S, self.abort, f"no reply within {REPLY_TIMEOUT_S:g} s")
+
+    def _restart_timeouts(self) -> None:
+        self._restart_at = self._loop.time() + RESTART_INTERVAL_S
+        delay_s = sum(self._uploads.values())
+        for pending in self._pending.values():
+            pending.timer.cancel()
+            pending.timer = self._start_timer(delay_s)
+            if pending.timeout:
+                pending.timeout.restart()
 
     def abort(self, reason: str, *, is_rejected: bool = False) -> None:
         self.failure = self.failure or StoreReply(0, error=reason, is_rejected=is_rejected)
@@ -173,12 +209,15 @@ class _StoreClientProtocol(asyncio.Protocol):
             else:
                 for inbox in self.inboxes:
                     inbox.put(message.channel, message.payload)
+        if self._buffer and self._loop.time() >= self._restart_at:  # All replies wait for the one that is arriving.
+            self._restart_timeouts()
 
     def _resolve(self, request_id: int, reply: StoreReply) -> None:
-        future, timer = self._pending.pop(request_id)
-        timer.cancel()
-        if not future.done():
-            future.set_result(reply)
+        pending = self._pending.pop(request_id)
+        self._uploads.pop(request_id, None)
+        pending.timer.cancel()
+        if not pending.future.done():
+            pending.future.set_result(reply)
 
 
 class _BlockingConnection:
