@@ -128,10 +128,11 @@ class Sender:
             outbound.change("wait_s", min(content.wait_s, max(0.0, (due - clock.now()).total_seconds())))
 
     async def _skip_cancelled(self, outgoing: Sequence[Outbound]) -> None:
-        store, tasks = self.local.store, {task.id: each for each, task in _tasks(outgoing)}
-        for task_id in await store.finished(list(tasks)):
-            if (result := await store.result(task_id)) is not None and result.state == "cancelled":
-                tasks[task_id].is_needed = False
+        store, tasks = self.local.store, _tasks(outgoing)
+        results = [await store.result(task_id) for task_id in await store.finished([task.id for _, task in tasks])]
+        cancelled = {result.task_id for result in results if result is not None and result.state == "cancelled"}
+        for each, task in tasks:  # A batch can contain several copies of a task.
+            each.is_needed &= task.id not in cancelled
 
     async def _skip_finished(self, resent: Sequence[Outbound]) -> None:
         """Prevent a second outcome for tasks that may have reached the center without being confirmed.

@@ -9,6 +9,7 @@ from fogactors import chain, gather
 from fogactors.errors import BusUnavailable, NoSuchService, RemoteError, ResultTimeout, StoreUnavailable, TaskCancelled
 from fogactors.messaging import TaskQueue
 from fogactors.tasks.client.site import SiteTracker
+from fogactors.wire.topology import TASK_QUEUES
 from tests.edge.network import Network
 from tests.support.errors import raises
 from tests.support.polling import TIMEOUT_S, eventually
@@ -78,6 +79,18 @@ async def test_cancel_by_id_reaches_forwarded_and_waiting_tasks(tmp_path):
             await tracker.cancel((await net.echo.submit(2)).id, wait_s=0)
         await net.drain()
         assert [task.id for task in net.queued()] == [forwarded]
+
+
+async def test_no_copy_of_cancelled_task_is_forwarded(tmp_path):
+    async with Network.open(tmp_path, online=False) as net, net.running_site() as site:
+        cancelled, broker = await net.echo.submit(1), site.backlog.broker
+        [(_, key, message)] = [each for each in broker.undelivered() if each[0] == "work.hub"]
+        broker.publish(TASK_QUEUES, key, message, mandatory=True)  # A client resends an unconfirmed message.
+        kept = await net.echo.submit(2)
+        with pytest.raises(StoreUnavailable):
+            await SiteTracker(site.program.clients.bus, site.program.clients.store).cancel(cancelled.id, wait_s=0)
+        await net.drain()
+        assert [task.id for task in net.queued()] == [kept]
 
 
 async def test_task_queue_at_site_uses_central_store(tmp_path):
