@@ -137,14 +137,21 @@ class _HeartbeatThread:
         try:
             self._run_until_stopped()
             if self.is_leaving and self._written is not None:
-                with suppress(StoreError):  # If the heartbeat cannot be deleted, it expires on its own.
-                    if self._has_record:
-                        self._writer.withdraw_node(self._written)
-                    self._writer.withdraw(self._written)
+                self._withdraw(self._written)
         except Exception as error:  # Save the error, so that the actor can raise it when it next polls the thread.
             self.error = error
         finally:
             self._writer.close()
+
+    def _withdraw(self, beat: Heartbeat) -> None:
+        """Delete the heartbeat and the node's record. If that fails, the node is later reported as lost."""
+        # Retry once, because the connection may have been dropped at any time since the last heartbeat.
+        for _ in range(2):
+            with suppress(StoreError):
+                if self._has_record:
+                    self._writer.withdraw_node(beat)
+                self._writer.withdraw(beat)
+                return
 
     def _run_until_stopped(self) -> None:
         config = self._context.heartbeat
@@ -315,8 +322,8 @@ class HeartbeatActor(Actor[Any]):
         self._heartbeat.is_leaving = self.ctx.stop_requested
         self._heartbeat.stopped.set()
         # Do not wait long, because the thread may be blocked on an unavailable store. It is a daemon thread, so it does
-        # not prevent the process from exiting. Withdrawing takes four round trips.
-        wait_s = min(1.0 + 4 * self._heartbeat.round_trip_s, MAX_WITHDRAW_S)
+        # not prevent the process from exiting. Withdrawing takes four round trips, and reconnecting about four more.
+        wait_s = min(1.0 + 8 * self._heartbeat.round_trip_s, MAX_WITHDRAW_S)
         with anyio.move_on_after(wait_s, shield=True):
             await anyio.to_thread.run_sync(self._heartbeat.thread.join, wait_s, abandon_on_cancel=True)
 

@@ -72,6 +72,8 @@ class Watched:
                 writer.read_clock()
 
             def withdraw(self, beat):
+                if watched.fail:
+                    raise watched.fail.pop()
                 writer.withdraw(beat)
 
             def close(self):
@@ -139,6 +141,13 @@ async def test_overflow_time_changes_only_when_messages_are_dropped(monkeypatch)
 async def test_graceful_stop_deletes_heartbeat():
     async with fog(ttl_s=600.0) as (system, _):
         await eventually(lambda: stored_heartbeats(system), "a beat")
+    assert stored_heartbeats(system) == []
+
+
+async def test_graceful_stop_deletes_heartbeat_if_connection_was_dropped():
+    async with fog(roles=("heartbeat",), interval_s=200.0, ttl_s=600.0) as (system, watched):
+        await eventually(lambda: stored_heartbeats(system), "a beat")
+        watched.fail = [StoreUnavailable("the connection was closed")]
     assert stored_heartbeats(system) == []
 
 
