@@ -25,7 +25,7 @@ import psutil
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fogactors.core import Actor, ChildSpec, Exit, StopRequested, SupervisorPaused, SupervisorSpec
+from fogactors.core import Actor, ActorStarted, ChildSpec, Exit, StopRequested, SupervisorPaused, SupervisorSpec
 from fogactors.errors import ActorError, StoreError
 from fogactors.messages import Heartbeat, UplinkReport
 from fogactors.roles.background import FailingJobs
@@ -132,6 +132,13 @@ class _HeartbeatThread:
         self._alarmed = False
         self._unavailable = False
         self._skewed = False
+        self._reconnects = 0
+
+    def on_event(self, event: object) -> None:
+        """Record a failed background job or a broker reconnection. The event loop calls this method."""
+        self.failing_jobs.on_paused(event)
+        if isinstance(event, ActorStarted) and event.incarnation > 1 and event.path.endswith("/link"):
+            self._reconnects += 1
 
     def _run(self) -> None:
         try:
@@ -156,7 +163,7 @@ class _HeartbeatThread:
     def _run_until_stopped(self) -> None:
         config = self._context.heartbeat
         poll_s = min(config.interval_s, config.loop_blocked_s / 4, 1.0)
-        next_beat, reported = 0.0, list[tuple[str, ...]]()
+        next_beat, reported, reconnects = 0.0, list[tuple[str, ...]](), 0
         while True:
             now = time.monotonic()
             silent_s = now - self.last_tick
@@ -171,6 +178,9 @@ class _HeartbeatThread:
                 problems.append(jobs)
             if problems and problems != reported:
                 next_beat, reported = now, problems
+            # A reconnection may mean that `fogactors up` has restarted, which discards all heartbeats.
+            if reconnects != self._reconnects:
+                next_beat, reconnects = now, self._reconnects
             if now >= next_beat and silent_s < config.loop_dead_s:
                 written = self._beat(max(0.0, silent_s - TICK_S))
                 next_beat = now + (config.interval_s if written else min(config.interval_s, RETRY_S))
@@ -277,7 +287,7 @@ class HeartbeatActor(Actor[Any]):
 
         self._heartbeat = _HeartbeatThread(self._context, loop, emit)
         self._unsubscribe = self.ctx.system.events.subscribe(
-            self._heartbeat.failing_jobs.on_paused, lambda kind: kind is SupervisorPaused
+            self._heartbeat.on_event, lambda kind: kind in (SupervisorPaused, ActorStarted)
         )
         self._heartbeat.thread.start()
 

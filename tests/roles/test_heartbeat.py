@@ -293,6 +293,14 @@ async def test_failed_heartbeat_is_retried_before_next_interval():
         await eventually(lambda: watched.beats, "a beat", timeout=10)
 
 
+async def test_heartbeat_is_restored_when_broker_link_reconnects():
+    async with fog(interval_s=200.0, ttl_s=600.0) as (system, _):
+        await eventually(lambda: any(beat.cpu for beat in stored_heartbeats(system)), "the beat with the capacity")
+        system.store.delete("fog:beat*")  # `fogactors up` discards all heartbeats when it restarts.
+        system.cut("tier-executor-light")
+        await eventually(lambda: stored_heartbeats(system), "another beat", timeout=10)
+
+
 async def test_consecutive_heartbeat_failures_are_reported_once():
     async with fog(roles=("heartbeat",)) as (system, watched):
         watched.fail = [StoreUnavailable(f"{n}") for n in range(4)]
