@@ -315,13 +315,15 @@ class HeartbeatActor(Actor[Any]):
         unsubscribe = self.ctx.system.events.subscribe(
             lambda _: changed.set(), lambda kind: kind in (WorkerQuarantined, QuarantineEnded, WorkerStuck)
         )
+        # Polling causes no network traffic, so a long heartbeat interval need not delay the report of a stuck thread.
+        poll_s = min(self._context.heartbeat.interval_s / 2, self._context.timings.stuck_grace_s)
         try:
             while self._context.executors:
                 changed.clear()
                 self._heartbeat.loads = await loads_of(self.ctx.system, self._context.executors)
                 # Heartbeats include the executors' load, but executors start after this actor. Poll frequently until
                 # they reply.
-                with anyio.move_on_after(self._context.heartbeat.interval_s / 2 if self._heartbeat.loads else TICK_S):
+                with anyio.move_on_after(poll_s if self._heartbeat.loads else TICK_S):
                     await changed.wait()
         finally:
             unsubscribe()

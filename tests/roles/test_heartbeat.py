@@ -9,6 +9,7 @@ import anyio
 import pytest
 from msgspec import Raw
 
+from fogactors import RetryPolicy
 from fogactors.core import ActorExited, ActorStarted
 from fogactors.errors import StoreUnavailable
 from fogactors.messages import Heartbeat, UplinkReport
@@ -18,6 +19,7 @@ from fogactors.roles.heartbeat import ClockSkewed, ClockSynchronized, HeartbeatL
 from fogactors.tasks.task import Registry, task
 from fogactors.testing.kit import eventually
 from fogactors.testing.kit import fog as any_fog
+from fogactors.timings import Timings
 from fogactors.wire.codec import decode
 from tests.support.errors import Mentions
 
@@ -196,6 +198,22 @@ async def test_heartbeat_lists_unknown_task_names_while_those_tasks_wait():
         await eventually(lambda: reported() == [("new",)], "a beat with the name")
         await handle.cancel()
         await eventually(lambda: reported() == [()], "a beat without it")
+
+
+async def test_stuck_thread_is_reported_before_next_interval():
+    own, release = Registry(), threading.Event()
+
+    @task(registry=own, time_limit=0.75, retry=RetryPolicy(attempts=1))
+    def hang() -> None:
+        release.wait(30)
+
+    config, timings = HeartbeatConfig(interval_s=200.0, ttl_s=600.0), Timings(stuck_grace_s=0.1)
+    async with any_fog(registry=own, roles=("heartbeat", "tier-executor"), heartbeat=config, timings=timings) as system:
+        try:
+            await system.submit(hang)
+            await eventually(lambda: any(beat.stuck for beat in stored_heartbeats(system)), "the report", timeout=10)
+        finally:
+            release.set()
 
 
 async def test_node_without_executors_reports_no_capacity():
