@@ -259,6 +259,8 @@ def up(
         if not settings.bus.is_embedded:
             return await _serve(settings, roles, size, "up", others=found)
         async with _without_data(scratch) if memory else _with_data(data, found, sync) as (directory, journal):
+            if journal is not None and is_loaded and not settings.uplink.url:
+                _warn_about_backlog(journal, found)
             endpoint = Endpoint(directory / INSTANCE_FILE, address, settings.up.password)
             return await _serve(settings, roles, size, "up", others=found, journal=journal, at=endpoint, hint=hint)
 
@@ -342,6 +344,21 @@ async def _with_data(
             print_stderr(f"the journal was damaged and has been moved to {journal.set_aside}; starting a new one")
         print_stderr(f"data is in {folder}{' (new, empty)' if is_new else ''}")
         yield folder, journal
+
+
+def _warn_about_backlog(journal: Journal, services: Sequence[Service]) -> None:
+    """Warn if the journal contains the backlog of an edge site, which cannot be forwarded without an uplink."""
+    if "uplink" not in journal.entries:
+        return
+    # Only an edge site needs these modules.
+    from fogactors.edge.backlog import count_stranded
+    from fogactors.ops.problems import count_of
+
+    if count := count_stranded(journal, [each.name for each in services]):
+        print_stderr(
+            f"the data directory contains an edge site's backlog of {count_of(count, 'message')}, which will not be "
+            "forwarded; restart with --uplink, or set [uplink] url"
+        )
 
 
 def _with_capacity(settings: Settings, cpu: float | None, memory_mb: int | None, concurrency: int | None) -> Settings:

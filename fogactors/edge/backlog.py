@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final
 
 import msgspec
@@ -57,13 +57,8 @@ class Backlog:
         self._settings = settings
         self._limit = int(settings.budget_mb * 2**20)
         self._shovels: dict[MemoryQueue, Shovel] = {}
-
-        @lru_cache(10_000)
-        def is_forwarded(queue: str) -> bool:
-            is_local = any(f"{queue}.".startswith(f"{WORK_PREFIX}{name}.") for name in local)
-            return queue == EVENT_QUEUE or (queue.startswith(WORK_PREFIX) and not is_local)
-
-        self.is_forwarded = is_forwarded
+        self.is_forwarded = lru_cache(10_000)(partial(_is_forwarded, local))
+        journal.put("uplink", "local services", msgspec.json.encode(sorted(local)))  # See `count_stranded`.
         self._declare_event_queue()
         broker.admit = self._admit
 
@@ -136,6 +131,30 @@ class Backlog:
                 age = datetime.now(UTC) - created - timedelta(seconds=self.steps.since(stored))
                 return min(max(0.0, age.total_seconds()), 1e9)
         return 0.0
+
+
+def _is_forwarded(local: Collection[str], queue: str) -> bool:
+    is_local = any(f"{queue}.".startswith(f"{WORK_PREFIX}{name}.") for name in local)
+    return queue == EVENT_QUEUE or (queue.startswith(WORK_PREFIX) and not is_local)
+
+
+def count_stranded(journal: Journal, services: Collection[str]) -> int:
+    """Return the number of messages in the backlog of a site that is starting without an uplink.
+
+    If there are none, the journal is no longer treated as that of a site.
+
+    Args:
+        journal: The journal, before the broker has loaded it.
+        services: The names of the services that will run in this process, and consume their part of the backlog.
+    """
+    if (saved := journal.entries.get("uplink", {}).get("local services")) is None:
+        return 0
+    local = [*services, *msgspec.json.decode(saved[1], type=list[str])]
+    count = sum(len(ids) for (queue, _), ids in journal.waiting.items() if _is_forwarded(local, queue))
+    count += sum(_is_forwarded(local, each.queue) for each in journal.returned)
+    if not count:
+        journal.drop("uplink", "local services")
+    return count
 
 
 def read(queue: str, message: Message) -> TaskMessage | EventMessage:

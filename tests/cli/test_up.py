@@ -277,6 +277,16 @@ def test_results_survive_a_restart(data: Path):
         assert "succeeded" in fog("where", result["task_id"])
 
 
+def test_site_that_restarts_without_uplink_warns_about_backlog(here: Path, data: Path):
+    (here / "shop.py").write_text(SHOP)
+    with running("up", "--uplink", "amqp://up:secret@127.0.0.1:1", until="up is up"):
+        submit = "from shop import *\nasync def go():\n async with shop: await process.submit()\nasyncio.run(go())"
+        run("-c", submit)
+    with running("up", until=str(data)) as process:
+        assert process.stderr is not None
+        assert process.stderr.readline() == Mentions("1 message", "--uplink")
+
+
 def test_second_instance_on_same_data_directory_exits_with_pid_of_first(data: Path):
     with running("up", "--no-live", until="up is up") as first:
         second = start("up", "--no-live")

@@ -10,10 +10,11 @@ import pytest
 from fogactors import Service
 from fogactors.bus.base import Message
 from fogactors.bus.embedded.queue import IN_MEMORY
-from fogactors.edge.backlog import ClockSteps
+from fogactors.edge.backlog import ClockSteps, count_stranded
 from fogactors.edge.forwarder import MIN_WINDOW, TARGET_DELAY_S, Window
 from fogactors.edge.site import UplinkProblem
 from fogactors.errors import QueueFull, TaskExpired, TaskFailed
+from fogactors.journal import Journal
 from fogactors.messages import DeadLetter, TaskMessage
 from fogactors.runtime.connect import create_submitter, routes_of
 from fogactors.store.clock import Clock, clock_of
@@ -46,6 +47,15 @@ async def test_backlog_keeps_ids_and_order_across_restart(tmp_path):
             await net.drain()
             assert site.backlog.size == 0
         assert [task.id for task in net.queued()] == ids
+
+
+@pytest.mark.parametrize(("local", "services", "count"), [((), (), 2), (("hub",), (), 0), ((), ("hub",), 0)])
+async def test_only_forwarded_tasks_are_stranded_without_uplink(tmp_path, local, services, count):
+    async with Network.open(tmp_path, online=False) as net, net.running_site(local=local):
+        await net.hub.submit_many(net.echo.call(n) for n in range(2))
+    for running in (services, ()):  # A journal that had no backlog is no longer treated as that of a site.
+        async with Journal.open(tmp_path) as journal:
+            assert count_stranded(journal, running) == count
 
 
 async def test_high_priority_overtakes_backlog(tmp_path):
