@@ -356,8 +356,8 @@ def _warn_about_backlog(journal: Journal, services: Sequence[Service]) -> None:
 
     if count := count_stranded(journal, [each.name for each in services]):
         print_stderr(
-            f"the data directory contains an edge site's backlog of {count_of(count, 'message')}, which will not be "
-            "forwarded; restart with --uplink, or set [uplink] url"
+            f"the data directory contains an edge site's backlog ({count_of(count, 'message')}), but no uplink is "
+            "configured to forward it; restart with --uplink, or set [uplink] url"
         )
 
 

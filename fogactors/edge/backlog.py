@@ -141,11 +141,11 @@ def _is_forwarded(local: Collection[str], queue: str) -> bool:
 def count_stranded(journal: Journal, services: Collection[str]) -> int:
     """Return the number of messages in the backlog of a site that is starting without an uplink.
 
-    If there are none, the journal is no longer treated as that of a site.
+    If there are none, remove the entry that marks the journal as belonging to an edge site.
 
     Args:
         journal: The journal, before the broker has loaded it.
-        services: The names of the services that will run in this process, and consume their part of the backlog.
+        services: The names of the services that will run in this process. Their tasks are not counted.
     """
     if (saved := journal.entries.get("uplink", {}).get("local services")) is None:
         return 0

@@ -315,7 +315,7 @@ class HeartbeatActor(Actor[Any]):
         unsubscribe = self.ctx.system.events.subscribe(
             lambda _: changed.set(), lambda kind: kind in (WorkerQuarantined, QuarantineEnded, WorkerStuck)
         )
-        # Polling causes no network traffic, so a long heartbeat interval need not delay the report of a stuck thread.
+        # Polling causes no network traffic, so poll often enough to report a stuck thread before the next heartbeat.
         poll_s = min(self._context.heartbeat.interval_s / 2, self._context.timings.stuck_grace_s)
         try:
             while self._context.executors:

@@ -1,4 +1,4 @@
-"""The handshake of a Redis connection, and the tracking of its transfers.
+"""Handshakes and transfer progress tracking for Redis connections.
 
 The connection's name only helps with debugging, but the `client_name` option of redis-py fails the connection if the
 server has renamed or denied `CLIENT`. The handshakes in this module ignore that error.
@@ -74,7 +74,7 @@ class _Transfers:
         feed = reader.feed_data
 
         def feed_data(data: Any) -> None:
-            # A short first part is a complete reply. It must not extend a timeout that covers several requests.
+            # Treat a short first part as a complete reply, which must not extend a timeout that spans several requests.
             if self._timeout and (self._parts or len(data) >= SEGMENT_BYTES):
                 self._timeout.restart()
             self._parts += 1

@@ -1,9 +1,9 @@
-"""Timeouts for store requests that distinguish a slow link from a dead one.
+"""Store request timeouts that distinguish a slow link from a dead one.
 
 A request usually has several timeouts: the transport's and those of its callers. Each is registered in a context
 variable, so that the transport can extend all of them while a large request or reply is in transit.
 
-Each part of a reply restarts the timeouts. The progress of an upload cannot be observed, because Redis replies only
+Each part of a large reply restarts the timeouts. Upload progress cannot be observed, because Redis replies only
 after the last byte, and proxies accept data long before they deliver it. An upload is therefore given extra time in
 proportion to its size.
 """
@@ -46,7 +46,7 @@ class RequestTimeout:
         return self._scope.__exit__(kind, error, traceback)
 
     def restart(self, delay_s: float = 0.0) -> None:
-        """Restart this timeout and the enclosing ones, as if they had started `delay_s` seconds from now."""
+        """Restart this timeout and the enclosing ones, so that they start counting `delay_s` seconds from now."""
         self._scope.deadline = max(self._scope.deadline, asyncio.get_running_loop().time() + delay_s + self._seconds)
         if self._outer is not None:
             self._outer.restart(delay_s)

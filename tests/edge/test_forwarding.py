@@ -53,7 +53,7 @@ async def test_backlog_keeps_ids_and_order_across_restart(tmp_path):
 async def test_only_forwarded_tasks_are_stranded_without_uplink(tmp_path, local, services, count):
     async with Network.open(tmp_path, online=False) as net, net.running_site(local=local):
         await net.hub.submit_many(net.echo.call(n) for n in range(2))
-    for running in (services, ()):  # A journal that had no backlog is no longer treated as that of a site.
+    for running in (services, ()):  # If the first call finds no backlog, it removes the edge site marker.
         async with Journal.open(tmp_path) as journal:
             assert count_stranded(journal, running) == count
 

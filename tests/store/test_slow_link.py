@@ -1,4 +1,4 @@
-"""Large store requests and replies on a link with a low bandwidth."""
+"""Large store requests and replies on a low-bandwidth link."""
 
 from collections.abc import AsyncIterator
 
@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.asyncio, pytest.mark.system]
 KEY = "fog:test:large"
 VALUE = b"x" * 400_000
 MBIT_S = 0.5
-"""At this bandwidth, `VALUE` takes 6.4 s, which exceeds the timeouts of both transports."""
+"""At this bandwidth, transferring `VALUE` takes 6.4 s, which exceeds the timeouts of both transports."""
 TIMEOUT_S = 2.0
 
 

@@ -34,7 +34,7 @@ from fogactors.store.transport import Argument, BlockingTransport, Notifications
 
 REPLY_TIMEOUT_S: Final = 5.0
 RESTART_INTERVAL_S: Final = 0.1
-"""The minimum time between restarts of the timeouts, because a busy connection has thousands of pending requests."""
+"""The minimum time between timeout restarts. Each restart updates every pending request, and there can be thousands."""
 
 
 class RemoteTransport(Transport):
@@ -137,7 +137,7 @@ class _StoreClientProtocol(asyncio.Protocol):
         self._round_trip = round_trip
         self._restart_at = 0.0
         self._uploads: dict[int, float] = {}
-        """The time allowed for sending each large pending request. Later requests wait for these."""
+        """The upload time allowed for each large pending request, by ID. It also extends later requests' timeouts."""
 
     def request(
         self, commands: list[list[bytes]], *, durable: bool, channels: list[str] | None = None
@@ -209,7 +209,7 @@ class _StoreClientProtocol(asyncio.Protocol):
             else:
                 for inbox in self.inboxes:
                     inbox.put(message.channel, message.payload)
-        if self._buffer and self._loop.time() >= self._restart_at:  # All replies wait for the one that is arriving.
+        if self._buffer and self._loop.time() >= self._restart_at:  # A partial reply delays all later replies.
             self._restart_timeouts()
 
     def _resolve(self, request_id: int, reply: StoreReply) -> None:
