@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import dropwhile
 from typing import TYPE_CHECKING, Any, Literal
 
 import anyio
@@ -205,13 +206,14 @@ class Supervisor(Actor[Any]):
 
     def __init__(self, spec: SupervisorSpec) -> None:
         self.spec = spec
-        self.children: list[_Child] = []
+        self.children: dict[str, _Child] = {}
+        """The children by ID, in start order."""
         self._restarts: tuple[float, ...] = ()
         self._pending_start: anyio.CancelScope | None = None
         self._tasks: TaskGroup
 
     async def run_lifecycle(self, started: Callable[[], None]) -> None:
-        self.children = [self._new_child(spec) for spec in self.spec.children]
+        self.children = {spec.id: self._new_child(spec) for spec in self.spec.children}
         self.ctx.system.supervisors[self.ctx.path] = self
         failure: Exception | None = None
         try:
@@ -221,7 +223,7 @@ class Supervisor(Actor[Any]):
                         started()
                         await self._start_in_background()
                     else:
-                        for child in self.children:
+                        for child in self.children.values():
                             await self._start(child, is_restart=self.ctx.is_restart)
                         started()
                     await self.run()
@@ -232,7 +234,7 @@ class Supervisor(Actor[Any]):
                     # whether the supervisor was asked to stop, failed or was cancelled.
                     with anyio.CancelScope(shield=True):
                         self.ctx.close_mailbox("stopping")
-                        for child in reversed(tuple(self.children)):  # Copy the list, since `_stop` may shorten it.
+                        for child in reversed(tuple(self.children.values())):  # `_stop` may delete the child.
                             await self._stop(child)
         finally:
             del self.ctx.system.supervisors[self.ctx.path]
@@ -246,7 +248,7 @@ class Supervisor(Actor[Any]):
                 case _Exited(incarnation):
                     await self._handle_exit(incarnation)
                 case _RestartDue(child, after_pause):
-                    if child.state == "restarting" and child in self.children:
+                    if child.state == "restarting" and self.children.get(child.spec.id) is child:
                         await (self._restart(child) if after_pause else self._restart_within_intensity(child))
                 case _RemovalStuck(child, incarnation, waited_s):
                     if child.incarnation is incarnation and child.state == "stopping":
@@ -271,9 +273,11 @@ class Supervisor(Actor[Any]):
     # -- exits and restarts
 
     async def _handle_exit(self, incarnation: Incarnation) -> None:
-        child = next((each for each in self.children if each.incarnation is incarnation), None)
-        if child is None or not (child.is_removed or child.state in ("running", "stuck")):
+        child = self.children.get(incarnation.spec.id)
+        if child is None or child.incarnation is not incarnation:
             return  # `_start` or `_stop` has already handled this exit.
+        if not (child.is_removed or child.state in ("running", "stuck")):
+            return
         was_stuck = child.state == "stuck"
         failed = incarnation.exit is not None and incarnation.exit.is_failure
         child.state = "stopped"
@@ -313,9 +317,9 @@ class Supervisor(Actor[Any]):
             case "one_for_one":
                 return [child]
             case "rest_for_one":
-                return self.children[self.children.index(child) :]
+                return list(dropwhile(lambda each: each is not child, self.children.values()))
             case "one_for_all":
-                return list(self.children)
+                return list(self.children.values())
 
     def _escalate(self, child: _Child) -> None:
         limit = self.spec.intensity
@@ -353,7 +357,7 @@ class Supervisor(Actor[Any]):
 
     async def _start_in_background(self) -> None:
         """Start the children once this supervisor is running, and retry any child that fails to start."""
-        for child in tuple(self.children):
+        for child in tuple(self.children.values()):
             if not await self._start_or_retry(child) and self.spec.strategy != "one_for_one":
                 return  # The remaining children are started when this child is retried.
 
@@ -455,7 +459,7 @@ class Supervisor(Actor[Any]):
             ask.fail(_stuck_error(child))
 
     def _delete(self, child: _Child) -> None:
-        self.children.remove(child)
+        del self.children[child.spec.id]
         for path, _ in walk(child.spec, self.ctx.path):
             self.ctx.system.incarnations.pop(path, None)
         for ask in child.removal_asks:
@@ -504,10 +508,9 @@ class Supervisor(Actor[Any]):
 
     async def _add(self, spec: ChildSpec | SupervisorSpec) -> Ref[Any]:
         validate(spec, self.ctx.path)
-        if any(child.spec.id == spec.id for child in self.children):
+        if spec.id in self.children:
             raise SpecError(f"{self.ctx.path} already has a child with ID {spec.id!r}", code="duplicate")
-        child = self._new_child(spec)
-        self.children.append(child)
+        child = self.children[spec.id] = self._new_child(spec)
         try:
             await self._start(child)
         except StartFailed:
@@ -539,10 +542,9 @@ class Supervisor(Actor[Any]):
             self.ctx.mailbox.put_system(_RemovalStuck(child, incarnation, self.ctx.now() - started_at))
 
     def _child(self, id_: str) -> _Child:
-        for child in self.children:
-            if child.spec.id == id_:
-                return child
-        known = ", ".join(child.spec.id for child in self.children) or "none"
+        if id_ in self.children:
+            return self.children[id_]
+        known = ", ".join(self.children) or "none"
         raise NoSuchChild(f"{self.ctx.path} has no child {id_!r}; its children are: {known}")
 
     def _stopped_child(self, id_: str) -> _Child:
@@ -555,7 +557,7 @@ class Supervisor(Actor[Any]):
         """Return the children in start order."""
         return tuple(
             ChildInfo(each.spec.id, each.spec.kind, each.state, max(each.restarts, 0), each.ref)
-            for each in self.children
+            for each in self.children.values()
         )
 
 

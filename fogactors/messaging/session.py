@@ -279,7 +279,7 @@ class Session:
         """Stop a child after a cancelled `start` call. Otherwise, the child would keep running without an owner."""
         supervisors = self.actors.supervisors
         root = supervisors.get(self._root.path)
-        if root is None or all(each.spec is not spec for each in root.children):
+        if root is None or all(each.spec is not spec for each in root.children.values()):
             return  # The supervisor either rejected the start request or will skip it because it was abandoned.
         starting = supervisors.get(f"{self._root.path}/{spec.id}")
         if starting is not None:

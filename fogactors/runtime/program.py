@@ -187,7 +187,7 @@ class Program:
         async with self._draining, anyio.create_task_group() as drains:
             await background.stop_all(self.system)
             for path, supervisor in self.system.supervisors.items():
-                for child in supervisor.children:
+                for child in supervisor.children.values():
                     if isinstance(child.spec, ChildSpec) and child.spec.id == EXECUTOR:
                         drains.start_soon(stop, self.system.ref(path), child.spec.shutdown_s + CANCEL_GRACE_S)
 

@@ -212,7 +212,7 @@ class TestRemove:
             async with anyio.create_task_group() as removing:
                 removing.start_soon(tree.root.ask, RemoveChild("a"))
                 await anyio.sleep(1)
-                (life,) = [each for each in tree.supervisors["root"].children if each.spec.id == "a"]
+                life = tree.supervisors["root"].children["a"]
                 life.incarnation.kill()
             await anyio.sleep(10)
             assert await tree.states() == {"b": "running"}
