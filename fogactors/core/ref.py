@@ -74,7 +74,9 @@ class Ref(Generic[M]):
         new_waiter: A factory for the one-shot waiters that receive replies.
     """
 
-    __slots__ = ("__weakref__", "_incarnation", "_mailbox", "_new_waiter", "_state", "_timers", "path")
+    __slots__ = (
+        "__weakref__", "_incarnation", "_mailbox", "_new_waiter", "_started", "_starts", "_state", "_timers", "path",
+    )  # fmt: skip
 
     def __init__(self, path: str, timers: Timers, new_waiter: Any) -> None:
         self.path = path
@@ -83,6 +85,8 @@ class Ref(Generic[M]):
         self._incarnation: Incarnation | None = None
         self._mailbox: Mailbox | None = None
         self._state = "not started"
+        self._starts = 0
+        self._started: anyio.Event | None = None
 
     def __repr__(self) -> str:
         return f"<Ref {self.path} {self._state}>"
@@ -96,6 +100,32 @@ class Ref(Generic[M]):
     def queued(self) -> int:
         """The number of unread messages in the mailbox."""
         return 0 if self._mailbox is None else len(self._mailbox)
+
+    @property
+    def starts(self) -> int:
+        """The number of times that the actor has started, including restarts. See `wait_alive`."""
+        return self._starts
+
+    async def wait_alive(self, *, after: int = 0, timeout: float = 5.0) -> None:
+        """Wait until the actor is running.
+
+        To wait for a restart, read `starts` before the failure and pass it as `after`. The call then succeeds even if
+        the restart has already happened.
+
+        Args:
+            after: Also wait until `starts` exceeds this number. Defaults to 0.
+            timeout: The timeout in seconds. Defaults to 5.
+
+        Raises:
+            ActorDead: The actor did not start or restart within the timeout.
+        """
+        with anyio.move_on_after(timeout):
+            while not (self.is_alive and self._starts > after):
+                self._started = self._started or anyio.Event()
+                await self._started.wait()
+            return
+        verb = "restart" if self._starts else "start"
+        raise ActorDead(f"{self.path} did not {verb} within {timeout:g} s; it is {self._state}")
 
     def tell_nowait(self, message: M) -> None:
         """Send a message without waiting.
@@ -199,6 +229,10 @@ class Ref(Generic[M]):
             mailbox: Its mailbox.
         """
         self._incarnation, self._mailbox, self._state = incarnation, mailbox, "running"
+        self._starts += 1
+        if self._started is not None:
+            self._started.set()
+            self._started = None
 
     def unbind(self, state: str) -> None:
         """Reject future messages with `ActorDead`. For internal use.
