@@ -43,6 +43,8 @@ GC_AFTER: Final = 20_000
 """The number of new objects that triggers a garbage collection."""
 START_RETRY_S: Final = 0.5
 """Seconds to wait before retrying if the broker connection is lost during startup."""
+THREAD_WAIT_S: Final = 5.0
+"""Seconds to wait after a shutdown for threads that are still running, for example because their task timed out."""
 
 
 class Stopping:
@@ -76,7 +78,8 @@ class Stopping:
         if not self.event.is_set():
             self.code = code
             self._requested_at = anyio.current_time()
-            self._start_deadline()
+            text = f"did not stop within {self._budget_s:g} s; unfinished tasks will be redelivered"
+            _call_later(self._budget_s, lambda: _exit_now(EXIT_STUCK, text))
             self.event.set()
 
     def on_stuck_threads(self, _: object) -> None:
@@ -87,22 +90,21 @@ class Stopping:
     def finish(self) -> int:
         """Return the exit code once the shutdown is complete.
 
-        If any threads are stuck, exit immediately instead, because a normal exit would wait for them.
+        A normal exit waits for all threads. This method limits that wait to `THREAD_WAIT_S`, or exits immediately if
+        stuck threads caused the shutdown.
         """
         if self._has_stuck_threads:
             _exit_now(EXIT_STUCK, "too many tasks are stuck in threads; add timeouts to them, or set process=True")
+        _call_later(THREAD_WAIT_S, self._abandon_threads)
         return self.code
 
     def _on_stuck(self, _: object) -> None:
         # An actor that ignores cancellation can be replaced only by restarting the process.
         self.request(EXIT_STUCK)
 
-    def _start_deadline(self) -> None:
-        text = f"did not stop within {self._budget_s:g} s; unfinished tasks will be redelivered"
-        # Use a thread, because the event loop itself may be stuck.
-        timer = threading.Timer(self._budget_s, _exit_now, (EXIT_STUCK, text))
-        timer.daemon = True
-        timer.start()
+    def _abandon_threads(self) -> None:
+        if any(not each.daemon and each is not threading.main_thread() for each in threading.enumerate()):
+            _exit_now(self.code, f"stopped, and abandoned threads that were still running after {THREAD_WAIT_S:g} s")
 
 
 @asynccontextmanager
@@ -189,6 +191,13 @@ def report(error: BaseException, *, debug: bool) -> int:
     if not debug and any(not isinstance(cause, FogError) for cause in causes):
         print("fogactors: this is a bug; use --debug to show the traceback", file=sys.stderr)
     return exit_code(error)
+
+
+def _call_later(delay_s: float, function: Callable[[], None]) -> None:
+    """Call a function after a delay. This uses a thread, because the event loop may be stuck or closed."""
+    timer = threading.Timer(delay_s, function)
+    timer.daemon = True
+    timer.start()
 
 
 def _exit_now(code: int, reason: str) -> None:

@@ -35,9 +35,7 @@ async def test_stuck_actor_stops_process_unless_process_hosts_broker(monkeypatch
         yield SimpleNamespace(settings=settings, services=SimpleNamespace(is_embedded=True))
 
     monkeypatch.setattr(serve.Program, "start", start)
-    monkeypatch.setattr(
-        serve.Stopping, "_start_deadline", lambda self: None
-    )  # the deadline would terminate the test process
+    monkeypatch.setattr(boot, "_call_later", lambda *_: None)  # The deadlines would terminate the test process.
     code = await serve._serve(Settings(), roles, "", roles[-1])
 
     assert code == (EXIT_STUCK if ends else 0)
@@ -56,7 +54,7 @@ async def test_stuck_threads_stop_process_unless_process_hosts_broker(monkeypatc
     exits = []
     monkeypatch.setattr(serve.Program, "start", start)
     monkeypatch.setattr(serve, "_share_servers", lambda *_: nullcontext())
-    monkeypatch.setattr(serve.Stopping, "_start_deadline", lambda self: None)
+    monkeypatch.setattr(boot, "_call_later", lambda *_: None)
     monkeypatch.setattr(boot, "_exit_now", lambda code, reason: exits.append(code))
     await serve._serve(Settings(), ("heartbeat",), "", "worker", at=object() if hosts_broker else None)
 

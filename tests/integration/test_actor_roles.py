@@ -4,10 +4,16 @@ from uuid import uuid4
 
 import pytest
 
+from tests.support.errors import Mentions
+
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
 APP = """
+import asyncio
 import sys
+import time
+
+import anyio
 
 from fogactors import Durable, Service
 
@@ -25,6 +31,18 @@ async def start() -> None:
     await Greeter.ref("world").tell(Greeter.greet)
 """
 
+HUNG_THREAD = """
+@service.actor(time_limit=0.1, retry=0)
+class Poller(Durable):
+    async def poll(self) -> None:
+        await {run_in_thread}(time.sleep, 3600)
+
+
+@service.background
+async def start_polling() -> None:
+    await Poller.ref("a").tell(Poller.poll)
+"""
+
 
 @pytest.mark.parametrize("command", ["worker", "run"])
 async def test_process_runs_actors_and_exits_when_drained(fog, command):
@@ -37,3 +55,13 @@ async def test_process_runs_actors_and_exits_when_drained(fog, command):
     assert f"actors-{name}" in (await fog.run("tree", "--live", "--wait", "3")).out
     await fog.run("drain", "edge1", "--wait", "3")
     assert (await process.wait()).code == 0
+
+
+@pytest.mark.parametrize("run_in_thread", ["asyncio.to_thread", "anyio.to_thread.run_sync"])
+async def test_thread_left_by_a_turn_does_not_fail_the_shutdown(fog, run_in_thread):
+    name = f"app_{uuid4().hex[:8]}"
+    (fog.folder / f"{name}.py").write_text((APP + HUNG_THREAD).format(name=name, run_in_thread=run_in_thread))
+    process = fog.start("worker", f"{name}:service")
+    await process.line("TurnDeadLettered")
+    done = await process.stop(90)
+    assert (done.code, done.err) == (0, Mentions("abandoned threads"))
