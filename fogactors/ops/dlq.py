@@ -66,6 +66,7 @@ from fogactors.tasks.task import TaskDef
 from fogactors.timings import DEFAULT_TIMINGS
 from fogactors.wire.codec import MSGPACK, amend, decode, encode
 from fogactors.wire.topology import DLQ, DLQ_STREAM, TASKS
+from fogactors.wire.work import actor_service
 
 # -- Selecting from the index
 
@@ -308,6 +309,11 @@ def _past(record: Delivery, id_: str) -> HistoryEntry | None:
 
 def task_of(dead_letter: DeadLetter) -> TaskMessage:
     """Return the task in a dead letter. Raises `WireError` if the body is not a task."""
+    if actor_service(dead_letter.origin or ""):
+        raise WireError(
+            f"dead letter {dead_letter.id!r} is a message for a durable actor, which cannot be edited; "
+            "replay it unchanged, or purge it and send a corrected message"
+        )
     try:
         return decode(dead_letter.body, TaskMessage, dead_letter.content_type)
     except WireError as error:

@@ -102,7 +102,9 @@ async def test_blocked_actor_is_reported_and_can_be_skipped(up):
         assert "Cart/<b>" not in page
     assert (await up.run("actor", "skip", up.address)).code == 0
     assert (await up.shows('["tea","milk"]'))["problem"] is None
-    assert (await up.run("dlq", "list")).out == Mentions("Cart.unknown")
+    [dead_letter] = json.loads((await up.run("dlq", "list", "--json")).out)
+    assert dead_letter["name"] == "Cart.unknown"
+    assert (await up.run("dlq", "edit", dead_letter["id"], "item=salt")).err == Mentions("durable actor", "purge it")
     assert (await up.run("actor", "skip", up.address)).code != 0
 
 
