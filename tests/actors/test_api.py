@@ -39,6 +39,8 @@ from fogactors.errors import (
     TaskArgumentError,
     WireError,
 )
+from fogactors.messages import ActorMessage
+from fogactors.store import local_store
 from fogactors.testing import eventually
 
 asynchronous = pytest.mark.asyncio
@@ -713,6 +715,20 @@ async def test_sender_that_used_the_broker_is_not_delayed_after_long_idleness(sh
         await eventually(lambda: int(fog.store.execute("HGET", key, "last")) > 1, "an empty batch")
         fog.advance(8 * 86_400)
         assert await Box.ref("a").options(timeout=10).ask(Box.put, "b") == "ab"
+
+
+@asynchronous
+async def test_sender_that_used_the_broker_closes_with_an_unsent_message(shop):
+    define_box(shop)
+    message = ActorMessage(id="1", address=f"{shop.name}/Box/a", method="put", args=msgspec.Raw(b'{"text":"a"}'))
+    async with shop.testing() as fog:
+        fog.store.unavailable = True
+        async with sender.Sender.open(shop.name, local_store(fog.store), fog.bus, None) as closing:
+            await closing.send(message)
+            unsent = asyncio.create_task(closing.send(message))
+            await asyncio.sleep(0)
+        with pytest.raises(StoreUnavailable, match="disconnected"):
+            await unsent
 
 
 @asynchronous
