@@ -2,7 +2,7 @@
 
 A task group must be exited by the task that entered it. However, pytest-asyncio and unittest run setup and teardown in
 separate tasks, and notebooks run each cell in a separate task. A third task, the owner, therefore enters and exits the
-group. The owner has no parent. Outside `bus/`, this is the only place that starts a task without a task group.
+group. The owner has no parent.
 """
 
 from __future__ import annotations
