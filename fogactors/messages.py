@@ -513,12 +513,14 @@ class ActorCounts(Struct, frozen=True):
         ready: The actors that have messages and are waiting for a worker.
         blocked: The actors that cannot handle their first message, for a reason that does not count as an attempt.
         retrying: The actors whose first message has failed and will be retried.
+        blocked_outboxes: How many of the `blocked` actors are outboxes that are waiting for the broker.
     """
 
     stored: Count = 0
     ready: Count = 0
     blocked: Count = 0
     retrying: Count = 0
+    blocked_outboxes: Count = 0
 
 
 class ProcessTotals(Struct, kw_only=True, omit_defaults=True):

@@ -16,7 +16,6 @@ from fogactors.actors.events import AskFailed, TurnDeadLettered, TurnRetried
 from fogactors.actors.turn import (
     MAX_MESSAGE_BYTES,
     MAX_STATE_BYTES,
-    OUTBOX,
     Problem,
     Record,
     Timer,
@@ -40,7 +39,7 @@ from fogactors.errors import (
 )
 from fogactors.messages import ActorBatch, ActorMessage, ActorReply, DeadLetter, Reason
 from fogactors.roundtrip import check_unchanged
-from fogactors.store.actors import ALONE_CRASHES, DELETE, MAX_CRASHES, Claim, record_bytes, timer_name
+from fogactors.store.actors import ALONE_CRASHES, DELETE, MAX_CRASHES, Claim, is_outbox, record_bytes, timer_name
 from fogactors.tasks.interception import NO_RETRIES, Interceptor, intercept, reason_of
 from fogactors.tasks.middleware import installed
 from fogactors.tasks.resources import current_values
@@ -86,7 +85,7 @@ class Activation:
 
     def __init__(self, host: Host, kind: ActorType, address: str, claim: Claim) -> None:
         self._host, self._kind, self._claim, self.address = host, kind, claim, address
-        self.is_outbox = address.startswith(OUTBOX, len(kind.path) + 1)
+        self.is_outbox = is_outbox(address)
         self.is_alone, self.has_started = claim.crashes >= ALONE_CRASHES, False
         self._problem = json.decode(claim.problem, type=Problem) if claim.problem else None
         self._unknown_s = 0.0

@@ -17,11 +17,12 @@ import msgspec
 from msgspec import Raw, Struct, StructMeta
 from msgspec.structs import fields
 
-from fogactors.actors.turn import OUTBOX, Timer, Turn, current_turn
+from fogactors.actors.turn import Timer, Turn, current_turn
 from fogactors.calls import BAD_VALUE, Arguments, Decoder, Function, read_signature, reason, to_json
 from fogactors.errors import ConfigError, RemoteError, TaskArgumentError, WireError
 from fogactors.messages import ActorMessage, ActorReply
 from fogactors.roundtrip import check_unchanged, has_untyped_parts
+from fogactors.store.actors import OUTBOX
 from fogactors.tasks.context import step_decoder
 from fogactors.tasks.placement import check_label
 from fogactors.tasks.resources import Use

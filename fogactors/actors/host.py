@@ -33,7 +33,6 @@ from fogactors.actors.events import (
     ActorTimersDelayed,
     TurnsCommitted,
 )
-from fogactors.actors.turn import OUTBOX
 from fogactors.core import Actor, Exit, StopRequested
 from fogactors.core.scopes import background
 from fogactors.errors import LeaseLost, StoreError
@@ -41,6 +40,7 @@ from fogactors.messages import ActorMessage, ErrorInfo
 from fogactors.store import Store
 from fogactors.store.actors import (
     GAP_S,
+    OUTBOX,
     STEP_BYTES,
     Claim,
     Replies,

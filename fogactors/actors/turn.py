@@ -12,6 +12,7 @@ from msgspec import Raw, Struct, json
 
 from fogactors.errors import ConfigError, MessageTooLarge
 from fogactors.messages import ActorMessage, DeadLetter, EventMessage, TaskMessage, schema_of
+from fogactors.store.actors import OUTBOX
 from fogactors.wire.codec import encode
 
 MAX_STATE_BYTES: Final = 64 << 10
@@ -20,11 +21,6 @@ MAX_MESSAGE_BYTES: Final = 256 << 10
 MAX_TURN_BYTES: Final = 4 << 20
 """The size limit for everything that one turn sends."""
 
-OUTBOX: Final = "$outbox."
-"""The key prefix of the mailboxes in which tasks, events and dead letters wait for the broker.
-
-They are mailboxes like any other, so they commit with the turn. This is the transactional outbox pattern.
-"""
 OUTBOXES: Final = 64
 """The number of outboxes of each actor class. Each one publishes its messages in order, one at a time."""
 

@@ -15,11 +15,13 @@ from typing import Final
 from msgspec import Struct, field
 
 from fogactors.messages import Heartbeat, LiveKind, StoreMemory, UplinkReport
+from fogactors.ops.actors import ActorSummary
 from fogactors.ops.fleet import Fleet, service_and_tier, size_of
 from fogactors.ops.formats import span
 from fogactors.ops.nodes import condition_of
 from fogactors.ops.queues import QueueState, with_full_workers
 from fogactors.ops.status import UP, StoreStatus, SystemStatus
+from fogactors.store.actors import is_outbox
 from fogactors.store.budget import HEADROOM, MIN_RETENTION_S
 from fogactors.store.clock import SKEW_WARNING_S
 from fogactors.store.loss import WARN_FOR
@@ -493,17 +495,31 @@ def _check_actors(snapshot: SystemStatus) -> Iterator[Problem]:
                 _service_command(service),
             )
     for name, counts in actors.types.items():
-        if counts.blocked:
-            named = (each for each, it in actors.problems.items() if it.waited_s and each.startswith(f"{name}/"))
-            address = next(named, None)
+        if blocked := counts.blocked - counts.blocked_outboxes:
+            error, command = _first_blocked(actors, name, outbox=False)
             yield Problem(
                 "actors_blocked",
-                f"{name}: {count_of(counts.blocked, 'actor')} {_are(counts.blocked)} blocked"
-                + (f": {actors.problems[address].error}" if address else ""),
+                f"{name}: {count_of(blocked, 'actor')} {_are(blocked)} blocked{error}",
                 "A blocked actor handles no messages until the cause is fixed or its first message is skipped. "
                 "During a deploy, this can resolve itself.",
-                shlex.join(["fogactors", "actor", *(("show", address) if address else ("list",))]),
+                command,
             )
+        if counts.blocked_outboxes:
+            error, command = _first_blocked(actors, name, outbox=True)
+            yield Problem(
+                "outboxes_blocked",
+                f"{name}: tasks and events cannot be published{error}",
+                "The actors keep running. Their tasks and events wait in outboxes until the broker accepts them.",
+                command,
+            )
+
+
+def _first_blocked(actors: ActorSummary, name: str, *, outbox: bool) -> tuple[str, str]:
+    """Return the error of a type's first blocked actor or outbox as a suffix, and the command that shows it."""
+    for address, problem in actors.problems.items():
+        if problem.waited_s and address.startswith(f"{name}/") and is_outbox(address) == outbox:
+            return f": {problem.error}", shlex.join(["fogactors", "actor", "show", address])
+    return "", "fogactors actor list"
 
 
 def _check_schedules(snapshot: SystemStatus) -> Iterator[Problem]:

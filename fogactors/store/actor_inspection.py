@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from fogactors.messages import ActorCounts
-from fogactors.store.actors import PREFIX
+from fogactors.store.actors import OUTBOX, PREFIX
 from fogactors.store.transport import LuaScript, Operations
 
 MAX_PROBLEMS: Final = 5000
@@ -45,15 +45,23 @@ _SUMMARY: Final = LuaScript(f"""{_COMMON}
 local rows, services, listed = {{}}, {{}}, {{}}
 for _, name in ipairs(call('SMEMBERS', P .. 'types')) do
   local ready = call('LLEN', P .. 'ready:' .. name) + call('LLEN', P .. 'suspects:' .. name)
-  rows[name] = {{name, call('HLEN', P .. 'state:' .. name), ready, 0, 0}}
+  rows[name] = {{name, call('HLEN', P .. 'state:' .. name), ready, 0, 0, 0}}
   services[string.match(name, '^[^/]*')] = true
 end
 for service in pairs(services) do
   for address, problem in pairs(scan(P .. 'problems:' .. service, {MAX_PROBLEMS})) do
     -- Only the problem of a blocked actor has this field. The other actors are waiting for a retry.
     local column = string.find(problem, '"waited_s":', 1, true) and 4 or 5
-    local row = rows[string.match(address, '^[^/]*/[^/]*') or '']
-    if row then row[column], listed[column .. address] = row[column] + 1, problem end
+    local name, key = string.match(address, '^([^/]*/[^/]*)/(.*)$')
+    local row = rows[name or '']
+    if row then
+      row[column], listed[column .. address] = row[column] + 1, problem
+      if column == 4 and string.sub(key, 1, {len(OUTBOX)}) == '{OUTBOX}' then
+        row[6] = row[6] + 1
+        -- A type's outboxes usually have the same error, and must not displace the errors of its actors.
+        if row[6] > 1 then listed[column .. address], listed['6' .. address] = nil, problem end
+      end
+    end
   end
 end
 local types, problems = {{}}, {{}}

@@ -58,6 +58,11 @@ OVERDRAFT: Final = 0.1
 """The share of the available memory by which messages between actors may exceed the budget to let a backlog drain."""
 RECORD_BYTES: Final = 60
 """The approximate memory that Redis needs for a record, in addition to its key and value."""
+OUTBOX: Final = "$outbox."
+"""The key prefix of the mailboxes in which tasks, events and dead letters wait for the broker.
+
+They are mailboxes like any other, so they commit with the turn. This is the transactional outbox pattern.
+"""
 DELETE: Final = "-"
 """The value of `Report.record` or `Report.problem` that deletes the stored value."""
 
@@ -67,10 +72,11 @@ local added, woken = 0, {{}} -- The change in the size of all mailboxes, and the
 
 local function type_of(address) return string.match(address, '^[^/]*/[^/]*') end
 
--- Calling Redis costs more than most commands do, so writes to the same key are collected and sent as one command.
+-- Each `redis.call` has a high fixed cost, so writes to the same key are collected and sent as one command.
 local deferred, deferred_keys = {{}}, {{}}
 
--- Adds one or two arguments to a key's deferred command. A key has only one. Returns whether the command is new.
+-- Adds one or two arguments to a key's deferred command, and returns whether that command is new.
+-- All writes to a key between two flushes must use the same command.
 local function defer(command, key, first, second)
   local values, is_new = deferred[key], not deferred[key]
   if is_new then
@@ -396,6 +402,11 @@ def wake_channel(service: str) -> str:
 def reply_channel(sender: str) -> str:
     """Return the channel that carries a sender's replies. The key that stores them has the same name."""
     return f"{PREFIX}replies:{sender}"
+
+
+def is_outbox(address: str) -> bool:
+    """Return whether an address belongs to an outbox."""
+    return address.split("/", 2)[-1].startswith(OUTBOX)
 
 
 def timer_name(address: str, method: str, timer_id: str) -> str:

@@ -13,7 +13,6 @@ import anyio
 import msgspec
 from starlette.exceptions import HTTPException
 
-from fogactors.actors.turn import OUTBOX
 from fogactors.calls import brief
 from fogactors.errors import BusError, ConfigError, StoreError, WireError
 from fogactors.messages import ControlReply, Reason, TaskResult
@@ -23,6 +22,7 @@ from fogactors.ops.dlq import Operator, task_of
 from fogactors.ops.flows import state_of
 from fogactors.ops.queues import unfolded
 from fogactors.ops.trees import trees_by_process
+from fogactors.store.actors import is_outbox
 from fogactors.store.breaker import within
 from fogactors.store.flows import FLOW, FlowState, StepStatus
 from fogactors.tasks.binary import with_sizes
@@ -266,7 +266,7 @@ async def actor(monitor: Monitor, query: Query) -> Values:
         "actor": found,
         "shown": shown,
         # An outbox can hold dead letters, whose bodies are base64 and therefore cannot be redacted.
-        "is_outbox": address.split("/", 2)[2].startswith(OUTBOX),
+        "is_outbox": is_outbox(address),
         "skip_command": shlex.join(["fogactors", "actor", "skip", address]),
     }
 

@@ -29,6 +29,7 @@ __all__ = ["server"]  # fixtures
 A = "s/Cart/a/b"
 MESSAGE = '{"id":"1","method":"add","args":{"item":"tea"}}'
 BLOCKED = '{"error":"no decoder","waited_s":2.0}'
+QUEUE_FULL = '{"error":"the queue is full","waited_s":2.0}'
 RECORD = '[2,{"items":[]},{"tick":["t",{},60000]}]'
 
 
@@ -181,6 +182,18 @@ def test_status_reports_stalled_and_blocked_actors():
     assert test_problems.told(actors=summary) == [
         Mentions("actors_stalled", "3 actors", "fogactors worker MODULE:s"),
         Mentions("actors_blocked", "2 actors", "no decoder", f"fogactors actor show {A}"),
+    ]
+
+
+@pytest.mark.asyncio
+async def test_status_reports_outboxes_separately_from_blocked_actors(stores):
+    outboxes = [f"s/Cart/$outbox.{number}" for number in range(10)]
+    await pause(stores[0])
+    for address in outboxes:
+        await stores[0].transport.command("block", "HSET", "fog:actor:problems:s", address, QUEUE_FULL)
+    assert test_problems.told(actors=await actors.summarize(stores[1], 2)) == [
+        Mentions("actors_blocked", "1 actor is", "no decoder", f"fogactors actor show {A}"),
+        Mentions("outboxes_blocked", "s/Cart", "the queue is full"),
     ]
 
 

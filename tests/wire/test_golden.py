@@ -274,7 +274,7 @@ MESSAGES = {
     ),
     "error-minimal": ErrorInfo(type="ValueError"),
     "error-full": ErrorInfo(type="ValueError", message="no", traceback="tb"),
-    "actor-counts": ActorCounts(stored=4, ready=3, blocked=2, retrying=1),
+    "actor-counts": ActorCounts(stored=4, ready=3, blocked=2, retrying=1, blocked_outboxes=1),
     "limit-backlog": LimitBacklog(service="shop", task="mail", at_once=2, interval_s=0.5, waiting=3, wait_s=1.5),
     "store-memory": StoreMemory(
         used=5, limit=10, pressure=0.5, kinds={"flows": 1}, limits={"flows": 4}, retention_s=31.0, has_backpressure=True
@@ -448,7 +448,7 @@ GOLDEN_JSON = {
     ),
     "error-minimal": b'{"type":"ValueError"}',
     "error-full": b'{"type":"ValueError","message":"no","traceback":"tb"}',
-    "actor-counts": b'{"stored":4,"ready":3,"blocked":2,"retrying":1}',
+    "actor-counts": b'{"stored":4,"ready":3,"blocked":2,"retrying":1,"blocked_outboxes":1}',
     "limit-backlog": (
         b'{"service":"shop","task":"mail","at_once":2,"interval_s":0.5,"waiting":3,"is_partial":false,"wait_s":1.5}'
     ),
@@ -463,7 +463,9 @@ GOLDEN_JSON = {
 }
 
 GOLDEN_MSGPACK = {
-    "actor-counts": "84a673746f72656404a5726561647903a7626c6f636b656402a87265747279696e6701",
+    "actor-counts": (
+        "85a673746f72656404a5726561647903a7626c6f636b656402a87265747279696e6701b0626c6f636b65645f6f7574626f78657301"
+    ),
     "task-minimal": (
         "de0004a6736368656d61a67461736b2f31a26964a3612d31a46e616d65ac66696c65732e646967657374a76372656174"
         "6564d6ff695735a5"
