@@ -115,7 +115,8 @@ class RedisTransport(Transport):
         self._discovery = Discovery(self._url, timings) if self._url.primary_name else None
         self._clients: dict[str, Any] = {}
         # With Redis Sentinel, the first request replaces this client before it has connected.
-        self._client = self._client_at(self._url.addresses[0])
+        self._address = self._url.addresses[0]
+        self._client = self._client_at(self._address)
         self._script: Callable[[str], Any] = cache(self._client.register_script)
         self._slots = anyio.Semaphore(CONNECTIONS)
         self._subscriptions: set[_Notifications] = set()
@@ -285,7 +286,8 @@ class RedisTransport(Transport):
 
     async def _follow_primary(self, discovery: Discovery) -> None:
         """Send subsequent requests to the current primary."""
-        self._client = self._client_at(await discovery.primary())
+        self._address = await discovery.primary()
+        self._client = self._client_at(self._address)
 
     async def _check_primary(self, client: Any) -> None:
         """Raise `StoreUnavailable` if `client` is connected to a former primary, which may still reply to pings."""
@@ -302,7 +304,7 @@ class RedisTransport(Transport):
         connection to the end of the replication stream. Unlike a write, it needs no disk access and works on a full
         store.
         """
-        client, required = self._client, self.min_replicas
+        client, address, required = self._client, self._address, self.min_replicas
         pipeline = client.pipeline(transaction=False)
         pipeline.execute_command(*command).publish(REPLICATION_CHANNEL, "")
         pipeline.wait(required, round(REPLICA_TIMEOUT_S * 1000))
@@ -317,6 +319,10 @@ class RedisTransport(Transport):
             raise StoreUnavailable(
                 f"{operation}: {confirmed} of {required} required replicas confirmed the request within "
                 f"{REPLICA_TIMEOUT_S:g} s; it may still take effect, and `fogactors status` shows the replicas"
+            )
+        if self._discovery and not await self._discovery.is_still_primary(address, self.round_trip.seconds):
+            raise StoreUnavailable(
+                f"{operation}: Redis Sentinel is replacing the primary at {address}; the request may still take effect"
             )
         return reply
 

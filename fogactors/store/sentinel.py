@@ -58,12 +58,17 @@ class Report:
         epoch: The version of this configuration. Each failover increases it.
         is_down: Whether the primary has stopped replying to this Sentinel.
         replicas: The number of known replicas, including those that are down.
+        is_replacing: Whether this Sentinel has started to replace the primary, or is about to.
+        valid_until: The monotonic time before which this Sentinel will not start a failover. It must first wait for
+            `down-after-milliseconds` since the primary's last reply.
     """
 
     primary: str
     epoch: int
     is_down: bool
     replicas: int
+    is_replacing: bool
+    valid_until: float
 
 
 class Discovery:
@@ -113,6 +118,24 @@ class Discovery:
             time.sleep(_POLL_S)
         return primary
 
+    async def is_still_primary(self, address: str, round_trip_s: float) -> bool:
+        """Return whether a server that has just confirmed a write is the primary, with no failover in progress.
+
+        A primary that stalls can resume in the middle of a failover. Until the Sentinels have reconfigured its
+        remaining replica, both servers confirm writes that will be discarded. Only the Sentinel that leads the failover
+        knows about it, so this method needs a valid report from every Sentinel that is responding. While the primary is
+        healthy, the background queries usually provide these reports.
+        """
+        now, timeout_s = time.monotonic(), MAJORITY_WAIT_S + 2 * round_trip_s
+        while outdated := [each for each in self._sentinels if each.is_outdated(now, timeout_s)]:
+            for sentinel in outdated:
+                sentinel.refresh()
+            await anyio.sleep(_POLL_S)
+        reports = self._reports()
+        if any(report.is_replacing and report.primary == address for report in reports):
+            return False
+        return self._select_primary(reports) == address
+
     async def survey(self) -> Replication:
         """Query every Sentinel for the members of the store, and return the view with the highest epoch."""
         views: dict[str, tuple[int, Replication]] = {}
@@ -156,14 +179,18 @@ class Discovery:
         if now < self._wait_until and self._awaits_majority():
             return ""
 
-        if reports := self._reports():
-            self._primary = max(reports, key=lambda report: (report.epoch, not report.is_down)).primary
-            self._has_seen_replica |= any(report.replicas for report in reports)
+        self._select_primary(reports := self._reports())
         if sum(report.is_down and report.primary == self._primary for report in reports) >= self._majority:
             self._is_in_doubt = True
             raise StoreUnreachable(f"the primary at {self._primary} is down, and Redis Sentinel has not replaced it")
         if not self._primary:  # A known primary remains usable even if every Sentinel is unreachable.
             self._raise_if_failed()
+        return self._primary
+
+    def _select_primary(self, reports: list[Report]) -> str:
+        if reports:
+            self._primary = max(reports, key=lambda report: (report.epoch, not report.is_down)).primary
+            self._has_seen_replica |= any(report.replicas for report in reports)
         return self._primary
 
     def _reports(self) -> list[Report]:
@@ -196,6 +223,7 @@ class _Sentinel:
         self.address = address
         self.reply: Report | StoreError | None = None
         self.is_busy = False
+        self._asked_at = -math.inf
         self._name = url.primary_name
         self._uses_tls = url.scheme == "rediss"
         self._has_replied = False
@@ -203,11 +231,18 @@ class _Sentinel:
         logins = dict.fromkeys((url.sentinel_login, ""))
         self._clients = [_client(url.of_sentinel(address, login), timings) for login in logins]
 
+    def is_outdated(self, at: float, timeout_s: float) -> bool:
+        """Return whether a new report is needed for the monotonic time `at`, unless the Sentinel is unavailable."""
+        reply = self.reply
+        if isinstance(reply, StoreError) or (self.is_busy and time.monotonic() - self._asked_at > timeout_s):
+            return False
+        return reply is None or reply.valid_until < at
+
     def refresh(self) -> None:
         """Start a query that updates `reply`, unless one is already running."""
         if self.is_busy:
             return
-        self.is_busy = True
+        self.is_busy, self._asked_at = True, time.monotonic()
         try:
             threading.Thread(target=self._refresh, name="fogactors-redis-sentinel", daemon=True).start()
         except RuntimeError as error:  # The interpreter is exiting, or the process has reached its thread limit.
@@ -238,8 +273,16 @@ class _Sentinel:
             # During a failover, `MASTER` can show the new epoch with the old address. The second command cannot.
             fields, (host, port) = self._ask("MASTER", "GET-MASTER-ADDR-BY-NAME")
             state, primary = _mapping(fields), join_address(host, port)
-            is_down = _is_down(state) and _address(state) == primary
-            self.reply = Report(primary, int(state["config-epoch"]), is_down, int(state["num-slaves"]))
+            flags = state["flags"].split(",") if _address(state) == primary else []
+            valid_ms = max(0, int(state["down-after-milliseconds"]) - int(state["last-ok-ping-reply"]))
+            self.reply = Report(
+                primary=primary,
+                epoch=int(state["config-epoch"]),
+                is_down="s_down" in flags,
+                replicas=int(state["num-slaves"]),
+                is_replacing="o_down" in flags or "failover_in_progress" in flags,
+                valid_until=self._asked_at + valid_ms / 1000,
+            )
             self._has_replied = True
         except Exception as error:  # Any error must reach the requests that are waiting for this thread.
             self.reply = self._port_error(error) or self._translate(error)

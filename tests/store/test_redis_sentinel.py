@@ -297,6 +297,30 @@ async def test_clients_fail_over_when_the_primary_host_goes_silent():
 
 
 @pytest.mark.system
+async def test_primary_that_resumes_during_a_failover_confirms_no_writes():
+    async with replicated_redis(down_after_s=1.5) as redis, client(redis.url) as store:
+        (former, promoted, slow), confirmed = redis.servers, list[str]()
+
+        async def write(key: str) -> None:
+            with suppress(StoreUnavailable):
+                await store.transport.command("write", "SET", key, "")
+                confirmed.append(key)
+
+        async def is_promoted() -> bool:
+            writes.start_soon(write, uuid4().hex)
+            await anyio.sleep(0.15)
+            return (await send(promoted, "INFO", "replication"))["role"] == "master"
+
+        # This replica keeps following the former primary. Normally, it does so for about a second after the promotion.
+        await send(slow, "ACL", "SETUSER", "default", "-replicaof", "-slaveof")
+        await send(slow, "CONFIG", "SET", "replica-priority", 0)
+        await retried(lambda: store.record(result("before-1")))
+        async with anyio.create_task_group() as writes, frozen(former):
+            await eventually(is_promoted, "the promotion")
+        assert [key for key in confirmed if not await send(promoted, "EXISTS", key)] == []
+
+
+@pytest.mark.system
 async def test_survey_reports_the_promoted_replica_during_a_failover():
     async with replicated_redis(down_after_s=NEVER_S) as redis:
         (former, promoted, stuck), leader = redis.servers, redis.sentinels[-1]
