@@ -49,8 +49,9 @@ async def main(most_queued: int, most_workers: int) -> None:
     bus = AmqpBus(environment["BENCH_AMQP"], name="bench")
     await bus.open()
     await bus.declare(fog_topology())
-    cases = [(queued, 1) for queued in (MEASURED, 100_000, 1_000_000) if queued <= most_queued]
-    cases += [(MEASURED, workers) for workers in (2, 4) if workers <= most_workers]
+    cases = [(MEASURED, workers) for workers in (1, 2, 4) if workers <= most_workers]
+    # Measure the long queues last, because purging one may keep the broker busy during the next measurement.
+    cases += [(queued, 1) for queued in (100_000, 1_000_000) if queued <= most_queued]
     print(f"{'queued':>10}  workers  tasks/s  MiB of each")
     try:
         for queued, workers in cases:
