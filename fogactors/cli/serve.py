@@ -48,7 +48,7 @@ from fogactors.messaging.session import Session
 from fogactors.observe.log import Log, log_to_stderr
 from fogactors.observe.probe import probing
 from fogactors.roles import CONSOLE, ROLES, UP, Health, tier_executor
-from fogactors.runtime.boot import Stopping, notify_ready, retry_start
+from fogactors.runtime.boot import Stopping, notify_ready, retry_start, with_exit_deadline
 from fogactors.runtime.connect import wait_for_store
 from fogactors.runtime.discovery import data_directory, memory_directory, with_instance
 from fogactors.runtime.instance import INSTANCE_FILE, running_instance
@@ -142,7 +142,7 @@ def run(
     _require_shared_broker(settings)
     roles = (role,) if ROLES[role].beats else ("heartbeat", role)
     _preload(*settings.tasks.modules, settings.tasks.service if service else "")
-    run_main(lambda: _serve(settings, roles, size, role, service))
+    run_main(lambda: with_exit_deadline(_serve(settings, roles, size, role, service)))
 
 
 def worker(
@@ -165,7 +165,8 @@ def worker(
     _require_shared_broker(settings)
     roles = ("heartbeat", "tier-executor") if found.registry.names() else ("heartbeat",)
     _preload(service, *settings.tasks.modules)
-    run_main(lambda: _serve(settings, roles, _largest(settings, tier), f"worker-{found.name}", found))
+    name = f"worker-{found.name}"
+    run_main(lambda: with_exit_deadline(_serve(settings, roles, _largest(settings, tier), name, found)))
 
 
 def up(
@@ -264,7 +265,7 @@ def up(
             endpoint = Endpoint(directory / INSTANCE_FILE, address, settings.up.password)
             return await _serve(settings, roles, size, "up", others=found, journal=journal, at=endpoint, hint=hint)
 
-    run_main(main)
+    run_main(lambda: with_exit_deadline(main()))
 
 
 def _preload(*targets: str) -> None:

@@ -90,21 +90,30 @@ class Stopping:
     def finish(self) -> int:
         """Return the exit code once the shutdown is complete.
 
-        A normal exit waits for all threads. This method limits that wait to `THREAD_WAIT_S`, or exits immediately if
-        stuck threads caused the shutdown.
+        If any threads are stuck, exit immediately instead, because a normal exit would wait for them.
         """
         if self._has_stuck_threads:
             _exit_now(EXIT_STUCK, "too many tasks are stuck in threads; add timeouts to them, or set process=True")
-        _call_later(THREAD_WAIT_S, self._abandon_threads)
         return self.code
 
     def _on_stuck(self, _: object) -> None:
         # An actor that ignores cancellation can be replaced only by restarting the process.
         self.request(EXIT_STUCK)
 
-    def _abandon_threads(self) -> None:
+
+async def with_exit_deadline(main: Awaitable[int]) -> int:
+    """Return the exit code of `main`, and limit the time that the process then waits for threads to `THREAD_WAIT_S`.
+
+    `main` must include all cleanup, such as closing the journal.
+    """
+    code = await main
+
+    def abandon_threads() -> None:
         if any(not each.daemon and each is not threading.main_thread() for each in threading.enumerate()):
-            _exit_now(self.code, f"stopped, and abandoned threads that were still running after {THREAD_WAIT_S:g} s")
+            _exit_now(code, f"stopped, and abandoned threads that were still running after {THREAD_WAIT_S:g} s")
+
+    _call_later(THREAD_WAIT_S, abandon_threads)
+    return code
 
 
 @asynccontextmanager
