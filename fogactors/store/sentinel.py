@@ -46,6 +46,8 @@ RETRY_S: Final = 0.25
 """The interval between queries while requests to the primary fail, in seconds."""
 MAJORITY_WAIT_S: Final = 0.25
 """The timeout in seconds for a majority of the Sentinels to reply. It applies if the known primary may be stale."""
+MIN_VALIDITY_S: Final = 0.1
+"""The minimum time in seconds for which a report is valid. Electing a leader and promoting a replica takes longer."""
 _POLL_S: Final = 0.005
 
 
@@ -59,7 +61,7 @@ class Report:
         is_down: Whether the primary has stopped replying to this Sentinel.
         replicas: The number of known replicas, including those that are down.
         is_replacing: Whether this Sentinel has started to replace the primary, or is about to.
-        valid_until: The monotonic time before which this Sentinel will not start a failover. It must first wait for
+        valid_until: The monotonic time before which this Sentinel cannot promote a replica. It must first wait for
             `down-after-milliseconds` since the primary's last reply.
     """
 
@@ -127,6 +129,8 @@ class Discovery:
         healthy, the background queries usually provide these reports.
         """
         now, timeout_s = time.monotonic(), MAJORITY_WAIT_S + 2 * round_trip_s
+        for sentinel in self._sentinels:
+            sentinel.retry_if_failed()
         while outdated := [each for each in self._sentinels if each.is_outdated(now, timeout_s)]:
             for sentinel in outdated:
                 sentinel.refresh()
@@ -238,6 +242,11 @@ class _Sentinel:
             return False
         return reply is None or reply.valid_until < at
 
+    def retry_if_failed(self) -> None:
+        """Repeat a failed query after `REFRESH_S`. On a metered link, the next periodic query may be minutes away."""
+        if isinstance(self.reply, StoreError) and time.monotonic() - self._asked_at > REFRESH_S:
+            self.refresh()
+
     def refresh(self) -> None:
         """Start a query that updates `reply`, unless one is already running."""
         if self.is_busy:
@@ -274,14 +283,14 @@ class _Sentinel:
             fields, (host, port) = self._ask("MASTER", "GET-MASTER-ADDR-BY-NAME")
             state, primary = _mapping(fields), join_address(host, port)
             flags = state["flags"].split(",") if _address(state) == primary else []
-            valid_ms = max(0, int(state["down-after-milliseconds"]) - int(state["last-ok-ping-reply"]))
+            valid_ms = int(state["down-after-milliseconds"]) - int(state["last-ok-ping-reply"])
             self.reply = Report(
                 primary=primary,
                 epoch=int(state["config-epoch"]),
                 is_down="s_down" in flags,
                 replicas=int(state["num-slaves"]),
                 is_replacing="o_down" in flags or "failover_in_progress" in flags,
-                valid_until=self._asked_at + valid_ms / 1000,
+                valid_until=self._asked_at + max(valid_ms / 1000, MIN_VALIDITY_S),
             )
             self._has_replied = True
         except Exception as error:  # Any error must reach the requests that are waiting for this thread.

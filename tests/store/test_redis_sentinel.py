@@ -20,7 +20,7 @@ from fogactors.store import Store
 from fogactors.store.breaker import within
 from fogactors.store.connect import create_store
 from fogactors.store.replication import Member
-from fogactors.store.sentinel import TIMEOUT_S
+from fogactors.store.sentinel import MIN_VALIDITY_S, TIMEOUT_S
 from fogactors.wire.access import User, redis_rules
 from tests.integration.tls import TlsRedis, copy_into, make_authority
 from tests.services import RedisServer, ServiceUnavailable, skip_or_fail
@@ -172,6 +172,22 @@ async def test_silent_sentinels_do_not_use_up_a_short_timeout(shared, silent):
         replication = await store.transport.replication()
     assert replication is not None
     assert [each.is_up for each in replication.sentinels] == [index >= silent for index in range(3)]
+
+
+async def test_sentinel_that_cannot_reach_the_primary_is_not_queried_for_every_write(shared):
+    unreachable = [
+        f"sentinel monitor {NAME} 127.0.0.1 {shared.servers[0].port} 2",
+        f"sentinel down-after-milliseconds {NAME} 1",
+    ]
+    async with (
+        SentinelServer(unreachable, "") as sentinel,
+        client(shared.url.replace("@", f"@{address(sentinel)},")) as store,
+    ):
+        started = anyio.current_time()
+        for _ in range(200):
+            await retried(lambda: store.transport.command("write", "SET", "key", ""))
+        queries = (await send(sentinel, "INFO", "stats"))["total_reads_processed"]
+        assert queries < 20 + 2 * (anyio.current_time() - started) / MIN_VALIDITY_S
 
 
 async def test_known_primary_stays_usable_without_sentinels(server):
