@@ -60,7 +60,8 @@ _TURN_COUNTERS: Final[tuple[tuple[str, str, Callable[[ProcessTotals], float]], .
 _ACTOR_GAUGES: Final[tuple[tuple[str, str, Callable[[ActorCounts], float]], ...]] = (
     ("stored", "Durable actors that have a stored state", lambda counts: counts.stored),
     ("ready", "Durable actors that are waiting for a worker", lambda counts: counts.ready),
-    ("blocked", "Durable actors that cannot handle their first message", lambda counts: counts.blocked),
+    ("blocked", "Durable actors that cannot handle their first message", lambda it: it.blocked - it.blocked_outboxes),
+    ("blocked_outboxes", "Outboxes that are waiting for the broker", lambda counts: counts.blocked_outboxes),
     ("retrying", "Durable actors that are waiting to retry a message", lambda counts: counts.retrying),
 )
 _FLEET_GAUGES: Final[tuple[tuple[str, str, Callable[[NodeState], float | None]], ...]] = (

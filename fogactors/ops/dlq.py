@@ -311,7 +311,7 @@ def task_of(dead_letter: DeadLetter) -> TaskMessage:
     """Return the task in a dead letter. Raises `WireError` if the body is not a task."""
     if actor_service(dead_letter.origin or ""):
         raise WireError(
-            f"dead letter {dead_letter.id!r} is a message for a durable actor, which cannot be edited; "
+            f"dead letter {dead_letter.id!r} is a message to or from a durable actor, so it cannot be edited; "
             "replay it unchanged, or purge it and send a corrected message"
         )
     try:
