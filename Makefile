@@ -87,13 +87,13 @@ docs: $(DOCS) ## Build the documentation site in build/docs; warnings and broken
 servers: $(DEV)
 	@$(PY) -m tests.services fetch &
 
-test: servers check ## Run the checks and the fast tests (about 8 minutes), e.g. make test ARGS=tests/core
+test: servers check ## Run the checks and the fast tests (about 12 minutes), e.g. make test ARGS=tests/core
 	@echo "== fast tests"
 	@$(call with-services) -m "not system and not slow" $(ARGS)
 
 # Fewer workers, because each of these tests starts several processes.
 test-system: WORKERS = 3
-test-system: $(DEV) ## Build the docs and run the integration, cluster, Swarm and browser tests (about 30 minutes)
+test-system: $(DEV) ## Build the docs and run the integration, cluster, Swarm and browser tests (about 45 minutes)
 	@echo "== system tests"
 	@$(call with-services) --durations=10 -m "system and not slow and not alone and not swarm" $(ARGS)
 ifeq ($(strip $(ARGS)),)
