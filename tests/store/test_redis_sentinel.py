@@ -313,27 +313,25 @@ async def test_clients_fail_over_when_the_primary_host_goes_silent():
 
 
 @pytest.mark.system
-async def test_primary_that_resumes_during_a_failover_confirms_no_writes():
+async def test_primary_that_resumes_during_a_failover_confirms_no_writes(monkeypatch):
+    monkeypatch.setattr("fogactors.store.redis.CALL_TIMEOUT_S", NEVER_S)  # The write must outlast the election.
     async with replicated_redis(down_after_s=1.5) as redis, client(redis.url) as store:
-        (former, promoted, slow), confirmed = redis.servers, list[str]()
+        former, promoted, slow = redis.servers
 
-        async def write(key: str) -> None:
-            with suppress(StoreUnavailable):
-                await store.transport.command("write", "SET", key, "")
-                confirmed.append(key)
+        async def write() -> None:
+            with anyio.fail_after(2 * DEADLINE_S), pytest.raises(StoreUnavailable):
+                await store.transport.command("write", "SET", "key", "")
 
         async def is_promoted() -> bool:
-            writes.start_soon(write, uuid4().hex)
-            await anyio.sleep(0.15)
             return (await send(promoted, "INFO", "replication"))["role"] == "master"
 
-        # This replica keeps following the former primary. Normally, it does so for about a second after the promotion.
+        # This replica keeps following the former primary. Normally, it does so only briefly after the promotion.
         await send(slow, "ACL", "SETUSER", "default", "-replicaof", "-slaveof")
         await send(slow, "CONFIG", "SET", "replica-priority", 0)
         await retried(lambda: store.record(result("before-1")))
         async with anyio.create_task_group() as writes, frozen(former):
+            writes.start_soon(write)
             await eventually(is_promoted, "the promotion")
-        assert [key for key in confirmed if not await send(promoted, "EXISTS", key)] == []
 
 
 @pytest.mark.system
