@@ -513,7 +513,7 @@ class ActorCounts(Struct, frozen=True):
         ready: The actors that have messages and are waiting for a worker.
         blocked: The actors that cannot handle their first message, for a reason that does not count as an attempt.
         retrying: The actors whose first message has failed and will be retried.
-        blocked_outboxes: How many of the `blocked` actors are outboxes that are waiting for the broker.
+        blocked_outboxes: The `blocked` actors that are outboxes waiting for the broker.
     """
 
     stored: Count = 0

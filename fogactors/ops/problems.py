@@ -515,7 +515,7 @@ def _check_actors(snapshot: SystemStatus) -> Iterator[Problem]:
 
 
 def _first_blocked(actors: ActorSummary, name: str, *, outbox: bool) -> tuple[str, str]:
-    """Return the error of a type's first blocked actor or outbox as a suffix, and the command that shows it."""
+    """Return a message suffix with the error of a type's first blocked actor or outbox, and a command to show it."""
     for address, problem in actors.problems.items():
         if problem.waited_s and address.startswith(f"{name}/") and is_outbox(address) == outbox:
             return f": {problem.error}", shlex.join(["fogactors", "actor", "show", address])

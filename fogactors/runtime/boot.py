@@ -102,7 +102,7 @@ class Stopping:
 
 
 async def with_exit_deadline(main: Awaitable[int]) -> int:
-    """Return the exit code of `main`, and limit the time that the process then waits for threads to `THREAD_WAIT_S`.
+    """Await `main` and return its exit code. The process then waits at most `THREAD_WAIT_S` for remaining threads.
 
     `main` must include all cleanup, such as closing the journal.
     """

@@ -61,8 +61,8 @@ class Report:
         is_down: Whether the primary has stopped replying to this Sentinel.
         replicas: The number of known replicas, including those that are down.
         is_replacing: Whether this Sentinel has started to replace the primary, or is about to.
-        valid_until: The monotonic time before which this Sentinel cannot promote a replica. It must first wait for
-            `down-after-milliseconds` since the primary's last reply.
+        valid_until: The monotonic time before which this Sentinel cannot promote a replica. A failover cannot start
+            until `down-after-milliseconds` have elapsed since the primary's last reply.
     """
 
     primary: str
@@ -236,7 +236,7 @@ class _Sentinel:
         self._clients = [_client(url.of_sentinel(address, login), timings) for login in logins]
 
     def is_outdated(self, at: float, timeout_s: float) -> bool:
-        """Return whether a new report is needed for the monotonic time `at`, unless the Sentinel is unavailable."""
+        """Return whether the Sentinel is available but has no report that is valid at the monotonic time `at`."""
         reply = self.reply
         if isinstance(reply, StoreError) or (self.is_busy and time.monotonic() - self._asked_at > timeout_s):
             return False
