@@ -29,7 +29,7 @@ EXIT_S: Final = 20.0
 """The timeout, in seconds, for disconnecting at program exit. It includes 10 seconds for running handlers to finish."""
 LOOP_STOP_S: Final = 2.0
 POLL_S: Final = 1.0
-"""How often, in seconds, a blocking call in a background thread checks whether the main thread has exited."""
+"""How often, in seconds, a blocking call runs pending signal handlers and checks whether the main thread has exited."""
 
 A = TypeVar("A")
 P = ParamSpec("P")
@@ -323,7 +323,8 @@ def _wait_for_stop(reasons: queue.SimpleQueue[str]) -> str:
     main = threading.main_thread()
     while True:
         try:
-            return reasons.get(timeout=None if threading.current_thread() is main else POLL_S)
+            # If a signal arrives just before this call blocks, Python runs its handler only after the call returns.
+            return reasons.get(timeout=POLL_S)
         except queue.Empty:
             if not main.is_alive():  # Python is waiting for this thread to exit.
                 return "the main thread has exited"

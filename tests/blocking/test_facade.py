@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import sys
 import threading
 import time
 from contextlib import suppress
@@ -209,6 +210,21 @@ def test_signal_stops_blocking_calls_and_previous_signal_handler_is_restored(num
         sender.end()
         thread.end()
     assert signal.getsignal(number) is before
+
+
+def test_signal_that_does_not_interrupt_the_wait_still_stops_it():
+    _, _, server = facades()
+    main = threading.get_ident()
+
+    def send() -> None:
+        eventually_sync(lambda: sys._current_frames()[main].f_code.co_name == "_wait_for_stop", "the wait")
+        # This has the same effect as a signal that reaches the main thread just before it blocks.
+        signal.pthread_kill(threading.get_ident(), signal.SIGTERM)
+
+    with server:
+        sender = Worker(send)
+        server.start()
+        sender.end()
 
 
 def send_signals(server: RPCServer, *numbers: int, delay_s: float = 0) -> None:
