@@ -272,6 +272,13 @@ def _check_replication(snapshot: SystemStatus) -> Iterator[Problem]:
             "If a machine fails, the store may be unable to fail over.",
             "run Redis Sentinel on three machines that can reach each other",
         )
+    if (listed := len(replication.sentinels)) < voters:
+        yield Problem(
+            "store_sentinel_omitted",
+            f"the store URL lists only {listed} of {voters} Redis Sentinel instances",
+            "If an omitted Sentinel leads a failover, confirmed writes can be lost.",
+            "list every Sentinel in [store] url, on every machine",
+        )
 
 
 def _check_data_loss(snapshot: SystemStatus) -> Iterator[Problem]:

@@ -77,6 +77,7 @@ REPLICATED = Replication(
         ({"replicas": ()}, [Mentions("store_no_replica", "r1")]),
         ({"sentinels": members("s1", "-s2", "s3"), "voters": 2}, [Mentions("store_sentinel_down", "s2")]),
         ({"sentinels": members("s1", "s2"), "voters": 2}, [Mentions("store_sentinel_quorum", 2)]),
+        ({"sentinels": members("s1", "s2")}, [Mentions("store_sentinel_omitted", "2 of 3")]),
     ],
 )
 def test_reduced_store_redundancy_is_reported(changed, expected):

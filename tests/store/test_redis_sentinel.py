@@ -258,6 +258,13 @@ async def test_survey_lists_all_members(shared):
     assert (found.voters, found.quorum) == (3, 2)
 
 
+async def test_survey_counts_sentinels_that_the_url_omits(shared):
+    async with client(shared.url.replace(f"{address(shared.sentinels[0])},", "")) as store:
+        found = await store.transport.replication()
+    assert found is not None
+    assert (len(found.sentinels), found.voters) == (2, 3)
+
+
 async def test_tls_applies_to_sentinel_and_primary(tmp_path):
     ca = make_authority(tmp_path, "ca")
 
