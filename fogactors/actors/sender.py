@@ -25,7 +25,7 @@ from fogactors.actors.turn import MAX_MESSAGE_BYTES, Problem, check_size, reply_
 from fogactors.bus.base import Bus, Message
 from fogactors.calls import BAD_VALUE
 from fogactors.core.owner import OwnedTaskGroup
-from fogactors.errors import AskTimeout, BusError, FogError, MailboxFull, StoreError, StoreUnavailable
+from fogactors.errors import AskTimeout, BusError, FogError, MailboxFull, StoreError, StoreFull, StoreUnavailable
 from fogactors.messages import ActorBatch, ActorMessage, ActorReply
 from fogactors.store import Store
 from fogactors.store.actors import MAILBOX_LIMIT, Batch, reply_channel
@@ -217,19 +217,23 @@ class Sender:
         self._after = self._number
 
     async def _post_batch(self, unsent: list[_Call]) -> bool:
-        """Store a batch, and reject its messages for full mailboxes. Return `False` if an earlier batch is missing."""
+        """Store a batch, and reject the messages that do not fit. Return `False` if an earlier batch is missing."""
         while unsent:
             batch = Batch(self._id, self._number, self._after, [each.item for each in unsent])
             status, full = await self._store.actors.post(batch, self._take_received())
             if status == "duplicates":  # The reply to the original message may already be stored.
                 self._poll_now.set()
-            if status != "full":
+            if not full:
                 return status != "early"
             for call in unsent:
-                if (address := call.item[0]) in full:
+                address, _, key = call.item
+                if address in full:
                     text = f"actor {address} has {MAILBOX_LIMIT} unhandled messages, so the message was rejected"
                     call.fail(MailboxFull(f"{text}; retry later, or run `fogactors actor show {address}`"))
-            unsent[:] = [each for each in unsent if each.item[0] not in full]
+                elif key in full:
+                    text = "idempotency keys have reached their share of the store's memory"
+                    call.fail(StoreFull(f"{text}, so the message to {address} was rejected; run `fogactors status`"))
+            unsent[:] = [each for each in unsent if each.item[0] not in full and each.item[2] not in full]
         return True
 
     # -- replies

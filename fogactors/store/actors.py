@@ -171,6 +171,13 @@ if #ARGV > 1 then call('HDEL', P .. 'replies:' .. sender, unpack(ARGV, 2)) end
 local last = last_of(sender)
 if number <= last then return {{'stored'}} end
 if after > last then return {{'early'}} end
+if not budget.is_full and not has_room('idempotency_keys') then
+  local new = {{'keys_full'}}
+  for _, item in ipairs(items) do
+    if item[3] ~= '' and not call('MGET', P .. 'reply:' .. item[3])[1] then new[#new + 1] = item[3] end
+  end
+  if #new > 1 then return new end
+end
 local rejected = rejection('actor_messages')
 if rejected then return rejected end
 local full = {{'full'}}
@@ -439,12 +446,12 @@ class Posted(NamedTuple):
 
     Attributes:
         status: `stored` if the batch was appended, or `duplicates` if it was appended without the messages whose
-            idempotency keys were in use. Nothing was appended if the status is `full` or `early` (the previous batch
-            has not arrived).
-        full: The addresses whose mailboxes are full.
+            idempotency keys were in use. Nothing was appended if the status is `full`, `keys_full` or `early` (the
+            previous batch has not arrived).
+        full: The addresses whose mailboxes are full, or the new idempotency keys if the status is `keys_full`.
     """
 
-    status: Literal["stored", "duplicates", "early", "full"]
+    status: Literal["stored", "duplicates", "early", "full", "keys_full"]
     full: frozenset[str]
 
 

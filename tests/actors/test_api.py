@@ -35,6 +35,7 @@ from fogactors.errors import (
     ConfigError,
     MessageTooLarge,
     RemoteError,
+    StoreFull,
     StoreUnavailable,
     TaskArgumentError,
     WireError,
@@ -766,3 +767,18 @@ async def test_reply_arrives_without_its_notification_and_is_then_deleted(shop, 
         assert fog.store.keys("fog:actor:replies:*")
         await Box.ref("a").tell(Box.put, "b")
         assert not fog.store.keys("fog:actor:replies:*")
+
+
+@asynchronous
+async def test_only_new_idempotency_keys_are_rejected_at_their_share(shop):
+    Box, _ = define_box(shop)
+    box, text = Box.ref("a"), "x" * 30_000
+    async with shop.testing() as fog:
+        fog.store.max_memory = 2 << 20
+        await box.tell(Box.put, text)
+        with pytest.raises(StoreFull, match="idempotency keys have reached their share"):  # noqa: PT012
+            for number in range(100):
+                await box.options(idempotency_key=str(number)).ask(Box.put, "")
+        asks = (box.options(idempotency_key=key).ask(Box.put, "y") for key in ("new", "0", None))
+        new, repeated, plain = await asyncio.gather(*asks, return_exceptions=True)
+    assert (type(new), repeated, plain) == (StoreFull, text, text + "y")
