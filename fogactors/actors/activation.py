@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
+from contextvars import copy_context
 from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
@@ -72,6 +73,27 @@ class _Pause(Exception):
         self.delay_s = delay_s
 
 
+class _Isolated:
+    """An awaitable that runs a coroutine with a copy of the current context variables.
+
+    A separate task would also isolate a turn, but would yield to the event loop between the turn and its release.
+    """
+
+    __slots__ = ("close", "send", "throw")
+
+    def __init__(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        run = copy_context().run
+        self.send = partial(run, coroutine.send)
+        self.throw = partial(run, coroutine.throw)
+        self.close = partial(run, coroutine.close)
+
+    def __await__(self) -> Any:
+        return self
+
+    def __next__(self) -> Any:
+        return self.send(None)
+
+
 class Activation:
     """A claimed actor. It adds the effects of each turn to the host's next commit.
 
@@ -108,7 +130,7 @@ class Activation:
                 if monotonic() > deadline or not host.may_start_turn():
                     break
                 self.has_started = True
-                await self._handle(body)
+                await _Isolated(self._handle(body))
         except _Pause as pause:
             pause_s = pause.delay_s
         # Do not await between the last turn and the release, because a held actor's mailbox must never be empty.

@@ -6,6 +6,7 @@ import re
 import sys
 from collections.abc import AsyncIterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, ClassVar
@@ -782,3 +783,20 @@ async def test_only_new_idempotency_keys_are_rejected_at_their_share(shop):
         asks = (box.options(idempotency_key=key).ask(Box.put, "y") for key in ("new", "0", None))
         new, repeated, plain = await asyncio.gather(*asks, return_exceptions=True)
     assert (type(new), repeated, plain) == (StoreFull, text, text + "y")
+
+
+@asynchronous
+async def test_context_variables_last_for_one_turn(shop):
+    user = ContextVar("user", default="anonymous")
+
+    @shop.actor
+    class Door(Durable):
+        async def enter(self, name: str) -> list[str]:
+            before = user.get()
+            user.set(name)
+            await asyncio.sleep(0)
+            return [before, user.get()]
+
+    async with shop.testing():
+        seen = await asyncio.gather(*(Door.ref("a").ask(Door.enter, name) for name in ("ada", "bob")))
+    assert seen == [["anonymous", "ada"], ["anonymous", "bob"]]
