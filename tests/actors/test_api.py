@@ -4,6 +4,7 @@ import asyncio
 import copy
 import re
 import sys
+import traceback
 from collections.abc import AsyncIterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -800,3 +801,27 @@ async def test_context_variables_last_for_one_turn(shop):
     async with shop.testing():
         seen = await asyncio.gather(*(Door.ref("a").ask(Door.enter, name) for name in ("ada", "bob")))
     assert seen == [["anonymous", "ada"], ["anonymous", "bob"]]
+
+
+@asynchronous
+async def test_failure_hook_can_submit_tasks_after_a_failed_turn(shop):
+    Box, functions = define_box(shop, retry=0)
+    functions.append(lambda _: 1 / 0)
+    alerts = []
+
+    @shop.task
+    async def alert(function: str) -> None:
+        alerts.append(function)
+
+    class Alerting(Middleware):
+        def on_failure(self, execution, failure):
+            shop.blocking.submit(alert, traceback.extract_tb(failure.error.__traceback__)[-1].name)
+
+    add_middleware(alerting := Alerting())
+    try:
+        async with shop.testing():
+            await Box.ref("a").tell(Box.run)
+            await eventually(lambda: alerts, "the alert", timeout=30)
+    finally:
+        remove_middleware(alerting)
+    assert alerts == ["<lambda>"]
