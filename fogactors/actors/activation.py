@@ -29,6 +29,7 @@ from fogactors.calls import BAD_VALUE, brief, error_info, from_json, reason, to_
 from fogactors.errors import (
     ActorError,
     MessageTooLarge,
+    StartFailed,
     StoreFull,
     StrayCancellation,
     TaskArgumentError,
@@ -355,6 +356,8 @@ class Activation:
         self, body: bytes, message: ActorMessage, error: BaseException, interceptor: Interceptor | None
     ) -> None:
         """Pause the actor until its failed message is retried, or fail the message permanently."""
+        if isinstance(error, StartFailed):  # As with tasks, an unavailable resource does not use up an attempt.
+            raise self._block(error)
         if isinstance(error, Skip) and not message.reply_to:
             return self._discard(body, message, Turn(self.address), ActorReply(id=reply_id(message)))
         policy, attempt = NO_RETRIES if message.reply_to else self._kind.retry, self._attempts + 1

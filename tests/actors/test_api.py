@@ -13,6 +13,7 @@ from datetime import timedelta
 from typing import Any, ClassVar
 from uuid import uuid4
 
+import anyio
 import msgspec
 import pytest
 
@@ -825,3 +826,39 @@ async def test_failure_hook_can_submit_tasks_after_a_failed_turn(shop):
     finally:
         remove_middleware(alerting)
     assert alerts == ["<lambda>"]
+
+
+@asynchronous
+async def test_message_waits_while_its_resource_is_unavailable(shop, monkeypatch):
+    monkeypatch.setattr("fogactors.tasks.resources.MAX_RETRY_S", 0.1)
+    outage, reopening = asyncio.Event(), asyncio.Event()
+
+    async def lose_connection() -> None:
+        await outage.wait()
+        raise ConnectionResetError
+
+    @shop.resource
+    async def database() -> AsyncIterator[int]:
+        if outage.is_set():
+            reopening.set()
+            raise ConnectionRefusedError
+        async with anyio.create_task_group() as group:
+            group.start_soon(lose_connection)
+            yield 1
+            group.cancel_scope.cancel()
+
+    @shop.actor(retry=0)
+    class Counter(Durable):
+        total: int = 0
+
+        async def add(self, amount: int = use(database)) -> int:
+            self.total += amount
+            return self.total
+
+    async with shop.testing() as fog:
+        outage.set()
+        await eventually(reopening.is_set, "the outage", timeout=30)
+        await Counter.ref("a").tell(Counter.add)
+        assert (await fog.recorder.wait_for(ActorBlocked)).error.type == "StartFailed"
+        outage.clear()
+        assert await Counter.ref("a").ask(Counter.add) == 2
