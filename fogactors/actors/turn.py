@@ -22,7 +22,7 @@ MAX_TURN_BYTES: Final = 4 << 20
 """The size limit for everything that one turn sends."""
 
 OUTBOXES: Final = 64
-"""The number of outboxes of each actor class. Each one publishes its messages in order, one at a time."""
+"""The number of outboxes per actor class and destination. Each one publishes its messages in order, one at a time."""
 
 Outgoing = TaskMessage | EventMessage | DeadLetter
 OUTGOING: Final[dict[type[Outgoing], str]] = {
@@ -91,9 +91,11 @@ class Turn(Struct):
         self.size = size
 
     def publish(self, service: str, message_id: str, message: Outgoing) -> None:
-        """Add a message for the broker. An actor always uses the same outbox, which keeps its messages in order."""
+        """Add a message for the broker. An actor uses one outbox per destination, to preserve the order."""
         own_service, name, key = self.address.split("/", 2)
         outbox = f"{own_service}/{name}/{OUTBOX}{zlib.crc32(key.encode()) % OUTBOXES}"
+        if isinstance(message, TaskMessage):  # A full task queue must not delay messages for other destinations.
+            outbox += f".{message.origin}"
         method = f"{OUTGOING[type(message)]} {service}"
         self.tell(outbox, json.encode(ActorMessage(id=message_id, method=method, args=Raw(encode(message)))))
 

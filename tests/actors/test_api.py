@@ -862,3 +862,21 @@ async def test_message_waits_while_its_resource_is_unavailable(shop, monkeypatch
         assert (await fog.recorder.wait_for(ActorBlocked)).error.type == "StartFailed"
         outage.clear()
         assert await Counter.ref("a").ask(Counter.add) == 2
+
+
+@asynchronous
+async def test_full_queue_does_not_delay_tasks_for_other_queues(shop):
+    Box, functions = define_box(shop)
+    ran = []
+
+    @shop.task
+    async def note(text: str) -> None:
+        ran.append(text)
+
+    functions += [lambda _: note.submit("normal"), lambda _: note.options(priority="high").submit("high")]
+    async with shop.testing() as fog:
+        fog.broker.faults.reject(fog.submitter.queue_for("normal", None, None, None), times=1_000_000)
+        await Box.ref("a").tell(Box.run, 0)
+        await Box.ref("a").tell(Box.run, 1)
+        await eventually(lambda: ran, "the high-priority task", timeout=30)
+    assert ran == ["high"]
