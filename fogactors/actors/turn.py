@@ -11,6 +11,7 @@ from typing import Final
 from msgspec import Raw, Struct, json
 
 from fogactors.errors import ConfigError, MessageTooLarge
+from fogactors.forks import at_fork
 from fogactors.messages import ActorMessage, DeadLetter, EventMessage, TaskMessage, schema_of
 from fogactors.store.actors import OUTBOX
 from fogactors.wire.codec import encode
@@ -101,6 +102,7 @@ class Turn(Struct):
 
 
 running: Final[ContextVar[Turn | None]] = ContextVar("fogactors turn", default=None)
+at_fork(after_in_child=lambda: running.set(None))  # A forked process cannot add messages to the commit.
 
 
 def current_turn() -> Turn | None:

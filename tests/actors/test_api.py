@@ -2,6 +2,7 @@
 
 import asyncio
 import copy
+import os
 import re
 import sys
 import traceback
@@ -33,6 +34,7 @@ from fogactors import (
 )
 from fogactors.actors import sender
 from fogactors.actors.events import ActorBlocked, ActorTimersDelayed, TurnsCommitted
+from fogactors.actors.turn import current_turn
 from fogactors.errors import (
     AskTimeout,
     ConfigError,
@@ -880,3 +882,17 @@ async def test_full_queue_does_not_delay_tasks_for_other_queues(shop):
         await Box.ref("a").tell(Box.run, 1)
         await eventually(lambda: ran, "the high-priority task", timeout=30)
     assert ran == ["high"]
+
+
+@asynchronous
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+async def test_forked_process_is_not_part_of_the_turn(shop):
+    def fork(_) -> None:
+        if not (pid := os.fork()):
+            os._exit(current_turn() is not None)
+        assert os.waitpid(pid, 0) == (pid, 0)
+
+    Box, functions = define_box(shop)
+    functions.append(fork)
+    async with shop.testing():
+        await Box.ref("a").ask(Box.run)
