@@ -896,3 +896,15 @@ async def test_forked_process_is_not_part_of_the_turn(shop):
     functions.append(fork)
     async with shop.testing():
         await Box.ref("a").ask(Box.run)
+
+
+@asynchronous
+async def test_invalid_idempotency_key_of_a_task_fails_the_turn(shop):
+    @shop.task
+    async def ship() -> None: ...
+
+    Box, functions = define_box(shop)
+    functions.append(lambda _: ship.options(idempotency_key="x" * 300).submit())
+    async with shop.testing():
+        with pytest.raises(RemoteError, match="idempotency_key must be"):
+            await Box.ref("a").ask(Box.run)

@@ -36,7 +36,7 @@ from fogactors.store import RESULT_TTL_S, Store, done_channel
 from fogactors.store.flows import FLOW, FlowStore
 from fogactors.store.loss import marked_flow_id
 from fogactors.tasks.client.handle import Handle
-from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S, IdempotencyKeys
+from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S, IdempotencyKeys, check_key
 from fogactors.tasks.client.placements import PlacementClient
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker, has_expired
 from fogactors.tasks.context import step_decoder
@@ -289,6 +289,8 @@ class Submitter:
         """
         task = self._prepare(_correlate(self._message(call)))
         self._check_size(task, Message(encode(task), type="task"))
+        if task.idempotency_key is not None:
+            check_key(task)
         return task
 
     def _message(self, call: TaskCall[Any]) -> TaskMessage:
