@@ -10,7 +10,7 @@ import typer
 
 from fogactors.actors.turn import Problem
 from fogactors.cli.common import Json, in_loop, print_json, print_line, print_result, print_stderr, remote_settings
-from fogactors.errors import ActorError
+from fogactors.errors import ActorError, ConfigError
 from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.ops import actors
 from fogactors.ops.formats import clock, span
@@ -31,7 +31,7 @@ async def list_(
 ) -> int:
     """List the actor types and the blocked or retrying actors, or the keys of one type."""
     if actor_type and actor_type.count("/") != 1:
-        raise typer.BadParameter(f"expected an actor type, such as shop/Cart, not {actor_type!r}")
+        raise ConfigError(f"expected an actor type, such as shop/Cart, not {actor_type!r}")
     async with _connected() as store:
         if actor_type:
             keys = await store.actor_inspection.keys(actor_type, limit + 1)

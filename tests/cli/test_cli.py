@@ -131,6 +131,7 @@ def test_task_that_kills_its_worker_fails_permanently(fog, here):
         (["up", "no_such_module:shop"], ("no_such_module", "ModuleNotFoundError")),
         (["up", "--data", "here", "--memory"], ("--data", "--memory")),
         (["tree", "nobody"], "nobody"),
+        (["actor", "list", "Bike"], ("shop/Cart", "'Bike'")),
         (["cancel", "a-1"], ("[bus] url", "fogactors up")),
         (["where", "a-1"], ("[bus] url", "fogactors up")),
         (["resume", "a-1.flow"], "`fogactors flow resume a-1.flow`"),
