@@ -111,8 +111,10 @@ class Activation:
         self.is_outbox = is_outbox(address)
         self.is_alone, self.has_started = claim.crashes >= ALONE_CRASHES, False
         self._problem = json.decode(claim.problem, type=Problem) if claim.problem else None
-        self._unknown_s = 0.0
-        """The time in seconds that the previous message waited for a compatible worker before it failed."""
+        self._unknown_s = self._problem.unknown_s if self._problem else 0.0
+        """The time in seconds that the actor has waited for a compatible worker."""
+        self._expired: Problem | None = None
+        """The problem of an earlier message that failed after it had waited for a compatible worker."""
         self._stored = claim.record
         self._record = Record(kind.version, Raw(kind.initial))
         self._actor: Durable | None = None
@@ -124,11 +126,15 @@ class Activation:
         """Handle the claimed messages, and release the actor. No turn starts after the monotonic time `deadline`."""
         host, pause_s, yielded = self._host, 0.0, monotonic()
         try:
-            for body in self._claim.bodies:
+            for index, body in enumerate(self._claim.bodies, 1):
                 if monotonic() - yielded > YIELD_S:
                     await asyncio.sleep(0)
                     yielded = monotonic()
-                if monotonic() > deadline or not host.may_start_turn():
+                must_release = monotonic() > deadline or not host.may_start_turn()
+                if self._expired is not None and (must_release or index == len(self._claim.bodies)):
+                    # Pass the expired wait to the next claim. A problem can be stored only with an unhandled message.
+                    raise self._pause(self._expired, 0.0)
+                if must_release:
                     break
                 self.has_started = True
                 await _Isolated(self._handle(body))
@@ -375,11 +381,10 @@ class Activation:
 
     async def _postpone(self, body: bytes, message: ActorMessage, error: Exception, cause: Reason) -> None:
         """Release a message for a compatible worker, or fail it if it has already waited for `unknown_for_s`."""
-        # Consecutive unknown messages share one wait. Otherwise, each would block the actor for the whole time.
-        waited_s = max(self._unknown_s, self._problem.unknown_s if self._problem else 0.0)
-        if waited_s < self._host.config.unknown_for_s:
+        # The unknown messages in a backlog share one wait. Otherwise, each would block the actor for the whole time.
+        if (waited_s := self._unknown_s) < self._host.config.unknown_for_s:
             raise self._block(error, is_unknown=True)
-        self._unknown_s = waited_s
+        self._expired = Problem(str(error), waited_s=waited_s, unknown_s=waited_s)
         await self._fail(body, message, type(error)(unmatched(str(error), waited_s)), cause)
 
     async def _fail(

@@ -494,3 +494,23 @@ async def test_turn_can_tell_an_actor_of_another_service(open_system, shop):
         await system.run(other)
         await Source.ref("a").ask(Source.send)
         assert await Log.ref("a").ask(Log.read) == [1]
+
+
+async def test_backlog_of_unknown_messages_waits_only_once(open_system, shop, monkeypatch):
+    monkeypatch.setattr("fogactors.actors.host.REPEAT_S", 0)  # Log every pause.
+    Log, old = define_log(shop), Service(shop.name)
+
+    @old.actor(name="Log")
+    class OldLog(Durable):
+        async def read(self) -> list[int]:
+            return [0]
+
+    async with open_system() as system:
+        await system.connect(old)
+        await system.connect(shop)
+        asks = [asyncio.create_task(Log.ref("a").ask(Log.add, line)) for line in range(250)]
+        await asyncio.create_task(Log.ref("b").tell(Log.read))  # The asks are stored before this message.
+        async with system.worker(old, TASKS__UNKNOWN_FOR_S="1"):
+            errors = await asyncio.gather(*asks, return_exceptions=True)
+        assert {type(each) for each in errors} == {RemoteError}
+        assert len(system.recorder.of(ActorBlocked)) == 1
