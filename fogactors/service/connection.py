@@ -15,9 +15,9 @@ from weakref import WeakKeyDictionary
 import anyio
 from anyio.lowlevel import RunVar
 
-from fogactors.actors.turn import outside_turn
+from fogactors.actors.turn import current_turn, outside_turn
 from fogactors.bridge import LoopCall
-from fogactors.errors import ConfigError
+from fogactors.errors import BusUnavailable, ConfigError, StartFailed, StoreUnavailable
 from fogactors.forks import Process, current_process
 from fogactors.tasks.process import is_worker_process
 from fogactors.tasks.tracing import correlation_id, traced
@@ -201,7 +201,7 @@ class ServiceConnection:
             async with state.lock:  # In-process mode starts background jobs while the link is still opening.
                 pass
         if state.link is None and (host := current_host.get()) is not None:
-            await self.acquire()
+            await self._connect_on_first_use()
             host.stack.push_async_callback(self.release)
         if state.link is None and is_worker_process():
             await self.acquire()  # This link holds no connections, so it is never released.
@@ -212,6 +212,15 @@ class ServiceConnection:
         if creates_work:
             state.link.check()
         return await function(state.link)
+
+    async def _connect_on_first_use(self) -> None:
+        try:
+            await self.acquire()
+        except (BusUnavailable, StoreUnavailable) as error:
+            if current_turn() is None:
+                raise
+            # This error blocks the actor, so an outage does not use up the attempts of its message.
+            raise StartFailed(f"service {self._name} cannot connect: {error}") from error
 
     @property
     def _loop(self) -> asyncio.AbstractEventLoop | None:

@@ -8,6 +8,7 @@ import pytest
 from fogactors import Durable, Event, RetryPolicy, Service
 from fogactors.actors.events import ActorBlocked, ActorCommitsFailing, TurnRetried, TurnsCommitted
 from fogactors.errors import AskTimeout, MailboxFull, RemoteError, StoreUnavailable
+from fogactors.service.connection import hosting
 from fogactors.store.actors import MAILBOX_LIMIT
 from tests.support.polling import eventually
 
@@ -514,3 +515,26 @@ async def test_backlog_of_unknown_messages_waits_only_once(open_system, shop, mo
             errors = await asyncio.gather(*asks, return_exceptions=True)
         assert {type(each) for each in errors} == {RemoteError}
         assert len(system.recorder.of(ActorBlocked)) == 1
+
+
+async def test_first_tell_to_another_service_waits_for_the_broker(open_system, shop):
+    other = Service(f"{shop.name}-other")
+    Log = define_log(other)
+
+    @shop.actor(retry=0)
+    class Source(Durable):
+        async def send(self) -> None:
+            await Log.ref("a").tell(Log.add, 1)
+
+    async with open_system() as system:
+        await system.connect(shop)
+        other.url, other.store = system.urls
+        async with hosting(system.settings(), [shop], None), system.worker(shop):
+            system.cut(system.bus_proxy)
+            await Source.ref("a").tell(Source.send)
+            await eventually(lambda: system.recorder.of(ActorBlocked))
+            assert system.recorder.of(ActorBlocked)[0].error.type == "StartFailed"
+            system.bus_proxy.refusing = False
+            await Source.ref("a").ask(Source.send)
+            async with system.worker(other):
+                assert await Log.ref("a").ask(Log.read) == [1, 1]
