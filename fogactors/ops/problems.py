@@ -507,8 +507,8 @@ def _check_actors(snapshot: SystemStatus) -> Iterator[Problem]:
             yield Problem(
                 "actors_blocked",
                 f"{name}: {count_of(blocked, 'actor')} {_are(blocked)} blocked{error}",
-                "A blocked actor handles no messages until the cause is fixed or its first message is skipped. "
-                "During a deploy, this can resolve itself.",
+                "A blocked actor handles no messages until the cause is fixed. During a deploy, this can resolve "
+                "itself. Skip the first message only if that message is the cause.",
                 command,
             )
         if counts.blocked_outboxes:
