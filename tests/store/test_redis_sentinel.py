@@ -358,6 +358,8 @@ async def test_survey_reports_the_promoted_replica_during_a_failover():
         await send(leader, "SENTINEL", "SET", NAME, "failover-timeout", NEVER_S * 1000)
         await send(leader, "SENTINEL", "DEBUG", "info-period", 100)
         await eventually(knows_priority, "the replica's priority")
+        # A Sentinel does not promote a replica whose last INFO reply is more than three periods old.
+        await send(leader, "SENTINEL", "DEBUG", "info-period", 10_000)
         await send(leader, "SENTINEL", "FAILOVER", NAME)
         await eventually(is_promoted, "the promotion")
         async with client(f"redis+sentinel://:{leader.password}@{address(leader)}/{NAME}") as store:
