@@ -77,7 +77,8 @@ class _Pause(Exception):
 class _Isolated:
     """An awaitable that runs a coroutine with a copy of the current context variables.
 
-    A separate task would also isolate a turn, but would yield to the event loop between the turn and its release.
+    A separate task would also isolate a turn, but would yield to the event loop between the turn and the actor's
+    release.
     """
 
     __slots__ = ("close", "send", "throw")
@@ -114,7 +115,7 @@ class Activation:
         self._unknown_s = self._problem.unknown_s if self._problem else 0.0
         """The time in seconds that the actor has waited for a compatible worker."""
         self._expired: Problem | None = None
-        """The problem of an earlier message that failed after it had waited for a compatible worker."""
+        """The problem recorded when an earlier message timed out waiting for a compatible worker."""
         self._stored = claim.record
         self._record = Record(kind.version, Raw(kind.initial))
         self._actor: Durable | None = None
@@ -132,7 +133,8 @@ class Activation:
                     yielded = monotonic()
                 must_release = monotonic() > deadline or not host.may_start_turn()
                 if self._expired is not None and (must_release or index == len(self._claim.bodies)):
-                    # Pass the expired wait to the next claim. A problem can be stored only with an unhandled message.
+                    # Record the timeout so that the next claim does not wait again. A problem can be stored only while
+                    # the mailbox has an unhandled message.
                     raise self._pause(self._expired, 0.0)
                 if must_release:
                     break
@@ -381,7 +383,7 @@ class Activation:
 
     async def _postpone(self, body: bytes, message: ActorMessage, error: Exception, cause: Reason) -> None:
         """Release a message for a compatible worker, or fail it if it has already waited for `unknown_for_s`."""
-        # The unknown messages in a backlog share one wait. Otherwise, each would block the actor for the whole time.
+        # Unknown messages in a backlog share one timeout. Otherwise, each would block the actor for the full timeout.
         if (waited_s := self._unknown_s) < self._host.config.unknown_for_s:
             raise self._block(error, is_unknown=True)
         self._expired = Problem(str(error), waited_s=waited_s, unknown_s=waited_s)

@@ -420,7 +420,7 @@ class ActorRef(Generic[A]):
             TaskArgumentError: The arguments do not match the method's signature.
             MessageTooLarge: The message exceeds 256 KiB.
             MailboxFull: The actor already has 10,000 unhandled messages. The message was not sent.
-            StoreFull: The idempotency key is new, and such keys have reached their share of the store's memory.
+            StoreFull: The idempotency key is new, and idempotency keys have reached their share of the store's memory.
             StoreUnavailable: Neither the store nor the broker confirmed the message. It may still be handled. If it
                 has an idempotency key, it is safe to send it again.
             ConfigError: The method is not one of this actor's messages, or the service is not connected.

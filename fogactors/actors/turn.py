@@ -92,7 +92,7 @@ class Turn(Struct):
         self.size = size
 
     def publish(self, service: str, message_id: str, message: Outgoing) -> None:
-        """Add a message for the broker. An actor uses one outbox per destination, to preserve the order."""
+        """Add a message for the broker. An actor uses one outbox per destination to preserve message order."""
         own_service, name, key = self.address.split("/", 2)
         outbox = f"{own_service}/{name}/{OUTBOX}{zlib.crc32(key.encode()) % OUTBOXES}"
         if isinstance(message, TaskMessage):  # A full task queue must not delay messages for other destinations.

@@ -219,7 +219,7 @@ class ServiceConnection:
         except (BusUnavailable, StoreUnavailable) as error:
             if current_turn() is None:
                 raise
-            # This error blocks the actor, so an outage does not use up the attempts of its message.
+            # `StartFailed` blocks the actor, so an outage does not use up the message's attempts.
             raise StartFailed(f"service {self._name} cannot connect: {error}") from error
 
     @property

@@ -295,7 +295,7 @@ class Interceptor:
             if isinstance(error, (asyncio.CancelledError, GeneratorExit)) or (job is not None and job.cancelling()):
                 self._interrupted = error  # Only the worker knows whether an interrupted attempt has failed.
             elif self.execution.kind == "actor":
-                self._interrupted = error  # The hooks must run after the turn, or it would discard what they submit.
+                self._interrupted = error  # Defer the hooks, because the failed turn would discard their submissions.
             elif (failure := self._failure_of(error)) is not None:
                 with suppress(asyncio.CancelledError):  # A slow hook must not turn the exception into a timeout.
                     await self._notify_in_thread(failure)
