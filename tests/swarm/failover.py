@@ -21,19 +21,19 @@ once the broker has accepted it. **No confirmed task was lost in any run.**
 
 ## Summary
 
-The following figures were measured at a load of 100 tasks per second.
+The following figures were measured with fogactors 0.2.0 at a load of 100 tasks per second.
 
 | Event | Pause in task processing | Effect on publishing |
 |---|---|---|
 | One broker fails | Up to about 3 s | Delayed by up to 4 s; a few publishes may raise `BusUnavailable` |
-| All brokers fail at once | 19 to 23 s | Raises `BusUnavailable` during the outage |
-| Two of three brokers fail for a minute | Until about 25 s after one of them restarts | Raises `BusUnavailable` during the outage |
+| All brokers fail at once | 20 to 25 s | Raises `BusUnavailable` during the outage |
+| Two of three brokers fail for a minute | Until about 25 s after one of them restarts | Raises `BusUnavailable` until about 35 s after that restart |
 | A broker loses its volume | Up to 3 s | Delayed; a few publishes may raise `BusUnavailable` |
-| The host that runs a broker and Redis fails | Less than 1 s | Delayed by up to 3 s |
+| The host that runs a broker and Redis fails | Up to about 2 s in two runs, and 16 s in a third | Delayed for the duration of the pause; publishes may raise `BusUnavailable` |
 | Redis fails | Less than 1 s | Continues |
-| The host of a [replicated Redis](swarm.md#replicate-redis) primary fails or is partitioned | Up to about 5 s, although some tasks can wait for 45 s; the store accepts writes again within 7 s | Delayed by up to 8 s; some publishes need a retry |
-| `make update` performs a rolling update | About 1 s | Delayed; a few publishes may need a retry |
-| `make up` changes all services at once | About 17 s | Continues on existing connections; new connections may fail |
+| The host of a [replicated Redis](swarm.md#replicate-redis) primary fails or is partitioned | Up to about 5 s, although some tasks can wait for 55 s; the store accepts writes again within 7 s | Delayed by up to 5 s; some publishes need a retry |
+| `make update` performs a rolling update | Less than 1 s | Delayed; a few publishes may need a retry |
+| `make up` changes all services at once | About 26 s | Continues on existing connections; new connections may fail |
 
 ## Method
 
@@ -43,7 +43,8 @@ for every tier and priority.
 A load of 500 tasks per second saturates the machine, so tasks accumulate in the queues and wait much longer. A broker
 that restarts must then compete with the other four hosts for CPU time. The broker gets about a quarter of a core, and
 **several runs at this load miss their recovery targets**. Recovery times at this load also vary widely with the speed
-of the machine.
+of the machine. **Two runs at 100 tasks per second also missed their targets**: one in which a broker was killed, and
+one in which a host failed. Other processes shared the machine during some runs.
 
 Run `make failover` to repeat the tests and regenerate this page. [failover.json](failover.json) contains the raw data.
 
