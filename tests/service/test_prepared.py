@@ -5,7 +5,8 @@ from collections.abc import Iterator
 import pytest
 
 from fogactors import Flow, Service, chain, gather
-from fogactors.errors import ConfigError, MessageTooLarge, NoTierFits, TaskDefinitionError
+from fogactors.bus.embedded.registry import embedded_broker
+from fogactors.errors import ConfigError, MessageTooLarge, NoTierFits, QueueFull, TaskDefinitionError
 from fogactors.service.prepared import prepare
 
 shop = Service("prepared", url="memory://")
@@ -19,6 +20,11 @@ def echo(text: str) -> str:
 @shop.task
 def twice(text: str) -> Flow[list[str]]:
     return gather([echo.call(text), echo.call(text)])
+
+
+@shop.task
+async def fill_queue() -> None:
+    embedded_broker().faults.reject("work.prepared")
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -68,6 +74,12 @@ def test_unsendable_work_is_rejected_before_submission(wrap):
 
 
 def test_failed_submission_raises_the_original_error():
-    prepared = prepare(echo.options(idempotency_key="k" * 201).call("a"))
-    with pytest.raises(TaskDefinitionError):
+    prepared = prepare(echo.call("a"))
+    shop.blocking.submit(fill_queue).result(timeout=30)
+    with pytest.raises(QueueFull):
         prepared.submit()
+
+
+def test_invalid_idempotency_key_is_rejected_before_submission():
+    with pytest.raises(TaskDefinitionError):
+        prepare(echo.options(idempotency_key="k" * 201).call("a"))
