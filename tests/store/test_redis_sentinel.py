@@ -13,6 +13,7 @@ import anyio
 import anyio.to_thread
 import pytest
 from anyio.from_thread import start_blocking_portal
+from redis.exceptions import ConnectionError as RedisConnectionError
 
 from fogactors.errors import StoreRejected, StoreUnavailable, StoreUnreachable
 from fogactors.messages import Heartbeat
@@ -330,7 +331,9 @@ async def test_primary_that_resumes_during_a_failover_confirms_no_writes(monkeyp
                 await store.transport.command("write", "SET", "key", "")
 
         async def is_promoted() -> bool:
-            return (await send(promoted, "INFO", "replication"))["role"] == "master"
+            with suppress(RedisConnectionError):  # A Sentinel disconnects the clients of the replica that it promotes.
+                return (await send(promoted, "INFO", "replication"))["role"] == "master"
+            return False
 
         # This replica keeps following the former primary. Normally, it does so only briefly after the promotion.
         await send(slow, "ACL", "SETUSER", "default", "-replicaof", "-slaveof")
