@@ -23,9 +23,8 @@ from fogactors.errors import FogError, MessageTooLarge, StoreFull, StoreUnavaila
 from fogactors.messages import ErrorInfo, EventMessage, TaskMessage, TaskResult
 from fogactors.runtime.connect import Clients
 from fogactors.store.budget import Backpressure
-from fogactors.store.embedded.uplink import DUPLICATE_OF
 from fogactors.store.flows import FLOW
-from fogactors.tasks.client.idempotency import IdempotencyKeys
+from fogactors.tasks.client.idempotency import IdempotencyKeys, duplicate_result
 from fogactors.tasks.deadletter import publish_dead_letter, result_of, try_decode_task, unhandled
 from fogactors.tasks.executor.settle import dead_lettered
 from fogactors.tasks.times import utc_now
@@ -161,7 +160,7 @@ class Sender:
                 each.change("unique_s", task.unique_s)
             if claim.task_id == task.id:
                 continue
-            each.result = _duplicate(task, claim.task_id)
+            each.result = duplicate_result(task, claim.task_id, utc_now())
             if each.has_claim:  # The holder may not have been published, so this task takes over its ID.
                 each.is_needed = not await self.center.store.expired([claim.task_id])
                 each.change("id", claim.task_id)
@@ -179,7 +178,7 @@ class Sender:
         expires = task.created.timestamp() + (task.unique_s or self.center.settings.store.idempotency_ttl_s)
         holder, start, end = self._expired_keys.get(key, (task.id, 0.0, 0.0))
         if holder != task.id and start <= task.created.timestamp() < end:
-            outbound.is_needed, outbound.result = False, _duplicate(task, holder)
+            outbound.is_needed, outbound.result = False, duplicate_result(task, holder, utc_now())
             return False
         if (rest_s := expires - self.center.store.clock.now().timestamp()) > 0:
             task.unique_s = rest_s
@@ -240,19 +239,14 @@ def _scope(outbound: Outbound, task: TaskMessage) -> str:
     )
 
 
-def _duplicate(task: TaskMessage, holder: str) -> TaskResult:
-    return _result(task, state="succeeded", note=DUPLICATE_OF + holder)
-
-
 def _dropped(task: TaskMessage, delivery: MemoryDelivery) -> TaskResult:
     text = "it was dropped because the uplink backlog exceeded [uplink] budget_mb"
     hint = "; it had been sent without a confirm, so it may still have run" if delivery.redelivered else ""
-    return _result(task, state="expired", error=ErrorInfo(type="TaskExpired", message=text + hint))
+    error = ErrorInfo(type="TaskExpired", message=text + hint)
+    return TaskResult(
+        task_id=task.id, name=task.name, state="expired", generation=task.generation, error=error, finished=utc_now()
+    )
 
 
 def _tasks(outgoing: Sequence[Outbound]) -> list[tuple[Outbound, TaskMessage]]:
     return [(each, each.content) for each in outgoing if isinstance(each.content, TaskMessage)]
-
-
-def _result(task: TaskMessage, **fields: Any) -> TaskResult:
-    return TaskResult(task_id=task.id, name=task.name, generation=task.generation, finished=utc_now(), **fields)

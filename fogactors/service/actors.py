@@ -124,7 +124,7 @@ async def _publish(own: Service, session: Session, message: ActorMessage) -> Non
         else:
             task = decode(body, TaskMessage)
             with relayed((task.headers, task.traceparent)):
-                await link.submitter.resubmit(Message(body))
+                await link.submitter.resubmit(Message(body), redirect=True)
 
     return await (own if name == own.name else _find(name)).connection.run(publish)
 

@@ -538,3 +538,24 @@ async def test_first_tell_to_another_service_waits_for_the_broker(open_system, s
             await Source.ref("a").ask(Source.send)
             async with system.worker(other):
                 assert await Log.ref("a").ask(Log.read) == [1, 1]
+
+
+async def test_id_of_a_duplicate_task_refers_to_the_original(open_system, shop):
+    @shop.task
+    async def ship(parcel: int) -> int:
+        return parcel
+
+    @shop.actor
+    class Order(Durable):
+        async def pay(self, parcel: int, delay_s: float) -> str:
+            return (await ship.options(idempotency_key=self.key, delay_s=delay_s).submit(parcel)).id
+
+    async with open_system() as system:
+        await system.run(shop)
+        delayed = [shop.handle(await Order.ref("delayed").ask(Order.pay, parcel, 600)) for parcel in (1, 2)]
+        prompt = [shop.handle(await Order.ref("prompt").ask(Order.pay, parcel, 0)) for parcel in (1, 2)]
+        assert [await each.result(timeout=30) for each in prompt] == [1, 1]
+        await eventually(lambda: system.store.result(delayed[1].id), "the deduplication")
+        assert not (await delayed[1].status()).is_finished
+        await delayed[1].cancel()
+        assert (await delayed[0].status()).state == "cancelled"

@@ -16,8 +16,6 @@ from fogactors.messages import Command
 from fogactors.store import Store
 
 UPLINK: Final = b"UPLINK"
-DUPLICATE_OF: Final = "it has the same idempotency key as "
-"""The prefix of the note in a duplicate task's local result. It is followed by the ID of the key's holder."""
 
 
 class IsForwarded(Struct, tag=True):

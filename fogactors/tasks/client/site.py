@@ -10,7 +10,6 @@ from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar, cast
 
-import anyio
 import msgspec
 
 from fogactors.bus.base import Bus, Message
@@ -18,7 +17,6 @@ from fogactors.errors import (
     BusError,
     BusUnavailable,
     QueueFull,
-    ResultTimeout,
     StoreError,
     StoreRejected,
     StoreUnavailable,
@@ -29,7 +27,6 @@ from fogactors.store import Store
 from fogactors.store.clock import SKEW_WARNING_S, Clock
 from fogactors.store.embedded.protocol import to_bytes
 from fogactors.store.embedded.uplink import (
-    DUPLICATE_OF,
     AskWorkers,
     IsForwarded,
     PrepareQueue,
@@ -39,7 +36,7 @@ from fogactors.store.embedded.uplink import (
 )
 from fogactors.store.flows import FLOW
 from fogactors.store.transport import Argument, BlockingTransport, Notifications, Transport
-from fogactors.tasks.client.idempotency import check_key
+from fogactors.tasks.client.idempotency import check_key, holder_of
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker
 from fogactors.tasks.commands import COMMAND_WAIT_S
@@ -103,7 +100,7 @@ class CentralStore(Store):
         if (local := await self.local_result(task_id)) is None:
             return await super().result(task_id)
         with suppress(StoreUnavailable):  # A task may have reached the center before it was dropped or cancelled.
-            return local if _holder(local) else await super().result(task_id) or local
+            return local if holder_of(local) else await super().result(task_id) or local
         return local
 
     async def finished(self, task_ids: Sequence[str]) -> list[str]:
@@ -150,7 +147,7 @@ class SiteTracker(Tracker):
         central = CentralStore(self._store)
         try:
             await central.read_clock()
-            return await _CentralTracker(self._bus, central, now=central.clock.now).cancel(task_id, wait_s=wait_s)
+            return await _CentralTracker(self._bus, central, now=central.clock.now).cancel(local.task_id, wait_s=wait_s)
         except (StoreError, BusError) as error:
             text = f"{task_id} is cancelled if it is still at the site, but may run if it has been forwarded"
             raise type(error)(f"{text}: {error}") from error
@@ -173,16 +170,6 @@ class SiteSubmitter(Submitter):
         await self._central.read_clock()
         return await super().submission(flow)
 
-    async def wait(self, task_id: str, timeout: float) -> TaskResult:
-        deadline = anyio.current_time() + timeout
-        result = await super().wait(task_id, timeout)
-        if (holder := _holder(result)) is None:
-            return result
-        try:
-            return await super().wait(holder, round(max(0.0, deadline - anyio.current_time()), 3))
-        except ResultTimeout as error:
-            raise type(error)(f"{task_id} has the same idempotency key as {holder}: {error}") from None
-
     async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:
         await self._central.read_clock()
         return await super().cancel(await self._resolve(task_id), name=name)
@@ -191,7 +178,7 @@ class SiteSubmitter(Submitter):
         return await super().where(await self._resolve(task_id))
 
     async def _resolve(self, task_id: str) -> str:
-        return _holder(await self._central.local_result(task_id)) or task_id
+        return holder_of(await self._central.local_result(task_id)) or task_id
 
     async def _prepare_step_queues(self, placement: str) -> None:
         await ask_relay(self._store, PrepareQueue(self._route("normal", placement).queue))
@@ -225,9 +212,3 @@ class SiteSubmitter(Submitter):
             task.created += step
             task.not_before = task.not_before and task.not_before + step
             task.deadline = task.deadline and task.deadline + step
-
-
-def _holder(result: TaskResult | None) -> str | None:
-    """Return the ID of the task that holds the idempotency key, if the result belongs to a duplicate."""
-    note = (result and result.note) or ""
-    return note.removeprefix(DUPLICATE_OF) if note.startswith(DUPLICATE_OF) else None

@@ -7,6 +7,7 @@ import itertools
 import math
 import secrets
 from collections.abc import Callable, Iterable
+from copy import copy
 from datetime import datetime, timedelta
 from functools import lru_cache, partial
 from types import TracebackType
@@ -36,7 +37,13 @@ from fogactors.store import RESULT_TTL_S, Store, done_channel
 from fogactors.store.flows import FLOW, FlowStore
 from fogactors.store.loss import marked_flow_id
 from fogactors.tasks.client.handle import Handle
-from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S, IdempotencyKeys, check_key
+from fogactors.tasks.client.idempotency import (
+    IDEMPOTENCY_TTL_S,
+    IdempotencyKeys,
+    check_key,
+    duplicate_result,
+    holder_of,
+)
 from fogactors.tasks.client.placements import PlacementClient
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker, has_expired
 from fogactors.tasks.context import step_decoder
@@ -133,6 +140,7 @@ class Submitter:
         self._now = now or store.clock.now
         self._max_body = max_body
         self._history = HistoryWriter(store) if history else None
+        self._idempotency_ttl_s = idempotency_ttl_s
         self._keys = IdempotencyKeys(store, idempotency_ttl_s, self._routes.name, timings)
         self._tracker = Tracker(bus, store, result_ttl_s=result_ttl_s, now=self._now)
         self._advancer = Advancer(bus, store, self._now, result_ttl_s, "submitter", log_event, self._history, timings)
@@ -435,7 +443,7 @@ class Submitter:
         """
         return await self._advancer.resume(flow_id)
 
-    async def resubmit(self, unsent: Message) -> Handle[Any]:
+    async def resubmit(self, unsent: Message, *, redirect: bool = False) -> Handle[Any]:
         """Retry a submission that failed with a `BusError`.
 
         The task keeps its ID. If the first publish did reach the broker, the task may run twice, but only one result
@@ -443,6 +451,7 @@ class Submitter:
 
         Args:
             unsent: The `unsent` attribute of the error.
+            redirect: Whether the ID in `unsent` must refer to the original task if this one is a duplicate.
 
         Returns:
             The handle of the task.
@@ -454,7 +463,10 @@ class Submitter:
         if task.not_before is not None:
             task.wait_s = _until(task.not_before, self._now())
         task.hops += 1  # A nonzero hop count makes the executor check for an existing result first.
-        return Handle(await self._send(task), None, self, name=task.name)
+        task_id = await self._send(copy(task))
+        if redirect and task_id != task.id:
+            await self._store.record(duplicate_result(task, task_id, self._now()), ttl_s=self._idempotency_ttl_s)
+        return Handle(task_id, None, self, name=task.name)
 
     def handle(self, task_id: str) -> Handle[Any]:
         """Get a handle for a task that was submitted earlier, possibly by another process.
@@ -517,7 +529,14 @@ class Submitter:
             StoreUnsupported: The store's version, mode or configuration is not supported.
             TaskError: The caller is a worker process, which cannot wait for tasks.
         """
-        return await waiting(lambda: self._wait(task_id, timeout))
+        deadline = anyio.current_time() + timeout
+        result = await waiting(lambda: self._wait(task_id, timeout))
+        if (holder := holder_of(result)) is None:
+            return result
+        try:
+            return await waiting(lambda: self._wait(holder, round(max(0.0, deadline - anyio.current_time()), 3)))
+        except ResultTimeout as error:
+            raise type(error)(f"{task_id} has the same idempotency key as {holder}: {error}") from None
 
     async def _wait(self, task_id: str, timeout: float) -> TaskResult:
         event, unreadable, is_woken = asyncio.Event(), "", False

@@ -26,6 +26,7 @@ from fogactors.store import CANCEL_KEEP_S, RESULT_TTL_S, Store
 from fogactors.store.breaker import is_corrupt
 from fogactors.store.flows import FLOW, node_of
 from fogactors.store.results import RESULT_PREFIX
+from fogactors.tasks.client.idempotency import holder_of
 from fogactors.tasks.commands import COMMAND_WAIT_S, CommandClient
 from fogactors.tasks.data_loss import finish_if_lost
 from fogactors.tasks.event_log import log_event
@@ -161,6 +162,8 @@ class Tracker:
         wait_s = 0.0 if is_flow else wait_s  # Executors hold a flow's steps, but never the flow itself.
         try:
             record = await self._record(task_id, name)
+            if holder := holder_of(record):
+                task_id, record = holder, await self._record(holder, name)
         except StoreError as unavailable:
             try:
                 notified = _status_of(await self.ask_workers("cancel", task_id, wait_s))
@@ -233,6 +236,8 @@ class Tracker:
         while True:
             rest_s = deadline - anyio.current_time()
             record = await self.result(task_id)
+            if holder := holder_of(record):
+                task_id, record = holder, await self.result(holder)
             if record is not None and not await self._is_replayed(record):
                 return TaskStatus(
                     task_id=task_id,
