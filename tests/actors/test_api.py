@@ -21,6 +21,7 @@ import pytest
 from fogactors import (
     Durable,
     Event,
+    Flow,
     Middleware,
     PermanentError,
     Service,
@@ -908,3 +909,22 @@ async def test_invalid_idempotency_key_of_a_task_fails_the_turn(shop):
     async with shop.testing():
         with pytest.raises(RemoteError, match="idempotency_key must be"):
             await Box.ref("a").ask(Box.run)
+
+
+@asynchronous
+async def test_turn_can_submit_a_task_that_returns_a_flow(shop):
+    @shop.task
+    async def double(number: int) -> int:
+        return 2 * number
+
+    @shop.task
+    async def plan() -> Flow[int]:
+        return chain(double.call(1), double)
+
+    @shop.actor
+    class Order(Durable):
+        async def pay(self) -> str:
+            return (await plan.submit()).id
+
+    async with shop.testing():
+        assert await shop.handle(await Order.ref("a").ask(Order.pay)).result(timeout=30) == 4
