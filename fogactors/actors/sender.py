@@ -9,13 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 import secrets
+import time
 from collections import deque
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
 from copy import copy
 from itertools import chain
-from typing import Final
+from typing import Final, NamedTuple
 
 import anyio
 from msgspec import Raw, Struct, json
@@ -28,7 +30,7 @@ from fogactors.core.owner import OwnedTaskGroup
 from fogactors.errors import AskTimeout, BusError, FogError, MailboxFull, StoreError, StoreFull, StoreUnavailable
 from fogactors.messages import ActorBatch, ActorMessage, ActorReply
 from fogactors.store import Store
-from fogactors.store.actors import MAILBOX_LIMIT, Batch, reply_channel
+from fogactors.store.actors import MAILBOX_LIMIT, SENDER_S, Batch, reply_channel
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.codec import encode
 from fogactors.wire.topology import TASK_QUEUES
@@ -65,6 +67,19 @@ class _Call(Struct, eq=False):
             self.outcome.set_exception(copy(error))
 
 
+class _Position(NamedTuple):
+    """The state of a closed sender whose last batches may still be in the broker. `closed_at` is a Unix time."""
+
+    id: str
+    number: int
+    after: int
+    closed_at: float
+
+
+_positions: Final[dict[tuple[int, str, object], _Position]] = {}
+"""The position from which the next sender continues, by process ID, service and location."""
+
+
 class Sender:
     """A client that sends messages to one service's actors. Create it with `Sender.open`.
 
@@ -96,7 +111,9 @@ class Sender:
         cls, service: str, store: Store, bus: Bus | None, location: object, timings: Timings = DEFAULT_TIMINGS
     ) -> AsyncGenerator[Sender]:
         """Run a sender. On exit, the calls that are still waiting raise `StoreUnavailable`."""
-        sender = cls(service, store, bus, location, timings)
+        sender, key = cls(service, store, bus, location, timings), (os.getpid(), service, location)
+        if (last := _positions.pop(key, None)) and time.time() - last.closed_at < SENDER_S / 2:
+            sender._id, sender._number, sender._after = last.id, last.number, last.after
         async with OwnedTaskGroup(f"actors of {service}") as tasks:
             for loop in (sender._send_batches, sender._listen, sender._poll, sender._expire):
                 tasks.start_soon(loop)
@@ -104,6 +121,8 @@ class Sender:
                 yield sender
             finally:
                 sender._is_closed = True
+                if sender._after and not store.transport.is_local:  # A local store may close with the sender.
+                    _positions[key] = _Position(sender._id, sender._number, sender._after, time.time())
                 sender._settle(len(sender._unsent), sender._closed)
                 for call in chain.from_iterable(sender._waiting.values()):
                     call.fail(sender._closed)

@@ -52,6 +52,8 @@ ALONE_CRASHES: Final = MAX_CRASHES - 1
 """The crash count at which a suspect starts to run alone, so that it is not blamed for another actor's crash."""
 MAILBOX_LIMIT: Final = 10_000
 IDEMPOTENCY_S: Final = 86_400
+SENDER_S: Final = 7 * 86_400
+"""The time in seconds for which the store remembers the number of a sender's last batch."""
 GAP_S: Final = 600
 """The timeout in seconds for a sender's previous batch to arrive. It may have been purged from the broker."""
 OVERDRAFT: Final = 0.1
@@ -121,7 +123,7 @@ local function append(sender, number, items)
   elseif call('HDEL', key, number) == 0 then
     return 0
   end
-  call('PEXPIRE', key, {7 * 86_400_000})
+  call('PEXPIRE', key, {SENDER_S * 1000})
   for _, item in ipairs(items) do
     local address, body, once = unpack(item)
     if once == '' or call('SET', P .. 'reply:' .. once, '', 'NX', 'PX', {IDEMPOTENCY_S * 1000}) then

@@ -559,3 +559,19 @@ async def test_id_of_a_duplicate_task_refers_to_the_original(open_system, shop):
         assert not (await delayed[1].status()).is_finished
         await delayed[1].cancel()
         assert (await delayed[0].status()).state == "cancelled"
+
+
+async def test_reconnected_service_does_not_overtake_its_queued_messages(open_system, shop):
+    Log = define_log(shop)
+    async with open_system() as system:
+        shop.url, shop.store = system.urls
+        async with shop:
+            async with system.worker(shop):
+                await Log.ref("a").ask(Log.add, 1)
+            system.cut(system.store_proxy)
+            await Log.ref("a").tell(Log.add, 2)
+            system.store_proxy.refusing = False
+        async with shop:
+            await Log.ref("a").tell(Log.add, 3)
+            async with system.worker(shop):
+                assert await Log.ref("a").ask(Log.read) == [1, 2, 3]
