@@ -169,6 +169,8 @@ class Sender:
                     return f"the actor is waiting: {json.decode(problem, type=Problem).error}"
             except (StoreError, *BAD_VALUE) as error:
                 return str(error)
+            if self._outage is not None and isinstance(self._outage[0], StoreFull):
+                return f"it was queued in the broker after this error: {self._outage[0]}"
             return f"check that a worker runs the actor, or run `fogactors actor show {address}`"
         return "the store is not responding"
 
@@ -220,7 +222,8 @@ class Sender:
                 if await self._post_batch(unsent):
                     self._after, self._outage = 0, None
                     return
-                self._outage = StoreUnavailable("earlier messages are still in the broker"), 0.0
+                early = StoreUnavailable("earlier messages are still in the broker")
+                self._outage = self._outage[0] if self._outage else early, 0.0
             except StoreUnavailable as error:
                 if self._bus is None:
                     raise

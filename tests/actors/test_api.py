@@ -928,3 +928,13 @@ async def test_turn_can_submit_a_task_that_returns_a_flow(shop):
 
     async with shop.testing():
         assert await shop.handle(await Order.ref("a").ask(Order.pay)).result(timeout=30) == 4
+
+
+@asynchronous
+async def test_ask_timeout_reports_a_full_store(shop):
+    Box, _ = define_box(shop)
+    async with shop.testing() as fog:
+        fog.store.full = True
+        await Box.ref("a").tell(Box.put, "a")
+        with pytest.raises(AskTimeout, match="the store is full"):
+            await Box.ref("a").options(timeout=0.1).ask(Box.put, "b")
