@@ -419,7 +419,7 @@ class ActorRef(Generic[A]):
         Raises:
             TaskArgumentError: The arguments do not match the method's signature.
             MessageTooLarge: The message exceeds 256 KiB.
-            MailboxFull: The actor already has 10,000 unhandled messages. The message was not sent.
+            MailboxFull: The mailbox has 10,000 messages or uses too much memory. The message was not sent.
             StoreFull: The idempotency key is new, and idempotency keys have reached their share of the store's memory.
             StoreUnavailable: Neither the store nor the broker confirmed the message. It may still be handled. If it
                 has an idempotency key, it is safe to send it again.

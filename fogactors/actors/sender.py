@@ -30,7 +30,7 @@ from fogactors.core.owner import OwnedTaskGroup
 from fogactors.errors import AskTimeout, BusError, FogError, MailboxFull, StoreError, StoreFull, StoreUnavailable
 from fogactors.messages import ActorBatch, ActorMessage, ActorReply
 from fogactors.store import Store
-from fogactors.store.actors import MAILBOX_LIMIT, SENDER_S, Batch, reply_channel
+from fogactors.store.actors import MAILBOX_LIMIT, MAILBOX_SHARE, SENDER_S, Batch, reply_channel
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.codec import encode
 from fogactors.wire.topology import TASK_QUEUES
@@ -250,7 +250,8 @@ class Sender:
             for call in unsent:
                 address, _, key = call.item
                 if address in full:
-                    text = f"actor {address} has {MAILBOX_LIMIT} unhandled messages, so the message was rejected"
+                    limit = f"{MAILBOX_LIMIT} messages, or {MAILBOX_SHARE:.0%} of the store's memory when that is low"
+                    text = f"the mailbox of actor {address} is full ({limit}), so the message was rejected"
                     call.fail(MailboxFull(f"{text}; retry later, or run `fogactors actor show {address}`"))
                 elif key in full:
                     text = "idempotency keys have reached their share of the store's memory"

@@ -51,6 +51,8 @@ MAX_CRASHES: Final = 4
 ALONE_CRASHES: Final = MAX_CRASHES - 1
 """The crash count at which a suspect starts to run alone, so that it is not blamed for another actor's crash."""
 MAILBOX_LIMIT: Final = 10_000
+MAILBOX_SHARE: Final = 0.02
+"""The share of the available memory at which a mailbox is full, if all mailboxes have used half of their budget."""
 IDEMPOTENCY_S: Final = 86_400
 SENDER_S: Final = 7 * 86_400
 """The time in seconds for which the store remembers the number of a sender's last batch."""
@@ -182,9 +184,12 @@ if not budget.is_full and not has_room('idempotency_keys') then
 end
 local rejected = rejection('actor_messages')
 if rejected then return rejected end
-local full = {{'full'}}
+local full, is_low = {{'full'}}, budget.actor_messages > share_of('actor_messages') / 2
 for _, item in ipairs(items) do
-  if call('LLEN', P .. 'box:' .. item[1]) >= {MAILBOX_LIMIT} then full[#full + 1] = item[1] end
+  local length = call('LLEN', P .. 'box:' .. item[1])
+  -- Estimate the mailbox's size from the new message, because a counter would add two writes to every message.
+  local is_large = is_low and length * #item[2] > {MAILBOX_SHARE} * budget.available
+  if is_large or length >= {MAILBOX_LIMIT} then full[#full + 1] = item[1] end
 end
 if #full > 1 then return full end
 local duplicates = append(sender, number, items)

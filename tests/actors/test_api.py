@@ -39,6 +39,7 @@ from fogactors.actors.turn import current_turn
 from fogactors.errors import (
     AskTimeout,
     ConfigError,
+    MailboxFull,
     MessageTooLarge,
     RemoteError,
     StoreFull,
@@ -938,3 +939,18 @@ async def test_ask_timeout_reports_a_full_store(shop):
         await Box.ref("a").tell(Box.put, "a")
         with pytest.raises(AskTimeout, match="the store is full"):
             await Box.ref("a").options(timeout=0.1).ask(Box.put, "b")
+
+
+@asynchronous
+async def test_slow_key_leaves_memory_for_other_mailboxes(shop):
+    Box, functions = define_box(shop)
+    resume, text = asyncio.Event(), "x" * 20_000
+    functions.append(lambda _: resume.wait())
+    async with shop.testing() as fog:
+        fog.store.max_memory = 4 << 20
+        await Box.ref("slow").tell(Box.run)
+        with pytest.raises(MailboxFull, match="of the store's memory"):  # noqa: PT012
+            for _ in range(200):
+                await Box.ref("slow").tell(Box.put, text)
+        assert await Box.ref("other").ask(Box.put, text) == text
+        resume.set()
