@@ -27,10 +27,19 @@ from fogactors.actors.turn import MAX_MESSAGE_BYTES, Problem, check_size, reply_
 from fogactors.bus.base import Bus, Message
 from fogactors.calls import BAD_VALUE
 from fogactors.core.owner import OwnedTaskGroup
-from fogactors.errors import AskTimeout, BusError, FogError, MailboxFull, StoreError, StoreFull, StoreUnavailable
+from fogactors.errors import (
+    AskTimeout,
+    BusError,
+    FogError,
+    MailboxFull,
+    ResultExpired,
+    StoreError,
+    StoreFull,
+    StoreUnavailable,
+)
 from fogactors.messages import ActorBatch, ActorMessage, ActorReply
 from fogactors.store import Store
-from fogactors.store.actors import MAILBOX_LIMIT, MAILBOX_SHARE, SENDER_S, Batch, reply_channel
+from fogactors.store.actors import MAILBOX_LIMIT, MAILBOX_SHARE, NOT_KEPT, SENDER_S, Batch, reply_channel
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.codec import encode
 from fogactors.wire.topology import TASK_QUEUES
@@ -304,11 +313,24 @@ class Sender:
             with anyio.move_on_after(self._timings.result_poll_s):
                 await self._poll_now.wait()
             ids = [each for each in self._waiting if self._poll_now.is_set() or each in earlier]
-            is_due, kept = bool(ids) or self._poll_now.is_set(), [each for each in ids if "\n" in each]
+            is_due = bool(ids) or self._poll_now.is_set()
             self._poll_now.clear()
-            with suppress(StoreError, *BAD_VALUE):
-                for body in await self._store.actors.replies(self._id, self._take_received()) if is_due else ():
-                    self._receive(body)
-                for start in range(0, len(kept), BATCH_MESSAGES):
-                    for body in await self._store.actors.kept_replies(kept[start : start + BATCH_MESSAGES]):
-                        self._deliver(_decode_reply(body))
+            if is_due:
+                with suppress(StoreError, *BAD_VALUE):
+                    await self._read_replies([each for each in ids if "\n" in each])
+
+    async def _read_replies(self, keyed: list[str]) -> None:
+        """Deliver this sender's stored replies, and the replies that are kept for the given idempotency keys."""
+        kept: dict[str, bytes] = {}
+        for start in range(0, len(keyed), BATCH_MESSAGES):
+            kept |= await self._store.actors.kept_replies(keyed[start : start + BATCH_MESSAGES])
+        # Read these last and deliver them first, so that the original ask gets its reply even if it was not kept.
+        for body in await self._store.actors.replies(self._id, self._take_received()):
+            self._receive(body)
+        for id_, body in kept.items():
+            if body != NOT_KEPT.encode():
+                self._deliver(_decode_reply(body))
+                continue
+            for call in self._waiting.get(id_, ()):
+                text = f"actor {call.item[0]} has already handled a message with this idempotency key"
+                call.fail(ResultExpired(f"{text}, but the store had no memory for the reply; run `fogactors status`"))

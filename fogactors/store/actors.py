@@ -69,10 +69,15 @@ They are mailboxes like any other, so they commit with the turn. This is the tra
 """
 DELETE: Final = "-"
 """The value of `Report.record` or `Report.problem` that deletes the stored value."""
+NOT_KEPT: Final = "-"
+"""The value that is stored instead of a reply when idempotency keys have reached their share of the memory."""
+SMALL_REPLY_BYTES: Final = 256
+"""The size up to which a reply is always kept. Removing its message from the mailbox frees about as much memory."""
 
 MAILBOXES: Final = f"""{BUDGET}
 local call, P = redis.call, '{PREFIX}'
 local added, woken = 0, {{}} -- The change in the size of all mailboxes, and the lists whose workers must be notified.
+local key_bytes = 0 -- The size of the new idempotency keys and their replies.
 
 local function type_of(address) return string.match(address, '^[^/]*/[^/]*') end
 
@@ -130,6 +135,7 @@ local function append(sender, number, items)
     local address, body, once = unpack(item)
     if once == '' or call('SET', P .. 'reply:' .. once, '', 'NX', 'PX', {IDEMPOTENCY_S * 1000}) then
       push(address, body)
+      if once ~= '' then key_bytes = key_bytes + #once + {KEY_BYTES} end
     else
       duplicates = duplicates + 1
     end
@@ -161,6 +167,7 @@ end
 local function finish()
   flush()
   if added ~= 0 then charge('actor_messages', added) end
+  if key_bytes > 0 then charge('idempotency_keys', key_bytes, {IDEMPOTENCY_S * 1000}) end
   for key, service in pairs(woken) do
     if call('LLEN', key) > 0 then call('PUBLISH', P .. 'wake:' .. service, '') end
   end
@@ -249,8 +256,10 @@ local function commit(address, done, done_bytes, record, growth, _, timers, repl
   end
   for i = 1, #replies do
     local id, body = unpack(replies[i])
+    local is_large = #body > #id + {SMALL_REPLY_BYTES}
+    if is_large and budget.idempotency_keys + key_bytes >= share_of('idempotency_keys') then body = '{NOT_KEPT}' end
     call('SET', P .. 'reply:' .. id, body, 'PX', {IDEMPOTENCY_S * 1000})
-    charge('idempotency_keys', #id + #body + {KEY_BYTES}, {IDEMPOTENCY_S * 1000})
+    key_bytes = key_bytes + #body
   end
   set_field(P .. 'state:' .. name, string.sub(address, #name + 2), record)
   set_field(PROBLEMS, address, problem)
@@ -584,10 +593,11 @@ class ActorStore(Operations):
         """Delete the `Replies` that a sender has `received`, and return the bodies of the remaining ones."""
         return await self.transport.run("read actor replies", _READ_REPLIES, [], [reply_channel(sender), *received])
 
-    async def kept_replies(self, ids: Sequence[str]) -> list[bytes]:
-        """Return the committed replies to messages that have an idempotency key."""
+    async def kept_replies(self, ids: Sequence[str]) -> dict[str, bytes]:
+        """Return the committed replies to messages that have an idempotency key, by ID. A reply may be `NOT_KEPT`."""
         keys = [f"{PREFIX}reply:{each}" for each in ids]
-        return list(filter(None, await self.transport.command("read actor replies", "MGET", *keys)))
+        bodies = await self.transport.command("read actor replies", "MGET", *keys)
+        return {id_: body for id_, body in zip(ids, bodies, strict=True) if body}
 
     async def problem(self, address: str) -> bytes | None:
         """Return the reason why an actor was last paused, if its first message is still unhandled."""

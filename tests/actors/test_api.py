@@ -42,6 +42,7 @@ from fogactors.errors import (
     MailboxFull,
     MessageTooLarge,
     RemoteError,
+    ResultExpired,
     StoreFull,
     StoreUnavailable,
     TaskArgumentError,
@@ -954,3 +955,18 @@ async def test_slow_key_leaves_memory_for_other_mailboxes(shop):
                 await Box.ref("slow").tell(Box.put, text)
         assert await Box.ref("other").ask(Box.put, text) == text
         resume.set()
+
+
+@asynchronous
+async def test_backlog_of_keyed_messages_stays_within_their_share(shop):
+    Box, _ = define_box(shop)
+    box, text = Box.ref("a"), "x" * 30_000
+    async with shop.testing() as fog:
+        fog.store.max_memory = 16 << 20
+        await box.tell(Box.put, text)
+        refs = [box.options(idempotency_key=str(number)) for number in range(400)]
+        sent = await asyncio.gather(*(ref.tell(Box.put, "") for ref in refs[:-1]), refs[-1].ask(Box.put, ""))
+        assert sent[-1] == text
+        with pytest.raises(ResultExpired, match="already handled"):
+            await refs[-1].ask(Box.put, "again")
+        assert await box.ask(Box.put, "") == text

@@ -131,3 +131,19 @@ async def test_one_step_makes_thousands_of_actors_ready_in_order(store):
     await store.actors.step(step("w", 1, 2, Report(A, done=1, tells=tells, is_released=True), slots=0))
     ready = await store.transport.command("read", "LRANGE", f"{actors.PREFIX}ready:s/T", 0, -1)
     assert ready == [address.encode() for address, _ in tells]
+
+
+async def test_idempotency_key_is_counted_before_its_turn(store):
+    await store.actors.post(Batch("sender", 1, 0, [(A, "1", "key")]))
+    assert (await store.budget.usage()).kinds["idempotency_keys"] > 0
+
+
+async def test_only_small_replies_are_kept_when_keys_reach_their_share(store):
+    await store.actors.post(Batch("sender", 1, 0, [(A, "1", "small"), (A, "2", "large")]))
+    await store.actors.step(step("w", 0, 1))
+    share = (await store.budget.usage()).limits["idempotency_keys"]
+    await store.transport.command("fill", "HINCRBY", "fog:budget:usage", "idempotency_keys", round(1.2 * share))
+    assert await store.actors.post(Batch("sender", 2, 0, [(A, "3", "new")])) == ("keys_full", {"new"})
+    replies = [("small", "x"), ("large", "x" * 1000)]
+    await store.actors.step(step("w", 1, 2, Report(A, done=2, replies=replies, is_released=True)))
+    assert await store.actors.kept_replies(["small", "large"]) == {"small": b"x", "large": actors.NOT_KEPT.encode()}
