@@ -166,13 +166,15 @@ class KitKeyspace(Keyspace):
         return min(map(float, due), default=math.inf) / 1000 - self.database.now
 
     def _age_timers(self) -> set[str]:
-        """Bring actors' timers and pauses forward by the skipped time. Return the services that have actors."""
+        """Age actors' timers, pauses and idempotency keys by the skipped time. Return the services that have actors."""
         services = {each.decode().partition("/")[0] for each in self.execute("SMEMBERS", f"{actors.PREFIX}types")}
         shift_ms = math.ceil(self._skipped_s() * 1000) - self._timers_aged_ms
         self._timers_aged_ms += shift_ms
         for key in (f"{actors.PREFIX}{kind}:{each}" for each in services for kind in ("timers", "wakeups") if shift_ms):
             for member, score in list(self.database.collection("zset", key.encode()).fields.items()):
                 self.database.put("zset", key.encode(), member, score - shift_ms)
+        for key in self.keys(f"{actors.PREFIX}reply:*") if shift_ms and services else ():
+            self.execute("PEXPIRE", key, self.execute("PTTL", key) - shift_ms)
         return services
 
     def _skewed_now(self) -> float:

@@ -970,3 +970,14 @@ async def test_backlog_of_keyed_messages_stays_within_their_share(shop):
         with pytest.raises(ResultExpired, match="already handled"):
             await refs[-1].ask(Box.put, "again")
         assert await box.ask(Box.put, "") == text
+
+
+@asynchronous
+async def test_idempotency_key_expires_in_virtual_time(shop):
+    Box, _ = define_box(shop)
+    once, replies = Box.ref("a").options(idempotency_key="first"), []
+    async with shop.testing() as fog:
+        for hours in (48, 23, 2):
+            fog.advance(hours * 3600)
+            replies.append(await once.ask(Box.put, "a"))
+    assert replies == ["a", "a", "aa"]
