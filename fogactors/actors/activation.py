@@ -307,14 +307,17 @@ class Activation:
         if turn.forgets:
             self._is_loaded = False
 
-    def _timers_after(self, message: ActorMessage, turn: Turn) -> dict[str, Timer]:
+    def _timers_after(self, message: ActorMessage, turn: Turn, *, has_failed: bool = False) -> dict[str, Timer]:
         """Return the actor's timers as they will be after a turn."""
         timers = self._record.timers
         if message.due_ms is None and not turn.timers:
             return timers
         timers = dict(timers)
-        if message.due_ms is not None and not timers[message.method].period_ms:
-            del timers[message.method]
+        if message.due_ms is not None:
+            if not (timer := timers[message.method]).period_ms:
+                del timers[message.method]
+            elif timer.has_failed != has_failed:
+                timers[message.method] = replace(timer, has_failed=has_failed)
         for name, change in turn.timers.items():
             timers.pop(name, None)
             if change is not None:
@@ -325,7 +328,7 @@ class Activation:
         """Add a changed record to the next commit, and schedule or cancel its timers."""
         report, before = self._host.report_for(self.address), self._record.timers
         for name, timer in before.items():
-            if record.timers.get(name) is not timer:
+            if name not in record.timers or record.timers[name].id != timer.id:
                 report.timers.append((timer_name(self.address, name, timer.id), -1, 0))
             elif message.due_ms is not None and name == message.method:
                 report.timers.append((timer_name(self.address, name, timer.id), timer.period_ms, message.due_ms))
@@ -383,11 +386,14 @@ class Activation:
 
     async def _postpone(self, body: bytes, message: ActorMessage, error: Exception, cause: Reason) -> None:
         """Release a message for a compatible worker, or fail it if it has already waited for `unknown_for_s`."""
+        if message.due_ms is not None and self._record.timers[message.method].has_failed:
+            # If every tick waited, a periodic timer for a removed method would block its actor forever.
+            return await self._fail(body, message, error, cause)
         # Unknown messages in a backlog share one timeout. Otherwise, each would block the actor for the full timeout.
         if (waited_s := self._unknown_s) < self._host.config.unknown_for_s:
             raise self._block(error, is_unknown=True)
         self._expired = Problem(str(error), waited_s=waited_s, unknown_s=waited_s)
-        await self._fail(body, message, type(error)(unmatched(str(error), waited_s)), cause)
+        return await self._fail(body, message, type(error)(unmatched(str(error), waited_s)), cause)
 
     async def _fail(
         self,
@@ -434,7 +440,7 @@ class Activation:
     def _discard(self, body: bytes, message: ActorMessage, turn: Turn, reply: ActorReply) -> None:
         """Remove a message without changing the state. A periodic timer still gets its next tick."""
         if message.due_ms is not None and self._is_loaded:
-            record = replace(self._record, timers=self._timers_after(message, turn))
+            record = replace(self._record, timers=self._timers_after(message, turn, has_failed=bool(reply.error)))
             self._save(message, turn, record, json.encode(record))
         self._remove(body, message, turn, self._encode(message, reply))
 

@@ -32,11 +32,16 @@ OUTGOING: Final[dict[type[Outgoing], str]] = {
 
 
 class Timer(Struct, array_like=True, omit_defaults=True, frozen=True):
-    """A timer in an actor's record. A due timer runs only if the record still has its `id`."""
+    """A timer in an actor's record. A due timer runs only if the record still has its `id`.
+
+    Attributes:
+        has_failed: Whether the previous tick became a dead letter.
+    """
 
     id: str
     args: Raw
     period_ms: int = 0
+    has_failed: bool = False
 
 
 class Record(Struct, array_like=True, omit_defaults=True):

@@ -38,6 +38,18 @@ def define_log(service: Service, **options):
     return Log
 
 
+def old_version(service: Service) -> Service:
+    """Return a version of the service whose `Log` actor has only the method `read`."""
+    old = Service(service.name)
+
+    @old.actor
+    class Log(Durable):
+        async def read(self) -> list[int]:
+            return [0]
+
+    return old
+
+
 async def test_turns_of_one_key_never_overlap(open_system, shop):
     @shop.actor
     class Counter(Durable):
@@ -327,13 +339,7 @@ async def test_undecodable_state_is_kept(open_system, shop):
 
 
 async def test_unknown_method_waits_and_then_becomes_a_dead_letter(open_system, shop):
-    Log, old = define_log(shop), Service(shop.name)
-
-    @old.actor(name="Log")
-    class OldLog(Durable):
-        async def read(self) -> list[int]:
-            return [0]
-
+    Log, old = define_log(shop), old_version(shop)
     async with open_system() as system:
         await system.connect(old)
         await system.connect(shop)
@@ -499,13 +505,7 @@ async def test_turn_can_tell_an_actor_of_another_service(open_system, shop):
 
 async def test_backlog_of_unknown_messages_waits_only_once(open_system, shop, monkeypatch):
     monkeypatch.setattr("fogactors.actors.host.REPEAT_S", 0)  # Log every pause.
-    Log, old = define_log(shop), Service(shop.name)
-
-    @old.actor(name="Log")
-    class OldLog(Durable):
-        async def read(self) -> list[int]:
-            return [0]
-
+    Log, old = define_log(shop), old_version(shop)
     async with open_system() as system:
         await system.connect(old)
         await system.connect(shop)
@@ -575,3 +575,27 @@ async def test_reconnected_service_does_not_overtake_its_queued_messages(open_sy
             await Log.ref("a").tell(Log.add, 3)
             async with system.worker(shop):
                 assert await Log.ref("a").ask(Log.read) == [1, 2, 3]
+
+
+async def test_periodic_timer_for_an_unknown_method_waits_only_once(open_system, shop):
+    old, ticks = old_version(shop), []
+
+    @shop.actor
+    class Log(Durable):
+        async def start(self) -> None:
+            self.every(0.2, self.tick)
+
+        async def tick(self) -> None:
+            ticks.append(1)
+
+    async with open_system() as system:
+        await system.connect(old)
+        await system.connect(shop)
+        async with system.worker(shop):
+            await Log.ref("a").ask(Log.start)
+        async with system.worker(old, TASKS__UNKNOWN_FOR_S="1"):
+            dead_letters = await system.dead_letters(shop, 3)
+        assert sum("no worker accepted it" in each.error.message for each in dead_letters) == 1
+        ticks.clear()
+        async with system.worker(shop):
+            await eventually(lambda: ticks, "a tick after the method has returned")
