@@ -55,6 +55,8 @@ if TYPE_CHECKING:
     from fogactors.actors.define import ActorType, Durable, Method
     from fogactors.actors.host import Host
 
+MIN_PAUSE_S: Final = 1 / 16
+"""The first pause of a blocked actor, in seconds. During a deploy, another worker can usually run it at once."""
 MAX_PAUSE_S: Final = 4
 """The longest interval between the attempts of a blocked actor, in seconds."""
 YIELD_S: Final = 0.005
@@ -447,7 +449,7 @@ class Activation:
     def _block(self, error: Exception, *, is_unknown: bool = False) -> _Pause:
         """Return the pause for a problem that the message did not cause. The pause does not count as an attempt."""
         before, info = self._problem or Problem(), error_info(error)
-        delay_s = min(next_delay_s(before.waited_s), MAX_PAUSE_S)
+        delay_s = min(max(before.waited_s, MIN_PAUSE_S), next_delay_s(before.waited_s), MAX_PAUSE_S)
         unknown_s = before.unknown_s + (delay_s if is_unknown else 0)
         self._host.report_blocked(self._kind, self.address, info)
         return self._pause(Problem(brief(info), before.attempts, before.waited_s + delay_s, unknown_s), delay_s)

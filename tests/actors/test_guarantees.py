@@ -514,7 +514,7 @@ async def test_backlog_of_unknown_messages_waits_only_once(open_system, shop, mo
         async with system.worker(old, TASKS__UNKNOWN_FOR_S="1"):
             errors = await asyncio.gather(*asks, return_exceptions=True)
         assert {type(each) for each in errors} == {RemoteError}
-        assert len(system.recorder.of(ActorBlocked)) == 1
+        assert len(system.recorder.of(ActorBlocked)) == 5  # The first five pauses add up to one second.
 
 
 async def test_first_tell_to_another_service_waits_for_the_broker(open_system, shop):
