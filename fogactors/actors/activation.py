@@ -452,7 +452,8 @@ class Activation:
         delay_s = min(max(before.waited_s, MIN_PAUSE_S), next_delay_s(before.waited_s), MAX_PAUSE_S)
         unknown_s = before.unknown_s + (delay_s if is_unknown else 0)
         self._host.report_blocked(self._kind, self.address, info)
-        return self._pause(Problem(brief(info), before.attempts, before.waited_s + delay_s, unknown_s), delay_s)
+        problem = Problem(brief(info), before.attempts, before.waited_s + delay_s, unknown_s, not self._is_loaded)
+        return self._pause(problem, delay_s)
 
     def _pause(self, problem: Problem, delay_s: float) -> _Pause:
         self._host.report_for(self.address).problem = json.encode(problem).decode()

@@ -59,6 +59,7 @@ class Problem(Struct, omit_defaults=True):
         attempts: The number of failed attempts.
         waited_s: How long the message has waited for reasons that do not count as attempts.
         unknown_s: The part of `waited_s` during which no worker recognized the method or its arguments.
+        is_unreadable: Whether the worker could not read the actor's state, so that no message can be handled.
         skip: Whether an operator has asked to dead-letter the message.
     """
 
@@ -66,6 +67,7 @@ class Problem(Struct, omit_defaults=True):
     attempts: int = 0
     waited_s: float = 0.0
     unknown_s: float = 0.0
+    is_unreadable: bool = False
     skip: bool = False
 
 

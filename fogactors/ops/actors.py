@@ -120,13 +120,16 @@ async def skip(store: Store, address: str, timeout_s: float = SKIP_S) -> Call:
     """Ask the workers to dead-letter the first message of a blocked or retrying actor, and return that message.
 
     Raises:
-        ActorError: The actor is neither blocked nor retrying, or it was not paused within `timeout_s` seconds.
+        ActorError: The actor is neither blocked nor retrying, its state cannot be read, or it was not paused within
+            `timeout_s` seconds.
     """
     inspection, deadline = store.actor_inspection, anyio.current_time() + timeout_s
     first = stored = await inspection.read(_checked(address), 1)
     # Compare the messages, so that a later message is not skipped if the first one succeeds in the meantime.
     while stored.problem and stored.bodies and stored.bodies == first.bodies:
-        if await inspection.resume(address, stored.problem, json.encode(replace(_problem(stored.problem), skip=True))):
+        if (problem := _problem(stored.problem)).is_unreadable:
+            raise ActorError(f"actor {address} is blocked by its state, so nothing was skipped: {problem.error}")
+        if await inspection.resume(address, stored.problem, json.encode(replace(problem, skip=True))):
             return _call(stored.bodies[0])
         if anyio.current_time() >= deadline:
             raise ActorError(f"actor {address} is running or waiting for a worker; retry when it has paused again")
