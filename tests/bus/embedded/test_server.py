@@ -474,6 +474,16 @@ async def test_client_of_an_earlier_version_is_rejected():
         assert frame.unmarshal(await peer.receive())[2].reply_code == 540
 
 
+async def test_discovery_probe_of_an_earlier_version_is_accepted_and_logged(caplog):
+    client = {"product": "fogactors", "connection_name": "shop (look)"}
+    async with served() as port, await anyio.connect_tcp("127.0.0.1", port) as peer:
+        await peer.send(PROTOCOL_HEADER)
+        await peer.receive()
+        await peer.send(frame.marshal(commands.Connection.StartOk(client, "PLAIN", f"\0user\0{KEY}"), 0))
+        assert isinstance(frame.unmarshal(await peer.receive())[2], commands.Connection.Tune)
+    assert "client 'shop' cannot use" in caplog.text
+
+
 async def test_only_one_login_attempt_is_allowed_per_connection():
     async with served() as port, await anyio.connect_tcp("127.0.0.1", port) as peer:
         for sent in (PROTOCOL_HEADER, wrong_login()):

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import hmac
+import logging
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Final, cast
 
 from pamqp import commands, frame
@@ -47,6 +48,12 @@ A tick is half a heartbeat interval.
 """
 UNREAD_BYTES: Final = 1024 * 1024
 """The size limit of a client's send buffer, in bytes. Deliveries to the client pause while the limit is exceeded."""
+LEGACY_PROBE: Final = " (look)"
+"""The name suffix of the connection with which a 0.1.0 client checks whether its service has a queue.
+
+If this connection were rejected, the client would silently use an in-memory broker. It does report the rejection of its
+next connection.
+"""
 
 CAPABILITIES: Final[dict[str, Any]] = {
     "publisher_confirms": True,
@@ -247,10 +254,13 @@ class ServerConnection(asyncio.Protocol):
             raise ProtocolError(403, "ACCESS_REFUSED - Login was refused using authentication mechanism PLAIN")
         start.unmarshal(payload[4:])
         client = start.client_properties or {}
-        if client.get("product") == CLIENT["product"] and client.get("up_protocol") != CLIENT["up_protocol"]:
-            # Reject incompatible workers. They cannot use the store, so every task that they consume would fail.
-            raise ProtocolError(540, "NOT_IMPLEMENTED - this client needs the same fogactors version as `fogactors up`")
         self._name = str(client.get("connection_name") or "client")
+        if client.get("product") == CLIENT["product"] and client.get("up_protocol") != CLIENT["up_protocol"]:
+            _warn_once_of_version(self._name.removesuffix(LEGACY_PROBE))
+            # Reject incompatible workers. They cannot use the store, so every task that they consume would fail.
+            if not self._name.endswith(LEGACY_PROBE):
+                text = "this client needs the same fogactors version as `fogactors up`"
+                raise ProtocolError(540, f"NOT_IMPLEMENTED - {text}")
         self._is_logged_in = True
         self._reader.frame_max = FRAME_MAX
         self._timer = self.loop.call_later(OPEN_S, self.abort)
@@ -341,3 +351,11 @@ class ServerConnection(asyncio.Protocol):
         """Requeue all unsettled messages."""
         for channel in tuple(self._channels.values()):
             channel.close()
+
+
+@lru_cache
+def _warn_once_of_version(client: str) -> None:
+    logging.getLogger("fogactors.service").warning(
+        "client %r cannot use this `fogactors up`, because it has another version of fogactors; install the same one",
+        client,
+    )
