@@ -56,7 +56,10 @@ if TYPE_CHECKING:
     from fogactors.actors.host import Host
 
 MIN_PAUSE_S: Final = 1 / 16
-"""The first pause of a blocked actor, in seconds. During a deploy, another worker can usually run it at once."""
+"""The length of a blocked actor's first pause, in seconds.
+
+The pause is short because, during a deployment, another worker can usually run the actor immediately.
+"""
 MAX_PAUSE_S: Final = 4
 """The longest interval between the attempts of a blocked actor, in seconds."""
 YIELD_S: Final = 0.005
@@ -389,7 +392,7 @@ class Activation:
     async def _postpone(self, body: bytes, message: ActorMessage, error: Exception, cause: Reason) -> None:
         """Release a message for a compatible worker, or fail it if it has already waited for `unknown_for_s`."""
         if message.due_ms is not None and self._record.timers[message.method].has_failed:
-            # If every tick waited, a periodic timer for a removed method would block its actor forever.
+            # Fail immediately. Otherwise, a periodic timer for a removed method would block its actor on every tick.
             return await self._fail(body, message, error, cause)
         # Unknown messages in a backlog share one timeout. Otherwise, each would block the actor for the full timeout.
         if (waited_s := self._unknown_s) < self._host.config.unknown_for_s:

@@ -443,7 +443,8 @@ class ActorRef(Generic[A]):
             RemoteError: The turn failed and changed nothing. It is not retried.
             WireError: The turn has committed, but its reply does not match the method's return type.
             AskTimeout: No reply arrived in time. The message is not withdrawn.
-            ResultExpired: A message with this idempotency key was handled, but the store had no memory for its reply.
+            ResultExpired: A message with this idempotency key was already handled, but the store did not have enough
+                memory to keep its reply.
             ConfigError: The caller is itself a turn. This is not allowed, because actors could deadlock.
             FogError: Any error that `tell` raises.
         """

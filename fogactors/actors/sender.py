@@ -86,7 +86,10 @@ class _Position(NamedTuple):
 
 
 _positions: Final[dict[tuple[int, str, object], _Position]] = {}
-"""The position from which the next sender continues, by process ID, service and location."""
+"""The positions of closed senders, keyed by process ID, service and location.
+
+A new sender continues from the saved position, so that its messages cannot overtake batches that are still queued.
+"""
 
 
 class Sender:
@@ -179,7 +182,7 @@ class Sender:
             except (StoreError, *BAD_VALUE) as error:
                 return str(error)
             if self._outage is not None and isinstance(self._outage[0], StoreFull):
-                return f"it was queued in the broker after this error: {self._outage[0]}"
+                return f"the message was queued in the broker after this error: {self._outage[0]}"
             return f"check that a worker runs the actor, or run `fogactors actor show {address}`"
         return "the store is not responding"
 
@@ -259,7 +262,7 @@ class Sender:
             for call in unsent:
                 address, _, key = call.item
                 if address in full:
-                    limit = f"{MAILBOX_LIMIT} messages, or {MAILBOX_SHARE:.0%} of the store's memory when that is low"
+                    limit = f"{MAILBOX_LIMIT} messages, or {MAILBOX_SHARE:.0%} of the store's memory if memory is low"
                     text = f"the mailbox of actor {address} is full ({limit}), so the message was rejected"
                     call.fail(MailboxFull(f"{text}; retry later, or run `fogactors actor show {address}`"))
                 elif key in full:
@@ -324,7 +327,8 @@ class Sender:
         kept: dict[str, bytes] = {}
         for start in range(0, len(keyed), BATCH_MESSAGES):
             kept |= await self._store.actors.kept_replies(keyed[start : start + BATCH_MESSAGES])
-        # Read these last and deliver them first, so that the original ask gets its reply even if it was not kept.
+        # Read this sender's replies last and deliver them first, so that the original ask receives its reply even if
+        # the store did not keep a copy for the idempotency key.
         for body in await self._store.actors.replies(self._id, self._take_received()):
             self._receive(body)
         for id_, body in kept.items():

@@ -35,7 +35,7 @@ class Timer(Struct, array_like=True, omit_defaults=True, frozen=True):
     """A timer in an actor's record. A due timer runs only if the record still has its `id`.
 
     Attributes:
-        has_failed: Whether the previous tick became a dead letter.
+        has_failed: Whether the previous tick of this periodic timer became a dead letter.
     """
 
     id: str
@@ -59,7 +59,7 @@ class Problem(Struct, omit_defaults=True):
         attempts: The number of failed attempts.
         waited_s: How long the message has waited for reasons that do not count as attempts.
         unknown_s: The part of `waited_s` during which no worker recognized the method or its arguments.
-        is_unreadable: Whether the worker could not read the actor's state, so that no message can be handled.
+        is_unreadable: Whether the worker could not read the actor's state. If so, it cannot handle any message.
         skip: Whether an operator has asked to dead-letter the message.
     """
 

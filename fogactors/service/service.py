@@ -689,7 +689,7 @@ class Service:
 
         Returns:
             A `Handle` for a task. A `FlowHandle` for a flow, or for a task whose return annotation is a flow.
-            During an actor's turn, such a task gets a `Handle`, which returns the result of the flow.
+            In an actor's turn, submitting such a task returns a `Handle` instead, whose result is the flow's result.
 
         Raises:
             TaskArgumentError: The arguments do not match the task's signature.
@@ -700,7 +700,8 @@ class Service:
             MessageTooLarge: The message exceeds `[bus] max_body_bytes` or the broker's size limit.
             ConfigError: The service is not connected.
         """
-        # Only a step can be replaced by a flow. A turn cannot start a flow, so there the task's worker starts it.
+        # Only a step can be replaced by a flow. A turn cannot start a flow, so it submits an ordinary task, and the
+        # worker that runs the task starts the flow.
         if isinstance(task, TaskDef) and task.returns_flow and current_turn() is None:
             from fogactors.tasks.flows.define import chain
 

@@ -52,10 +52,13 @@ ALONE_CRASHES: Final = MAX_CRASHES - 1
 """The crash count at which a suspect starts to run alone, so that it is not blamed for another actor's crash."""
 MAILBOX_LIMIT: Final = 10_000
 MAILBOX_SHARE: Final = 0.02
-"""The share of the available memory at which a mailbox is full, if all mailboxes have used half of their budget."""
+"""The size limit of one mailbox, as a fraction of the available memory.
+
+The limit applies only while all mailboxes together use more than half of their share of the memory.
+"""
 IDEMPOTENCY_S: Final = 86_400
 SENDER_S: Final = 7 * 86_400
-"""The time in seconds for which the store remembers the number of a sender's last batch."""
+"""How long the store keeps the number of a sender's last batch, in seconds."""
 GAP_S: Final = 600
 """The timeout in seconds for a sender's previous batch to arrive. It may have been purged from the broker."""
 OVERDRAFT: Final = 0.1
@@ -70,9 +73,12 @@ They are mailboxes like any other, so they commit with the turn. This is the tra
 DELETE: Final = "-"
 """The value of `Report.record` or `Report.problem` that deletes the stored value."""
 NOT_KEPT: Final = "-"
-"""The value that is stored instead of a reply when idempotency keys have reached their share of the memory."""
+"""The placeholder that replaces a large reply when idempotency keys have reached their share of the memory."""
 SMALL_REPLY_BYTES: Final = 256
-"""The size up to which a reply is always kept. Removing its message from the mailbox frees about as much memory."""
+"""The maximum size of a reply that is always kept, in bytes, excluding its ID.
+
+Removing the handled message from the mailbox frees about as much memory as such a reply uses.
+"""
 
 MAILBOXES: Final = f"""{BUDGET}
 local call, P = redis.call, '{PREFIX}'

@@ -179,7 +179,7 @@ def check_key(task: TaskMessage) -> None:
 def duplicate_result(task: TaskMessage, holder: str, now: datetime) -> TaskResult:
     """Return a result that redirects a duplicate's ID to `holder`, the ID of the task that holds its key.
 
-    Edge sites and actors need this, because they return a task's ID before they can claim its key.
+    Edge sites and actors need this redirect because they return a task's ID before they can claim its key.
     """
     note = _DUPLICATE_OF + holder
     return TaskResult(

@@ -451,7 +451,7 @@ class Submitter:
 
         Args:
             unsent: The `unsent` attribute of the error.
-            redirect: Whether the ID in `unsent` must refer to the original task if this one is a duplicate.
+            redirect: If true and the task is a duplicate, store a result that redirects its ID to the original task.
 
         Returns:
             The handle of the task.

@@ -49,10 +49,10 @@ A tick is half a heartbeat interval.
 UNREAD_BYTES: Final = 1024 * 1024
 """The size limit of a client's send buffer, in bytes. Deliveries to the client pause while the limit is exceeded."""
 LEGACY_PROBE: Final = " (look)"
-"""The name suffix of the connection with which a 0.1.0 client checks whether its service has a queue.
+"""The name suffix of the connection that a 0.1.0 client opens to check whether its service has a queue.
 
-If this connection were rejected, the client would silently use an in-memory broker. It does report the rejection of its
-next connection.
+The server accepts this connection, because the client would otherwise silently fall back to an in-memory broker. The
+server rejects the next connection instead, which the client reports as an error.
 """
 
 CAPABILITIES: Final[dict[str, Any]] = {
@@ -356,6 +356,6 @@ class ServerConnection(asyncio.Protocol):
 @lru_cache
 def _warn_once_of_version(client: str) -> None:
     logging.getLogger("fogactors.service").warning(
-        "client %r cannot use this `fogactors up`, because it has another version of fogactors; install the same one",
+        "client %r cannot use this `fogactors up` because their fogactors versions differ; install the same version",
         client,
     )
