@@ -39,7 +39,7 @@ from fogactors.errors import (
 )
 from fogactors.messages import ActorBatch, ActorMessage, ActorReply
 from fogactors.store import Store
-from fogactors.store.actors import MAILBOX_LIMIT, MAILBOX_SHARE, NOT_KEPT, SENDER_S, Batch, reply_channel
+from fogactors.store.actors import MAILBOX_LIMIT, MAILBOX_SHARE, NOT_KEPT, Batch, reply_channel
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.codec import encode
 from fogactors.wire.topology import TASK_QUEUES
@@ -52,6 +52,8 @@ EXPIRE_S: Final = 0.05
 """The minimum interval in seconds between scans for overdue asks, unless a new ask has an earlier deadline."""
 CONFIRM_S: Final = 600
 """The interval in seconds at which an idle sender checks that its queued batches have reached the store."""
+POSITION_S: Final = 86_400
+"""How long a closed sender's position is valid, in seconds. The store must keep the sender's record for longer."""
 
 _decode_reply: Final = json.Decoder(ActorReply).decode
 _decode_replies: Final = json.Decoder(tuple[str, list[ActorReply]]).decode
@@ -123,21 +125,29 @@ class Sender:
         cls, service: str, store: Store, bus: Bus | None, location: object, timings: Timings = DEFAULT_TIMINGS
     ) -> AsyncGenerator[Sender]:
         """Run a sender. On exit, the calls that are still waiting raise `StoreUnavailable`."""
-        sender, key = cls(service, store, bus, location, timings), (os.getpid(), service, location)
-        if (last := _positions.pop(key, None)) and time.time() - last.closed_at < SENDER_S / 2:
-            sender._id, sender._number, sender._after = last.id, last.number, last.after
-        async with OwnedTaskGroup(f"actors of {service}") as tasks:
+        sender = cls(service, store, bus, location, timings)
+        async with sender._keeping_position(), OwnedTaskGroup(f"actors of {service}") as tasks:
             for loop in (sender._send_batches, sender._listen, sender._poll, sender._expire):
                 tasks.start_soon(loop)
             try:
                 yield sender
             finally:
                 sender._is_closed = True
-                if sender._after and not store.transport.is_local:  # A local store may close with the sender.
-                    _positions[key] = _Position(sender._id, sender._number, sender._after, time.time())
                 sender._settle(len(sender._unsent), sender._closed)
                 for call in chain.from_iterable(sender._waiting.values()):
                     call.fail(sender._closed)
+
+    @asynccontextmanager
+    async def _keeping_position(self) -> AsyncGenerator[None]:
+        """Continue from the previous sender's position, and save this one after the last batch has been numbered."""
+        key = os.getpid(), self._service, self.location
+        if (last := _positions.pop(key, None)) and time.time() - last.closed_at < POSITION_S:
+            self._id, self._number, self._after = last.id, last.number, last.after
+        try:
+            yield
+        finally:
+            if self._after and not self._store.transport.is_local:  # A local store may close with the sender.
+                _positions[key] = _Position(self._id, self._number, self._after, time.time())
 
     async def send(self, message: ActorMessage) -> ActorReply | None:
         """Send a message, and return its reply if it has a timeout. See `ActorRef.ask` for the errors."""
@@ -181,9 +191,8 @@ class Sender:
                     return f"the actor is waiting: {json.decode(problem, type=Problem).error}"
             except (StoreError, *BAD_VALUE) as error:
                 return str(error)
-            if self._outage is not None and isinstance(self._outage[0], StoreFull):
-                return f"the message was queued in the broker after this error: {self._outage[0]}"
-            return f"check that a worker runs the actor, or run `fogactors actor show {address}`"
+            cause = f"it was queued in the broker ({self._outage[0]}); " if self._after and self._outage else ""
+            return f"{cause}check that a worker runs the actor, or run `fogactors actor show {address}`"
         return "the store is not responding"
 
     # -- batches

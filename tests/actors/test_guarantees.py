@@ -575,6 +575,9 @@ async def test_reconnected_service_does_not_overtake_its_queued_messages(open_sy
             system.cut(system.store_proxy)
             await Log.ref("a").tell(Log.add, 2)
             system.store_proxy.refusing = False
+            unsent = asyncio.create_task(Log.ref("b").tell(Log.add, 0))  # This uses a batch number during the exit.
+            await asyncio.sleep(0)
+        await asyncio.gather(unsent, return_exceptions=True)
         async with shop:
             await Log.ref("a").tell(Log.add, 3)
             async with system.worker(shop):
