@@ -24,7 +24,8 @@ from fogactors.messages import ErrorInfo, EventMessage, TaskMessage, TaskResult
 from fogactors.runtime.connect import Clients
 from fogactors.store.budget import Backpressure
 from fogactors.store.flows import FLOW
-from fogactors.tasks.client.idempotency import IdempotencyKeys, duplicate_result
+from fogactors.store.results import duplicate_result
+from fogactors.tasks.client.idempotency import IdempotencyKeys
 from fogactors.tasks.deadletter import publish_dead_letter, result_of, try_decode_task, unhandled
 from fogactors.tasks.executor.settle import dead_lettered
 from fogactors.tasks.times import utc_now

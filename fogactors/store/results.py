@@ -11,10 +11,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from datetime import datetime
 from typing import Final, Literal
 
 from fogactors.errors import MessageTooLarge
-from fogactors.messages import TaskResult
+from fogactors.messages import TaskMessage, TaskResult
 from fogactors.store.budget import BUDGET, CANCELLATION_BYTES, EVICTION, Backpressure, FlowBackpressure
 from fogactors.store.finished import FINISHED, chunks_of
 from fogactors.store.flows import FLOW, FLOW_BACKPRESSURE, ON_RECORDED
@@ -33,6 +34,7 @@ The lifetime is long because a task can be delayed for days.
 RESULT_PREFIX: Final = "fog:result:"
 DJANGO_STATE: Final = ".django"
 """The suffix of the ID under which the Django backend stores a task's state."""
+_DUPLICATE_OF: Final = "it has the same idempotency key as "
 CANCELLED: Final = "fog:cancelled"
 CANCELLED_BATCH: Final = 2000
 """The number of cancellations to read per request, so that no request blocks the store for long."""
@@ -69,7 +71,9 @@ local known = redis.pcall('GET', KEYS[1])
 if type(known) == 'string' then -- Anything that is not a result is replaced.
   local readable, old = pcall(cjson.decode, known)
   local generation = readable and type(old) == 'table' and (tonumber(old['generation']) or 0)
-  if known == ARGV[1] or (generation and generation >= tonumber(ARGV[2])) then
+  -- A task that was published twice may have been mistaken for a duplicate, so its outcome replaces the redirect.
+  local is_redirect = generation and string.find(tostring(old['note']), '^{_DUPLICATE_OF}')
+  if known == ARGV[1] or (generation and generation >= tonumber(ARGV[2]) and not is_redirect) then
     local rest = redis.call('PTTL', KEYS[1])
     if rest > 0 then redis.call('PEXPIRE', KEYS[2], rest) end
     add_finished(8, #ARGV)
@@ -384,3 +388,20 @@ def starts_key(generation: int, task_id: str) -> str:
 
 def _attempt_keys(result: TaskResult) -> tuple[str, str]:
     return attempt_key(result.generation, result.task_id), starts_key(result.generation, result.task_id)
+
+
+def duplicate_result(task: TaskMessage, holder: str, now: datetime) -> TaskResult:
+    """Return a result that redirects a duplicate's ID to `holder`, the ID of the task that holds its key.
+
+    Edge sites and actors need this redirect because they return a task's ID before they can claim its key.
+    """
+    note = _DUPLICATE_OF + holder
+    return TaskResult(
+        task_id=task.id, name=task.name, state="succeeded", generation=task.generation, note=note, finished=now
+    )
+
+
+def holder_of(result: TaskResult | None) -> str | None:
+    """Return the ID of the task that holds the idempotency key, if the result belongs to a duplicate."""
+    note = (result and result.note) or ""
+    return note.removeprefix(_DUPLICATE_OF) if note.startswith(_DUPLICATE_OF) else None

@@ -36,6 +36,7 @@ from fogactors import (
 from fogactors.actors import sender
 from fogactors.actors.events import ActorBlocked, ActorTimersDelayed, TurnsCommitted
 from fogactors.actors.turn import current_turn
+from fogactors.bus import Message
 from fogactors.errors import (
     AskTimeout,
     ConfigError,
@@ -51,6 +52,7 @@ from fogactors.errors import (
 from fogactors.messages import ActorMessage
 from fogactors.store import local_store
 from fogactors.testing import eventually
+from fogactors.wire.codec import encode
 
 asynchronous = pytest.mark.asyncio
 TRACE = f"00-{'1' * 32}-{'2' * 16}-01"
@@ -981,3 +983,38 @@ async def test_idempotency_key_expires_in_virtual_time(shop):
             fog.advance(hours * 3600)
             replies.append(await once.ask(Box.put, "a"))
     assert replies == ["a", "a", "aa"]
+
+
+@asynchronous
+async def test_republished_task_that_released_its_key_keeps_its_result(shop):
+    runs, resume = [], asyncio.Event()
+
+    @shop.task(unique="args", unique_until="started", retry=1)
+    async def refresh() -> int:
+        runs.append(1)
+        await resume.wait()
+        assert len(runs) > 1
+        return len(runs)
+
+    async with shop.testing() as fog:
+        message = Message(encode(fog.submitter.validate(refresh.call())))
+        first = await fog.submitter.resubmit(message, redirect=True)
+        await eventually(lambda: runs, "the first run", timeout=30)
+        await refresh.options(delay_s=600).submit()
+        await fog.submitter.resubmit(message, redirect=True)
+        resume.set()
+        await eventually(lambda: getattr(fog.store.result(first), "attempts", 0), "the task's outcome", timeout=30)
+        assert await first.result(timeout=30) == 2
+
+
+@asynchronous
+async def test_duplicate_task_can_leave_the_outbox_of_a_full_store(shop):
+    @shop.task
+    async def ship() -> None: ...
+
+    once = ship.options(idempotency_key="first")
+    async with shop.testing() as fog:
+        first = await once.submit()
+        fog.store.full = True
+        message = Message(encode(fog.submitter.validate(once.call())))
+        assert await fog.submitter.resubmit(message, redirect=True) == first

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from datetime import datetime
 from functools import partial
 from itertools import starmap
 from typing import Final, TypeVar
@@ -20,7 +19,7 @@ import anyio
 from msgspec.structs import replace
 
 from fogactors.errors import StoreError, TaskDefinitionError, WireError
-from fogactors.messages import TaskMessage, TaskResult
+from fogactors.messages import TaskMessage
 from fogactors.store import Claim, Store
 from fogactors.store.idempotency import KeyRequest
 from fogactors.tasks.unique import deadline_of, lock_s, scoped_key, window_s
@@ -32,7 +31,6 @@ KEY_LIMIT: Final = 200
 """The maximum length of a key, in characters."""
 POLL_S: Final = 0.05
 CONCURRENT_REQUESTS: Final = 8
-_DUPLICATE_OF: Final = "it has the same idempotency key as "
 
 T = TypeVar("T")
 
@@ -174,20 +172,3 @@ def check_key(task: TaskMessage) -> None:
         raise TaskDefinitionError(
             f"task {task.name}: idempotency_key must be a string of 1 to {KEY_LIMIT} characters, not {key!r:.60}"
         )
-
-
-def duplicate_result(task: TaskMessage, holder: str, now: datetime) -> TaskResult:
-    """Return a result that redirects a duplicate's ID to `holder`, the ID of the task that holds its key.
-
-    Edge sites and actors need this redirect because they return a task's ID before they can claim its key.
-    """
-    note = _DUPLICATE_OF + holder
-    return TaskResult(
-        task_id=task.id, name=task.name, state="succeeded", generation=task.generation, note=note, finished=now
-    )
-
-
-def holder_of(result: TaskResult | None) -> str | None:
-    """Return the ID of the task that holds the idempotency key, if the result belongs to a duplicate."""
-    note = (result and result.note) or ""
-    return note.removeprefix(_DUPLICATE_OF) if note.startswith(_DUPLICATE_OF) else None

@@ -35,8 +35,9 @@ from fogactors.store.embedded.uplink import (
     ask_relay,
 )
 from fogactors.store.flows import FLOW
+from fogactors.store.results import holder_of
 from fogactors.store.transport import Argument, BlockingTransport, Notifications, Transport
-from fogactors.tasks.client.idempotency import check_key, holder_of
+from fogactors.tasks.client.idempotency import check_key
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker
 from fogactors.tasks.commands import COMMAND_WAIT_S

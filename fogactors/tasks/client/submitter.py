@@ -7,6 +7,7 @@ import itertools
 import math
 import secrets
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from copy import copy
 from datetime import datetime, timedelta
 from functools import lru_cache, partial
@@ -26,6 +27,7 @@ from fogactors.errors import (
     ResultExpired,
     ResultTimeout,
     StoreError,
+    StoreFull,
     StoreUnavailable,
     StoreUnsupported,
     SubmitterClosed,
@@ -36,14 +38,9 @@ from fogactors.messages import Priority, TaskMessage, TaskResult
 from fogactors.store import RESULT_TTL_S, Store, done_channel
 from fogactors.store.flows import FLOW, FlowStore
 from fogactors.store.loss import marked_flow_id
+from fogactors.store.results import duplicate_result, holder_of
 from fogactors.tasks.client.handle import Handle
-from fogactors.tasks.client.idempotency import (
-    IDEMPOTENCY_TTL_S,
-    IdempotencyKeys,
-    check_key,
-    duplicate_result,
-    holder_of,
-)
+from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S, IdempotencyKeys, check_key
 from fogactors.tasks.client.placements import PlacementClient
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker, has_expired
 from fogactors.tasks.context import step_decoder
@@ -464,8 +461,10 @@ class Submitter:
             task.wait_s = _until(task.not_before, self._now())
         task.hops += 1  # A nonzero hop count makes the executor check for an existing result first.
         task_id = await self._send(copy(task))
-        if redirect and task_id != task.id:
-            await self._store.record(duplicate_result(task, task_id, self._now()), ttl_s=self._idempotency_ttl_s)
+        # A task that has a status was published before, and has released its key since then.
+        if redirect and task_id != task.id and await self._store.statuses.get(task.id) is None:
+            with suppress(StoreFull):  # An outbox must be able to drain while the store is full.
+                await self._store.record(duplicate_result(task, task_id, self._now()), ttl_s=self._idempotency_ttl_s)
         return Handle(task_id, None, self, name=task.name)
 
     def handle(self, task_id: str) -> Handle[Any]:

@@ -25,8 +25,7 @@ from fogactors.messages import UTC, Command, ControlReply, TaskResult, TaskState
 from fogactors.store import CANCEL_KEEP_S, RESULT_TTL_S, Store
 from fogactors.store.breaker import is_corrupt
 from fogactors.store.flows import FLOW, node_of
-from fogactors.store.results import RESULT_PREFIX
-from fogactors.tasks.client.idempotency import holder_of
+from fogactors.store.results import RESULT_PREFIX, holder_of
 from fogactors.tasks.commands import COMMAND_WAIT_S, CommandClient
 from fogactors.tasks.data_loss import finish_if_lost
 from fogactors.tasks.event_log import log_event

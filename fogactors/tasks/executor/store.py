@@ -17,6 +17,7 @@ from fogactors.store.attempts import Starts
 from fogactors.store.breaker import CircuitBreaker
 from fogactors.store.budget import MIN_RETENTION_S, Backpressure, FlowBackpressure
 from fogactors.store.clock import Clock
+from fogactors.store.results import holder_of
 from fogactors.tasks.events import ResultsDelayed, ResultStoreRecovered, ResultStoreUnavailable
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.outcomes import Cancelled, Duplicate
@@ -126,7 +127,7 @@ class GuardedStore:
         result is recorded.
         """
         result = await self.read(lambda: self._store.result(task.id))
-        if result is None or result.generation < task.generation:
+        if result is None or result.generation < task.generation or holder_of(result):
             return None
         return Cancelled() if result.state == "cancelled" else Duplicate()
 
