@@ -25,6 +25,7 @@ from fogactors.ops.trees import trees_by_process
 from fogactors.store.actors import is_outbox
 from fogactors.store.breaker import within
 from fogactors.store.flows import FLOW, FlowState, StepStatus
+from fogactors.store.results import holder_of
 from fogactors.tasks.binary import with_sizes
 from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.web.charts import charts_of
@@ -97,6 +98,7 @@ async def task(monitor: Monitor, query: Query) -> Values:
         "id": id_,
         "task": row,
         "result": result if result and (row is None or result.generation >= row["generation"]) else None,
+        "original": holder_of(result),
         "letter": letter,
         "attempts": await index.attempts(id_),
         "running": next((each.running[id_] for _, _, each in monitor.executors if id_ in each.running), None),

@@ -23,7 +23,9 @@ from fogactors.listener import MAX_PENDING
 from fogactors.messages import ClusterChange, Heartbeat, TaskMessage
 from fogactors.roles.sentinel.watcher import EVENTS_CHANNEL
 from fogactors.runtime.instance import Instance
+from fogactors.store.results import duplicate_result
 from fogactors.tasks.history import HistoryWriter
+from fogactors.tasks.times import utc_now
 from fogactors.web.actions import ACTIONS
 from fogactors.wire import encode
 from fogactors.wire.topology import TASK_QUEUES, Queue, Topology
@@ -229,6 +231,13 @@ async def test_executors_are_paused_and_resumed(operator):
     await operator.act("pause", scope="all")
     await operator.sees("/workers", "tier-executor-shop paused")
     assert "Done: 1 of 1." in await operator.act("resume", scope="all")
+
+
+async def test_duplicate_task_links_to_the_original(up, operator):
+    duplicate = TaskMessage(id="second-1", name="shop.invoice", created=utc_now())
+    async with open_store(up.services) as store:
+        await store.record(duplicate_result(duplicate, "first-1", utc_now()))
+    await operator.sees("/task?id=second-1", "duplicate of first-1")
 
 
 async def test_lost_node_can_be_forgotten(up, operator):
