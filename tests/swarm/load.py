@@ -137,6 +137,8 @@ class Check:
         self.ends: dict[str, str] = {}
         self.dead: set[str] = set()
         self.waits: dict[str, float] = {}
+        self.store_error = ""
+        """The error of the last pass, which distinguishes an unreachable store from lost results."""
 
     async def settle(self, entries: list[Entry], patience: float) -> None:
         """Wait until all entries are accounted for, or until there has been no progress for `patience` seconds."""
@@ -147,8 +149,9 @@ class Check:
                 await self._read_ends(open_entries, len(entries) if look_at_all else IN_A_ROW)
                 async for letters in self._store.dlq.scan():
                     self.dead.update(letter.task_id for letter in letters if letter.task_id is not None)
-            except* StoreError:
-                pass  # The store is unavailable. Retry on the next iteration.
+                self.store_error = ""
+            except* StoreError as errors:  # Retry on the next iteration.
+                self.store_error = repr(errors.exceptions[0])
             known = len(self.ends) + len(self.dead)
             look_at_all = known == before
             if not look_at_all:
@@ -208,6 +211,7 @@ async def run(
     report = {
         **asdict(account),
         "seconds": published_s,
+        "store_error": check.store_error,
         "wait_p50_s": {lane: round(quantile(values, 0.5), 3) for lane, values in waits.items()},
         "wait_p99_s": {lane: round(quantile(values, 0.99), 3) for lane, values in waits.items()},
         **{

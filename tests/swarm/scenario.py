@@ -85,7 +85,7 @@ def scenario(
         it.figures["publishes repeated"] = it.report["repeated"]
     it.report |= {key: value for key, value in asdict(runs).items() if key != "pause_s"}
     failover.record(name, SERVERS, SEED, rate, it.figures, it.report, quiet, stack.versions, must)
-    assert it.report["lost"] == []
+    assert it.report["lost"] == [], it.report["store_error"] or "the store was readable"
     assert set(it.report["states"]) <= {"succeeded"}, it.report["states"]
     assert runs.unseen == 0  # Otherwise, the duplicate count is unreliable.
     assert failover.missed(it.figures, must or {}) == {}
