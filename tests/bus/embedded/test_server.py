@@ -475,7 +475,7 @@ async def test_client_of_an_earlier_version_is_rejected():
 
 
 async def test_discovery_probe_of_an_earlier_version_is_accepted_and_logged(caplog):
-    client = {"product": "fogactors", "connection_name": "shop (look)"}
+    client = {"product": "fogactors", "connection_name": "shop (look) (publish)"}
     async with served() as port, await anyio.connect_tcp("127.0.0.1", port) as peer:
         await peer.send(PROTOCOL_HEADER)
         await peer.receive()

@@ -49,9 +49,9 @@ A tick is half a heartbeat interval.
 UNREAD_BYTES: Final = 1024 * 1024
 """The size limit of a client's send buffer, in bytes. Deliveries to the client pause while the limit is exceeded."""
 LEGACY_PROBE: Final = " (look)"
-"""The name suffix of the connection that a 0.1.0 client opens to check whether its service has a queue.
+"""The marker in the names of the connections that a 0.1.0 client opens to check whether its service has a queue.
 
-The server accepts this connection, because the client would otherwise silently fall back to an in-memory broker. The
+The server accepts these connections, because the client would otherwise silently fall back to an in-memory broker. The
 server rejects the next connection instead, which the client reports as an error.
 """
 
@@ -256,9 +256,9 @@ class ServerConnection(asyncio.Protocol):
         client = start.client_properties or {}
         self._name = str(client.get("connection_name") or "client")
         if client.get("product") == CLIENT["product"] and client.get("up_protocol") != CLIENT["up_protocol"]:
-            _warn_once_of_version(self._name.removesuffix(LEGACY_PROBE))
+            _warn_once_of_version(self._name.partition(" (")[0])
             # Reject incompatible workers. They cannot use the store, so every task that they consume would fail.
-            if not self._name.endswith(LEGACY_PROBE):
+            if LEGACY_PROBE not in self._name:
                 text = "this client needs the same fogactors version as `fogactors up`"
                 raise ProtocolError(540, f"NOT_IMPLEMENTED - {text}")
         self._is_logged_in = True
