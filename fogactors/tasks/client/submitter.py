@@ -528,12 +528,13 @@ class Submitter:
             StoreUnsupported: The store's version, mode or configuration is not supported.
             TaskError: The caller is a worker process, which cannot wait for tasks.
         """
-        deadline = anyio.current_time() + timeout
+        started = anyio.current_time()
         result = await waiting(lambda: self._wait(task_id, timeout))
         if (holder := holder_of(result)) is None:
             return result
+        rest_s = round(max(0.0, started + timeout - anyio.current_time()), 3)
         try:
-            return await waiting(lambda: self._wait(holder, round(max(0.0, deadline - anyio.current_time()), 3)))
+            return await waiting(lambda: self._wait(holder, rest_s))
         except ResultTimeout as error:
             raise type(error)(f"{task_id} has the same idempotency key as {holder}: {error}") from None
 
