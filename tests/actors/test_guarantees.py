@@ -565,8 +565,16 @@ async def test_id_of_a_duplicate_task_refers_to_the_original(open_system, shop):
         assert (await delayed[0].status()).state == "cancelled"
 
 
-async def test_reconnected_service_does_not_overtake_its_queued_messages(open_system, shop):
+@pytest.mark.parametrize("iterations", range(3))
+async def test_reconnected_service_does_not_overtake_its_queued_messages(open_system, shop, iterations):
     Log = define_log(shop)
+
+    async def tell_during_exit() -> None:
+        """Use a batch number while the sender closes. The next sender must not reuse that number."""
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        await Log.ref("b").tell(Log.add, 0)
+
     async with open_system() as system:
         shop.url, shop.store = system.urls
         async with shop:
@@ -575,8 +583,7 @@ async def test_reconnected_service_does_not_overtake_its_queued_messages(open_sy
             system.cut(system.store_proxy)
             await Log.ref("a").tell(Log.add, 2)
             system.store_proxy.refusing = False
-            unsent = asyncio.create_task(Log.ref("b").tell(Log.add, 0))  # This uses a batch number during the exit.
-            await asyncio.sleep(0)
+            unsent = asyncio.create_task(tell_during_exit())
         await asyncio.gather(unsent, return_exceptions=True)
         async with shop:
             await Log.ref("a").tell(Log.add, 3)
