@@ -53,7 +53,7 @@ EXPIRE_S: Final = 0.05
 CONFIRM_S: Final = 600
 """The interval in seconds at which an idle sender checks that its queued batches have reached the store."""
 POSITION_S: Final = 86_400
-"""How long a closed sender's position is valid, in seconds. The store must keep the sender's record for longer."""
+"""The lifetime of a closed sender's position, in seconds. The store must keep the sender's record for longer."""
 
 _decode_reply: Final = json.Decoder(ActorReply).decode
 _decode_replies: Final = json.Decoder(tuple[str, list[ActorReply]]).decode
@@ -139,7 +139,7 @@ class Sender:
 
     @asynccontextmanager
     async def _keeping_position(self) -> AsyncGenerator[None]:
-        """Continue from the previous sender's position, and save this one after the last batch has been numbered."""
+        """Restore the previous sender's position, and save the new position after the last batch is numbered."""
         key = os.getpid(), self._service, self.location
         if (last := _positions.pop(key, None)) and time.time() - last.closed_at < POSITION_S:
             self._id, self._number, self._after = last.id, last.number, last.after

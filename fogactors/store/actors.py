@@ -58,7 +58,7 @@ The limit applies only while all mailboxes together use more than half of their 
 """
 IDEMPOTENCY_S: Final = 86_400
 SENDER_S: Final = 7 * 86_400
-"""How long the store keeps the number of a sender's last batch, in seconds."""
+"""The store's retention period for the number of a sender's last batch, in seconds."""
 GAP_S: Final = 600
 """The timeout in seconds for a sender's previous batch to arrive. It may have been purged from the broker."""
 OVERDRAFT: Final = 0.1

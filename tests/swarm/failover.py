@@ -47,10 +47,10 @@ that restarts must then compete with the other four hosts for CPU time. The brok
 of the machine. **Two runs at 100 tasks per second also missed their targets**: one in which a broker was killed, and
 one in which a host failed. Other processes shared the machine during some runs.
 
-These two scenarios were later repeated, and the repeated runs are not in the tables. A killed broker recovered in 28 to
+Both scenarios were repeated later, in runs that the tables do not include. A killed broker recovered in 28 to
 70 s (eight runs), and a host failure paused processing for at most about 5 s (six runs). **After one of those host
 failures, every task ran, but the client read none of the results within three minutes.** The cause is unknown. The
-brokers could reach Redis, so a fault in Docker's overlay network on the client's host is one possibility.
+brokers could reach Redis, so a fault in Docker's overlay network on the client's host is one possible cause.
 
 Run `make failover` to repeat the tests and regenerate this page. [failover.json](failover.json) contains the raw data.
 

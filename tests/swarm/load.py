@@ -138,7 +138,7 @@ class Check:
         self.dead: set[str] = set()
         self.waits: dict[str, float] = {}
         self.store_error = ""
-        """The error of the last pass, which distinguishes an unreachable store from lost results."""
+        """The error from the last iteration, which distinguishes an unreachable store from lost results."""
 
     async def settle(self, entries: list[Entry], patience: float) -> None:
         """Wait until all entries are accounted for, or until there has been no progress for `patience` seconds."""

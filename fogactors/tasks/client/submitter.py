@@ -461,7 +461,7 @@ class Submitter:
             task.wait_s = _until(task.not_before, self._now())
         task.hops += 1  # A nonzero hop count makes the executor check for an existing result first.
         task_id = await self._send(copy(task))
-        # A task that has a status was published before, and has released its key since then.
+        # If the task has a status, it was already published and has since released its key.
         if redirect and task_id != task.id and await self._store.statuses.get(task.id) is None:
             with suppress(StoreFull):  # An outbox must be able to drain while the store is full.
                 await self._store.record(duplicate_result(task, task_id, self._now()), ttl_s=self._idempotency_ttl_s)
