@@ -10,5 +10,6 @@ To follow a message, read the modules in this order:
 3. `host`: claims actors that have messages, and commits their turns. `fogactors.store.actors` has the scripts.
 4. `activation`: runs the turns of one claimed actor. `turn` collects the effects of each.
 
-`fallback` carries messages through the broker while the store is unavailable.
+`fallback` carries messages through the broker while the store is unavailable. `handoff` passes a blocked actor to
+another worker.
 """

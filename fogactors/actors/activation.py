@@ -55,11 +55,6 @@ if TYPE_CHECKING:
     from fogactors.actors.define import ActorType, Durable, Method
     from fogactors.actors.host import Host
 
-MIN_PAUSE_S: Final = 1 / 16
-"""The length of a blocked actor's first pause, in seconds.
-
-The pause is short because, during a deployment, another worker can usually run the actor immediately.
-"""
 MAX_PAUSE_S: Final = 4
 """The longest interval between the attempts of a blocked actor, in seconds."""
 YIELD_S: Final = 0.005
@@ -170,7 +165,7 @@ class Activation:
             error = ActorError(f"an operator skipped the message; {self._problem.error}")
             return await self._fail(body, message, error, "rejected")
         if unreadable is not None:
-            raise self._block(unreadable)
+            raise self._block(message, unreadable)
         if self.is_outbox:
             return await self._publish(body, message)
         if (crashes := self._claim.crashes) >= MAX_CRASHES:
@@ -207,7 +202,7 @@ class Activation:
         except (TaskError, MessageTooLarge, WireError) as error:  # A retry would fail in the same way.
             return await self._fail(body, message, error, "rejected")
         except Exception as error:
-            raise self._block(error) from None
+            raise self._block(message, error) from None
         return self._remove(body)
 
     async def _run_turn(self, body: bytes, message: ActorMessage) -> None:
@@ -301,11 +296,15 @@ class Activation:
             ):
                 if self._host.is_store_full:  # This is an outage, so it must not use up the message's attempts.
                     self._actor = None
-                    raise self._block(StoreFull("the store has no memory for the new state; run `fogactors status`"))
+                    raise self._block(
+                        message, StoreFull("the store has no memory for the new state; run `fogactors status`")
+                    )
                 raise StoreFull("actor states have reached their share of the store's memory; run `fogactors status`")
         if turn.size > len(body) and not self._host.reserve(turn.size - len(body), turn.depth):
             self._actor = None
-            raise self._block(StoreFull("the store has no memory for the turn's messages; run `fogactors status`"))
+            raise self._block(
+                message, StoreFull("the store has no memory for the turn's messages; run `fogactors status`")
+            )
         reply = self._encode(message, ActorReply(id=reply_id(message), value=value))
         self._save(message, turn, record, stored)
         self._remove(body, message, turn, reply)
@@ -373,7 +372,7 @@ class Activation:
     ) -> None:
         """Pause the actor until its failed message is retried, or fail the message permanently."""
         if isinstance(error, StartFailed):  # As with tasks, an unavailable resource does not use up an attempt.
-            raise self._block(error)
+            raise self._block(message, error)
         if isinstance(error, Skip) and not message.reply_to:
             return self._discard(body, message, Turn(self.address), ActorReply(id=reply_id(message)))
         policy, attempt = NO_RETRIES if message.reply_to else self._kind.retry, self._attempts + 1
@@ -395,8 +394,8 @@ class Activation:
             # Fail immediately. Otherwise, a periodic timer for a removed method would block its actor on every tick.
             return await self._fail(body, message, error, cause)
         # Unknown messages in a backlog share one timeout. Otherwise, each would block the actor for the full timeout.
-        if (waited_s := self._unknown_s) < self._host.config.unknown_for_s:
-            raise self._block(error, is_unknown=True)
+        if (waited_s := self._unknown_s) < self._host.config.unknown_for_s or self._early_s:
+            raise self._block(message, error, is_unknown=True)
         self._expired = Problem(str(error), waited_s=waited_s, unknown_s=waited_s)
         return await self._fail(body, message, type(error)(unmatched(str(error), waited_s)), cause)
 
@@ -449,14 +448,15 @@ class Activation:
             self._save(message, turn, record, json.encode(record))
         self._remove(body, message, turn, self._encode(message, reply))
 
-    def _block(self, error: Exception, *, is_unknown: bool = False) -> _Pause:
+    def _block(self, message: ActorMessage, error: Exception, *, is_unknown: bool = False) -> _Pause:
         """Return the pause for a problem that the message did not cause. The pause does not count as an attempt."""
         before, info = self._problem or Problem(), error_info(error)
-        delay_s = min(max(before.waited_s, MIN_PAUSE_S), next_delay_s(before.waited_s), MAX_PAUSE_S)
+        # After a handoff, the actor continues the interrupted pause, whose duration has already been counted.
+        delay_s = 0 if self._early_s else min(next_delay_s(before.waited_s), MAX_PAUSE_S)
         unknown_s = before.unknown_s + (delay_s if is_unknown else 0)
-        self._host.report_blocked(self._kind, self.address, info)
+        self._host.report_blocked(self._kind, message, info)
         problem = Problem(brief(info), before.attempts, before.waited_s + delay_s, unknown_s, not self._is_loaded)
-        return self._pause(problem, delay_s)
+        return self._pause(problem, self._early_s or delay_s)
 
     def _pause(self, problem: Problem, delay_s: float) -> _Pause:
         self._host.report_for(self.address).problem = json.encode(problem).decode()
@@ -465,6 +465,11 @@ class Activation:
     @property
     def _attempts(self) -> int:
         return self._problem.attempts if self._problem else 0
+
+    @property
+    def _early_s(self) -> float:
+        """The remainder of the pause that a handoff interrupted, until the blocked message has been handled."""
+        return self._claim.early_ms / 1000 if self._problem else 0.0
 
     def _intercept(self, message: ActorMessage, *, is_started: bool) -> Interceptor | None:
         if not installed:

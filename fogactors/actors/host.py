@@ -33,6 +33,7 @@ from fogactors.actors.events import (
     ActorTimersDelayed,
     TurnsCommitted,
 )
+from fogactors.actors.handoff import Handoff
 from fogactors.core import Actor, Exit, StopRequested
 from fogactors.core.scopes import background
 from fogactors.errors import LeaseLost, StoreError
@@ -107,6 +108,7 @@ class Host(Actor[Any]):
         self._spare = self._overdraft = 0
         self.is_store_full = self.is_interrupted = False
         self._types = {kind.path: kind for kind in config.types}
+        self._handoff = Handoff(self._types)
         self._id = secrets.token_hex(8)
         self._token = self._number = 0
         self._renewed_at = monotonic()
@@ -159,9 +161,11 @@ class Host(Actor[Any]):
     def add_reply(self, sender: str, reply: str, timeout_s: float) -> None:
         self._replies[sender][reply] = timeout_s
 
-    def report_blocked(self, kind: ActorType, address: str, error: ErrorInfo) -> None:
+    def report_blocked(self, kind: ActorType, message: ActorMessage, error: ErrorInfo) -> None:
+        """Log that an actor is blocked, and offer it to the other workers. The caller must release it immediately."""
+        self._handoff.offer(message.address, message.id)
         if self._may_warn(f"{kind.name} {error.type}"):
-            self.ctx.emit(ActorBlocked(address=address, error=error))
+            self.ctx.emit(ActorBlocked(address=message.address, error=error))
 
     def _may_warn(self, topic: str) -> bool:
         if is_due := monotonic() - self._warned_at.get(topic, -math.inf) >= REPEAT_S:
@@ -228,6 +232,7 @@ class Host(Actor[Any]):
         self._number, self._slots = self._number + 1, min(SLOTS, self._slots + 1)
         replies = self._take_replies()
         may_claim = is_open and not (self._suspect and self._suspect.is_alone)
+        slots = self._slots - len(self._running) + self._outboxes if may_claim else 0
         step = Step(
             service=config.service,
             worker=self._id,
@@ -235,16 +240,21 @@ class Host(Actor[Any]):
             number=self._number,
             reports=reports,
             types=list(self._types),
-            slots=self._slots - len(self._running) + self._outboxes if may_claim else 0,
+            slots=slots,
             takes_suspect=is_open and self._suspect is None,
             former=[*config.former, self._id] if is_last else config.former,
             pardoned=config.pardoned,
+            offers=self._handoff.take_notification(),
+            # Offers and ready actors share the slots equally, and take turns if only one slot is free.
+            wanted=self._handoff.take_wanted((slots + self._number % 2) // 2),
         )
         stepped = await self._until_stored(step, replies)
         if replies and not config.store.transport.publishes_after_commit:
             self._committed_replies += replies
             self._has_replies.set()
         config.former, config.pardoned = [], []
+        if self._handoff.requeue(step.wanted[stepped.checked :]) and slots > len(stepped.claims):
+            self._wake.set()
         self._token, self._renewed_at = stepped.token, monotonic()
         if not stepped.fires_timers and self._may_warn("timers"):
             self.ctx.emit(ActorTimersDelayed(service=config.service, error="the store is full; run `fogactors status`"))
@@ -330,8 +340,9 @@ class Host(Actor[Any]):
             with suppress(StoreError):
                 async with self.config.store.listen(wake_channel(self.config.service)) as notifications:
                     self._wake.set()
-                    async for _ in notifications:
-                        self._wake.set()
+                    async for offers in notifications:
+                        if not offers or self._handoff.receive(offers):
+                            self._wake.set()
             await anyio.sleep(self.config.timings.retry_s)
 
     async def _notify(self) -> None:

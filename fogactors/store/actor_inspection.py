@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from fogactors.messages import ActorCounts
-from fogactors.store.actors import OUTBOX, PREFIX
+from fogactors.store.actors import BLOCKED, OUTBOX, PREFIX
 from fogactors.store.transport import LuaScript, Operations
 
 MAX_PROBLEMS: Final = 5000
@@ -50,8 +50,7 @@ for _, name in ipairs(call('SMEMBERS', P .. 'types')) do
 end
 for service in pairs(services) do
   for address, problem in pairs(scan(P .. 'problems:' .. service, {MAX_PROBLEMS})) do
-    -- Only the problem of a blocked actor has this field. The other actors are waiting for a retry.
-    local column = string.find(problem, '"waited_s":', 1, true) and 4 or 5
+    local column = string.find(problem, '{BLOCKED}', 1, true) and 4 or 5
     local name, key = string.match(address, '^([^/]*/[^/]*)/(.*)$')
     local row = rows[name or '']
     if row then

@@ -29,7 +29,7 @@ Fencing tokens are described in Martin Kleppmann's "How to do distributed lockin
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from itertools import chain
+from itertools import chain, starmap
 from typing import Final, Literal, NamedTuple
 
 from msgspec import Struct, json
@@ -72,6 +72,8 @@ They are mailboxes like any other, so they commit with the turn. This is the tra
 """
 DELETE: Final = "-"
 """The value of `Report.record` or `Report.problem` that deletes the stored value."""
+BLOCKED: Final = '"waited_s":'
+"""The text that distinguishes the problem of a blocked actor from that of an actor that is waiting for a retry."""
 NOT_KEPT: Final = "-"
 """The placeholder that replaces a large reply when idempotency keys have reached their share of the memory."""
 SMALL_REPLY_BYTES: Final = 256
@@ -232,13 +234,14 @@ return bodies
 """)
 
 STEP: Final = LuaScript(f"""{MAILBOXES}
-local service, me, token, number, reports, types, slots, takes_suspect, former, pardoned = unpack(cjson.decode(ARGV[1]))
+local service, me, token, number, reports, types, slots, takes_suspect, former, pardoned, offers, wanted =
+  unpack(cjson.decode(ARGV[1]))
 local FENCE, CRASHES, PROBLEMS = P .. 'fence:' .. service, P .. 'crashes:' .. service, P .. 'problems:' .. service
 local TIMERS, WAKEUPS, HELD = P .. 'timers:' .. service, P .. 'wakeups:' .. service, P .. 'held:' .. me
 local fence = tonumber(call('HGET', FENCE, me)) or 0
 if fence ~= token and fence ~= number then return false end
 measure() -- This lets the script write to a full store, which could otherwise never drain.
-local now, claims, claimed_bytes, grown, gaps = now_ms(), {{}}, 0, 0, 0
+local now, claims, claimed_bytes, grown, gaps, checked = now_ms(), {{}}, 0, 0, 0, 0
 local has_crashes, has_problems = call('EXISTS', CRASHES) == 1, call('EXISTS', PROBLEMS) == 1 -- These save lookups.
 local fires_timers = not budget.is_full and budget.spare > 0
 
@@ -357,6 +360,19 @@ local function read_claim(address, name)
   claims[#claims + 1] = {{address, record, has_problems and call('HGET', PROBLEMS, address) or '', crashes, bodies}}
 end
 
+local function runs_alone() return #claims > 0 and claims[1][4] >= {ALONE_CRASHES} end
+
+-- Claims an offered actor during its pause. The offer may be outdated, and must not shorten a retry delay.
+local function claim_blocked(address)
+  local due = tonumber(call('ZSCORE', WAKEUPS, 'paused ' .. address))
+  if not due or not string.find(call('HGET', PROBLEMS, address) or '', '{BLOCKED}', 1, true) then return end
+  if crashes_of(address) >= 2 and (#claims > 0 or not takes_suspect) then return end
+  call('ZREM', WAKEUPS, 'paused ' .. address)
+  defer('ZADD', HELD, number, address)
+  read_claim(address, type_of(address))
+  claims[#claims][6] = math.max(0, due - now)
+end
+
 -- Takes one actor of each type in turn, so that a busy type cannot starve the others. Stops at `limit` claims.
 local function claim(list, limit)
   local waiting, taken, open, i = {{}}, {{}}, {{unpack(types)}}, number
@@ -398,8 +414,13 @@ else
   if fires_timers then fire_timers() end
   flush()
   if takes_suspect then claim('suspects:', 1) end -- A pardoned suspect stays in this list without a crash count.
-  if #claims == 0 or claims[1][4] < {ALONE_CRASHES} then claim('ready:', slots) end
-  -- This comes after the claims, so that all workers compete for a resumed actor. It may need a newer worker's code.
+  while checked < #wanted and claimed_bytes <= {STEP_BYTES // 2} and not runs_alone() do
+    checked = checked + 1
+    claim_blocked(wanted[checked])
+  end
+  if not runs_alone() then claim('ready:', slots) end
+  if offers ~= '' then call('PUBLISH', P .. 'wake:' .. service, offers) end
+  -- This comes after the claims, so that all workers compete for a resumed actor.
   wake_up()
   flush()
 end
@@ -419,12 +440,12 @@ finish()
 local spare, overdraft = math.floor(budget.spare) - added - grown, math.floor({OVERDRAFT} * budget.available)
 local accepts_state = not budget.is_full and has_room('actor_states')
 local flags = {{accepts_state and 1 or 0, fires_timers and 1 or 0, budget.is_full and 1 or 0}}
-return {{number, claims, math.max(0, wait), gaps, spare, overdraft, flags}}
+return {{number, claims, math.max(0, wait), gaps, checked, spare, overdraft, flags}}
 """)
 
 
 def wake_channel(service: str) -> str:
-    """Return the channel that notifies a service's workers of ready actors."""
+    """Return the channel that notifies a service's workers of ready actors, and carries `Step.offers`."""
     return f"{PREFIX}wake:{service}"
 
 
@@ -516,6 +537,8 @@ class Step(Struct, array_like=True):
         takes_suspect: Whether to claim a suspect too.
         former: The IDs of workers whose actors to release without counting a crash.
         pardoned: The addresses for which a crash was counted although the worker had only lost its connection.
+        offers: The notification that offers newly paused, blocked actors to the other workers, or an empty string.
+        wanted: The addresses of offered actors to claim if they are still blocked and paused. They count as `slots`.
     """
 
     service: str
@@ -528,6 +551,8 @@ class Step(Struct, array_like=True):
     takes_suspect: bool
     former: list[str] = []
     pardoned: list[str] = []
+    offers: str = ""
+    wanted: list[str] = []
 
 
 class Replies(NamedTuple):
@@ -540,13 +565,19 @@ class Replies(NamedTuple):
 
 
 class Claim(NamedTuple):
-    """An actor that a worker now holds. `record` and `problem` are empty if none is stored."""
+    """An actor that a worker now holds.
+
+    Attributes:
+        record, problem: The stored values, which are empty if none is stored.
+        early_ms: The remainder of the actor's pause, if the worker accepted an offer.
+    """
 
     address: bytes
     record: bytes
     problem: bytes
     crashes: int
     bodies: list[bytes]
+    early_ms: int = 0
 
 
 class Stepped(NamedTuple):
@@ -555,6 +586,7 @@ class Stepped(NamedTuple):
     Attributes:
         wait_ms: The time until a timer or another wakeup is due.
         gaps: The number of senders whose batches were appended although an earlier batch never arrived.
+        checked: The number of addresses in `Step.wanted` that were checked. The others did not fit in the step.
         spare: The unused memory for live data in bytes. It is negative if the `overdraft` is in use.
         accepts_state, fires_timers: Whether the memory budget allows states to grow, and timers to add messages.
         is_full: Whether the store has reached its memory limit.
@@ -564,6 +596,7 @@ class Stepped(NamedTuple):
     claims: list[Claim]
     wait_ms: int
     gaps: int
+    checked: int
     spare: int
     overdraft: int
     accepts_state: bool
@@ -592,8 +625,9 @@ class ActorStore(Operations):
         reply = await self.transport.run("commit actor turns", STEP, [], arguments)
         if reply is None:
             raise LeaseLost("the lease on this worker's actors has expired; their uncommitted turns will run again")
-        token, claims, wait_ms, gaps, spare, overdraft, flags = reply
-        return Stepped(token, list(map(Claim._make, claims)), wait_ms, gaps, spare, overdraft, *map(bool, flags))
+        token, claims, wait_ms, gaps, checked, spare, overdraft, flags = reply
+        claims = list(starmap(Claim, claims))
+        return Stepped(token, claims, wait_ms, gaps, checked, spare, overdraft, *map(bool, flags))
 
     async def replies(self, sender: str, received: Sequence[str] = ()) -> list[bytes]:
         """Delete the `Replies` that a sender has `received`, and return the bodies of the remaining ones."""

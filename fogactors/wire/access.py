@@ -212,6 +212,7 @@ _RUN_ACTORS: Final = (
     "~fog:actor:* +exists +mget +pexpire +pttl +set +unlink +hdel +hget +hincrby +hset +sadd",
     "~fog:actor:* +llen +lrange +ltrim +rpush +zadd +zrange +zrem +zremrangebyrank",
     "~fog:actor:replies:* +hgetall",
+    "~fog:actor:wakeups:* +zscore",
     "&fog:actor:* +publish +subscribe",
 )
 _COUNT_ACTORS: Final = (

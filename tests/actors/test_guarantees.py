@@ -12,6 +12,7 @@ from fogactors.ops.actors import skip
 from fogactors.service.connection import hosting
 from fogactors.store.actors import MAILBOX_LIMIT
 from tests.support.polling import eventually
+from tests.support.proxy import Link, TcpProxy
 
 pytestmark = pytest.mark.asyncio
 
@@ -317,6 +318,28 @@ async def test_newer_state_is_left_to_a_newer_worker(open_system, shop):
                 assert await NewLog.ref("a").ask(NewLog.add, 10) == 40
 
 
+@pytest.mark.parametrize("version", [1, 2], ids=["new method", "new state"])
+async def test_old_workers_cannot_starve_a_slower_new_worker(open_system, shop, version):
+    @shop.actor(version=version)
+    class Log(Durable):
+        lines: list[int] = []
+
+        @classmethod
+        def upgrade(cls, version, state):
+            return state
+
+        async def append(self, line: int) -> int:
+            self.lines.append(line)
+            return len(self.lines)
+
+    async with open_system() as system, TcpProxy.to_url(system.urls[1], Link(round_trip_s=0.2)) as slow:
+        await system.connect(shop)
+        first, second = Service(shop.name), Service(shop.name)
+        define_log(first), define_log(second)
+        async with system.worker(first), system.worker(second), system.worker(shop, STORE__URL=slow.url):
+            assert [await Log.ref("a").ask(Log.append, 0) for _ in range(5)] == [1, 2, 3, 4, 5]
+
+
 async def test_undecodable_state_is_kept(open_system, shop):
     Log, broken = define_log(shop), Service(shop.name)
 
@@ -353,6 +376,18 @@ async def test_unknown_method_waits_and_then_becomes_a_dead_letter(open_system, 
             [dead] = await system.dead_letters(shop)
         assert dead.reason == "unknown_task"
         assert dead.error.message == "no worker accepted it for 1 s; actor Log has no method 'add' on this worker"
+
+
+async def test_handoffs_do_not_shorten_the_wait_for_a_method(open_system, shop):
+    Log = define_log(shop)
+    async with open_system() as system:
+        await system.connect(shop)
+        for _ in range(4):
+            await system.run(old_version(shop), TASKS__UNKNOWN_FOR_S="2")
+        started = time.monotonic()
+        with pytest.raises(RemoteError, match="no worker accepted it for 2 s"):
+            await Log.ref("a").ask(Log.add, 1)
+        assert time.monotonic() - started > 1.9
 
 
 async def test_full_mailbox_rejects_programs_but_not_actors(open_system, shop):
@@ -518,7 +553,7 @@ async def test_backlog_of_unknown_messages_waits_only_once(open_system, shop, mo
         async with system.worker(old, TASKS__UNKNOWN_FOR_S="1"):
             errors = await asyncio.gather(*asks, return_exceptions=True)
         assert {type(each) for each in errors} == {RemoteError}
-        assert len(system.recorder.of(ActorBlocked)) == 5  # The first five pauses add up to one second.
+        assert len(system.recorder.of(ActorBlocked)) == 1
 
 
 async def test_first_tell_to_another_service_waits_for_the_broker(open_system, shop):

@@ -10,6 +10,7 @@ from fogactors.store.actors import Batch, Report, Step
 pytestmark = pytest.mark.asyncio
 
 A, B = "s/T/a", "s/T/b"
+BLOCKED = '{"waited_s":1}'
 
 
 def batch(number: int, *, after: int = 0, address: str = A) -> Batch:
@@ -65,7 +66,7 @@ async def test_repeated_step_returns_its_claims_and_commits_once(store):
     await store.actors.step(step("w", 0, 1))
     commit = step("w", 1, 2, Report(A, done=1, tells=[(B, "7")], is_released=True))
     first, second = await store.actors.step(commit), await store.actors.step(commit)
-    assert first.claims == second.claims == [(B.encode(), b"", b"", 0, [b"7"])]
+    assert first.claims == second.claims == [(B.encode(), b"", b"", 0, [b"7"], 0)]
     assert await mailbox(store, B) == [7]
 
 
@@ -147,3 +148,39 @@ async def test_only_small_replies_are_kept_when_keys_reach_their_share(store):
     replies = [("small", "x"), ("large", "x" * 1000)]
     await store.actors.step(step("w", 1, 2, Report(A, done=2, replies=replies, is_released=True)))
     assert await store.actors.kept_replies(["small", "large"]) == {"small": b"x", "large": actors.NOT_KEPT.encode()}
+
+
+async def pause(store, problem: str, record: str = "") -> None:
+    """Pause both actors for an hour."""
+    for number, address in enumerate((A, B), 1):
+        await store.actors.post(batch(number, address=address))
+    await store.actors.step(step("old", 0, 1))
+    reports = (Report(each, record=record, problem=problem, is_released=True, pause_ms=3_600_000) for each in (A, B))
+    await store.actors.step(step("old", 1, 2, *reports))
+
+
+async def test_only_one_worker_claims_an_offered_actor(store):
+    await pause(store, BLOCKED)
+    [claim] = (await store.actors.step(step("v", 0, 1, wanted=[A]))).claims
+    assert 0 < claim.early_ms <= 3_600_000
+    assert (await store.actors.step(step("w", 0, 1, wanted=[A]))).claims == []
+
+
+async def test_outdated_offer_does_not_shorten_a_retry_delay(store):
+    await pause(store, '{"attempts":1}')
+    assert (await store.actors.step(step("w", 0, 1, wanted=[A]))).claims == []
+
+
+async def test_offered_suspect_still_runs_alone(store):
+    await pause(store, BLOCKED)
+    await store.transport.command("crash", "HSET", f"{actors.PREFIX}crashes:s", A, actors.ALONE_CRASHES)
+    assert (await store.actors.step(replace(step("v", 0, 1, wanted=[A]), takes_suspect=False))).claims == []
+    [claim] = (await store.actors.step(step("w", 0, 1, wanted=[A, B]))).claims
+    assert claim.address == A.encode()
+
+
+async def test_large_offered_actors_leave_capacity_for_ready_ones(store):
+    await pause(store, BLOCKED, record="x" * (actors.STEP_BYTES // 2))
+    await store.actors.post(batch(3, address="s/T/c"))
+    stepped = await store.actors.step(step("w", 0, 1, wanted=[A, B]))
+    assert (stepped.checked, [claim.address for claim in stepped.claims]) == (1, [A.encode(), b"s/T/c"])

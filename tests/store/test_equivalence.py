@@ -145,7 +145,7 @@ report = st.builds(
     tells=st.lists(st.tuples(address, one("{}")), max_size=1),
     timers=st.lists(st.tuples(one("s/A/a\ntick\n1"), one(-1, 0, 2000), one(0)), max_size=1),
     replies=st.lists(st.tuples(one("once"), one("{}")), max_size=1),
-    problem=one("", "{}", "-"),
+    problem=one("", "{}", '{"waited_s":1}', "-"),
     is_released=st.booleans(),
     pause_ms=one(0, 1000),
 )
@@ -161,6 +161,8 @@ actor_step = st.builds(
     st.booleans(),
     one([], [], ["v"]),
     st.lists(address, max_size=1),
+    one("", "[]"),
+    st.lists(address, max_size=2),
 )
 
 FAULTS = [

@@ -102,7 +102,7 @@ ALLOWED = {
     "fog:actor:crashes:a": {**RUN_ACTORS, "operator": "hget"},
     "fog:actor:fence:a": {**RUN_ACTORS, "operator": "hscan"},
     "fog:actor:lease:a": {**RUN_ACTORS, "operator": "exists"},
-    "fog:actor:wakeups:a": {**RUN_ACTORS, "operator": "zadd zcount zscore"},
+    "fog:actor:wakeups:a": {"task-worker": f"{RUN_ACTORS['task-worker']} zscore", "operator": "zadd zcount zscore"},
     "fog:actor:state:a/B": {**RUN_ACTORS, COUNTERS: "hlen", "operator": "hget hscan"},
     "fog:actor:timers:a": {**RUN_ACTORS, "operator": "zcount zscore"},
     "fog:actor:early:a": {**RUN_ACTORS},
