@@ -42,11 +42,12 @@ from fogactors.store.capabilities import (
     unsupported_reason,
 )
 from fogactors.store.clock import clock_of
+from fogactors.store.dns import isolate_lookups
 from fogactors.store.login import NamedPool, blocking_login, keepalive_options
 from fogactors.store.mismatch import is_open_sentinel, tls_mismatch
 from fogactors.store.outage import monitor_of
 from fogactors.store.replication import Replication
-from fogactors.store.sentinel import Discovery, isolate_lookups
+from fogactors.store.sentinel import Discovery
 from fogactors.store.timeouts import RequestTimeout
 from fogactors.store.transport import Argument, BlockingTransport, LuaScript, Notifications, Transport
 from fogactors.timings import DEFAULT_TIMINGS, Timings
@@ -279,8 +280,7 @@ class RedisTransport(Transport):
             options = _options(AsyncRetry, self._timings) | {"socket_timeout": None}  # See `_request_timeout`.
             url = self._url.of_server(address)
             pool = NamedPool.from_url(url, name=self._name, round_trip=self.round_trip, **options)  # pyright: ignore[reportUnknownMemberType]
-            if self._discovery:
-                isolate_lookups(pool)
+            isolate_lookups(pool)
             self._clients[address] = redis.asyncio.Redis.from_pool(pool)
         return self._clients[address]
 

@@ -6,31 +6,27 @@ can report a former primary, and open connections never switch to a new one. Thi
 concurrently in the background, and uses the reply with the highest configuration epoch, as the Sentinels themselves do.
 
 The queries run in threads, because the heartbeat thread has no event loop, and because the lookup of a failed host's
-name can hang (see `isolate_lookups`).
+name can hang (see `fogactors.store.dns`).
 """
 
 from __future__ import annotations
 
 import math
-import socket
 import threading
 import time
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, Final
 
 import anyio
 import anyio.to_thread
 import redis
 from msgspec.structs import replace
-from redis.asyncio import Connection, ConnectionPool, SSLConnection
 from redis.backoff import NoBackoff
 from redis.exceptions import AuthenticationError, RedisError, ResponseError
 from redis.retry import Retry
 
-from fogactors.bridge import in_new_thread
 from fogactors.errors import StoreError, StoreRejected, StoreUnreachable, StoreUnsupported
 from fogactors.store.login import blocking_login, keepalive_options
 from fogactors.store.mismatch import tls_mismatch
@@ -341,31 +337,6 @@ class _Sentinel:
         if isinstance(error, ResponseError) or "CERTIFICATE_VERIFY_FAILED" in str(error):
             return StoreRejected(f"{sentinel}: {error}")
         return StoreUnreachable(f"{sentinel}: {error}")
-
-
-def isolate_lookups(pool: ConnectionPool) -> None:
-    """Prevent a pool's DNS lookups from blocking the event loop's resolver.
-
-    The name of a failed host may no longer resolve, and each lookup can then take ten seconds. uvloop runs only two
-    lookups at a time and cannot cancel them, so the lookup of the new primary would wait for minutes behind those of
-    the old one. The pool's connections therefore pass a name to the event loop only after a thread has resolved it.
-    """
-    pool.connection_class = _TlsConnection if issubclass(pool.connection_class, SSLConnection) else _Connection
-
-
-class _Connection(Connection):
-    async def connect_check_health(self, check_health: bool = True, retry_socket_connect: bool = True) -> None:
-        if not self.is_connected:
-            lookup = partial(socket.getaddrinfo, self.host, self.port, type=socket.SOCK_STREAM)
-            try:
-                await in_new_thread(lookup)
-            except OSError as error:
-                raise redis.ConnectionError(f"cannot resolve {self.host}: {error}") from error
-        await super().connect_check_health(check_health, retry_socket_connect)
-
-
-class _TlsConnection(_Connection, SSLConnection):
-    pass
 
 
 def _client(url: str, timings: Timings) -> Any:

@@ -1,0 +1,95 @@
+"""Resolve the host names of Redis servers in a way that tolerates failed hosts.
+
+redis-py passes the name to the event loop, which causes two problems:
+
+- The name of a failed host may no longer resolve, and each lookup can then take ten seconds. uvloop runs only two
+  lookups at a time and cannot cancel them, so later lookups, including those of the brokers, could wait for minutes.
+- All addresses of a name share one connect timeout. If the first address is outdated, the others are never tried.
+
+These connections instead resolve the name in a dedicated thread, and try each address separately. A TLS connection
+still passes the name to the event loop after the lookup, because redis-py verifies the certificate against `host`.
+"""
+
+from __future__ import annotations
+
+import math
+import socket
+from functools import partial
+from ipaddress import ip_address
+from time import monotonic
+from typing import Any
+
+import redis
+from redis.asyncio import Connection, ConnectionPool, SSLConnection
+
+from fogactors.bridge import in_new_thread
+
+
+def isolate_lookups(pool: ConnectionPool) -> None:
+    """Make a pool use this module's connections, unless it connects to an IP address or a Unix socket."""
+    options: dict[str, Any] = pool.connection_kwargs  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]
+    if "host" not in options or _is_address(options["host"]):
+        return
+    if issubclass(pool.connection_class, SSLConnection):
+        pool.connection_class = _TlsConnection
+    else:
+        pool.connection_class, options["failed_at"] = _Connection, {}
+
+
+class _Connection(Connection):
+    """A connection that tries failed addresses last. A pool's connections share the times in `failed_at`."""
+
+    host: str
+
+    def __init__(self, *, failed_at: dict[str, float], **options: Any) -> None:
+        super().__init__(**options)  # pyright: ignore[reportUnknownMemberType]
+        self._failed_at = failed_at
+
+    async def connect_check_health(self, check_health: bool = True, retry_socket_connect: bool = True) -> None:
+        if self.is_connected:
+            return
+        name = self.host
+        addresses = sorted(await _resolve(name), key=lambda each: self._failed_at.get(each, -math.inf))
+        for address in addresses:
+            self.host = address
+            try:
+                await super().connect_check_health(check_health, retry_socket_connect)
+            except BaseException as error:  # The caller's timeout may cancel the attempt before the connect timeout.
+                self._failed_at[address] = monotonic()
+                # Subclasses of these errors are replies from the server, such as a rejected login.
+                if type(error) not in (redis.ConnectionError, redis.TimeoutError):
+                    raise
+                if address == addresses[-1]:
+                    raise type(error)(str(error).replace(address, name, 1)) from error
+            else:
+                self._failed_at.pop(address, None)
+                return
+            finally:
+                self.host = name
+
+
+class _TlsConnection(SSLConnection):
+    host: str
+
+    async def connect_check_health(self, check_health: bool = True, retry_socket_connect: bool = True) -> None:
+        if not self.is_connected:
+            await _resolve(self.host)
+        await super().connect_check_health(check_health, retry_socket_connect)
+
+
+async def _resolve(host: str) -> list[str]:
+    try:
+        found = await in_new_thread(partial(socket.getaddrinfo, host, None, type=socket.SOCK_STREAM))
+    except (OSError, UnicodeError) as error:
+        raise redis.ConnectionError(f"cannot resolve {host}: {error}") from error
+    # `getnameinfo` includes the zone of a link-local IPv6 address. With these flags, it does not block.
+    flags = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
+    return list(dict.fromkeys(socket.getnameinfo(each[4], flags)[0] for each in found))
+
+
+def _is_address(host: str) -> bool:
+    try:
+        ip_address(host)
+    except ValueError:
+        return False
+    return True
