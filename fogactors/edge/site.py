@@ -39,7 +39,7 @@ from fogactors.roles import ROOT, heartbeat, tier_executor
 from fogactors.runtime.connect import Clients, connect, routes_of
 from fogactors.runtime.program import START_S, Program, executor_configs, role_context
 from fogactors.store.connect import embedded_store
-from fogactors.store.embedded.uplink import UPLINK
+from fogactors.store.embedded.protocol import UPLINK
 from fogactors.store.outage import monitor_of
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.placement import Placement, place

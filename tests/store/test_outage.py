@@ -16,8 +16,10 @@ from fogactors.errors import StoreError, StoreRejected, StoreUnavailable, StoreU
 from fogactors.roles.heartbeat import HeartbeatLost, HeartbeatRecovered
 from fogactors.store.breaker import within
 from fogactors.store.connect import close_store, create_store
-from fogactors.store.outage import OutageMonitor
+from fogactors.store.embedded.uplink import IsForwarded, ask_relay
+from fogactors.store.outage import OutageMonitor, monitor_of
 from fogactors.tasks.event_log import Log
+from tests.store.embedded.test_server import client, serving
 
 LOST = HeartbeatLost(at=datetime.now(UTC), node="n", error="failed")
 RECOVERED = HeartbeatRecovered(at=datetime.now(UTC), node="n")
@@ -67,6 +69,15 @@ def test_error_reply_after_an_outage_is_logged_as_a_warning(logged):
     for error in (StoreUnreachable("no reply"), None, StoreUnavailable("full"), StoreUnavailable("full")):
         request(monitor, error)
     assert logged() == [STARTED, ENDED, ("WARNING", "StoreRequestFailed")]
+
+
+@pytest.mark.asyncio
+async def test_check_for_an_edge_site_logs_no_warning(logged):
+    async with serving() as (_, port), client(port) as store:
+        request(monitor_of(f"amqp://up:secret@127.0.0.1:{port}"), StoreUnreachable("no reply"))
+        with pytest.raises(StoreRejected):
+            await ask_relay(store, IsForwarded(""))
+    assert logged() == [STARTED, ENDED]
 
 
 def test_late_timeout_does_not_start_another_outage(logged):

@@ -21,6 +21,7 @@ from fogactors.store.embedded.inbox import Inbox
 from fogactors.store.embedded.protocol import (
     HEADER,
     MAX_REQUEST_BYTES,
+    UPLINK,
     StoreReply,
     StoreRequest,
     decode_reply,
@@ -59,9 +60,12 @@ class RemoteTransport(Transport):
             connection = await self._connect(operation)
             sent_at = anyio.current_time()
             reply = await connection.request([to_bytes(command)], durable=durable)
-            values = _values(operation, reply, is_lost=reply is connection.failure)
-        self.round_trip.record(sent_at, anyio.current_time())
-        return values[0]
+            if not (reply.is_rejected and command[:1] == (UPLINK,)):
+                values = _values(operation, reply, is_lost=reply is connection.failure)
+                self.round_trip.record(sent_at, anyio.current_time())
+                return values[0]
+        # Clients expect this rejection when they check for an edge site, so the monitor must not log it.
+        raise StoreRejected(f"{operation}: {reply.error}")
 
     @asynccontextmanager
     async def listen(self, channel: str) -> AsyncGenerator[Notifications]:

@@ -5,7 +5,7 @@ Only `fogactors up` has the site's credentials, and a client on the site's LAN m
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 from msgspec import Struct
@@ -14,8 +14,7 @@ from fogactors import errors
 from fogactors.bus.base import Message
 from fogactors.messages import Command
 from fogactors.store import Store
-
-UPLINK: Final = b"UPLINK"
+from fogactors.store.embedded.protocol import UPLINK
 
 
 class IsForwarded(Struct, tag=True):
