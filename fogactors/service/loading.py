@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from importlib import import_module
-from traceback import extract_tb
+from traceback import walk_tb
 from typing import Any
 
 from fogactors.config.check import Finding, overlong
@@ -39,9 +39,7 @@ def find_service(target: str, load: Callable[[str], object] = import_module) -> 
         if isinstance(error, SyntaxError) and error.filename:  # `str(error)` omits the file's directory.
             details = f"{error.msg} ({error.filename}, line {error.lineno})"
             raise ConfigError(f"cannot import {module!r}: {type(error).__name__}: {details}") from error
-        frame = extract_tb(error.__traceback__)[-1]
-        where = "" if frame.filename.startswith("<") else f" ({frame.filename}, line {frame.lineno})"
-        raise ConfigError(f"cannot import {module!r}: {type(error).__name__}: {error}{where}") from error
+        raise ConfigError(f"cannot import {module!r}: {type(error).__name__}: {error}{_location(error)}") from error
     if not isinstance(found, Service):
         names = [each for each, value in vars(sys.modules[module]).items() if isinstance(value, Service)]
         hint = f"; did you mean {module}:{names[0]}?" if names else ""
@@ -49,6 +47,15 @@ def find_service(target: str, load: Callable[[str], object] = import_module) -> 
     if not (found.registry.names() or found.has_messaging or found.background_jobs or found.actor_types):
         raise ConfigError(f"{target} has no tasks; define one with @{name}.task, in a module that {module} imports")
     return found
+
+
+def _location(error: BaseException) -> str:
+    """Format the innermost line of a traceback that is outside fogactors and the import system, if there is one."""
+    for frame, line in reversed(list(walk_tb(error.__traceback__))):
+        package, file = frame.f_globals.get("__name__", "").partition(".")[0], frame.f_code.co_filename
+        if package not in ("fogactors", "importlib") and not file.startswith("<"):
+            return f" ({file}, line {line})"
+    return ""
 
 
 def unrunnable(settings: Settings, tiers: Tiers, services: Iterable[Service] = ()) -> Iterator[Finding]:

@@ -82,3 +82,10 @@ def test_worker_reports_why_service_cannot_be_loaded(place, text):
     with pytest.raises(ConfigError) as error:
         find_service(place)
     assert str(error.value) == Mentions(text)
+
+
+def test_definition_error_names_the_applications_line(tmp_path, monkeypatch):
+    (tmp_path / "misnamed.py").write_text("import fogactors\nshop = fogactors.Service('a b')\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    with raises(ConfigError, "misnamed.py, line 2"):
+        find_service("misnamed:shop")
