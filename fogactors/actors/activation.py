@@ -451,7 +451,7 @@ class Activation:
     def _block(self, message: ActorMessage, error: Exception, *, is_unknown: bool = False) -> _Pause:
         """Return the pause for a problem that the message did not cause. The pause does not count as an attempt."""
         before, info = self._problem or Problem(), error_info(error)
-        # After a handoff, the actor continues the interrupted pause, whose duration has already been counted.
+        # If a handoff interrupted a pause, wait only for the remainder. `waited_s` already includes the whole pause.
         delay_s = 0 if self._early_s else min(next_delay_s(before.waited_s), MAX_PAUSE_S)
         unknown_s = before.unknown_s + (delay_s if is_unknown else 0)
         self._host.report_blocked(self._kind, message, info)
@@ -468,7 +468,7 @@ class Activation:
 
     @property
     def _early_s(self) -> float:
-        """The remainder of the pause that a handoff interrupted, until the blocked message has been handled."""
+        """The seconds remaining in the pause that a handoff interrupted, or 0 once the actor is no longer blocked."""
         return self._claim.early_ms / 1000 if self._problem else 0.0
 
     def _intercept(self, message: ActorMessage, *, is_started: bool) -> Interceptor | None:

@@ -1,11 +1,11 @@
-"""Hand off a blocked actor to the workers that have not tried its message yet.
+"""Hand off a blocked actor to a worker that has not yet tried to handle the actor's next message.
 
-The cause of a block is often specific to one worker: outdated code, a failed resource or a lost broker connection.
+An actor is often blocked by a problem on one worker: outdated code, a failed resource or a lost broker connection.
 Retrying after a pause is not enough, because the worker with the lowest latency to the store could win every claim.
 
-A worker that pauses a blocked actor therefore publishes an *offer*. Any worker that has not been blocked by the same
-message may then claim the actor during the pause. Offers are not stored: if one is lost, or a worker starts later, the
-next attempt publishes it again.
+A worker that pauses a blocked actor therefore publishes an *offer*. Any worker that has not recently tried to handle
+the same message may then claim the actor during the pause. Offers are not stored. A worker that misses an offer
+receives a new one the next time the actor is blocked.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ from msgspec import json
 from fogactors.calls import BAD_VALUE
 
 FORGET_S: Final = 10.0
-"""The interval at which a worker forgets the messages that blocked it, in seconds. The cause may have been fixed."""
+"""The interval in seconds at which a worker clears its record of the messages that it could not handle.
+
+The worker then accepts offers for those messages again, because the problem may have been fixed.
+"""
 
 _decode_offers: Final = json.Decoder(list[tuple[str, str]]).decode
 
@@ -50,7 +53,7 @@ class Handoff:
         """Record the offers that this worker should accept, and return whether any are pending."""
         try:
             offers = _decode_offers(notification)
-        except BAD_VALUE:  # Any sender may publish to the channel.
+        except BAD_VALUE:  # Any sender can publish to this channel, so the notification may be malformed.
             return False
         self._expire()
         for address, message_id in offers:
@@ -66,7 +69,7 @@ class Handoff:
         return addresses
 
     def requeue(self, addresses: Iterable[str]) -> bool:
-        """Keep the offers that did not fit in a step, and return whether any offers are pending."""
+        """Requeue the offers that did not fit in a step, and return whether any offers are pending."""
         self._wanted.update(dict.fromkeys(addresses))
         return bool(self._wanted)
 

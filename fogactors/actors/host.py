@@ -245,7 +245,7 @@ class Host(Actor[Any]):
             former=[*config.former, self._id] if is_last else config.former,
             pardoned=config.pardoned,
             offers=self._handoff.take_notification(),
-            # Offers and ready actors share the slots equally, and take turns if only one slot is free.
+            # Offered actors get at most half of the free slots. If the number is odd, round up in every other step.
             wanted=self._handoff.take_wanted((slots + self._number % 2) // 2),
         )
         stepped = await self._until_stored(step, replies)

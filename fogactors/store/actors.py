@@ -73,7 +73,7 @@ They are mailboxes like any other, so they commit with the turn. This is the tra
 DELETE: Final = "-"
 """The value of `Report.record` or `Report.problem` that deletes the stored value."""
 BLOCKED: Final = '"waited_s":'
-"""The text that distinguishes the problem of a blocked actor from that of an actor that is waiting for a retry."""
+"""A substring that occurs in an encoded `Problem` only if the actor is blocked, rather than waiting for a retry."""
 NOT_KEPT: Final = "-"
 """The placeholder that replaces a large reply when idempotency keys have reached their share of the memory."""
 SMALL_REPLY_BYTES: Final = 256
@@ -362,7 +362,7 @@ end
 
 local function runs_alone() return #claims > 0 and claims[1][4] >= {ALONE_CRASHES} end
 
--- Claims an offered actor during its pause. The offer may be outdated, and must not shorten a retry delay.
+-- Claims an offered actor only if it is still paused and blocked, so that a stale offer cannot shorten a retry delay.
 local function claim_blocked(address)
   local due = tonumber(call('ZSCORE', WAKEUPS, 'paused ' .. address))
   if not due or not string.find(call('HGET', PROBLEMS, address) or '', '{BLOCKED}', 1, true) then return end
@@ -445,7 +445,7 @@ return {{number, claims, math.max(0, wait), gaps, checked, spare, overdraft, fla
 
 
 def wake_channel(service: str) -> str:
-    """Return the channel that notifies a service's workers of ready actors, and carries `Step.offers`."""
+    """Return the channel that notifies a service's workers of ready actors and of offers (see `Step.offers`)."""
     return f"{PREFIX}wake:{service}"
 
 
@@ -533,12 +533,12 @@ class Step(Struct, array_like=True):
         token: The fencing token from the previous step, or 0 if the worker holds no actors.
         number: A number that increases with each step. It becomes the next token.
         types: The actor types that the worker runs.
-        slots: The maximum number of ready actors to claim.
+        slots: The maximum number of ready and offered actors to claim.
         takes_suspect: Whether to claim a suspect too.
         former: The IDs of workers whose actors to release without counting a crash.
         pardoned: The addresses for which a crash was counted although the worker had only lost its connection.
-        offers: The notification that offers newly paused, blocked actors to the other workers, or an empty string.
-        wanted: The addresses of offered actors to claim if they are still blocked and paused. They count as `slots`.
+        offers: The encoded offers for the blocked actors that this step pauses, or an empty string if there are none.
+        wanted: The addresses of offered actors to claim if they are still blocked and paused.
     """
 
     service: str
@@ -568,8 +568,8 @@ class Claim(NamedTuple):
     """An actor that a worker now holds.
 
     Attributes:
-        record, problem: The stored values, which are empty if none is stored.
-        early_ms: The remainder of the actor's pause, if the worker accepted an offer.
+        record, problem: The actor's encoded record and problem. Each is empty if it is not stored.
+        early_ms: The time remaining in the actor's pause if the actor was claimed through an offer, or 0 otherwise.
     """
 
     address: bytes

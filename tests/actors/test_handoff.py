@@ -1,4 +1,4 @@
-"""The offers that a worker accepts. `test_guarantees.py` covers handoffs between real workers."""
+"""Unit tests for accepting and ignoring offers. `test_guarantees.py` covers handoffs between real workers."""
 
 import pytest
 
@@ -13,7 +13,7 @@ def offer(worker: Handoff, message_id: str) -> str:
     return worker.take_notification()
 
 
-def test_worker_declines_only_the_message_that_blocked_it():
+def test_worker_ignores_offers_only_for_messages_it_has_tried():
     first, second = Handoff({"s/T"}), Handoff({"s/T"})
     assert second.receive(offer(first, "1"))
     assert not first.receive(offer(second, "1"))
@@ -21,7 +21,7 @@ def test_worker_declines_only_the_message_that_blocked_it():
     assert first.take_wanted(10) == [A]
 
 
-def test_worker_accepts_a_declined_message_again_later(monkeypatch):
+def test_record_of_tried_messages_expires(monkeypatch):
     monkeypatch.setattr(handoff, "FORGET_S", 0)
     worker = Handoff({"s/T"})
     assert worker.receive(offer(worker, "1"))
