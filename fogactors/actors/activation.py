@@ -182,7 +182,8 @@ class Activation:
             else:
                 record = _decode_record(self._stored)
                 if record.version > kind.version:
-                    return WireError(f"{subject} has version {record.version}, but this worker has {kind.version}")
+                    versions = f"version {record.version}, but a worker has version {kind.version}"
+                    return WireError(f"{subject} has {versions}; only an upgraded worker can run this actor")
                 if record.version < kind.version:
                     subject += f" (upgraded from version {record.version})"
                     upgraded = to_json(kind.cls.upgrade(record.version, from_json(record.state)))

@@ -99,7 +99,7 @@ def _print_summary(found: actors.ActorSummary) -> None:
 
 
 def _describe(problem: Problem) -> str:
-    state = f"blocked for {span(problem.waited_s)}" if problem.waited_s else f"attempt {problem.attempts} failed"
+    state = f"blocked for about {span(problem.waited_s)}" if problem.waited_s else f"attempt {problem.attempts} failed"
     return f"{state}{' (skip requested)' if problem.skip else ''}: {problem.error}"
 
 

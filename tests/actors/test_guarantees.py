@@ -312,7 +312,7 @@ async def test_newer_state_is_left_to_a_newer_worker(open_system, shop):
         async with system.worker(old):
             await NewLog.ref("a").tell(NewLog.add, 10)
             await system.recorder.wait_for(ActorBlocked, timeout=30)
-            with pytest.raises(AskTimeout, match="has version 2, but this worker has 1"):
+            with pytest.raises(AskTimeout, match="has version 2, but a worker has version 1"):
                 await NewLog.ref("a").options(timeout=1.5).ask(NewLog.add, 0)
             async with system.worker(shop):
                 assert await NewLog.ref("a").ask(NewLog.add, 10) == 40
