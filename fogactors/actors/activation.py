@@ -14,6 +14,7 @@ from msgspec import Raw, json
 from msgspec.structs import replace
 
 from fogactors.actors.events import AskFailed, TurnDeadLettered, TurnRetried
+from fogactors.actors.handoff import Offer
 from fogactors.actors.turn import (
     MAX_MESSAGE_BYTES,
     MAX_STATE_BYTES,
@@ -455,8 +456,11 @@ class Activation:
         # If a handoff interrupted a pause, wait only for the remainder. `waited_s` already includes the whole pause.
         delay_s = 0 if self._early_s else min(next_delay_s(before.waited_s), MAX_PAUSE_S)
         unknown_s = before.unknown_s + (delay_s if is_unknown else 0)
-        self._host.report_blocked(self._kind, message, info)
+        self._host.report_blocked(self._kind, self.address, info)
         problem = Problem(brief(info), before.attempts, before.waited_s + delay_s, unknown_s, not self._is_loaded)
+        if not isinstance(error, StoreFull):  # A full store affects every worker.
+            offer = Offer(self.address, message.id, problem.waited_s)
+            self._host.handoff.offer(offer, is_incompatible=is_unknown or problem.is_unreadable)
         return self._pause(problem, self._early_s or delay_s)
 
     def _pause(self, problem: Problem, delay_s: float) -> _Pause:

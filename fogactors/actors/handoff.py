@@ -10,42 +10,60 @@ receives a new one the next time the actor is blocked.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Container, Iterable
 from itertools import islice
 from time import monotonic
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import json
 
 from fogactors.calls import BAD_VALUE
 
-FORGET_S: Final = 10.0
-"""The interval in seconds at which a worker clears its record of the messages that it could not handle.
+MAX_BACKOFF_S: Final = 30.0
+"""The maximum pause time in seconds during which a worker with a temporary problem ignores an actor's offers."""
+FORGET_S: Final = 600.0
+"""The interval in seconds at which a worker clears its record of the messages that it could not handle."""
+MAX_OFFERS: Final = 100_000
+"""The maximum number of sent offers, and of received offers, that a worker keeps in memory."""
 
-The worker then accepts offers for those messages again, because the problem may have been fixed.
-"""
 
-_decode_offers: Final = json.Decoder(list[tuple[str, str]]).decode
+class Offer(NamedTuple):
+    """A blocked actor and its next message.
+
+    Attributes:
+        waited_s: The total duration of the message's pauses. A handoff does not change it, so each worker accepts only
+            one offer per pause, however long the attempts take.
+    """
+
+    address: str
+    message_id: str
+    waited_s: float
+
+
+_decode_offers: Final = json.Decoder(list[Offer]).decode
 
 
 class Handoff:
-    """The offers that one worker sends and receives. An offer is an actor's address and the ID of its first message."""
+    """The offers that one worker sends and receives. `types` are the actor types that the worker runs."""
 
     def __init__(self, types: Container[str]) -> None:
         self._types = types
-        self._outgoing: list[tuple[str, str]] = []
-        self._tried: set[tuple[str, str]] = set()
-        self._forget_at = 0.0
+        self._outgoing: list[Offer] = []
+        self._tried: dict[str, tuple[Offer, float]] = {}
+        """This worker's last offer for each address, and its backoff in seconds of pause time."""
+        self._forget_at = monotonic() + FORGET_S
         self._wanted: dict[str, None] = {}
 
-    def offer(self, address: str, message_id: str) -> None:
-        """Offer an actor to the other workers in the next step."""
-        self._expire()
-        self._tried.add((address, message_id))
-        self._outgoing.append((address, message_id))
+    def offer(self, offer: Offer, *, is_incompatible: bool) -> None:
+        """Send an offer in the next step. If this worker's code is incompatible, it ignores the message's offers."""
+        self._tried[offer.address] = offer, math.inf if is_incompatible else min(offer.waited_s / 4, MAX_BACKOFF_S)
+        self._outgoing.append(offer)
 
     def take_notification(self) -> str:
         """Remove and encode the outgoing offers. Return an empty string if there are none."""
+        if monotonic() >= self._forget_at or len(self._tried) > MAX_OFFERS:
+            self._tried, self._forget_at = {}, monotonic() + FORGET_S
         offers, self._outgoing = self._outgoing, []
         return json.encode(offers).decode() if offers else ""
 
@@ -55,10 +73,10 @@ class Handoff:
             offers = _decode_offers(notification)
         except BAD_VALUE:  # Any sender can publish to this channel, so the notification may be malformed.
             return False
-        self._expire()
-        for address, message_id in offers:
-            if (address, message_id) not in self._tried and "/".join(address.split("/")[:2]) in self._types:
-                self._wanted[address] = None
+        for offer in offers:
+            is_own_type = "/".join(offer.address.split("/")[:2]) in self._types
+            if is_own_type and not self._has_tried(offer) and len(self._wanted) < MAX_OFFERS:
+                self._wanted[offer.address] = None
         return bool(self._wanted)
 
     def take_wanted(self, limit: int) -> list[str]:
@@ -73,6 +91,8 @@ class Handoff:
         self._wanted.update(dict.fromkeys(addresses))
         return bool(self._wanted)
 
-    def _expire(self) -> None:
-        if monotonic() >= self._forget_at:
-            self._tried, self._forget_at = set(), monotonic() + FORGET_S
+    def _has_tried(self, offer: Offer) -> bool:
+        if offer.address not in self._tried:
+            return False
+        last, backoff_s = self._tried[offer.address]
+        return offer.message_id == last.message_id and 0 <= offer.waited_s - last.waited_s <= backoff_s

@@ -98,6 +98,7 @@ class Host(Actor[Any]):
 
     Attributes:
         accepts_state: Whether the store's memory budget allows states to grow.
+        handoff: The offers of blocked actors. An activation that adds an offer must release its actor immediately.
         is_store_full: Whether the store has reached its memory limit.
         is_interrupted: Whether the host has cancelled its running turns.
     """
@@ -108,7 +109,7 @@ class Host(Actor[Any]):
         self._spare = self._overdraft = 0
         self.is_store_full = self.is_interrupted = False
         self._types = {kind.path: kind for kind in config.types}
-        self._handoff = Handoff(self._types)
+        self.handoff = Handoff(self._types)
         self._id = secrets.token_hex(8)
         self._token = self._number = 0
         self._renewed_at = monotonic()
@@ -161,11 +162,9 @@ class Host(Actor[Any]):
     def add_reply(self, sender: str, reply: str, timeout_s: float) -> None:
         self._replies[sender][reply] = timeout_s
 
-    def report_blocked(self, kind: ActorType, message: ActorMessage, error: ErrorInfo) -> None:
-        """Log that an actor is blocked, and offer it to the other workers. The caller must release it immediately."""
-        self._handoff.offer(message.address, message.id)
+    def report_blocked(self, kind: ActorType, address: str, error: ErrorInfo) -> None:
         if self._may_warn(f"{kind.name} {error.type}"):
-            self.ctx.emit(ActorBlocked(address=message.address, error=error))
+            self.ctx.emit(ActorBlocked(address=address, error=error))
 
     def _may_warn(self, topic: str) -> bool:
         if is_due := monotonic() - self._warned_at.get(topic, -math.inf) >= REPEAT_S:
@@ -244,16 +243,16 @@ class Host(Actor[Any]):
             takes_suspect=is_open and self._suspect is None,
             former=[*config.former, self._id] if is_last else config.former,
             pardoned=config.pardoned,
-            offers=self._handoff.take_notification(),
+            offers=self.handoff.take_notification(),
             # Offered actors get at most half of the free slots. If the number is odd, round up in every other step.
-            wanted=self._handoff.take_wanted((slots + self._number % 2) // 2),
+            wanted=self.handoff.take_wanted((slots + self._number % 2) // 2),
         )
         stepped = await self._until_stored(step, replies)
         if replies and not config.store.transport.publishes_after_commit:
             self._committed_replies += replies
             self._has_replies.set()
         config.former, config.pardoned = [], []
-        if self._handoff.requeue(step.wanted[stepped.checked :]) and slots > len(stepped.claims):
+        if self.handoff.requeue(step.wanted[stepped.checked :]) and slots > len(stepped.claims):
             self._wake.set()
         self._token, self._renewed_at = stepped.token, monotonic()
         if not stepped.fires_timers and self._may_warn("timers"):
@@ -341,7 +340,7 @@ class Host(Actor[Any]):
                 async with self.config.store.listen(wake_channel(self.config.service)) as notifications:
                     self._wake.set()
                     async for offers in notifications:
-                        if not offers or self._handoff.receive(offers):
+                        if not offers or self.handoff.receive(offers):
                             self._wake.set()
             await anyio.sleep(self.config.timings.retry_s)
 

@@ -3,13 +3,13 @@
 import pytest
 
 from fogactors.actors import handoff
-from fogactors.actors.handoff import Handoff
+from fogactors.actors.handoff import Handoff, Offer
 
 A = "s/T/a"
 
 
-def offer(worker: Handoff, message_id: str) -> str:
-    worker.offer(A, message_id)
+def offer(worker: Handoff, message_id: str, waited_s: float = 1, *, is_incompatible: bool = False) -> str:
+    worker.offer(Offer(A, message_id, waited_s), is_incompatible=is_incompatible)
     return worker.take_notification()
 
 
@@ -21,12 +21,22 @@ def test_worker_ignores_offers_only_for_messages_it_has_tried():
     assert first.take_wanted(10) == [A]
 
 
-def test_record_of_tried_messages_expires(monkeypatch):
-    monkeypatch.setattr(handoff, "FORGET_S", 0)
-    worker = Handoff({"s/T"})
-    assert worker.receive(offer(worker, "1"))
+@pytest.mark.parametrize("is_incompatible", [False, True])
+def test_only_a_compatible_worker_accepts_again_after_a_pause(is_incompatible):
+    first, second = Handoff({"s/T"}), Handoff({"s/T"})
+    offer(first, "1", is_incompatible=is_incompatible)
+    assert first.receive(offer(second, "1", waited_s=2)) != is_incompatible
 
 
-@pytest.mark.parametrize("notification", ['[["s/Other/a","1"]]', '[["","1"]]', "[1]", "{"])
+@pytest.mark.parametrize(("elapsed_s", "accepts"), [(120, False), (handoff.FORGET_S + 1, True)])
+def test_record_of_tried_messages_outlasts_slow_attempts(monkeypatch, elapsed_s, accepts):
+    worker, later = Handoff({"s/T"}), handoff.monotonic() + elapsed_s
+    notification = offer(worker, "1")
+    monkeypatch.setattr(handoff, "monotonic", lambda: later)
+    worker.take_notification()
+    assert worker.receive(notification) == accepts
+
+
+@pytest.mark.parametrize("notification", ['[["s/Other/a","1",1]]', '[["","1",1]]', "[1]", "{"])
 def test_foreign_and_malformed_offers_are_ignored(notification):
     assert not Handoff({"s/T"}).receive(notification)
