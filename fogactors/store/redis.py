@@ -356,7 +356,7 @@ class _Notifications:
             if message is not None:
                 self._received_at = anyio.current_time()
                 if message["type"] == "message":
-                    return cast("bytes", message["data"]).decode()
+                    return cast("bytes", message["data"]).decode(errors="replace")
         raise StopAsyncIteration
 
     async def _ping(self) -> None:

@@ -179,6 +179,12 @@ async def test_notification_reaches_every_listener_on_channel(store, other):
         assert [await take(each, 1) for each in (one, two, three)] == [["1"], ["1"], ["2"]]
 
 
+async def test_invalid_utf8_does_not_end_a_subscription(store):
+    async with store.listen("a") as notifications:
+        await store.transport.command("notify", "PUBLISH", "a", b"\xff")
+        assert await take(notifications, 1) == ["\ufffd"]
+
+
 async def test_notifications_stop_when_client_closes(store, other):
     async with other.listen("a") as notices:
         await store.notify("a", "last")

@@ -174,7 +174,7 @@ class Keyspace:
             self._has_written |= effect != "reads"
             return function(self.database, *args)
         if name == b"PUBLISH":
-            channel, payload = (each.decode() for each in args)
+            channel, payload = (each.decode(errors="replace") for each in args)
             self._outbox.append((channel, payload))
             return len(self._subscribers.get(channel, ()))
         if name == b"TIME":
