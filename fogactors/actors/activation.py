@@ -313,7 +313,7 @@ class Activation:
         if turn.forgets:
             self._is_loaded = False
 
-    def _timers_after(self, message: ActorMessage, turn: Turn, *, has_failed: bool = False) -> dict[str, Timer]:
+    def _timers_after(self, message: ActorMessage, turn: Turn, *, was_skipped: bool = False) -> dict[str, Timer]:
         """Return the actor's timers as they will be after a turn."""
         timers = self._record.timers
         if message.due_ms is None and not turn.timers:
@@ -322,8 +322,8 @@ class Activation:
         if message.due_ms is not None:
             if not (timer := timers[message.method]).period_ms:
                 del timers[message.method]
-            elif timer.has_failed != has_failed:
-                timers[message.method] = replace(timer, has_failed=has_failed)
+            elif timer.was_skipped != was_skipped:
+                timers[message.method] = replace(timer, was_skipped=was_skipped)
         for name, change in turn.timers.items():
             timers.pop(name, None)
             if change is not None:
@@ -392,7 +392,7 @@ class Activation:
 
     async def _postpone(self, body: bytes, message: ActorMessage, error: Exception, cause: Reason) -> None:
         """Release a message for a compatible worker, or fail it if it has already waited for `unknown_for_s`."""
-        if message.due_ms is not None and self._record.timers[message.method].has_failed:
+        if message.due_ms is not None and self._record.timers[message.method].was_skipped:
             # Fail immediately. Otherwise, a periodic timer for a removed method would block its actor on every tick.
             return await self._fail(body, message, error, cause)
         # Unknown messages in a backlog share one timeout. Otherwise, each would block the actor for the full timeout.
@@ -441,12 +441,14 @@ class Activation:
                     address=self.address, method=message.method, message_id=dead_letter.id, reason=cause, error=info
                 )
             )
-        self._discard(body, message, turn, ActorReply(id=reply_id(message), error=info))
+        self._discard(body, message, turn, ActorReply(id=reply_id(message), error=info), was_skipped=not attempts)
 
-    def _discard(self, body: bytes, message: ActorMessage, turn: Turn, reply: ActorReply) -> None:
+    def _discard(
+        self, body: bytes, message: ActorMessage, turn: Turn, reply: ActorReply, *, was_skipped: bool = False
+    ) -> None:
         """Remove a message without changing the state. A periodic timer still gets its next tick."""
         if message.due_ms is not None and self._is_loaded:
-            record = replace(self._record, timers=self._timers_after(message, turn, has_failed=bool(reply.error)))
+            record = replace(self._record, timers=self._timers_after(message, turn, was_skipped=was_skipped))
             self._save(message, turn, record, json.encode(record))
         self._remove(body, message, turn, self._encode(message, reply))
 

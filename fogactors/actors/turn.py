@@ -35,13 +35,13 @@ class Timer(Struct, array_like=True, omit_defaults=True, frozen=True):
     """A timer in an actor's record. A due timer runs only if the record still has its `id`.
 
     Attributes:
-        has_failed: Whether the previous tick of this periodic timer became a dead letter.
+        was_skipped: Whether the previous tick of this periodic timer became a dead letter without running.
     """
 
     id: str
     args: Raw
     period_ms: int = 0
-    has_failed: bool = False
+    was_skipped: bool = False
 
 
 class Record(Struct, array_like=True, omit_defaults=True):

@@ -626,6 +626,28 @@ async def test_reconnected_service_does_not_overtake_its_queued_messages(open_sy
                 assert await Log.ref("a").ask(Log.read) == [1, 2, 3]
 
 
+async def test_tick_after_a_failed_one_waits_for_a_compatible_worker(open_system, shop):
+    old = old_version(shop)
+
+    @shop.actor(retry=RetryPolicy(attempts=1))
+    class Log(Durable):
+        async def start(self) -> None:
+            self.every(0.2, self.tick)
+
+        async def tick(self) -> None:
+            raise ValueError("no luck")
+
+    async with open_system() as system:
+        await system.connect(old)
+        await system.connect(shop)
+        async with system.worker(shop):
+            await Log.ref("a").ask(Log.start)
+            await system.dead_letters(shop)
+        async with system.worker(old):
+            blocked = await system.recorder.wait_for(ActorBlocked, address=f"{shop.name}/Log/a", timeout=30)
+        assert blocked.error.type == "UnknownMethod"
+
+
 async def test_periodic_timer_for_an_unknown_method_waits_only_once(open_system, shop):
     old, ticks = old_version(shop), []
 
