@@ -298,15 +298,13 @@ class Activation:
             ):
                 if self._host.is_store_full:  # This is an outage, so it must not use up the message's attempts.
                     self._actor = None
-                    raise self._block(
-                        message, StoreFull("the store has no memory for the new state; run `fogactors status`")
-                    )
+                    text = "the store has no memory for the new state; run `fogactors status`"
+                    raise self._block(message, StoreFull(text))
                 raise StoreFull("actor states have reached their share of the store's memory; run `fogactors status`")
         if turn.size > len(body) and not self._host.reserve(turn.size - len(body), turn.depth):
             self._actor = None
-            raise self._block(
-                message, StoreFull("the store has no memory for the turn's messages; run `fogactors status`")
-            )
+            text = "the store has no memory for the turn's messages; run `fogactors status`"
+            raise self._block(message, StoreFull(text))
         reply = self._encode(message, ActorReply(id=reply_id(message), value=value))
         self._save(message, turn, record, stored)
         self._remove(body, message, turn, reply)

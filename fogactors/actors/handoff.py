@@ -21,19 +21,22 @@ from msgspec import json
 from fogactors.calls import BAD_VALUE
 
 MAX_BACKOFF_S: Final = 30.0
-"""The maximum pause time in seconds during which a worker with a temporary problem ignores an actor's offers."""
+"""The maximum backoff, in seconds, during which a worker with a temporary problem ignores offers for an actor.
+
+The backoff is measured by the increase in `Offer.waited_s`, not by elapsed time.
+"""
 FORGET_S: Final = 600.0
 """The interval in seconds at which a worker clears its record of the messages that it could not handle."""
 MAX_OFFERS: Final = 100_000
-"""The maximum number of sent offers, and of received offers, that a worker keeps in memory."""
+"""The maximum number of offers that a worker keeps in memory. Sent and received offers are counted separately."""
 
 
 class Offer(NamedTuple):
     """A blocked actor and its next message.
 
     Attributes:
-        waited_s: The total duration of the message's pauses. A handoff does not change it, so each worker accepts only
-            one offer per pause, however long the attempts take.
+        waited_s: The total duration of the actor's pauses for this message, in seconds. A handoff does not change this
+            value, so each worker accepts at most one offer per pause, regardless of how long the attempts take.
     """
 
     address: str
@@ -45,18 +48,28 @@ _decode_offers: Final = json.Decoder(list[Offer]).decode
 
 
 class Handoff:
-    """The offers that one worker sends and receives. `types` are the actor types that the worker runs."""
+    """The offers that one worker sends and receives.
+
+    Args:
+        types: The actor types that the worker runs.
+    """
 
     def __init__(self, types: Container[str]) -> None:
         self._types = types
         self._outgoing: list[Offer] = []
         self._tried: dict[str, tuple[Offer, float]] = {}
-        """This worker's last offer for each address, and its backoff in seconds of pause time."""
+        """This worker's last offer for each address, and its backoff in seconds (see `MAX_BACKOFF_S`)."""
         self._forget_at = monotonic() + FORGET_S
         self._wanted: dict[str, None] = {}
 
     def offer(self, offer: Offer, *, is_incompatible: bool) -> None:
-        """Send an offer in the next step. If this worker's code is incompatible, it ignores the message's offers."""
+        """Queue an offer to be published in the next step.
+
+        Args:
+            offer: The blocked actor and the message that this worker could not handle.
+            is_incompatible: Whether this worker's code is incompatible with the message or the actor's state. If true,
+                the worker ignores offers for the same message until it clears its record (see `FORGET_S`).
+        """
         self._tried[offer.address] = offer, math.inf if is_incompatible else min(offer.waited_s / 4, MAX_BACKOFF_S)
         self._outgoing.append(offer)
 

@@ -98,7 +98,7 @@ class Host(Actor[Any]):
 
     Attributes:
         accepts_state: Whether the store's memory budget allows states to grow.
-        handoff: The offers of blocked actors. An activation that adds an offer must release its actor immediately.
+        handoff: The offers for blocked actors. An activation that adds an offer must release its actor immediately.
         is_store_full: Whether the store has reached its memory limit.
         is_interrupted: Whether the host has cancelled its running turns.
     """

@@ -1,13 +1,14 @@
 """Resolve the host names of Redis servers in a way that tolerates failed hosts.
 
-redis-py passes the name to the event loop, which causes two problems:
+redis-py resolves host names with the event loop's resolver, which causes two problems:
 
 - The name of a failed host may no longer resolve, and each lookup can then take ten seconds. uvloop runs only two
-  lookups at a time and cannot cancel them, so later lookups, including those of the brokers, could wait for minutes.
+  lookups at a time and cannot cancel them, so later lookups, including those for the brokers, could wait for minutes.
 - All addresses of a name share one connect timeout. If the first address is outdated, the others are never tried.
 
-These connections instead resolve the name in a dedicated thread, and try each address separately. A TLS connection
-still passes the name to the event loop after the lookup, because redis-py verifies the certificate against `host`.
+The connection classes in this module resolve the name in a dedicated thread. A non-TLS connection then tries each
+address separately. A TLS connection still passes the name to the event loop after the lookup succeeds, because redis-py
+verifies the certificate against `host`.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from fogactors.bridge import in_new_thread
 
 
 def isolate_lookups(pool: ConnectionPool) -> None:
-    """Make a pool use this module's connections, unless it connects to an IP address or a Unix socket."""
+    """Configure a pool to use this module's connection classes, unless it connects to an IP address or Unix socket."""
     options: dict[str, Any] = pool.connection_kwargs  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]
     if "host" not in options or _is_address(options["host"]):
         return
@@ -37,7 +38,11 @@ def isolate_lookups(pool: ConnectionPool) -> None:
 
 
 class _Connection(Connection):
-    """A connection that tries failed addresses last. A pool's connections share the times in `failed_at`."""
+    """A connection that tries each address of its host, with previously failed addresses last.
+
+    Args:
+        failed_at: The monotonic time of the last failure for each address, shared by all connections in the pool.
+    """
 
     host: str
 
@@ -56,7 +61,7 @@ class _Connection(Connection):
                 await super().connect_check_health(check_health, retry_socket_connect)
             except BaseException as error:  # The caller's timeout may cancel the attempt before the connect timeout.
                 self._failed_at[address] = monotonic()
-                # Subclasses of these errors are replies from the server, such as a rejected login.
+                # Subclasses of these errors indicate a reply from the server, such as an authentication failure.
                 if type(error) not in (redis.ConnectionError, redis.TimeoutError):
                     raise
                 if address == addresses[-1]:
@@ -82,7 +87,7 @@ async def _resolve(host: str) -> list[str]:
         found = await in_new_thread(partial(socket.getaddrinfo, host, None, type=socket.SOCK_STREAM))
     except (OSError, UnicodeError) as error:
         raise redis.ConnectionError(f"cannot resolve {host}: {error}") from error
-    # `getnameinfo` includes the zone of a link-local IPv6 address. With these flags, it does not block.
+    # `getnameinfo` includes the zone ID of a link-local IPv6 address. With these flags, it does not block.
     flags = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
     return list(dict.fromkeys(socket.getnameinfo(each[4], flags)[0] for each in found))
 

@@ -51,7 +51,8 @@ Both scenarios were repeated later, in runs that the tables do not include. A ki
 70 s (eight runs), and a host failure paused processing for at most about 5 s (six runs). **After one of those host
 failures, every task ran, but the client read none of the results within three minutes.** The cause is unknown. The
 brokers could reach Redis, so a fault in Docker's overlay network on the client's host is one possible cause. Another is
-an outdated DNS record: the client used to try only the first address of an unresponsive host name, and now tries all.
+an outdated DNS record: at the time, the client did not try a host name's other addresses if the first one was
+unresponsive. Without TLS, it now tries each address in turn.
 
 Run `make failover` to repeat the tests and regenerate this page. [failover.json](failover.json) contains the raw data.
 
