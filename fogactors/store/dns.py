@@ -13,6 +13,7 @@ verifies the certificate against `host`.
 
 from __future__ import annotations
 
+import asyncio
 import math
 import socket
 from functools import partial
@@ -59,9 +60,10 @@ class _Connection(Connection):
             self.host = address
             try:
                 await super().connect_check_health(check_health, retry_socket_connect)
-            except BaseException as error:  # The caller's timeout may cancel the attempt before the connect timeout.
+            except (redis.ConnectionError, redis.TimeoutError, asyncio.CancelledError) as error:
+                # The caller's timeout may cancel the attempt before the connect timeout.
                 self._failed_at[address] = monotonic()
-                # Subclasses of these errors indicate a reply from the server, such as an authentication failure.
+                # Subclasses of the Redis errors indicate a reply from the server, such as an authentication failure.
                 if type(error) not in (redis.ConnectionError, redis.TimeoutError):
                     raise
                 if address == addresses[-1]:
