@@ -27,6 +27,7 @@ import anyio
 import anyio.to_thread
 import msgspec
 
+from fogactors.clock import unix_time
 from fogactors.errors import ConfigError
 
 try:
@@ -196,7 +197,7 @@ class Journal:
                 connection.close()
 
     def _read(self) -> None:
-        now = time.time()
+        now = unix_time()
         self._connection.execute("DELETE FROM entries WHERE expires <= ?", (now,))
         self._connection.execute("DELETE FROM delivered WHERE id NOT IN (SELECT id FROM messages)")
         self.returned = [SavedMessage(*row) for row in self._connection.execute(f"{_MESSAGE} WHERE returns NOT NULL")]

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections.abc import Callable, Coroutine
 from contextvars import copy_context
 from functools import partial
-from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Raw, json
@@ -27,6 +25,8 @@ from fogactors.actors.turn import (
     running,
 )
 from fogactors.calls import BAD_VALUE, brief, error_info, from_json, reason, to_json
+from fogactors.clock import monotonic
+from fogactors.entropy import random_hex
 from fogactors.errors import (
     ActorError,
     MessageTooLarge,
@@ -151,7 +151,7 @@ class Activation:
         try:
             message = _decode_message(body)
         except BAD_VALUE as error:
-            message = ActorMessage(id=secrets.token_hex(12), method="", args=Raw(to_json(body)))
+            message = ActorMessage(id=random_hex(12), method="", args=Raw(to_json(body)))
             return await self._fail(body, message, WireError(f"the message is malformed: {reason(error)}"), "malformed")
         message.address = self.address
         join(message.correlation_id or message.id, message.id, message.traceparent)
@@ -417,7 +417,7 @@ class Activation:
             host.ctx.emit(AskFailed(address=self.address, method=message.method, error=info))
         else:
             # A replay is a new message, so it must not be discarded as a duplicate or as a cancelled timer.
-            id_, now = secrets.token_hex(12), config.now()
+            id_, now = random_hex(12), config.now()
             replay = replace(message, id=id_, address=self.address, idempotency_key=None, due_ms=None, depth=0)
             dead_letter = DeadLetter(
                 id=f"actor-{id_}",

@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import math
 import re
-import secrets
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import Field, dataclass, replace
@@ -19,6 +18,7 @@ from msgspec.structs import fields
 
 from fogactors.actors.turn import Timer, Turn, current_turn
 from fogactors.calls import BAD_VALUE, Arguments, Decoder, Function, read_signature, reason, to_json
+from fogactors.entropy import random_hex
 from fogactors.errors import ConfigError, RemoteError, TaskArgumentError, WireError
 from fogactors.messages import ActorMessage, ActorReply
 from fogactors.roundtrip import check_unchanged, has_untyped_parts
@@ -177,7 +177,7 @@ def _set_timer(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any], se
     if not isinstance(seconds, Real) or not least <= seconds <= MAX_DELAY_S:
         raise ConfigError(f"the timer for {method.name} must be {least} to {MAX_DELAY_S:.0f} seconds, not {seconds!r}")
     delay_ms = round(seconds * 1000)
-    turn.timers[method.name] = Timer(secrets.token_hex(4), method.encode(args, kwargs), repeats * delay_ms), delay_ms
+    turn.timers[method.name] = Timer(random_hex(4), method.encode(args, kwargs), repeats * delay_ms), delay_ms
 
 
 def _check_key(what: str, key: object) -> None:
@@ -463,7 +463,7 @@ class ActorRef(Generic[A]):
 
     def _message(self, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any], timeout: float) -> ActorMessage:
         return ActorMessage(
-            id=secrets.token_hex(12),
+            id=random_hex(12),
             address=f"{self._type.path}/{self.key}",
             method=method.name,
             args=method.encode(args, kwargs),

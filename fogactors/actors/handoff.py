@@ -13,12 +13,12 @@ from __future__ import annotations
 import math
 from collections.abc import Container, Iterable
 from itertools import islice
-from time import monotonic
 from typing import Final, NamedTuple
 
 from msgspec import json
 
 from fogactors.calls import BAD_VALUE
+from fogactors.clock import monotonic
 
 MAX_BACKOFF_S: Final = 30.0
 """The maximum backoff, in seconds, during which a worker with a temporary problem ignores offers for an actor.

@@ -11,14 +11,12 @@ from __future__ import annotations
 
 import asyncio
 import math
-import secrets
 import threading
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
-from time import monotonic
 from typing import Any, Final
 
 import anyio
@@ -34,8 +32,10 @@ from fogactors.actors.events import (
     TurnsCommitted,
 )
 from fogactors.actors.handoff import Handoff
+from fogactors.clock import monotonic
 from fogactors.core import Actor, Exit, StopRequested
 from fogactors.core.scopes import background
+from fogactors.entropy import random_hex
 from fogactors.errors import LeaseLost, StoreError
 from fogactors.messages import ActorMessage, ErrorInfo
 from fogactors.store import Store
@@ -110,7 +110,7 @@ class Host(Actor[Any]):
         self.is_store_full = self.is_interrupted = False
         self._types = {kind.path: kind for kind in config.types}
         self.handoff = Handoff(self._types)
-        self._id = secrets.token_hex(8)
+        self._id = random_hex(8)
         self._token = self._number = 0
         self._renewed_at = monotonic()
         self._running: dict[asyncio.Task[None], Activation] = {}

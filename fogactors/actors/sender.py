@@ -10,8 +10,6 @@ from __future__ import annotations
 import asyncio
 import math
 import os
-import secrets
-import time
 from collections import deque
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
@@ -26,7 +24,9 @@ from fogactors.actors.fallback import BATCH_TYPE, batch_item
 from fogactors.actors.turn import MAX_MESSAGE_BYTES, Problem, check_size, reply_id
 from fogactors.bus.base import Bus, Message
 from fogactors.calls import BAD_VALUE
+from fogactors.clock import unix_time
 from fogactors.core.owner import OwnedTaskGroup
+from fogactors.entropy import random_hex
 from fogactors.errors import (
     AskTimeout,
     BusError,
@@ -105,7 +105,7 @@ class Sender:
     def __init__(self, service: str, store: Store, bus: Bus | None, location: object, timings: Timings) -> None:
         self.location = location
         self._service, self._store, self._bus, self._timings = service, store, bus, timings
-        self._id, self._loop = secrets.token_hex(8), asyncio.get_running_loop()
+        self._id, self._loop = random_hex(8), asyncio.get_running_loop()
         self._number = self._after = 0
         self._unsent: deque[_Call] = deque()
         self._has_unsent, self._has_asked, self._poll_now = asyncio.Event(), asyncio.Event(), asyncio.Event()
@@ -141,13 +141,13 @@ class Sender:
     async def _keeping_position(self) -> AsyncGenerator[None]:
         """Restore the previous sender's position, and save the new position after the last batch is numbered."""
         key = os.getpid(), self._service, self.location
-        if (last := _positions.pop(key, None)) and time.time() - last.closed_at < POSITION_S:
+        if (last := _positions.pop(key, None)) and unix_time() - last.closed_at < POSITION_S:
             self._id, self._number, self._after = last.id, last.number, last.after
         try:
             yield
         finally:
             if self._after and not self._store.transport.is_local:  # A local store may close with the sender.
-                _positions[key] = _Position(self._id, self._number, self._after, time.time())
+                _positions[key] = _Position(self._id, self._number, self._after, unix_time())
 
     async def send(self, message: ActorMessage) -> ActorReply | None:
         """Send a message, and return its reply if it has a timeout. See `ActorRef.ask` for the errors."""

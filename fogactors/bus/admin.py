@@ -7,13 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, Self, cast
-from uuid import uuid4
 
 import aio_pika
 import anyio
@@ -27,6 +25,7 @@ from fogactors.bus.amqp.login import CLIENT, connect_any, login_error, login_mec
 from fogactors.bus.base import Message, fits_property
 from fogactors.bus.embedded.channel import WireMessage
 from fogactors.bus.hosts import Hosts, parse_hosts
+from fogactors.entropy import new_rng, random_hex
 from fogactors.errors import (
     AccessRefused,
     BusError,
@@ -86,7 +85,7 @@ class BrokerAdmin:
             BusUnavailable: No host is reachable.
         """
         hosts = parse_hosts(url)
-        order = hosts.order(None, random.SystemRandom())
+        order = hosts.order(None, new_rng())
         deadline = anyio.current_time() + connect_timeout
         connection = await connect_any(hosts, order, deadline, partial(_connect, hosts, name))
         try:
@@ -132,7 +131,7 @@ class BrokerAdmin:
         RabbitMQ reports its dead letter settings only to `rabbitmqctl`, so this method tests the behavior. It uses
         temporary queues and exchanges whose names start with `prefix`.
         """
-        name, purpose = f"{prefix}.{uuid4().hex}", "test dead-lettering"
+        name, purpose = f"{prefix}.{random_hex(16)}", "test dead-lettering"
         arguments: dict[str, Any] = {
             "x-queue-type": "quorum",
             "x-message-ttl": 0,
@@ -187,7 +186,7 @@ class BrokerAdmin:
             async with self._channel() as spare:  # An error may have closed the other channel.
                 await spare.exchange_delete(name)
 
-        name = f"fogactors.forward.{uuid4().hex}"
+        name = f"fogactors.forward.{random_hex(16)}"
         try:
             async with self._channel() as channel:
                 with self._operation(f"forward to {queue}"):

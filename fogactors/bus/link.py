@@ -6,7 +6,7 @@ The actor exits when the connection is lost. Its supervisor then restarts it alo
 from __future__ import annotations
 
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Any, Final
 
 import anyio
@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from fogactors.bus.base import Bus
 from fogactors.bus.connect import close_bus
+from fogactors.clock import utc_now
 from fogactors.core import Actor, Backoff, ChildSpec, Exit, StopRequested
 from fogactors.core.scopes import background, move_on_when
 from fogactors.errors import AccessRefused, BusError, BusUnavailable
@@ -114,7 +115,7 @@ class BusLink(Actor[Any]):
 
     def _emit_blocked(self, blocked: bool) -> None:
         event = BusBlocked if blocked else BusUnblocked
-        self.ctx.emit(event(at=datetime.now(UTC), path=self.ctx.path))
+        self.ctx.emit(event(at=utc_now(), path=self.ctx.path))
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
         await close_bus(self._bus)

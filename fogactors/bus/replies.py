@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import secrets
 from itertools import count
 from typing import Final, Generic, Protocol, TypeVar
 
 import anyio
 
 from fogactors.bus.base import Bus, Consumer, Delivery
+from fogactors.entropy import random_hex
 from fogactors.wire.access import control_queue, reply_key
 from fogactors.wire.topology import REPLIES
 
@@ -48,7 +48,7 @@ class ReplyQueue(Generic[R]):
         self._consumer: Consumer | None = None
         self._bus = bus
         self._label = label
-        self._id = secrets.token_hex(8)
+        self._id = random_hex(8)
         self._numbers = count(1)
         self._connection = 0
         self._lock = anyio.Lock()

@@ -31,8 +31,6 @@ class OwnedTaskGroup:
     If a child fails or the group's scope is cancelled, the task that opened the group is cancelled, as with any task
     group. The child's error is raised in whichever task exits the block.
 
-    On trio, which is used only in tests, the same task must enter and exit the block.
-
     Args:
         name: A name for the object that owns the group, used in error messages.
     """
@@ -41,7 +39,7 @@ class OwnedTaskGroup:
         self._name = name
         self._cancel_message = f"the {name} {id(self):x} has stopped"
         self._tasks: TaskGroup
-        self._owner: asyncio.Task[None] | None = None
+        self._owner: asyncio.Task[None]
         self._opener: asyncio.Task[object] | None = None
         self._has_cancelled_opener = False
         self._is_closing = False
@@ -49,13 +47,9 @@ class OwnedTaskGroup:
 
     async def __aenter__(self) -> TaskGroup:
         self._tasks = anyio.create_task_group()
-        try:
-            loop = asyncio.get_running_loop()
-        except RuntimeError:
-            return await self._tasks.__aenter__()
         self._opener = asyncio.current_task()
         opened = asyncio.Event()
-        self._owner = loop.create_task(self._own(opened), name=f"owner of the {self._name}")
+        self._owner = asyncio.create_task(self._own(opened), name=f"owner of the {self._name}")
         _owners.add(self._owner)
         self._owner.add_done_callback(_owners.discard)
         try:
@@ -70,11 +64,6 @@ class OwnedTaskGroup:
     ) -> bool | None:
         """Close the group. Suppress `error` if it is a cancellation that the group itself triggered."""
         self._close()
-        if self._owner is None:
-            if error is not None and not isinstance(error, anyio.get_cancelled_exc_class()):
-                await self._tasks.__aexit__(None, None, None)
-                return False
-            return await self._tasks.__aexit__(kind, error, trace)
         cancelled = await _wait_for_cleanup(self._owner)
         if self._has_cancelled_opener and self._opener is not None and self._opener is asyncio.current_task():
             self._opener.uncancel()

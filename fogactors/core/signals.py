@@ -148,12 +148,7 @@ def stopped_by_signals(stop: Stop) -> Generator[None]:
 @contextmanager
 def stop_signal() -> Generator[anyio.Event]:
     """Yield an event that is set on SIGINT or SIGTERM. This is the event loop version of `stopped_by_signals`."""
-    event = anyio.Event()
-    try:
-        loop = asyncio.get_running_loop()
-    except RuntimeError:  # Running on trio, which is used only in tests.
-        yield event
-        return
+    event, loop = anyio.Event(), asyncio.get_running_loop()
 
     def stop(reason: str) -> None:
         with suppress(RuntimeError):  # The loop runs in another thread and has just closed.

@@ -20,6 +20,7 @@ from fogactors.core.signals import stop_signal
 from fogactors.core.spec import ChildSpec, SupervisorSpec, validate
 from fogactors.core.supervisor import ChildInfo, Supervisor, next_incarnation
 from fogactors.core.timers import Timers, waiter_factory
+from fogactors.entropy import new_rng
 from fogactors.errors import ActorDead, StartFailed
 
 if TYPE_CHECKING:
@@ -67,7 +68,7 @@ class ActorSystem:
 
     def __init__(self, *, events: Events | None = None, rng: random.Random | None = None) -> None:
         self.events = events or Events()
-        self.rng = rng or random.Random()  # noqa: S311 - jitter, not secrets
+        self.rng = rng or new_rng()
         self.incarnations: dict[str, int] = {}
         """The latest incarnation number for each path."""
         self.supervisors: dict[str, Supervisor] = {}

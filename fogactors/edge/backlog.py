@@ -7,10 +7,9 @@ queues` and `fogactors dlq replay` need no special cases.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from functools import lru_cache, partial
 from typing import Final
 
@@ -21,6 +20,7 @@ from fogactors.bus.embedded import MemoryBroker
 from fogactors.bus.embedded.channel import StoredMessage
 from fogactors.bus.embedded.queue import MemoryQueue
 from fogactors.bus.embedded.shovel import Batch, Shovel
+from fogactors.clock import unix_time, utc_now
 from fogactors.config.tables import UplinkSettings
 from fogactors.errors import WireError
 from fogactors.journal import Journal
@@ -128,7 +128,7 @@ class Backlog:
             with suppress(WireError):
                 content = read(queue.name, stored.message)
                 created = content.created if isinstance(content, TaskMessage) else content.timestamp
-                age = datetime.now(UTC) - created - timedelta(seconds=self.steps.since(stored))
+                age = utc_now() - created - timedelta(seconds=self.steps.since(stored))
                 return min(max(0.0, age.total_seconds()), 1e9)
         return 0.0
 
@@ -174,7 +174,7 @@ class ClockSteps:
         wall_clock: A function that returns the system time in seconds.
     """
 
-    def __init__(self, journal: Journal, wall_clock: Callable[[], float] = time.time) -> None:
+    def __init__(self, journal: Journal, wall_clock: Callable[[], float] = unix_time) -> None:
         self._journal = journal
         self._wall_clock = wall_clock
         self._boot_time = wall_clock() - Clock.steady()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import random
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
@@ -15,6 +14,7 @@ from fogactors.core import Backoff
 from fogactors.core.scopes import background
 from fogactors.edge.backlog import Backlog
 from fogactors.edge.sender import Sender
+from fogactors.entropy import new_rng
 from fogactors.errors import FogError
 
 BATCH_SIZE: Final = 250
@@ -90,7 +90,7 @@ class Forwarder:
         self._window = Window()
         self._queues: dict[Shovel, _QueueState] = {}
         self._changed = anyio.Event()
-        self._rng = random.Random()  # noqa: S311 - jitter
+        self._rng = new_rng()
 
     @property
     def errors(self) -> dict[str, FogError]:

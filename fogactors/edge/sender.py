@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from fogactors.bus.base import fits_property
 from fogactors.bus.embedded.channel import MemoryDelivery
 from fogactors.bus.embedded.shovel import Batch, Errors, attempt_all, message_of
+from fogactors.clock import utc_now
 from fogactors.core import Events
 from fogactors.edge.backlog import CLOCK_TOLERANCE_S, Backlog, read
 from fogactors.edge.center import Center
@@ -28,7 +29,6 @@ from fogactors.store.results import duplicate_result
 from fogactors.tasks.client.idempotency import IdempotencyKeys
 from fogactors.tasks.deadletter import publish_dead_letter, result_of, try_decode_task, unhandled
 from fogactors.tasks.executor.settle import dead_lettered
-from fogactors.tasks.times import utc_now
 from fogactors.tasks.unique import scoped_key
 from fogactors.wire.codec import amend
 from fogactors.wire.topology import DLX, EVENTS, TASK_QUEUES, WORK_PREFIX

@@ -10,11 +10,9 @@ uplink                     one_for_one
 from __future__ import annotations
 
 import math
-import random
 from collections.abc import AsyncGenerator, Collection, Iterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
-from secrets import token_hex
 from typing import Any, Final
 
 import anyio
@@ -32,6 +30,7 @@ from fogactors.edge.center import Center
 from fogactors.edge.forwarder import Forwarder
 from fogactors.edge.relay import Relay
 from fogactors.edge.sender import Sender
+from fogactors.entropy import new_rng, random_hex
 from fogactors.errors import AccessRefused, ActorError, BusError, BusUnavailable, FogError, StoreError, Unroutable
 from fogactors.journal import Journal
 from fogactors.messages import UplinkReport
@@ -99,7 +98,7 @@ class Site:
             executors=tuple(f"{parent}/{name}/{EXECUTOR}" for parent in (ROOT, f"{ROOT}/{NAME}") for name in names),
             services=services,
             process="site",
-            instance=token_hex(4),
+            instance=random_hex(4),
         )
 
     @classmethod
@@ -192,7 +191,7 @@ class ForwarderActor(Actor[Any]):
         self._site = site
 
     async def run(self) -> None:
-        failures, rng = 0, random.Random()  # noqa: S311 - jitter
+        failures, rng = 0, new_rng()
         async with move_on_when(self.ctx.wait_stop):
             while True:
                 failures = 0 if await self._connect_and_forward() >= STABLE_S else failures + 1

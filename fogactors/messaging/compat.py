@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from enum import Enum
 from typing import Any
-from uuid import uuid4
+
+from fogactors.clock import unix_time
+from fogactors.entropy import random_uuid
 
 
 class TaskStatus(Enum):
@@ -48,12 +49,12 @@ class CompatTask:
 
     task_type: str
     data: Any
-    task_id: str = field(default_factory=lambda: str(uuid4()))
+    task_id: str = field(default_factory=random_uuid)
     priority: int = 5
     max_retries: int = 3
     retry_count: int = 0
     timeout_seconds: float | None = None
-    created_at: float = field(default_factory=time.time)
+    created_at: float = field(default_factory=unix_time)
     status: TaskStatus = TaskStatus.PENDING
 
     def to_dict(self) -> dict[str, Any]:

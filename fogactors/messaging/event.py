@@ -5,10 +5,11 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Any, Final, Generic, TypeVar
-from uuid import uuid4
 
+from fogactors.clock import utc_now
+from fogactors.entropy import random_uuid
 from fogactors.errors import ConfigError
 from fogactors.wire.topology import EVENTS_PREFIX
 
@@ -42,8 +43,8 @@ class Event(Generic[T]):
 
     event_type: str
     data: T
-    event_id: str = field(default_factory=lambda: str(uuid4()))
-    timestamp: datetime = field(default_factory=lambda: datetime.now(UTC))
+    event_id: str = field(default_factory=random_uuid)
+    timestamp: datetime = field(default_factory=utc_now)
     source: str = ""
     correlation_id: str | None = None
     causation_id: str | None = None

@@ -16,11 +16,9 @@ from __future__ import annotations
 
 import itertools
 import math
-import secrets
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
 from typing import Any, Final, TypedDict, TypeVar
 
 import anyio
@@ -28,8 +26,10 @@ from msgspec import Raw
 
 from fogactors.bus.base import CONNECT_TIMEOUT_S, MAX_BODY, PUBLISH_TIMEOUT_S, Message
 from fogactors.calls import BAD_VALUE, reason, to_json
+from fogactors.clock import utc_now
 from fogactors.core import Events
 from fogactors.core.signals import stop_signal
+from fogactors.entropy import random_hex
 from fogactors.errors import ActorError, ConfigError, NoSuchChild, SpecError, StoreError, StoreUnsupported, WireError
 from fogactors.messages import EventMessage
 from fogactors.messaging.event import Event, check_event_type, check_group, check_pattern, group_queue
@@ -365,11 +365,11 @@ def create_event(
 ) -> EventMessage:
     """Validate and encode an event. See `EventBus.publish` for the arguments and errors."""
     check_event_type(event_type)
-    id_ = event_id or secrets.token_hex(16)
+    id_ = event_id or random_hex(16)
     wire = EventMessage(
         event_id=id_,
         event_type=event_type,
-        timestamp=datetime.now(UTC),
+        timestamp=utc_now(),
         source=source,
         correlation_id=correlation_id or current_correlation() or id_,
         causation_id=causation_id(),

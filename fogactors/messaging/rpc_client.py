@@ -14,7 +14,6 @@ from __future__ import annotations
 import math
 from contextlib import AsyncExitStack, suppress
 from dataclasses import KW_ONLY, dataclass
-from datetime import UTC, datetime
 from typing import Any, Final, TypeVar, cast, overload
 
 import anyio
@@ -23,6 +22,7 @@ from msgspec import Raw
 from fogactors.bus.base import CONNECT_TIMEOUT_S, Delivery, Message
 from fogactors.bus.replies import ReplyQueue
 from fogactors.calls import BAD_VALUE, from_json, reason, to_json
+from fogactors.clock import utc_now
 from fogactors.core.owner import OwnedTaskGroup
 from fogactors.core.timers import TIMED_OUT, Waiter
 from fogactors.errors import (
@@ -171,7 +171,7 @@ class RPCClient(Connected):
             id=self.replies.new_id(),
             service=service,
             args=args,
-            created=datetime.now(UTC),
+            created=utc_now(),
             timeout_s=timeout,
             reply_to="",
             correlation_id=correlation_id(),
@@ -190,7 +190,7 @@ class RPCClient(Connected):
             await self._prepare(service, deadline)
         id = request.id  # noqa: A001
         left = max(deadline - clock(), 0.001)
-        request.reply_to, request.created, request.timeout_s = replies.key, datetime.now(UTC), left
+        request.reply_to, request.created, request.timeout_s = replies.key, utc_now(), left
         message = Message(encode(request), type="rpc_request", correlation_id=id, reply_to=replies.key, expiration=left)
         waiter = session.actors.new_waiter()
         bucket = timers.expire_at(deadline, waiter)

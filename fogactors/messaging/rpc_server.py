@@ -25,7 +25,6 @@ import re
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final, Literal, TypeVar
 
@@ -36,6 +35,7 @@ from msgspec.structs import replace
 from fogactors.bus.base import CONNECT_TIMEOUT_S, Delivery, Message
 from fogactors.bus.consuming import CLOSE_S
 from fogactors.calls import BAD_VALUE, Arguments, Decoder, Function, brief, error_info, reason
+from fogactors.clock import utc_now
 from fogactors.core import ChildSpec
 from fogactors.core.signals import stop_signal
 from fogactors.core.timers import TIMED_OUT
@@ -464,7 +464,7 @@ class _ServerActor(ConcurrentConsumer):
         request = RpcRequest(
             id=delivery.correlation_id or "",
             service=self._server.service,
-            created=datetime.now(UTC),
+            created=utc_now(),
             timeout_s=MIN_REPLY_S,
             reply_to=delivery.reply_to or "",
         )
@@ -510,7 +510,7 @@ class _ServerActor(ConcurrentConsumer):
 
     def _event_fields(self, request: RpcRequest) -> dict[str, Any]:
         return {
-            "at": datetime.now(UTC),
+            "at": utc_now(),
             "path": self.ctx.path,
             "service": self._server.service,
             "request_id": request.id,

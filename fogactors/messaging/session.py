@@ -14,7 +14,6 @@ such as a consumer whose queue was deleted, does not affect the others.
 
 from __future__ import annotations
 
-import random
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from contextvars import Context, copy_context
@@ -39,6 +38,7 @@ from fogactors.core import (
     StartChild,
     SupervisorSpec,
 )
+from fogactors.entropy import new_rng
 from fogactors.errors import (
     AccessRefused,
     ActorDead,
@@ -374,7 +374,7 @@ def _first_cause(error: BaseException) -> BaseException:
 
 
 async def _connect(bus: Bus, timeout: float) -> None:
-    rng, attempt, deadline = random.Random(), 0, anyio.current_time() + timeout  # noqa: S311 - jitter
+    rng, attempt, deadline = new_rng(), 0, anyio.current_time() + timeout
     while True:
         try:
             await bus.open(timeout=max(0.1, min(ATTEMPT_TIMEOUT_S, deadline - anyio.current_time())))

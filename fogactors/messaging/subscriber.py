@@ -19,7 +19,6 @@ the connection closes. Its retries wait in this process, and events that fail pe
 from __future__ import annotations
 
 import math
-import secrets
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
@@ -33,8 +32,10 @@ from msgspec.structs import replace
 from fogactors.bus.base import Bus, Delivery, Message
 from fogactors.bus.consuming import CLOSE_S, retry_publish
 from fogactors.calls import BAD_VALUE, Function, brief, error_info, is_json, reason
+from fogactors.clock import utc_now
 from fogactors.core import ChildSpec
 from fogactors.core.timers import TIMED_OUT
+from fogactors.entropy import random_hex
 from fogactors.errors import BusError, TimeLimitExceeded, WireError
 from fogactors.latency import RoundTrip
 from fogactors.messages import DeadLetter, ErrorInfo, EventMessage, Reason
@@ -47,7 +48,7 @@ from fogactors.tasks.deadletter import publish_dead_letter, unhandled, unreadabl
 from fogactors.tasks.interception import Interceptor, intercept, reason_of, report_unreadable
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, next_delay, retry_traceback, step_for
 from fogactors.tasks.threads import ThreadLimiter, ThreadSlot
-from fogactors.tasks.times import longest_s, utc_now
+from fogactors.tasks.times import longest_s
 from fogactors.tasks.tracing import join
 from fogactors.tasks.unknown import next_delay_s, unmatched
 from fogactors.timings import DEFAULT_TIMINGS
@@ -108,7 +109,7 @@ class Deduplicator:
         self._store = store if window_s > 0 else None
         self._clock = clock
         self._max_ids = max_ids
-        self._me = secrets.token_hex(8)
+        self._me = random_hex(8)
         self._until: OrderedDict[str, float] = OrderedDict()
         self._holder: dict[str, str] = {}
         round_trip = store.round_trip if store else RoundTrip()
@@ -291,7 +292,7 @@ class Subscriber(ConcurrentConsumer):
             await self.bus.declare(Topology(queues=(Queue(spec.queue),), bindings=(binding,)))
         elif not spec.queue:
             # Limit the queue length, so that a slow subscriber cannot exhaust the broker's memory.
-            name, limit = f"{LIVE_PREFIX}{secrets.token_hex(8)}", self._options.max_length
+            name, limit = f"{LIVE_PREFIX}{random_hex(8)}", self._options.max_length
             self._queue = await self.bus.open_exclusive(name, ((exchange, spec.pattern),), max_length=limit)
         await self.consume(self._queue, self.put, spec.prefetch)
 

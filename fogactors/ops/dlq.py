@@ -15,7 +15,6 @@ A flow step is not republished directly. Instead, the replay resumes the flow, w
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
@@ -30,6 +29,7 @@ from msgspec.structs import replace
 from fogactors.bus.base import PUBLISH_TIMEOUT_S, Bus, Consumer, Delivery, Message
 from fogactors.calls import BAD_VALUE, brief, from_json, is_json, reason
 from fogactors.core import Backoff
+from fogactors.entropy import new_rng
 from fogactors.errors import (
     AccessRefused,
     BusError,
@@ -677,7 +677,7 @@ class Operator:
                     ) from error
                 if not tries:
                     self._report(f"the queue for {where!r} is full; waiting up to {self._full_wait_s:g} s")
-                await self._wait(self._backoff.delay(tries, random.Random()))  # noqa: S311 - jitter
+                await self._wait(self._backoff.delay(tries, new_rng()))
                 tries += 1
             else:
                 self._full.discard(where)

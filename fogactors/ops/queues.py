@@ -21,6 +21,7 @@ from fogactors.bus.base import Bus, Message
 from fogactors.bus.embedded import MemoryBroker, QueueDepth
 from fogactors.bus.management import Management
 from fogactors.calls import BAD_VALUE
+from fogactors.clock import utc_now
 from fogactors.config.settings import Settings
 from fogactors.config.topology import topology_of
 from fogactors.errors import AccessRefused, BusUnavailable, NoSuchService, QueueMissing, StoreError
@@ -33,7 +34,6 @@ from fogactors.ops.topology import open_management
 from fogactors.runtime.connect import Clients, routes_of
 from fogactors.store import PAUSED_QUEUES, Store, placements_key
 from fogactors.tasks.commands import CommandClient
-from fogactors.tasks.times import utc_now
 from fogactors.wire.access import control_queue
 from fogactors.wire.topology import DLQ, DLQ_STREAM, RPC_PREFIX, delayed_s, due_queue, fog_topology, is_delay_queue
 from fogactors.wire.work import actor_service, work_delay_queue, work_queue

@@ -9,13 +9,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Any, Final
 
 import anyio
 from msgspec import Struct, field
 
 from fogactors.bus import Bus
+from fogactors.clock import utc_now
 from fogactors.config.settings import Settings
 from fogactors.errors import AccessRefused, BusError, BusUnavailable, ConfigError, StoreError, StoreUnavailable
 from fogactors.messages import Heartbeat, NodeState, StoreMemory
@@ -161,7 +162,7 @@ async def read_status(
         )
     settings = replace(settings, bus=replace(settings.bus, boot_wait_s=min(CONNECT_S, settings.bus.boot_wait_s)))
     status = SystemStatus(
-        at=datetime.now(UTC),
+        at=utc_now(),
         tiers=tuple(tier.name for tier in settings.tiers),
         broker=BrokerStatus(address=_address(settings.bus.url)),
         store=StoreStatus(address=_address(settings.store.url)),

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from secrets import token_hex
 from typing import Final
 
 from fogactors.core import SupervisorSpec
+from fogactors.entropy import random_hex
 from fogactors.roles import heartbeat, tier_executor
 from fogactors.roles.base import RoleContext, control_tree
 from fogactors.roles.dlq import reaper as dlq_reaper
@@ -81,7 +81,7 @@ def up_tree(
     services = (context.service, *added_later) if context.service and "tier-executor" in names else added_later
     process = _process(names, running, context.service)
     # A process ID would not be unique, because processes in different containers on a node can have the same ID.
-    instance = token_hex(4) if executors or context.service else ""
+    instance = random_hex(4) if executors or context.service else ""
     context = replace(context, executors=executors, services=services, process=process, instance=instance)
     children = (
         *reporter.trees(context, names, tiers if executors else ()),

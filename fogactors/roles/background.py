@@ -7,13 +7,13 @@ count toward other restart limits, and a slow start or stop does not delay other
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final
 
 import anyio
 
+from fogactors.clock import monotonic
 from fogactors.core import (
     Actor,
     ActorSystem,
@@ -78,11 +78,11 @@ class FailingJobs:
     def on_paused(self, event: object) -> None:
         if isinstance(event, SupervisorPaused) and event.path.startswith(_PREFIX) and event.pauses > 1:
             name = event.path.removeprefix(_PREFIX).partition("/")[0]
-            self._until = self._until | {name: time.monotonic() + event.delay_s + _ALWAYS_PAUSE.period_s}
+            self._until = self._until | {name: monotonic() + event.delay_s + _ALWAYS_PAUSE.period_s}
 
     def names(self) -> tuple[str, ...]:
         """Return the names of the failing jobs. This method is thread-safe."""
-        return tuple(name for name, until in self._until.items() if time.monotonic() < until)
+        return tuple(name for name, until in self._until.items() if monotonic() < until)
 
 
 def tree(name: str, job: ChildSpec | SupervisorSpec, backoff: Backoff) -> SupervisorSpec:

@@ -11,6 +11,7 @@ from typing import Any
 
 from fogactors.bus.base import Bus
 from fogactors.bus.link import RECONNECT, LinkState, link_spec
+from fogactors.clock import utc_now
 from fogactors.cluster.config import ClusterConfig
 from fogactors.core import Backoff, ChildSpec, Intensity, StopRequested, SupervisorSpec
 from fogactors.errors import AccessRefused, QueueMissing, TopologyMismatch
@@ -27,7 +28,6 @@ from fogactors.tasks.history import HistoryConfig
 from fogactors.tasks.process.pool import IdleLimit, ProcessPool
 from fogactors.tasks.task import Registry
 from fogactors.tasks.tiers import Tiers
-from fogactors.tasks.times import utc_now
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 
 

@@ -9,7 +9,6 @@ The same code works with RabbitMQ and Redis, `fogactors up`, and the servers tha
 from __future__ import annotations
 
 import math
-import random
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
@@ -27,6 +26,7 @@ from fogactors.config.settings import Settings
 from fogactors.config.topology import topology_of
 from fogactors.core import Backoff
 from fogactors.core.scopes import move_on_when
+from fogactors.entropy import new_rng
 from fogactors.errors import (
     AccessRefused,
     BrokerUnsupported,
@@ -245,7 +245,7 @@ async def _poll_servers(clients: Clients, required: Topology, runs_scripts: bool
             if anyio.current_time() >= started + settings.bus.setup_wait_s:
                 raise
         await close_bus(clients.bus)
-        await anyio.sleep(_BOOT_BACKOFF.delay(attempt, random.Random()))  # noqa: S311 - jitter
+        await anyio.sleep(_BOOT_BACKOFF.delay(attempt, new_rng()))
 
 
 async def wait_for_store(settings: Settings, store: Store, *, runs_scripts: bool) -> None:
@@ -265,7 +265,7 @@ async def wait_for_store(settings: Settings, store: Store, *, runs_scripts: bool
             deadline = min(deadline, anyio.current_time() + settings.bus.setup_wait_s)
             if anyio.current_time() >= deadline:
                 raise
-        await anyio.sleep(_BOOT_BACKOFF.delay(attempt, random.Random()))  # noqa: S311 - jitter
+        await anyio.sleep(_BOOT_BACKOFF.delay(attempt, new_rng()))
 
 
 class _TopologyIncomplete(TopologyMismatch):

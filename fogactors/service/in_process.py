@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections import Counter
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
 from fogactors.bus.embedded.registry import embedded_broker
+from fogactors.clock import monotonic
 from fogactors.errors import ConfigError
 from fogactors.messages import TaskMessage
 from fogactors.messaging.event import group_queue
@@ -47,14 +47,14 @@ class Fallback:
 
         The check is skipped for calls that are made from a running task.
         """
-        if time.monotonic() < self._next_check or causation_id() is not None:
+        if monotonic() < self._next_check or causation_id() is not None:
             return
         if find(self._service, self._origin):
             raise ConfigError(
                 f"`fogactors up` has been started for service {self._service}, but this process still uses an "
                 "in-memory broker; restart this process to connect to `fogactors up`"
             )
-        self._next_check = time.monotonic() + RECHECK_S
+        self._next_check = monotonic() + RECHECK_S
 
 
 async def report_unfinished(clients: Clients, service: str, subscriptions: Iterable[tuple[str, str]]) -> None:

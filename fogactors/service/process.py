@@ -6,15 +6,15 @@
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections.abc import Iterable
-from datetime import UTC, datetime
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from msgspec import Raw
 
 from fogactors.calls import BAD_VALUE, from_json, reason, to_json
+from fogactors.clock import utc_now
+from fogactors.entropy import random_hex
 from fogactors.errors import ConfigError, PartiallySubmitted, TaskDefinitionError, WireError
 from fogactors.messages import ActorMessage, ActorReply, EventMessage, TaskMessage
 from fogactors.tasks.client.handle import Handle
@@ -113,9 +113,9 @@ class ProcessLink:
         except BAD_VALUE as error:
             raise WireError(f"event {event_type}: {reason(error)}") from error
         message = EventMessage(
-            event_id=secrets.token_hex(16),
+            event_id=random_hex(16),
             event_type=event_type,
-            timestamp=datetime.now(UTC),
+            timestamp=utc_now(),
             source=source,
             data=Raw(b"{}" if data is None else encoded),
             correlation_id=correlation_id(),
@@ -149,7 +149,7 @@ class ProcessLink:
         rejected: list[Exception] = []
         try:
             for call, (id_, queue) in zip(calls, reserved, strict=True):
-                message = TaskMessage(id=id_, name=call.name, args=Raw(call.args), created=datetime.now(UTC))
+                message = TaskMessage(id=id_, name=call.name, args=Raw(call.args), created=utc_now())
                 message.correlation_id, message.traceparent = correlation_id(), traceparent()
                 hooks = Sending(message, queue)
                 try:

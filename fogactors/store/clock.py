@@ -6,12 +6,11 @@ another must not depend on either machine's clock.
 
 from __future__ import annotations
 
-import sys
-import time
-from collections.abc import Callable
 from datetime import UTC, datetime
-from functools import cache, partial
+from functools import cache
 from typing import Final
+
+from fogactors.clock import boot_time, unix_time, utc_now
 
 SKEW_WARNING_S: Final = 5.0
 """The clock skew in seconds at which a warning is shown.
@@ -23,10 +22,6 @@ SLOW_REPLY_S: Final = 1.0
 
 A measurement can be off by half its round-trip time, so a slower one never replaces an earlier measurement.
 """
-
-_steady: Callable[[], float] = time.monotonic
-if sys.platform == "linux":  # On Linux, `monotonic` stops while the machine is suspended.
-    _steady = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
 
 
 class Clock:
@@ -48,8 +43,8 @@ class Clock:
         """Return the current time in UTC. This is about as fast as `datetime.now(UTC)`."""
         offset = self._offset
         if offset is None:
-            return datetime.now(UTC)
-        return datetime.fromtimestamp(_steady() + offset, UTC)
+            return utc_now()
+        return datetime.fromtimestamp(boot_time() + offset, UTC)
 
     @property
     def is_shared(self) -> bool:
@@ -62,12 +57,12 @@ class Clock:
 
         The value is positive if this machine is ahead, negative if it is behind, and 0 if the offset is unknown.
         """
-        return 0.0 if self._offset is None else time.time() - _steady() - self._offset
+        return 0.0 if self._offset is None else unix_time() - boot_time() - self._offset
 
     @staticmethod
     def steady() -> float:
         """Return the monotonic time in seconds. Call this just before requesting the time from the store."""
-        return _steady()
+        return boot_time()
 
     def measured(self, store_s: float, asked: float) -> None:
         """Update the offset from a measurement. This method is thread-safe.
@@ -76,7 +71,7 @@ class Clock:
             store_s: The time that the store returned, as a Unix time in seconds.
             asked: The value of `steady` just before the request was sent.
         """
-        now = _steady()
+        now = boot_time()
         if self._offset is None or now - asked <= SLOW_REPLY_S:
             self._offset = store_s - (asked + now) / 2
 

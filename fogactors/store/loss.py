@@ -29,12 +29,12 @@ from __future__ import annotations
 
 import logging
 import re
-import secrets
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, Literal
 
 from msgspec import Struct
 
+from fogactors.entropy import random_hex
 from fogactors.errors import StoreRejected
 from fogactors.store.flows import FLOW
 from fogactors.store.results import CANCELLED, RESULT_PREFIX
@@ -220,7 +220,7 @@ class LossDetector(Operations):
     def __init__(self, transport: Transport) -> None:
         super().__init__(transport)
         self.latest: DataLoss | None = None
-        self._client = secrets.token_hex(8)
+        self._client = random_hex(8)
         self._last = 0
         self._has_warned = False
 

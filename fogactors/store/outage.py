@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import math
 import threading
-import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from functools import cache
@@ -16,6 +15,7 @@ from typing import ClassVar, Final
 
 from msgspec import Struct
 
+from fogactors.clock import monotonic
 from fogactors.errors import StoreError, StoreUnreachable
 
 SILENCE_S: Final = 0.9
@@ -78,7 +78,7 @@ class OutageMonitor:
     @staticmethod
     def explains_failure() -> bool:
         """Return whether a request has just failed because of an outage that has already been reported."""
-        return time.monotonic() - OutageMonitor._failed_at < EXPLAINS_S
+        return monotonic() - OutageMonitor._failed_at < EXPLAINS_S
 
     @contextmanager
     def watch(self, operation: str, *, can_end: bool = True) -> Generator[None]:
@@ -86,7 +86,7 @@ class OutageMonitor:
 
         If `can_end` is false, a reply to the request does not end an outage.
         """
-        started = time.monotonic()
+        started = monotonic()
         try:
             yield
         except StoreError as error:
@@ -94,7 +94,7 @@ class OutageMonitor:
                 self._record(started, error)
             raise
         except asyncio.CancelledError:
-            if (waited_s := time.monotonic() - started) >= SILENCE_S:
+            if (waited_s := monotonic() - started) >= SILENCE_S:
                 self._record(started, StoreUnreachable(f"{operation}: the store did not reply within {waited_s:.1f} s"))
             raise
         if can_end:
@@ -104,7 +104,7 @@ class OutageMonitor:
         if (report := OutageMonitor.report) is None:
             return
         with self._lock:
-            now, is_down = time.monotonic(), isinstance(error, StoreUnreachable)
+            now, is_down = monotonic(), isinstance(error, StoreUnreachable)
             # Ignore requests that started before the last state change, because their outcomes are out of date.
             if is_down != (self.error is not None) and started >= self._changed_at:
                 if not self.is_muted:

@@ -12,11 +12,9 @@ for a fixed time or until it has received enough.
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
 from typing import Any, Final
 
 import anyio
@@ -27,7 +25,9 @@ from fogactors.bus.base import Bus, Delivery, Message
 from fogactors.bus.consuming import ConsumerActor
 from fogactors.bus.replies import ReplyQueue
 from fogactors.calls import brief, error_info
+from fogactors.clock import utc_now
 from fogactors.core import ChildSpec
+from fogactors.entropy import random_hex
 from fogactors.errors import AccessRefused, ActorError, BusError, BusUnavailable, WireError
 from fogactors.messages import Command, Control, ControlReply
 from fogactors.wire.access import control_queue
@@ -70,7 +70,7 @@ class _PendingCommand:
 
 async def broadcast(bus: Bus, command: Command, *, task_id: str | None = None, queue: str | None = None) -> None:
     """Send a command without asking for replies. Raises `BusError` if it cannot be published."""
-    control = Control(id=secrets.token_hex(8), command=command, at=datetime.now(UTC), task_id=task_id, queue=queue)
+    control = Control(id=random_hex(8), command=command, at=utc_now(), task_id=task_id, queue=queue)
     message = Message(encode(control), type="control", persistent=False)
     await bus.publish(command_exchange(command), "", message, mandatory=False, timeout=BUS_TIMEOUT_S)
 
@@ -116,7 +116,7 @@ class CommandClient:
         control = Control(
             id=id_,
             command=command,
-            at=datetime.now(UTC),
+            at=utc_now(),
             node=node,
             role=role,
             task_id=task_id,
@@ -187,7 +187,7 @@ class ControlActor(ConsumerActor):
 
     async def _subscribe(self) -> None:
         # Use a new name each time, because the broker may keep the old queue for a while after a lost connection.
-        name = control_queue(self.bus.user, self._node, self._role, secrets.token_hex(4))
+        name = control_queue(self.bus.user, self._node, self._role, random_hex(4))
         exchanges = dict.fromkeys(command_exchange(command) for command in self._handlers)
         queue = await self.bus.open_exclusive(name, tuple((exchange, "") for exchange in exchanges))
         # If the mailbox is full, the command is dropped without a reply.
@@ -214,9 +214,7 @@ class ControlActor(ConsumerActor):
         handler = self._handlers.get(control.command)
         if handler is None or delivery.exchange != command_exchange(control.command) or not self._is_addressed(control):
             return
-        reply = ControlReply(
-            id=control.id, command=control.command, node=self._node, role=self._role, at=datetime.now(UTC)
-        )
+        reply = ControlReply(id=control.id, command=control.command, node=self._node, role=self._role, at=utc_now())
         try:
             reply.data = Raw(msgspec.json.encode(await handler(self, control)))
         except ActorError as error:

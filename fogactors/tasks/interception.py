@@ -13,12 +13,12 @@ import threading
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import AsyncExitStack, ExitStack, contextmanager, nullcontext, suppress
 from contextvars import ContextVar, copy_context
-from datetime import UTC, datetime
 from functools import partial
 from types import FrameType, TracebackType
 from typing import Any, Final, Literal
 
 from fogactors import errors
+from fogactors.clock import utc_now
 from fogactors.messages import ActorMessage, DeadLetter, ErrorInfo, EventMessage, Reason, RpcRequest, TaskMessage
 from fogactors.tasks.middleware import Execution, Failure, Middleware, Outgoing, installed
 from fogactors.tasks.retry import RetryPolicy, Skip, unwrap_step_outage
@@ -209,7 +209,7 @@ def intercept(
         fields |= {"attempt": message.attempt, "max_attempts": max(1, message.max_attempts)}
     elif isinstance(message, EventMessage):
         fields |= {"attempt": message.attempt, "max_attempts": policy.attempts}
-    started = datetime.now(UTC) if is_started else None
+    started = utc_now() if is_started else None
     return Interceptor(Execution(**_describe(message), queue=queue, started=started, _policy=policy, **fields))
 
 

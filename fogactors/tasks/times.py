@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
 from typing import Final
 
 from fogactors.errors import TaskDefinitionError
@@ -26,11 +25,6 @@ UNKNOWN_FOR_S: Final = 3600.0
 
 The wait gives a rolling deploy time to finish.
 """
-
-
-def utc_now() -> datetime:
-    """Return the current time in UTC, according to this machine's clock."""
-    return datetime.now(UTC)
 
 
 def longest_s(consumer_timeout_s: float = CONSUMER_TIMEOUT_S) -> float:

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 
 from fogactors.bus.embedded import Faults
 from fogactors.deprecated import deprecated_names
-from fogactors.testing.clock import FakeClock, SkewedClock, run_virtual
+from fogactors.testing.clock import FakeClock, SkewedClock, VirtualClock, VirtualLoop, run_virtual
 from fogactors.testing.dlq import DeadLetters
 from fogactors.testing.kit import Fog, eventually, fog
 from fogactors.testing.recorder import EventRecorder
@@ -45,6 +45,8 @@ __all__ = [
     # Controllable clocks
     "FakeClock",
     "SkewedClock",
+    "VirtualClock",
+    "VirtualLoop",
     "run_virtual",
 ]
 

@@ -1,26 +1,115 @@
 """Clocks that a test controls.
 
-- `run_virtual` runs actors on trio's `MockClock`, which jumps to the next deadline whenever all tasks are blocked. An
-  hour of restarts takes milliseconds, and a deadlock fails immediately. It requires trio (`pip install trio`), because
-  asyncio cannot detect that all tasks are blocked. Code that depends on asyncio must be tested in real time.
+- `run_virtual` runs an async function on a `VirtualLoop`, whose clock jumps to the next timer whenever all tasks are
+  blocked. An hour of retries takes milliseconds, and a deadlock fails immediately.
 - `FakeClock` changes only when the test advances it. Use it for code that takes a clock as a parameter.
-- `SkewedClock` runs in real time, but the test can also advance it.
+- `SkewedClock` follows this machine's clock, but the test can also advance it.
 """
 
 from __future__ import annotations
 
-import time
+import asyncio
+import selectors
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime, timedelta
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import anyio
 
+from fogactors.clock import monotonic, time_source, unix_time, utc_now
+
 T = TypeVar("T")
+
+FREE_ITERATIONS: Final = 1000
+"""The number of consecutive event loop iterations that take no virtual time."""
+ITERATION_S: Final = 1e-5
+"""The virtual duration of each further iteration. Without it, a task that polls without sleeping would stop time."""
+
+
+class VirtualClock:
+    """The clock of a `VirtualLoop`.
+
+    Args:
+        start: The initial date and time. Defaults to the current time.
+
+    Attributes:
+        elapsed_s: The virtual time in seconds since the start.
+    """
+
+    def __init__(self, start: datetime | None = None) -> None:
+        self.elapsed_s = 0.0
+        self._start = unix_time() if start is None else start.timestamp()
+
+    def monotonic(self) -> float:
+        """Return the virtual time in seconds since the start."""
+        return self.elapsed_s
+
+    def unix_time(self) -> float:
+        """Return the virtual time in seconds since the epoch."""
+        return self._start + self.elapsed_s
+
+
+class VirtualLoop(asyncio.SelectorEventLoop):
+    """An event loop that skips to its next timer whenever all tasks are blocked, like trio's `MockClock`.
+
+    While the loop runs, its clock also controls fogactors: delays, deadlines, leases, schedules and timestamps. It does
+    not affect the `time` and `datetime` modules. The loop does not wait for threads, child processes or servers, so
+    their timeouts would expire immediately.
+
+    Args:
+        clock: The clock to use. By default, the loop has a separate clock that starts at the current date and time.
+    """
+
+    def __init__(self, clock: VirtualClock | None = None) -> None:
+        self.clock = clock or VirtualClock()
+        self._busy_iterations = 0
+        super().__init__(_Selector(self._pass_time))
+
+    def time(self) -> float:
+        """Return the virtual time in seconds."""
+        return self.clock.elapsed_s
+
+    def run_forever(self) -> None:
+        """Run until `stop` is called. `run_until_complete` also uses this method."""
+        with time_source(self.clock):
+            super().run_forever()
+
+    def idle(self, timeout_s: float | None) -> None:
+        """Advance the clock to the next timer, which is due in `timeout_s` seconds. Subclasses may override this.
+
+        Raises:
+            RuntimeError: There is no timer, so the tasks are deadlocked.
+        """
+        if timeout_s is None:
+            raise RuntimeError("deadlock: all tasks are blocked, and none has a timeout")
+        self.clock.elapsed_s += timeout_s
+
+    def _pass_time(self, timeout_s: float | None) -> None:
+        if timeout_s == 0:
+            self._busy_iterations += 1
+            if self._busy_iterations > FREE_ITERATIONS:
+                self.clock.elapsed_s += ITERATION_S
+        else:
+            self._busy_iterations = 0
+            self.idle(timeout_s)
+
+
+class _Selector(selectors.DefaultSelector):
+    """A selector that calls `pass_time` instead of blocking."""
+
+    def __init__(self, pass_time: Callable[[float | None], None]) -> None:
+        super().__init__()
+        self._pass_time = pass_time
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        events = [] if timeout == 0 else super().select(0)  # Signals still arrive through the loop's socket.
+        if not events:
+            self._pass_time(timeout)
+        return events
 
 
 def run_virtual(main: Callable[..., Awaitable[T]], *args: Any, within_s: float = 30 * 86_400.0) -> T:
-    """Run an async function in virtual time.
+    """Run an async function on a `VirtualLoop`.
 
     For example::
 
@@ -32,7 +121,7 @@ def run_virtual(main: Callable[..., Awaitable[T]], *args: Any, within_s: float =
         run_virtual(scenario)
 
     Args:
-        main: The async function to run.
+        main: The async function to run. It must not wait for threads, child processes or servers.
         args: Its positional arguments.
         within_s: The timeout in virtual seconds. Defaults to 30 days. If the function deadlocks, the timeout expires
             immediately.
@@ -42,18 +131,14 @@ def run_virtual(main: Callable[..., Awaitable[T]], *args: Any, within_s: float =
 
     Raises:
         TimeoutError: The function ran for longer than `within_s`.
-        RuntimeError: trio is not installed.
     """
-    try:
-        from trio.testing import MockClock
-    except ImportError as error:
-        raise RuntimeError("virtual time requires trio; install it with: pip install trio") from error
 
     async def bounded() -> T:
         with anyio.fail_after(within_s):
             return await main(*args)
 
-    return anyio.run(bounded, backend="trio", backend_options={"clock": MockClock(autojump_threshold=0)})
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        return runner.run(bounded())
 
 
 class FakeClock:
@@ -94,7 +179,7 @@ class FakeClock:
 
 
 class SkewedClock:
-    """A clock that runs in real time and that the test can also advance.
+    """A clock that follows this machine's clock, and that the test can also advance.
 
     `now` and `monotonic` always advance together. Advancing the clock does not wake sleeping tasks; call
     `MemoryBroker.clock_moved` to notify a broker.
@@ -108,12 +193,12 @@ class SkewedClock:
 
     def __init__(self, start: datetime | None = None) -> None:
         self.skew_s = 0.0
-        self._start = time.monotonic()
-        self._start_of_day = datetime.now(UTC) if start is None else start.astimezone(UTC)
+        self._start = monotonic()
+        self._start_of_day = utc_now() if start is None else start.astimezone(UTC)
 
     def monotonic(self) -> float:
         """Return the monotonic time in seconds."""
-        return time.monotonic() + self.skew_s
+        return monotonic() + self.skew_s
 
     def now(self) -> datetime:
         """Return the clock's date and time in UTC."""

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import math
-import time
 from collections.abc import Callable
 from typing import Any, Literal
 
+from fogactors.clock import monotonic
 from fogactors.messages import TaskResult
 from fogactors.store import Keyspace, actors, limits
 from fogactors.store.embedded.protocol import to_bytes
@@ -47,7 +47,7 @@ class KitKeyspace(Keyspace):
 
     def __init__(
         self,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = monotonic,
         *,
         skipped_s: Callable[[], float] = lambda: 0.0,
         skip: Callable[[float], bool] = lambda _: False,

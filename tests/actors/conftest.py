@@ -14,6 +14,7 @@ import pytest
 from fogactors import Service
 from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.cli.listen import Endpoint, listening
+from fogactors.clock import utc_now
 from fogactors.config.settings import Settings, load, with_urls
 from fogactors.core import Events
 from fogactors.journal import Journal
@@ -26,7 +27,6 @@ from fogactors.store import Store
 from fogactors.store.connect import close_store, create_store, embedded_store
 from fogactors.tasks.deadletter import from_delivery, replay_of
 from fogactors.tasks.resources import opened
-from fogactors.tasks.times import utc_now
 from fogactors.testing import EventRecorder
 from fogactors.wire.topology import DLQ
 from tests.integration.conftest import services, shared_services

@@ -7,8 +7,6 @@ from dataclasses import dataclass, field
 from uuid import uuid4
 
 import anyio
-import trio
-from trio.testing import MockClock
 
 from fogactors.bus import Bus, Delivery, MemoryBroker, MemoryBus, Message
 from fogactors.wire import Binding, Exchange, Policy, Queue, Topology
@@ -113,8 +111,3 @@ async def client(topology: Topology, **options):
         bus = MemoryBus(broker)
         await bus.open()
         yield broker, bus
-
-
-def virtually(main) -> None:
-    """Run on trio with a clock that jumps to the next deadline whenever all tasks are blocked."""
-    trio.run(main, clock=MockClock(autojump_threshold=0))

@@ -1,4 +1,4 @@
-"""Run async tests on trio in virtual time.
+"""Run async tests in virtual time.
 
 Tests marked `every_loop` also run on asyncio and uvloop, in real time. A test that hangs fails after `LIMIT_S`. If it
 is shielded from cancellation, the test run is aborted and the stacks of all threads are printed.
@@ -29,7 +29,7 @@ LOOPS = {"virtual": run_virtual, "asyncio": on_asyncio, "uvloop": functools.part
 
 
 def pytest_configure(config):
-    config.addinivalue_line("markers", "every_loop: run on trio in virtual time, on asyncio and on uvloop")
+    config.addinivalue_line("markers", "every_loop: run in virtual time, and in real time on asyncio and on uvloop")
     config.addinivalue_line("markers", "asyncio_loops: run on asyncio and on uvloop, in real time")
 
 

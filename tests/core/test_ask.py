@@ -10,7 +10,7 @@ from tests.support.errors import Mentions, raises
 
 
 async def turns():
-    """Run all other tasks until they block. trio does not run ready tasks in a fixed order."""
+    """Run all other tasks until they block."""
     for _ in range(4):
         await anyio.lowlevel.checkpoint()
 

@@ -1,7 +1,5 @@
 """Tests for event delivery to subscribers that may fail, and for the actor test kit."""
 
-import sys
-
 import anyio
 import pytest
 
@@ -167,12 +165,6 @@ def test_run_virtual_returns_result_without_waiting():
 def test_run_virtual_fails_immediately_on_deadlock():
     with pytest.raises(TimeoutError):
         run_virtual(anyio.sleep_forever, within_s=60)
-
-
-def test_missing_trio_error_suggests_fix(monkeypatch):
-    monkeypatch.setitem(sys.modules, "trio.testing", None)
-    with raises(RuntimeError, "pip install trio"):
-        run_virtual(anyio.sleep_forever)
 
 
 def test_fake_clock_can_be_advanced():

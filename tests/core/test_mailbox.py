@@ -13,7 +13,7 @@ from tests.support.errors import raises
 
 
 async def turns():
-    """Run all other tasks until they block. trio does not run ready tasks in a fixed order."""
+    """Run all other tasks until they block."""
     for _ in range(4):
         await anyio.lowlevel.checkpoint()
 
@@ -66,14 +66,13 @@ async def test_ask_queues_after_blocked_senders(tree):
 
     async with tree, anyio.create_task_group() as group:
         await tree.grow(ChildSpec(id="a", factory=Provoking, mailbox=1))
-        for _ in range(20):  # trio runs ready tasks in random order.
-            go = anyio.Event()
-            for message in ("wait", "first", "second", "third"):
-                group.start_soon(tree["a"].tell, message)
-                await turns()
-            go.set()
-            await anyio.sleep(0.1)
-    assert read == ["wait", "first", "second", "third", "question"] * 20
+        go = anyio.Event()
+        for message in ("wait", "first", "second", "third"):
+            group.start_soon(tree["a"].tell, message)
+            await turns()
+        go.set()
+        await anyio.sleep(0.1)
+    assert read == ["wait", "first", "second", "third", "question"]
 
 
 @pytest.mark.every_loop

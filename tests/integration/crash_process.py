@@ -20,11 +20,11 @@ import msgspec
 
 from fogactors.bus import Bus
 from fogactors.bus.amqp import AmqpBus
+from fogactors.clock import utc_now
 from fogactors.core import ActorSystem, Events
 from fogactors.roles import ROLES
 from fogactors.store.connect import create_store
 from fogactors.tasks.events import TaskStarted
-from fogactors.tasks.times import utc_now
 from tests.support.crash import Call, Mortal, When, crash_at
 from tests.tasks import crash_tasks
 from tests.tasks.crash_points import EPOCH, context_of

@@ -42,7 +42,7 @@ from fogactors.messaging import (
     embedded_broker,
 )
 from fogactors.messaging.rpc_server import service_queue
-from fogactors.testing import EventRecorder
+from fogactors.testing import EventRecorder, run_virtual
 from fogactors.timings import Timings
 from fogactors.wire import Binding, Queue, Topology
 from fogactors.wire.codec import encode
@@ -52,7 +52,6 @@ from tests.panics import PanicException
 from tests.support.backend import Backend, OpenBackend, memory_backend
 from tests.support.errors import Mentions, raises
 from tests.support.polling import eventually
-from tests.tasks.crash_points import run_virtual
 
 from .support import DEADLINE_S
 
@@ -469,7 +468,7 @@ async def test_calls_with_a_short_timeout_are_delivered_once():
                 await anyio.sleep(0.04)
             assert stats.delivered - before <= 8
 
-    await anyio.to_thread.run_sync(run_virtual, scenario())
+    await anyio.to_thread.run_sync(run_virtual, scenario)
 
 
 @pytest.mark.services

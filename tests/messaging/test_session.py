@@ -23,14 +23,13 @@ from fogactors.errors import (
     SpecError,
 )
 from fogactors.messaging import EventBus, RPCClient, RPCServer, Session, TaskQueue, embedded_broker
-from fogactors.testing import EventRecorder
+from fogactors.testing import EventRecorder, run_virtual
 from fogactors.timings import Timings
 from fogactors.wire import Binding, Queue, Topology
 from fogactors.wire.topology import EVENTS
 from tests.support.backend import OpenBackend
 from tests.support.errors import raises
 from tests.support.polling import eventually
-from tests.tasks.crash_points import run_virtual
 
 from .support import DEADLINE_S, Got
 
@@ -239,7 +238,7 @@ async def test_start_that_times_out_leaves_nothing_running():
             assert starting.is_set()
             assert [each.id for each in session.actors.tree()[0].children] == ["link"]
 
-    await anyio.to_thread.run_sync(run_virtual, scenario())
+    await anyio.to_thread.run_sync(run_virtual, scenario)
 
 
 async def test_child_start_failure_raises_and_is_not_retried(open_backend: OpenBackend):

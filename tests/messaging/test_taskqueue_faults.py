@@ -21,14 +21,13 @@ from fogactors.messages import DeadLetter
 from fogactors.messaging import QueueTask, TaskQueue
 from fogactors.tasks.deadletter import from_delivery
 from fogactors.tasks.events import TaskFinished, TaskRequeued, TaskStarted
-from fogactors.testing import EventRecorder
+from fogactors.testing import EventRecorder, run_virtual
 from fogactors.timings import Timings
 from fogactors.wire import Queue
 from fogactors.wire.topology import DLQ, work_policy
 from fogactors.wire.work import work_queue
 from tests.support.backend import Backend, MemoryBackend, OpenBackend
 from tests.support.polling import eventually
-from tests.tasks.crash_points import run_virtual
 
 from .support import DEADLINE_S, Got, word
 
@@ -346,7 +345,7 @@ async def test_stop_waits_up_to_drain_timeout():
             assert len(got.all) == 1
             await queue.start()  # The worker has fully stopped, so it can restart.
 
-    await anyio.to_thread.run_sync(run_virtual, scenario())
+    await anyio.to_thread.run_sync(run_virtual, scenario)
 
 
 # -- logging

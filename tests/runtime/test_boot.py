@@ -24,9 +24,9 @@ from fogactors.errors import (
 )
 from fogactors.runtime.boot import START_RETRY_S, exit_code, report, retry_start, run
 from fogactors.runtime.connect import connect, wait_for_servers
+from fogactors.testing import run_virtual
 from fogactors.wire import Topology
 from tests.support.errors import Mentions
-from tests.tasks.crash_points import run_virtual
 
 
 def caused(error: Exception, by: Exception) -> Exception:
@@ -94,7 +94,7 @@ def test_startup_is_retried_after_broker_outage_but_not_rejected_login(cause, st
             async with retry_start(start, 1.5 * START_RETRY_S):
                 pass
 
-    run_virtual(scenario())
+    run_virtual(scenario)
     assert len(errors) == starts
 
 

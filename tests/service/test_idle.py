@@ -18,8 +18,8 @@ from fogactors.store.embedded.local import LocalTransport
 from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.tasks.schedules.rules import RunSubmitted, ScheduleChanged
 from fogactors.tasks.schedules.scheduler import SchedulerActor
+from fogactors.testing import run_virtual
 from fogactors.timings import Timings
-from tests.tasks.crash_points import run_virtual
 
 MIDNIGHT = datetime(2027, 1, 4, tzinfo=UTC)
 METERED, UNMETERED = Timings(is_metered=True), Timings()
@@ -76,7 +76,7 @@ def test_metered_worker_sends_no_store_requests_between_polls(monkeypatch):
             await anyio.sleep(300)
             assert 0 < requests.total() <= 12, requests
 
-    run_virtual(scenario())
+    run_virtual(scenario)
 
 
 def test_idle_scheduler_does_not_poll_every_second(monkeypatch):
@@ -86,7 +86,7 @@ def test_idle_scheduler_does_not_poll_every_second(monkeypatch):
             await anyio.sleep(60)
             assert 0 < requests["read the due schedules"] <= 10
 
-    run_virtual(scenario())
+    run_virtual(scenario)
 
 
 def test_idle_subscriber_does_not_query_its_queue(monkeypatch):
@@ -96,7 +96,7 @@ def test_idle_subscriber_does_not_query_its_queue(monkeypatch):
             await anyio.sleep(30)
             assert not [queue for queue in queues if queue.startswith("events.")]
 
-    run_virtual(scenario())
+    run_virtual(scenario)
 
 
 def test_metered_worker_submits_scheduled_run_on_time():
@@ -107,7 +107,7 @@ def test_metered_worker_submits_scheduled_run_on_time():
             await anyio.sleep(0.2)
             assert fog.recorder.of(RunSubmitted)
 
-    run_virtual(scenario())
+    run_virtual(scenario)
 
 
 def test_requested_run_wakes_metered_worker():
@@ -117,7 +117,7 @@ def test_requested_run_wakes_metered_worker():
             await anyio.sleep(0.1)
             assert fog.recorder.of(RunSubmitted)
 
-    run_virtual(scenario())
+    run_virtual(scenario)
 
 
 def test_scheduler_polls_if_subscription_is_denied(monkeypatch):
@@ -128,7 +128,7 @@ def test_scheduler_polls_if_subscription_is_denied(monkeypatch):
             assert fog.recorder.of(RunSubmitted)
 
     monkeypatch.setattr(LocalTransport, "listen", Mock(side_effect=StoreRejected("NOPERM")))
-    run_virtual(scenario())
+    run_virtual(scenario)
 
 
 def test_other_workers_keep_schedule_that_metered_worker_declares():
@@ -139,4 +139,4 @@ def test_other_workers_keep_schedule_that_metered_worker_declares():
             assert await schedules.ids() == ["shop/report"]
             assert len(fog.recorder.of(ScheduleChanged)) == 1
 
-    run_virtual(scenario())
+    run_virtual(scenario)

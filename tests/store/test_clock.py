@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import time
-from datetime import UTC, datetime
-from types import SimpleNamespace
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from fogactors.clock import time_source
 from fogactors.store import Clock
-from fogactors.store import clock as module
+from fogactors.testing import VirtualClock
 
 HOUR_S = 3600.0
 
@@ -24,13 +24,14 @@ def test_clock_uses_local_time_before_first_measurement():
     assert ahead_s(clock) == pytest.approx(0, abs=0.5)
 
 
-def test_local_clock_change_affects_only_skew(monkeypatch):
+def test_local_clock_change_affects_only_skew():
     clock = Clock()
-    clock.measured(time.time(), Clock.steady())
-    monkeypatch.setattr(module, "time", SimpleNamespace(time=lambda: time.time() - 50 * 365 * 24 * HOUR_S))
-    assert clock.is_shared
-    assert ahead_s(clock) == pytest.approx(0, abs=0.5)
-    assert clock.skew_s == pytest.approx(-50 * 365 * 24 * HOUR_S, abs=0.5)
+    with time_source(VirtualClock()):
+        clock.measured(time.time(), Clock.steady())
+    with time_source(VirtualClock(datetime.now(UTC) - timedelta(days=50 * 365))):
+        assert clock.is_shared
+        assert ahead_s(clock) == pytest.approx(0, abs=0.5)
+        assert clock.skew_s == pytest.approx(-50 * 365 * 24 * HOUR_S, abs=0.5)
 
 
 def test_clock_offset_assumes_store_time_was_read_halfway_through_round_trip():

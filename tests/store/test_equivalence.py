@@ -13,7 +13,6 @@ from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from operator import attrgetter
-from types import SimpleNamespace
 
 import pytest
 from hypothesis import HealthCheck, Phase, given, settings
@@ -52,7 +51,7 @@ search = settings(
 @pytest.fixture
 def mirror(server, monkeypatch):
     with closing(Mirror(server.url)) as mirror:
-        monkeypatch.setattr(keyspace, "time", SimpleNamespace(time=mirror.time))
+        monkeypatch.setattr(keyspace, "unix_time", mirror.time)
         yield mirror
 
 

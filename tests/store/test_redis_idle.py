@@ -8,10 +8,10 @@ import pytest
 from fogactors.errors import StoreUnavailable
 from fogactors.store.connect import create_store
 from fogactors.store.redis import RedisTransport
+from fogactors.testing import run_virtual
 from fogactors.timings import METERED_IDLE_S, Timings
 from tests.store.restricted import RestrictedRedis, started
 from tests.store.test_contract_schedules import stored
-from tests.tasks.crash_points import run_virtual
 
 
 def test_metered_subscription_detects_dead_connection_with_few_pings():
@@ -30,7 +30,7 @@ def test_metered_subscription_detects_dead_connection_with_few_pings():
         assert anyio.current_time() > METERED_IDLE_S
         assert 0 < pubsub.ping.call_count <= 5
 
-    run_virtual(scenario())
+    run_virtual(scenario)
 
 
 @pytest.mark.services

@@ -6,7 +6,7 @@ import anyio
 
 from fogactors.errors import StoreUnavailable
 from fogactors.store.redis import CALL_TIMEOUT_S, CONNECTIONS, RedisTransport
-from tests.tasks.crash_points import run_virtual
+from fogactors.testing import run_virtual
 
 REPLY_S = 0.4
 CAPACITY_PER_S = CONNECTIONS / REPLY_S
@@ -40,4 +40,4 @@ def test_overloaded_client_keeps_its_throughput_and_connections():
         assert server.replies >= CAPACITY_PER_S * seconds
         assert server.requests == server.replies
 
-    run_virtual(scenario())
+    run_virtual(scenario)

@@ -9,9 +9,8 @@ from __future__ import annotations
 import asyncio
 import inspect
 import random
-import selectors
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Coroutine
+from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
@@ -48,38 +47,6 @@ MOST_CRASHES = 3
 """The maximum number of crashes in a random schedule. More would make the broker dead-letter the task."""
 LATEST = 60
 """The upper bound on the call number at which a random crash occurs."""
-
-
-class VirtualLoop(asyncio.SelectorEventLoop):
-    """An event loop that runs in virtual time.
-
-    When idle, it jumps to the next timer. A wait that can never finish fails immediately. This works because
-    schedules never wait for a socket, a thread or a process.
-    """
-
-    def __init__(self) -> None:
-        self._time = 0.0
-        super().__init__(_Jumping(self))
-
-    def time(self) -> float:
-        return self._time
-
-
-class _Jumping(selectors.DefaultSelector):
-    def __init__(self, loop: VirtualLoop) -> None:
-        super().__init__()
-        self._loop = loop
-
-    def select(self, timeout: float | None = None) -> list[Any]:
-        if timeout is None:
-            raise RuntimeError("everything waits for something that will not come")
-        self._loop._time += timeout
-        return []
-
-
-def run_virtual(main: Coroutine[Any, Any, None]) -> None:
-    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-        runner.run(main)
 
 
 @dataclass(frozen=True, slots=True)

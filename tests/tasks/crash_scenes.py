@@ -22,10 +22,11 @@ from fogactors.messages import Control, TaskMessage, TaskResult
 from fogactors.store import local_store
 from fogactors.tasks.deadletter import DlqConfig, DlqPolicy
 from fogactors.tasks.task import TaskDef
+from fogactors.testing import run_virtual
 from fogactors.wire import encode
 from fogactors.wire.topology import DLQ_STREAM, DLX, RESULTS, RESULTS_PENDING, command_exchange
 from tests.tasks import crash_tasks as tasks
-from tests.tasks.crash_points import EPOCH, MOST_DELIVERIES, Schedule, World, run_virtual, topology
+from tests.tasks.crash_points import EPOCH, MOST_DELIVERIES, Schedule, World, topology
 
 DEADLINE_S = 800.0
 """The time limit for a whole schedule, in virtual seconds. It is shorter than the retention of records."""
@@ -225,7 +226,7 @@ class Play:
                         await anyio.sleep(0.5)
                 faults.extend(self._faults())
 
-        run_virtual(play())
+        run_virtual(play)
         return faults
 
     async def _act(self, world: World) -> None:

@@ -13,25 +13,24 @@ from fogactors.bus import Message
 from fogactors.core import ActorExited
 from fogactors.errors import StoreRejected
 from fogactors.messages import TaskMessage
+from fogactors.testing import run_virtual
 from fogactors.testing.kit import eventually
 from fogactors.testing.kit import fog as any_fog
 from fogactors.wire import encode
 from fogactors.wire.topology import TASKS
 from tests.support.timings import FAST
 from tests.tasks import fog_tasks
-from tests.tasks.crash_points import run_virtual
 
 
 def virtual(test):
     """Run an asynchronous test in virtual time, so that its sleeps are free and its timing is exact.
 
-    The test must not use threads, processes or sockets. The kit's clock and store still use real time, so the test
-    must not wait for a key to expire, or for a broker delay that is not skipped.
+    The test must not use threads, processes or sockets.
     """
 
     @functools.wraps(test)
     def run(*args, **kwargs):
-        run_virtual(test(*args, **kwargs))
+        run_virtual(functools.partial(test, *args, **kwargs))
 
     return run
 

@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from fogactors import Context
+from fogactors.clock import utc_now
 from fogactors.errors import StoreUnavailable
 from fogactors.store import local_store
 from fogactors.store.statuses import StatusStore, StatusUpdate
@@ -16,7 +17,6 @@ from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.executor.statuses import StatusWriter
 from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.tasks.task import Registry, task
-from fogactors.tasks.times import utc_now
 from fogactors.testing import eventually
 from fogactors.testing.kit import fog as any_fog
 from fogactors.testing.store import KitKeyspace

@@ -7,13 +7,11 @@ import queue as queues
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from functools import cached_property
 from itertools import count
 from queue import Empty
 from types import SimpleNamespace
 from typing import Any, Final, Self, TypeVar
-from uuid import uuid4
 
 from msgspec import Raw
 
@@ -23,8 +21,10 @@ from fogactors.blocking.loop import check_can_consume
 from fogactors.blocking.program import broker_url, program_name
 from fogactors.bus.base import Bus, Delivery, Message
 from fogactors.bus.consuming import ConsumerActor
+from fogactors.clock import utc_now
 from fogactors.core import ChildSpec
 from fogactors.core.signals import stopped_by_signals
+from fogactors.entropy import random_hex, random_uuid
 from fogactors.errors import ConfigError, FogError, QueueMissing, Unroutable
 from fogactors.messaging.event import check_event_type
 from fogactors.messaging.session import Session
@@ -243,9 +243,9 @@ class MessageQueueClient:
             ConfigError: The event type is invalid.
         """
         event = messages.EventMessage(
-            event_id=str(uuid4()),
+            event_id=random_uuid(),
             event_type=event_type or routing_key,
-            timestamp=datetime.now(UTC),
+            timestamp=utc_now(),
             source=self.connection_name,
             data=Raw(_to_json(event_data)),
         )
@@ -270,13 +270,13 @@ class MessageQueueClient:
             QueueFull, MessageTooLarge: The task was rejected.
         """
         task = messages.TaskMessage(
-            id=str(uuid4()),
+            id=random_uuid(),
             name=task_type or queue_name,
             args=Raw(_to_json(task_data)),
             priority=priority_of(priority),
             level=priority,
             max_attempts=TASK_RETRY.attempts,
-            created=datetime.now(UTC),
+            created=utc_now(),
         )
         check_task_type(task.name)
         with sending(task, queue_name):
@@ -339,7 +339,7 @@ class MessageQueueClient:
         if not 1 <= prefetch_count <= 65_535:
             raise ConfigError(f"prefetch_count must be from 1 to 65535, not {prefetch_count}")
         check_can_consume("consume")
-        channel, actor_id = PikaChannel(self), f"consumer-{uuid4().hex}"
+        channel, actor_id = PikaChannel(self), f"consumer-{random_hex(16)}"
         inbox: queues.SimpleQueue[Delivery] = queues.SimpleQueue()  # gevent may replace this class after the import.
 
         async def start(session: Session) -> None:

@@ -10,7 +10,6 @@ its supervisor.
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections import deque
 from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager, contextmanager, suppress
@@ -38,6 +37,7 @@ from fogactors.bus.base import (
     check_publish,
     fits_property,
 )
+from fogactors.entropy import random_hex
 from fogactors.errors import BusError, BusUnavailable, QueueMissing, Unroutable
 from fogactors.wire.definitions import policy_definition
 from fogactors.wire.topology import Topology
@@ -67,7 +67,7 @@ class AmqpBus:
         is_metered: bool = False,
         connector: Connector | None = None,
     ) -> None:
-        self.name = name or f"fogactors-{secrets.token_hex(4)}"
+        self.name = name or f"fogactors-{random_hex(4)}"
         self.stats = BusStats()
         self._connector = connector or Connector(url, self.name, heartbeat_s, is_metered=is_metered)
         self.user = self._connector.hosts.user
@@ -78,7 +78,7 @@ class AmqpBus:
         self._exclusive_queues: set[str] = set()
         self._publisher: Publisher | None = None
         self._sender: Sender | None = None
-        self._message_ids = (f"{prefix}-{number:x}" for prefix in [secrets.token_hex(8)] for number in count(1))
+        self._message_ids = (f"{prefix}-{number:x}" for prefix in [random_hex(8)] for number in count(1))
         self._opening: set[anyio.CancelScope] = set()
         self._open_lock = anyio.Lock()
         self._opened = anyio.Event()

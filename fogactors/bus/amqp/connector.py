@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import random
 from collections.abc import Callable
 from typing import Final
 
@@ -20,6 +19,7 @@ from fogactors.bus.amqp.connection import BY_CLIENT, AmqpConnection, start_timeo
 from fogactors.bus.amqp.login import connect, connect_any
 from fogactors.bus.amqp.upload import Upload
 from fogactors.bus.hosts import parse_hosts
+from fogactors.entropy import new_rng
 from fogactors.errors import BusUnavailable
 
 HEARTBEAT_S: Final = 30
@@ -103,7 +103,7 @@ class Connector:
         self._name = name
         self._heartbeat_s = METERED_HEARTBEAT_S if is_metered else heartbeat_s
         self._is_metered = is_metered
-        self._rng = random.Random()  # noqa: S311 - only shuffles the hosts
+        self._rng = new_rng()
         self._lock = anyio.Lock()
         self._pair: ConnectionPair | None = None
         self._last_host: int | None = None

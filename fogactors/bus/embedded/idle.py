@@ -1,8 +1,8 @@
 """Detect when the broker has no work except delayed messages, so that a test clock can skip ahead.
 
 The idea comes from trio's `MockClock(autojump_threshold)`, which asks the scheduler whether all tasks are waiting. An
-asyncio event loop does not expose that information, so this module checks the broker instead. The broker sees all
-pending work: unsettled deliveries, and queued messages that have a consumer.
+idle event loop may still be waiting for a task's thread or process, so this module checks the broker instead. The
+broker sees all pending work: unsettled deliveries, and queued messages that have a consumer.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Sequence
 from math import inf, isfinite
 from typing import Final, TypeVar
@@ -12,6 +11,7 @@ from msgspec import Struct
 
 from fogactors.bus.base import Death
 from fogactors.bus.embedded.channel import StoredMessage, WireMessage
+from fogactors.clock import unix_time
 from fogactors.journal import DEFAULT_PRIORITY, Journal, SavedMessage
 from fogactors.wire.topology import Binding, Exchange, Queue, QueueFamily, Topology
 
@@ -45,7 +45,7 @@ class QueueLog:
 
     def __init__(self, journal: Journal, clock: Callable[[], float]) -> None:
         self.journal = journal
-        self._ahead_s = time.time() - clock()
+        self._ahead_s = unix_time() - clock()
         """The offset in seconds that converts the broker's clock to Unix time."""
 
     # -- called by the queues

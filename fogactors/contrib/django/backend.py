@@ -7,7 +7,7 @@ import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import datetime
 from functools import cache
 from typing import Any, Final
 
@@ -28,6 +28,7 @@ from msgspec import Raw, Struct
 from fogactors import Context, RetryPolicy, Service, messages, use
 from fogactors.blocking.facade import Facade
 from fogactors.calls import brief, error_info, from_json, read_signature, to_json
+from fogactors.clock import utc_now
 from fogactors.config.settings import Settings
 from fogactors.contrib.django.startup import discover, install, setup
 from fogactors.errors import StoreError, TaskCancelled, TaskExpired, TaskFailed, WorkerLost
@@ -145,7 +146,7 @@ class States:
         """Save a task's state, replacing any earlier state. Store errors are logged so that the task can continue."""
         keep_s = {"READY": QUEUED_TTL_S, "RUNNING": self._running_ttl_s}.get(state.status, self._finished_ttl_s)
         if state.run_after is not None and state.status == "READY":
-            keep_s += max(0.0, (_aware(state.run_after) - datetime.now(UTC)).total_seconds())
+            keep_s += max(0.0, (_aware(state.run_after) - utc_now()).total_seconds())
         record = messages.TaskResult(
             task_id=id + DJANGO_STATE,
             name=task.module_path,
@@ -248,7 +249,7 @@ def _run(task: Task, state: State, ctx: Context, states: States) -> Any:
     from_thread.run(states.keep, task, ctx.id, state)
     result = state.result(task, ctx.id)
     task_started.send_robust(FogactorsBackend, task_result=result)
-    outcome = messages.TaskResult(task_id=ctx.id, name=task.module_path, state="failed", finished=datetime.now(UTC))
+    outcome = messages.TaskResult(task_id=ctx.id, name=task.module_path, state="failed", finished=utc_now())
     try:
         context = [TaskContext(task_result=result)] if task.takes_context else []
         value = normalize_json(task.call(*context, *result.args, **result.kwargs))
@@ -262,7 +263,7 @@ def _run(task: Task, state: State, ctx: Context, states: States) -> Any:
     finally:
         from_thread.run(states.keep, task, ctx.id, state)
         if state.status != "READY":
-            outcome.finished = datetime.now(UTC)
+            outcome.finished = utc_now()
             task_finished.send_robust(FogactorsBackend, task_result=state.result(task, ctx.id, outcome))
     return value
 

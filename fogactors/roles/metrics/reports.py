@@ -6,11 +6,11 @@ The event loop adds reports, and the thread that serves `/metrics` reads them.
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final, Literal, Protocol, get_args
 
+from fogactors.clock import monotonic
 from fogactors.messages import NodeMetrics, ProcessTotals
 
 REPORTING: Final = ("tier-executor", "dlq-reaper", "node-sentinel")
@@ -75,7 +75,7 @@ class Reports:
         queues: Iterable[str],
         *,
         silent_s: float = 30.0,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = monotonic,
     ) -> None:
         self._tiers = frozenset(tiers)
         self._queues = frozenset(queues)

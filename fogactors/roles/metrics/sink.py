@@ -7,7 +7,7 @@ reporting interval. Run only one sink. Two sinks would share the queue, and each
 from __future__ import annotations
 
 from collections.abc import Callable
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Any, Final
 
 import anyio
@@ -16,6 +16,7 @@ from msgspec import Struct
 
 from fogactors.bus.base import Bus, Delivery
 from fogactors.bus.consuming import ConsumerActor
+from fogactors.clock import utc_now
 from fogactors.core import Actor, ChildSpec, Exit, StopRequested, SupervisorSpec
 from fogactors.messages import NodeMetrics
 from fogactors.roles.base import RoleContext, controlled
@@ -89,7 +90,7 @@ class MetricsSink(ConsumerActor):
     def _rejected(self, delivery: Delivery, error: str) -> None:
         total = self._reports.counts["rejected"]
         if total & (total - 1) == 0:
-            self.ctx.emit(ReportRejected(at=datetime.now(UTC), key=delivery.routing_key, error=error, total=total))
+            self.ctx.emit(ReportRejected(at=utc_now(), key=delivery.routing_key, error=error, total=total))
 
 
 def trees(context: RoleContext) -> tuple[SupervisorSpec, ...]:

@@ -7,7 +7,6 @@ across processes.
 from __future__ import annotations
 
 import os
-import secrets
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable
@@ -15,6 +14,7 @@ from typing import Final
 
 from fogactors.actors.events import TurnDeadLettered, TurnRetried, TurnsCommitted
 from fogactors.core import ActorExited, ActorStarted
+from fogactors.entropy import random_hex
 from fogactors.messages import (
     PRIORITIES,
     ActorCounts,
@@ -82,7 +82,7 @@ class Totals:
         self.turns_dead_lettered = 0
         self.store_unavailable: set[str] = set()
         """The workers that currently cannot record results. The set also contains `_HEARTBEAT` if heartbeats fail."""
-        self._incarnation = secrets.token_hex(4)
+        self._incarnation = random_hex(4)
         self._cluster: set[tuple[ClusterCondition, str, str]] = set()
         self._broker_exits = 0
         self._store_memory: StoreMemory | None = None

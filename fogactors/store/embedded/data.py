@@ -17,13 +17,13 @@ from __future__ import annotations
 
 import heapq
 import math
-import time
 from collections.abc import Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, cast, get_args
 
 from msgspec import msgpack
 
+from fogactors.clock import unix_time
 from fogactors.store.transport import is_transient
 
 if TYPE_CHECKING:
@@ -250,7 +250,7 @@ class Database:
 
         The two clocks can differ, because `now` is not affected by system suspends or changes to the system clock.
         """
-        return at - self.now + time.time()
+        return at - self.now + unix_time()
 
     def _schedule(self, key: bytes, at: float) -> None:
         self.expiries[key] = at

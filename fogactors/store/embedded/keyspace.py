@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from fogactors.clock import monotonic, unix_time
 from fogactors.errors import StoreError, StoreFull, StoreRejected, StoreUnavailable
 from fogactors.store.embedded.commands import COMMANDS
 from fogactors.store.embedded.data import Database, ReplyError
@@ -47,7 +47,7 @@ class Keyspace:
         "_wall_clock", "database", "drop_notifications", "extensions", "full", "max_memory", "unavailable",
     )  # fmt: skip
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, clock: Callable[[], float] = monotonic) -> None:
         self.max_memory = MEMORY_MB << 20
         self.unavailable = False
         self.full = False
@@ -56,7 +56,7 @@ class Keyspace:
         self.extensions: dict[bytes, Callable[[bytes, Callable[[bytes], None]], None]] = {}
         """Additional commands, by name. Each is called with its only argument and a callback for its reply."""
         self._clock = clock
-        self._epoch = time.time() - clock()
+        self._epoch = unix_time() - clock()
         self._lock = threading.RLock()
         self._lua: LuaSandbox | None = None
         self._subscribers: dict[str, list[Subscriber]] = {}
@@ -178,7 +178,7 @@ class Keyspace:
             self._outbox.append((channel, payload))
             return len(self._subscribers.get(channel, ()))
         if name == b"TIME":
-            now = time.time() if self._wall_clock else self.database.now
+            now = unix_time() if self._wall_clock else self.database.now
             return [b"%d" % part for part in divmod(round(now * 1e6), 1_000_000)]
         if name == b"INFO":
             return b"# Memory\r\nused_memory:%d\r\nmaxmemory:%d\r\n" % self.memory()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
-import secrets
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from copy import copy
@@ -21,6 +20,7 @@ from fogactors.bus import MemoryBus
 from fogactors.bus.base import PUBLISH_TIMEOUT_S, Bus, Message
 from fogactors.calls import from_json
 from fogactors.core.owner import OwnedTaskGroup
+from fogactors.entropy import random_hex
 from fogactors.errors import (
     MessageTooLarge,
     PartiallySubmitted,
@@ -122,7 +122,7 @@ class Submitter:
         history: bool = False,
         timings: Timings = DEFAULT_TIMINGS,
     ) -> None:
-        self.id = secrets.token_hex(8)
+        self.id = random_hex(8)
         self._bus = bus
         self._store = store
         self._outcomes = store

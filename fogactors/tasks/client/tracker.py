@@ -20,6 +20,7 @@ import msgspec
 from msgspec import Struct
 
 from fogactors.bus.base import Bus
+from fogactors.clock import utc_now
 from fogactors.errors import BusError, ConfigError, StoreError, StoreUnavailable, TaskResultError, WireError
 from fogactors.messages import UTC, Command, ControlReply, TaskResult, TaskState
 from fogactors.store import CANCEL_KEEP_S, RESULT_TTL_S, Store
@@ -30,7 +31,6 @@ from fogactors.tasks.commands import COMMAND_WAIT_S, CommandClient
 from fogactors.tasks.data_loss import finish_if_lost
 from fogactors.tasks.event_log import log_event
 from fogactors.tasks.requests import HeldTaskStatus
-from fogactors.tasks.times import utc_now
 from fogactors.wire.codec import decode
 
 REREAD_S: Final = 0.2

@@ -8,13 +8,14 @@ from datetime import datetime
 from typing import Final
 
 from fogactors.bus.base import MAX_BODY, PUBLISH_TIMEOUT_S
+from fogactors.clock import utc_now
 from fogactors.store import RESULT_TTL_S
 from fogactors.store.steps import STEP_TTL_S
 from fogactors.tasks.capacity import Capacity
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.task import LEASE_S
 from fogactors.tasks.tiers import Tier, Tiers
-from fogactors.tasks.times import DRAIN_S, SETTLE_MARGIN_S, TIME_LIMIT_S, UNKNOWN_FOR_S, utc_now
+from fogactors.tasks.times import DRAIN_S, SETTLE_MARGIN_S, TIME_LIMIT_S, UNKNOWN_FOR_S
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.topology import CONSUMER_TIMEOUT_S
 

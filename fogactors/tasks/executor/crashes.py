@@ -13,10 +13,10 @@ reaches the thresholds for isolation and permanent failure one crash earlier.
 from __future__ import annotations
 
 from typing import Final
-from uuid import uuid4
 
 import anyio
 
+from fogactors.entropy import random_hex
 from fogactors.messages import TaskMessage
 from fogactors.store import UNCOUNTED, AttemptStart
 from fogactors.tasks.executor.held import HeldTask
@@ -213,6 +213,4 @@ class CrashCounter:
         # `not_before` distinguishes two publishes of the same retry. Republishing a message does not change it.
         task = held.task
         mark = task.not_before.isoformat() if task.not_before is not None else ""
-        return AttemptStart(
-            task.id, task.generation, task.attempt, mark, task.hops, f"{self._worker}:{uuid4().hex[:12]}"
-        )
+        return AttemptStart(task.id, task.generation, task.attempt, mark, task.hops, f"{self._worker}:{random_hex(6)}")

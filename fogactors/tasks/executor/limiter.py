@@ -25,10 +25,10 @@ from contextvars import Context
 from dataclasses import dataclass, field
 from datetime import UTC
 from typing import Final
-from uuid import uuid4
 
 import anyio
 
+from fogactors.entropy import random_hex
 from fogactors.errors import StoreError, TaskArgumentError
 from fogactors.messages import PRIORITIES
 from fogactors.store import Store
@@ -152,7 +152,7 @@ class Limiter:
         self._rules: dict[str, tuple[int, float]] = {}
         self._has_rules = False
         """Whether the store may be applying any of the `_rules`."""
-        self._owner = uuid4().hex
+        self._owner = random_hex(16)
         self._deployed_at = self._loop.time()
         self._is_redefined = anyio.Event()
         """Set when a task's limit differs from the announced `_rules`, because its module was loaded or reloaded."""
@@ -225,7 +225,7 @@ class Limiter:
             key=f"{self._service} {task.name} {held.definition.limit_key(task.args)}",
             channel=self._channel,
             ticket=f"{task.created.astimezone(UTC):%Y%m%d%H%M%S%f} {task.generation}:{task.id}",
-            holder=f"{self._config.worker}:{uuid4().hex[:12]}",
+            holder=f"{self._config.worker}:{random_hex(6)}",
             at_once=limit.at_once,
             interval_s=limit.interval_s,
             lease_s=self._config.limit_lease_s,

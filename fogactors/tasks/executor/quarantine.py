@@ -6,11 +6,11 @@ from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
-from uuid import uuid4
 
 import anyio
 
 from fogactors.bus.base import Bus
+from fogactors.entropy import random_hex
 from fogactors.errors import BusError, StoreError
 from fogactors.store import Store
 from fogactors.store.breaker import within
@@ -63,7 +63,7 @@ class Quarantine:
         emit: Callable[[object], None],
     ) -> None:
         self.suspects: set[Source[HeldTask]] = set()
-        self._id = uuid4().hex  # Two workers on one machine may have the same name.
+        self._id = random_hex(16)  # Two workers on one machine may have the same name.
         self._state = state
         self._bus = bus
         self._store = store.quarantine

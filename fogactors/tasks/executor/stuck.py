@@ -13,8 +13,8 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from uuid import uuid4
 
+from fogactors.entropy import random_hex
 from fogactors.errors import StoreError
 from fogactors.store import Store
 from fogactors.store.breaker import within
@@ -53,7 +53,7 @@ class StuckThreads:
     async def add(self, held: HeldTask) -> None:
         """Record a stuck task. Call this before settling the task, because storing a result lets the next run start."""
         if held.task.due is not None:
-            self._runs[held] = uuid4().hex
+            self._runs[held] = random_hex(16)
             await self._renew(held)
 
     def remove(self, held: HeldTask) -> None:

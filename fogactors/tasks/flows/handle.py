@@ -9,6 +9,7 @@ from typing import Any, Final, Protocol, TypeVar, cast
 
 from msgspec import Raw
 
+from fogactors.clock import utc_now
 from fogactors.errors import TaskResultError
 from fogactors.messages import TaskResult
 from fogactors.store.flows import FLOW, START, FlowStore, ResultPage, StepStatus
@@ -16,7 +17,6 @@ from fogactors.tasks.client.handle import Handle, TaskClient
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus
 from fogactors.tasks.flows.advance import GATHERED
 from fogactors.tasks.flows.results import read_value
-from fogactors.tasks.times import utc_now
 
 R = TypeVar("R")
 T = TypeVar("T")

@@ -9,7 +9,6 @@ A task that is not a step cannot be replaced, so the flow that it returns is sub
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -21,6 +20,8 @@ import anyio.lowlevel
 from msgspec import Raw
 from msgspec.structs import replace
 
+from fogactors.clock import utc_now
+from fogactors.entropy import random_hex
 from fogactors.errors import BusUnavailable, FlowDefinitionError, StoreUnavailable
 from fogactors.messages import TaskMessage
 from fogactors.store.flows import END, PAGE, PAGE_BYTES, START, FlowHead, FlowNode, FlowStore, Replacement, Reservation
@@ -32,7 +33,6 @@ from fogactors.tasks.flows.submit import Submission, draft, with_task
 from fogactors.tasks.flows.typecheck import fits, type_name
 from fogactors.tasks.interception import relayed
 from fogactors.tasks.task import Outline, TaskDef, Work
-from fogactors.tasks.times import utc_now
 from fogactors.timings import Timings
 from fogactors.wire.codec import decode, encode
 
@@ -80,7 +80,7 @@ class Replacer:
     async def submit(self, task: TaskMessage, returned: Outline, advancer: Advancer) -> str:
         """Submit the flow that an ordinary task has returned, and return its ID. Raises the errors of `Flow.submit`."""
         flow = Outlined(f"chain({task.name})", [decode(each, FlowNode) for each in returned.nodes])
-        flow_id = marked_flow_id(secrets.token_hex(8), await advancer.store.loss.mark())
+        flow_id = marked_flow_id(random_hex(8), await advancer.store.loss.mark())
         with relayed((task.headers, task.traceparent)):
             submission = Submission(flow, flow_id, self.route, self.prepare, advancer)
         await submission.run()
@@ -113,7 +113,7 @@ class Replacer:
             nodes.append(node)
             if len(nodes) % PAGE == 0:
                 await anyio.lowlevel.checkpoint()
-        token, deadline = secrets.token_hex(8), anyio.current_time() + self.timings.flow_submit_s
+        token, deadline = random_hex(8), anyio.current_time() + self.timings.flow_submit_s
 
         async def attempt() -> Replacement:
             with suppress(StoreUnavailable, BusUnavailable):

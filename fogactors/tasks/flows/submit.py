@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from datetime import datetime, timedelta
@@ -13,6 +12,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from fogactors.calls import error_info
+from fogactors.clock import monotonic
 from fogactors.errors import MessageTooLarge, StoreError, StoreFull, StoreUnavailable
 from fogactors.messages import TaskMessage
 from fogactors.store.flows import END, PAGE, PAGE_BYTES, FlowHead, FlowNode
@@ -94,17 +94,17 @@ class Submission(Generic[R]):
         self._head = replace(self._head, traceparent=self._whole.traceparent, headers=self._whole.headers)
         for _ in Plan(self._flow, is_trial=True):
             pass
-        batch, size, until = list[FlowNode](), 0, time.monotonic() + self._advancer.timings.flow_batch_s
+        batch, size, until = list[FlowNode](), 0, monotonic() + self._advancer.timings.flow_batch_s
         has_step = False  # The first step creates the flow.
         for node in map(self._with_task, self._nodes):
             has_step = has_step or node.number > 0
             batch.append(node)
             size += len(node.task)
-            if has_step and (len(batch) >= batch_size or size >= PAGE_BYTES or time.monotonic() > until):
+            if has_step and (len(batch) >= batch_size or size >= PAGE_BYTES or monotonic() > until):
                 yield batch
                 if self._is_finished:
                     return
-                batch, size, until = list[FlowNode](), 0, time.monotonic() + self._advancer.timings.flow_batch_s
+                batch, size, until = list[FlowNode](), 0, monotonic() + self._advancer.timings.flow_batch_s
         if batch:
             yield batch
 

@@ -12,13 +12,13 @@ import signal
 import sys
 from contextlib import ExitStack, suppress
 from contextvars import copy_context
-from datetime import UTC, datetime
 from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, cast
 
 from fogactors.calls import error_info, release_locals
+from fogactors.clock import utc_now
 from fogactors.errors import StartFailed, TaskArgumentError, TaskResultError, UnknownTask
 from fogactors.tasks.context import Context
 from fogactors.tasks.interception import Interceptor
@@ -250,7 +250,7 @@ def _intercept(job: RunTask, policy: RetryPolicy) -> Interceptor | None:
         traceparent=job.traceparent,
         headers=job.delivery.headers or {},
         mode="process",
-        started=datetime.now(UTC),
+        started=utc_now(),
         _args=job.args,
         _policy=policy,
     )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Awaitable, Callable, Iterable
 from copy import copy
 from datetime import datetime
@@ -10,6 +9,7 @@ from typing import Final, TypeVar
 
 from msgspec import Raw, Struct
 
+from fogactors.entropy import random_hex
 from fogactors.errors import ScheduleError, StoreError, StoreUnavailable, WireError
 from fogactors.store import Store
 from fogactors.store.breaker import is_corrupt
@@ -222,7 +222,7 @@ class ScheduleClient:
             if new == old:
                 return new
             if new is not None:
-                new.revision, new.wake = secrets.token_hex(8), wake_time(new, now)
+                new.revision, new.wake = random_hex(8), wake_time(new, now)
             is_sooner = new is not None and (old is None or new.wake < old.wake)
             if await self._store.schedules.swap(schedule_id, old.revision if old else "", new, notify=is_sooner):
                 return new

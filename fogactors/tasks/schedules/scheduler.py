@@ -18,7 +18,6 @@ that are missing, and skip the due times before the loss was detected, because t
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from copy import copy
@@ -32,6 +31,7 @@ from msgspec.structs import asdict, replace
 from fogactors.bus.base import Bus
 from fogactors.core import Actor, StopRequested
 from fogactors.core.scopes import move_on_when
+from fogactors.entropy import new_rng
 from fogactors.errors import FogError, NoTierFits, ScheduleError, StoreError, StoreUnavailable, UnknownTask, WireError
 from fogactors.messages import ErrorInfo, TaskResult
 from fogactors.store import PAUSED_QUEUES, RESULT_TTL_S, Store
@@ -173,7 +173,7 @@ class Scheduler:
         due |= self._lost
         self._unusable &= woken
         since = self._watching_since = self._watching_since or now
-        todo = random.sample(list(due), len(due))  # Shuffle, so that workers do not all compete for the same schedule.
+        todo = new_rng().sample(list(due), len(due))  # Shuffle, so that workers compete for different schedules.
         wakes = [wake for wake, each in upcoming if each not in due]
 
         async def work() -> None:

@@ -23,9 +23,9 @@ from cronsim import CronSim, CronSimError
 from msgspec import ValidationError, convert
 from msgspec.structs import replace
 
+from fogactors.clock import utc_now
 from fogactors.errors import ScheduleError
 from fogactors.store.schedules import Missed, Overlap, Timing
-from fogactors.tasks.times import utc_now
 
 UNITS_S: Final = {"days": 86_400, "hours": 3600, "minutes": 60, "seconds": 1}
 LONGEST_S: Final = 366 * 86_400

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import anyio
 import pytest
-import trio
 
 from fogactors.bus import Death, Message
 from fogactors.errors import (
@@ -12,9 +11,9 @@ from fogactors.errors import (
     QueueFull,
     QueueMissing,
 )
-from fogactors.testing import Faults
+from fogactors.testing import Faults, run_virtual
 from fogactors.wire import Binding, Exchange, Policy, Queue, Topology, fog_topology
-from tests.bus.support import DEADLINE_S, Inbox, client, queue, virtually
+from tests.bus.support import DEADLINE_S, Inbox, client, queue
 from tests.support.errors import raises
 
 # -- virtual time
@@ -28,10 +27,10 @@ def test_one_day_delay_passes_instantly_in_virtual_time():
             await bus.publish("retry.65536", "tasks.normal", Message(b"tomorrow"))
             with anyio.fail_after(70_000):
                 await inbox.came.wait()
-            assert trio.current_time() == pytest.approx(65_536, abs=1)
+            assert anyio.current_time() == pytest.approx(65_536, abs=1)
             assert inbox.deliveries[0].death == Death("retry.65536", "expired")
 
-    virtually(main)
+    run_virtual(main)
 
 
 def test_message_expires_only_at_head_of_queue():
@@ -46,7 +45,7 @@ def test_message_expires_only_at_head_of_queue():
             await anyio.sleep(0.2)
             assert broker.depths()["dead"].ready == 2
 
-    virtually(main)
+    run_virtual(main)
 
 
 def test_message_with_short_ttl_expires_on_time_despite_pending_long_ttl():
@@ -61,7 +60,7 @@ def test_message_with_short_ttl_expires_on_time_despite_pending_long_ttl():
             await anyio.sleep(1.5)
             assert {name: each.ready for name, each in broker.depths().items()} == {"q": 0, "slow": 1}
 
-    virtually(main)
+    run_virtual(main)
 
 
 def test_rejected_dead_letters_are_retried_after_pause():
@@ -79,7 +78,7 @@ def test_rejected_dead_letters_are_retried_after_pause():
             assert broker.depths()["tasks.normal"].ready == 1
             assert broker.depths()["retry.1"].stalled == 0
 
-    virtually(main)
+    run_virtual(main)
 
 
 def test_stream_removes_old_messages():
@@ -93,7 +92,7 @@ def test_stream_removes_old_messages():
             await bus.consume("q", inbox, prefetch=5, offset="first")
             assert [(each.offset, each.body) for each in inbox.deliveries] == [(1, b"1")]
 
-    virtually(main)
+    run_virtual(main)
 
 
 def test_higher_priority_message_expires_independently():
@@ -104,7 +103,7 @@ def test_higher_priority_message_expires_independently():
             await anyio.sleep(1.1)
             assert broker.depths()["q"].ready == 1
 
-    virtually(main)
+    run_virtual(main)
 
 
 def test_retried_dead_letter_reaches_each_target_once():
@@ -123,7 +122,7 @@ def test_retried_dead_letter_reaches_each_target_once():
             await anyio.sleep(20)
             assert {name: each.ready for name, each in broker.depths().items()} == {"q": 0, "a": 2, "full": 1}
 
-    virtually(main)
+    run_virtual(main)
 
 
 def test_slow_stream_reader_resumes_at_oldest_retained_message():
@@ -138,7 +137,7 @@ def test_slow_stream_reader_resumes_at_oldest_retained_message():
             await (await inbox.one()).ack()
             assert (await inbox.one()).offset == 2
 
-    virtually(main)
+    run_virtual(main)
 
 
 # -- faults
@@ -174,13 +173,13 @@ def test_confirms_can_be_delayed_or_time_out():
         async with client(queue()) as (broker, bus):
             broker.faults.confirm_delay_s = 3.0
             await bus.publish("x", "k", Message(b"1"), timeout=10)
-            assert trio.current_time() == pytest.approx(3, abs=0.1)
+            assert anyio.current_time() == pytest.approx(3, abs=0.1)
             with raises(BusUnavailable, sent=True):
                 await bus.publish("x", "k", Message(b"2"), timeout=1)
-            assert trio.current_time() == pytest.approx(4, abs=0.1)
+            assert anyio.current_time() == pytest.approx(4, abs=0.1)
             assert broker.depths()["q"].ready == 2
 
-    virtually(main)
+    run_virtual(main)
 
 
 @pytest.mark.asyncio
@@ -223,13 +222,13 @@ def test_broker_is_unavailable_between_down_and_up():
                 await bus.open()
             with raises(BusUnavailable, "a storm", 5, sent=False):
                 await bus.publish("x", "k", Message(b"2"), timeout=5)
-            assert trio.current_time() == pytest.approx(5, abs=0.1)
+            assert anyio.current_time() == pytest.approx(5, abs=0.1)
             broker.faults.up()
             await bus.open()
             await bus.publish("x", "k", Message(b"3"))
             assert (await bus.inspect("q")).ready == 2
 
-    virtually(main)
+    run_virtual(main)
 
 
 @pytest.mark.asyncio

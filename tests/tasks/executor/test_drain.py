@@ -10,11 +10,11 @@ from fogactors.errors import ActorDead
 from fogactors.messages import TaskMessage
 from fogactors.tasks.events import TaskFinished, TaskRequeued, TaskStarted
 from fogactors.tasks.requests import Cancel, GetLoad, GetStatus
+from fogactors.testing import run_virtual
 from fogactors.testing.kit import eventually
 from fogactors.wire import decode
 from tests.support.errors import Mentions
 from tests.tasks import fog_tasks as tasks
-from tests.tasks.crash_points import run_virtual
 from tests.tasks.harness import Hanging, fog, message, nothing_in_hand, publish
 
 pytestmark = pytest.mark.asyncio
@@ -115,7 +115,7 @@ async def test_drain_requeues_task_whose_result_lookup_hangs():
             assert not system.recorder.of(TaskStarted)
             assert len(await back_in_its_queue(system)) == 1
 
-    await anyio.to_thread.run_sync(run_virtual, scenario())
+    await anyio.to_thread.run_sync(run_virtual, scenario)
 
 
 async def test_drain_waits_for_tasks_that_are_being_finalized():

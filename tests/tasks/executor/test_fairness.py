@@ -4,9 +4,9 @@ import pytest
 
 from fogactors.tasks.capacity import Budget
 from fogactors.tasks.events import TaskFinished, TaskStarted
+from fogactors.testing import run_virtual
 from fogactors.testing.kit import eventually
 from tests.tasks import fog_tasks as tasks
-from tests.tasks.crash_points import run_virtual
 from tests.tasks.executor.model import SLOT, Cluster
 from tests.tasks.harness import fog
 
@@ -45,7 +45,7 @@ def test_low_priority_tasks_start_under_constant_high_priority_load():
                 assert "low" in order[at : at + 10 + system.tiers.lightest.slots - 1]
             assert 19 <= order.count("low") <= 21
 
-    run_virtual(scenario())
+    run_virtual(scenario)
 
 
 @pytest.mark.parametrize("slots", [4, 32])
@@ -91,4 +91,4 @@ def test_prefetch_is_large_for_short_tasks_only():
                 await system.submit(tasks.hold, str(n), "never")
             await eventually(lambda: held() == slots, "the rest is left to others")
 
-    run_virtual(scenario())
+    run_virtual(scenario)

@@ -13,10 +13,11 @@ from fogactors import Flow, FlowFailure, Outcome, Submitter, chain, gather, task
 from fogactors.bus import MemoryBus
 from fogactors.errors import FogError
 from fogactors.store import local_store
+from fogactors.testing import run_virtual
 from fogactors.timings import Timings
 from tests.support.crash import Mortal
 from tests.tasks import crash_tasks
-from tests.tasks.crash_points import ROLE_NAMES, TIERS, Schedule, World, run_virtual
+from tests.tasks.crash_points import ROLE_NAMES, TIERS, Schedule, World
 from tests.tasks.crash_tasks import dies, fails, flaky, works
 
 pytestmark = pytest.mark.system
@@ -152,7 +153,7 @@ def play(schedule: Schedule) -> World:
 
     joining.clear()
     repaired.clear()
-    run_virtual(main())
+    run_virtual(main)
     assert "twice" not in joining, str(schedule)
     assert not world.runs["never"], str(schedule)
     # Like any task, a join runs again if its executor crashes.

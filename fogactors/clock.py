@@ -1,0 +1,58 @@
+"""The clocks of this machine.
+
+fogactors reads the time only from the event loop or from these functions, so that a test can replace all its clocks
+at once. The exceptions are deadlines for threads and child processes, which always run in real time.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Generator
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from typing import Protocol
+
+
+class TimeSource(Protocol):
+    """A replacement for the system's clocks."""
+
+    def monotonic(self) -> float: ...
+
+    def unix_time(self) -> float: ...
+
+
+_source: TimeSource | None = None
+
+
+def monotonic() -> float:
+    """Return the time in seconds on a clock that cannot be set."""
+    return time.monotonic() if _source is None else _source.monotonic()
+
+
+def boot_time() -> float:
+    """Return the time in seconds on a monotonic clock that also runs while the machine is suspended."""
+    if sys.platform == "linux" and _source is None:
+        return time.clock_gettime(time.CLOCK_BOOTTIME)
+    return monotonic()
+
+
+def unix_time() -> float:
+    """Return the wall-clock time in seconds since the epoch."""
+    return time.time() if _source is None else _source.unix_time()
+
+
+def utc_now() -> datetime:
+    """Return the wall-clock time in UTC."""
+    return datetime.now(UTC) if _source is None else datetime.fromtimestamp(_source.unix_time(), UTC)
+
+
+@contextmanager
+def time_source(source: TimeSource) -> Generator[None]:
+    """Read the time from `source` within the `with` block. This affects all threads."""
+    global _source
+    previous, _source = _source, source
+    try:
+        yield
+    finally:
+        _source = previous
