@@ -9,6 +9,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import selectors
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime, timedelta
@@ -74,24 +75,27 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         with time_source(self.clock):
             super().run_forever()
 
-    def idle(self, timeout_s: float | None) -> None:
-        """Advance the clock to the next timer, which is due in `timeout_s` seconds. Subclasses may override this.
+    def wait(self, seconds: float) -> None:
+        """Advance the clock instead of blocking. Override this method to run several loops on one clock.
+
+        Args:
+            seconds: The time until the loop must run again. It is infinite if the loop has no timer.
 
         Raises:
-            RuntimeError: There is no timer, so the tasks are deadlocked.
+            RuntimeError: The loop has no timer, so its tasks are deadlocked.
         """
-        if timeout_s is None:
+        if seconds == math.inf:
             raise RuntimeError("deadlock: all tasks are blocked, and none has a timeout")
-        self.clock.elapsed_s += timeout_s
+        self.clock.elapsed_s += seconds
 
     def _pass_time(self, timeout_s: float | None) -> None:
         if timeout_s == 0:
             self._busy_iterations += 1
             if self._busy_iterations > FREE_ITERATIONS:
-                self.clock.elapsed_s += ITERATION_S
+                self.wait(ITERATION_S)
         else:
             self._busy_iterations = 0
-            self.idle(timeout_s)
+            self.wait(math.inf if timeout_s is None else timeout_s)
 
 
 class _Selector(selectors.DefaultSelector):
