@@ -19,7 +19,7 @@ from fogactors.core.ref import Ref
 from fogactors.core.signals import stop_signal
 from fogactors.core.spec import ChildSpec, SupervisorSpec, validate
 from fogactors.core.supervisor import ChildInfo, Supervisor, next_incarnation
-from fogactors.core.timers import Timers, waiter_factory
+from fogactors.core.timers import Timers
 from fogactors.entropy import new_rng
 from fogactors.errors import ActorDead, StartFailed
 
@@ -80,11 +80,8 @@ class ActorSystem:
         self.timers: Timers
 
     async def __aenter__(self) -> ActorSystem:
-        try:
-            self.clock = asyncio.get_running_loop().time  # Equivalent to anyio.current_time, but faster.
-        except RuntimeError:
-            self.clock = anyio.current_time
-        self.new_waiter = waiter_factory()
+        loop = asyncio.get_running_loop()
+        self.clock, self.new_waiter = loop.time, loop.create_future
         self.timers = Timers(self.clock)
         self._group = OwnedTaskGroup("actor system")
         self._tasks = await self._group.__aenter__()

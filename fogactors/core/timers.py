@@ -14,8 +14,8 @@ import asyncio
 import heapq
 import itertools
 import math
-from collections.abc import Callable, Generator
-from typing import Any, Final, Protocol
+from collections.abc import Callable
+from typing import Any, Final
 
 import anyio
 
@@ -26,54 +26,11 @@ _BUCKETS_PER_S: Final = 100
 _MIN_SWEEP_SIZE: Final = 1024
 """The size that the heap must reach before cancelled entries are removed from it."""
 
+Waiter = asyncio.Future[Any]
+"""A one-shot result that one task awaits and another task sets. It is about five times faster than `anyio.Event`.
 
-class Waiter(Protocol):
-    """A one-shot result that one task awaits and another task sets.
-
-    A waiter holds a result but never an exception, because asyncio logs an error if a future's exception is not
-    retrieved. The `done` method also returns true once the waiting task has been cancelled.
-    """
-
-    def done(self) -> bool: ...
-    def set_result(self, result: Any, /) -> None: ...
-    def __await__(self) -> Generator[Any, None, Any]: ...
-
-
-class PortableWaiter:
-    """A waiter for any event loop that anyio supports."""
-
-    __slots__ = ("_event", "_result")
-
-    def __init__(self) -> None:
-        self._event = anyio.Event()
-        self._result: Any = None
-
-    def done(self) -> bool:
-        return self._event.is_set()
-
-    def set_result(self, result: Any, /) -> None:
-        self._result = result
-        self._event.set()
-
-    def __await__(self) -> Generator[Any, None, Any]:
-        try:
-            yield from self._event.wait().__await__()
-        except BaseException:
-            self._event.set()  # Like a future, a cancelled waiter counts as done.
-            raise
-        return self._result
-
-
-def waiter_factory() -> Callable[[], Waiter]:
-    """Return a factory for the fastest waiter type that the running event loop supports.
-
-    On asyncio this is the loop's own future, which is about five times faster than `anyio.Event`.
-    """
-    try:
-        loop = asyncio.get_running_loop()
-    except RuntimeError:
-        return PortableWaiter
-    return loop.create_future
+A waiter holds a result but never an exception, because asyncio logs an error if a future's exception is not retrieved.
+"""
 
 
 class Timer:
