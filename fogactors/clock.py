@@ -1,13 +1,14 @@
 """The clocks of this machine.
 
-fogactors reads the time only from the event loop or from these functions, so that a test can replace all its clocks
-at once. The exceptions are deadlines for threads and child processes, which always run in real time.
+fogactors reads the time through these functions, so that a test can replace all its clocks at once.
+The exceptions are deadlines for threads and child processes, which always run in real time.
 """
 
 from __future__ import annotations
 
 import sys
 import time
+from asyncio import get_running_loop
 from collections.abc import Generator
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -25,8 +26,16 @@ class TimeSource(Protocol):
 _source: TimeSource | None = None
 
 
+def loop_time() -> float:
+    """Return the time in seconds on the running event loop's clock, which timeouts and cancel scopes use.
+
+    `anyio.current_time` is not equivalent: under `asyncio.run`, it fails in a callback if sniffio is installed.
+    """
+    return get_running_loop().time()
+
+
 def monotonic() -> float:
-    """Return the time in seconds on a clock that cannot be set."""
+    """Return the time in seconds on a clock that cannot be set. Any thread may call this function."""
     return time.monotonic() if _source is None else _source.monotonic()
 
 

@@ -32,7 +32,7 @@ from fogactors.actors.events import (
     TurnsCommitted,
 )
 from fogactors.actors.handoff import Handoff
-from fogactors.clock import monotonic
+from fogactors.clock import loop_time, monotonic
 from fogactors.core import Actor, Exit, StopRequested
 from fogactors.core.scopes import background
 from fogactors.entropy import random_hex
@@ -181,7 +181,7 @@ class Host(Actor[Any]):
 
             async def watch_stop() -> None:
                 await self.ctx.wait_stop()
-                draining.deadline = anyio.current_time() + self.config.timings.event_drain_s + RELEASE_S
+                draining.deadline = loop_time() + self.config.timings.event_drain_s + RELEASE_S
                 self._wake.set()
                 await anyio.sleep(self.config.timings.event_drain_s if self._running else 0)
                 self._interrupt()
@@ -189,7 +189,7 @@ class Host(Actor[Any]):
             async with background(self._listen, self._notify, watch_stop):
                 while not (self.is_interrupted or (self.ctx.stop_requested and not self._running)):
                     await self._idle((await self._step()).wait_ms / 1000)
-                draining.deadline = anyio.current_time() + RELEASE_S
+                draining.deadline = loop_time() + RELEASE_S
                 await self._step(is_last=True)
                 with suppress(StoreError):  # The other workers may not know about the timers that this one has set.
                     await self._send_replies()

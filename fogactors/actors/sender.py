@@ -24,7 +24,7 @@ from fogactors.actors.fallback import BATCH_TYPE, batch_item
 from fogactors.actors.turn import MAX_MESSAGE_BYTES, Problem, check_size, reply_id
 from fogactors.bus.base import Bus, Message
 from fogactors.calls import BAD_VALUE
-from fogactors.clock import unix_time
+from fogactors.clock import loop_time, unix_time
 from fogactors.core.owner import OwnedTaskGroup
 from fogactors.entropy import random_hex
 from fogactors.errors import (
@@ -238,7 +238,7 @@ class Sender:
 
     async def _send_batch(self, unsent: list[_Call]) -> None:
         """Return once the store or the broker has confirmed every message that was not rejected."""
-        if self._outage is None or anyio.current_time() >= self._outage[1]:
+        if self._outage is None or loop_time() >= self._outage[1]:
             try:
                 if await self._post_batch(unsent):
                     self._after, self._outage = 0, None
@@ -248,7 +248,7 @@ class Sender:
             except StoreUnavailable as error:
                 if self._bus is None:
                     raise
-                self._outage = error, anyio.current_time() + self._timings.retry_s
+                self._outage = error, loop_time() + self._timings.retry_s
         messages = Raw(f"[{','.join(each.item[1] for each in unsent)}]".encode())
         batch = ActorBatch(sender=self._id, number=self._number, after=self._after, messages=messages)
         assert self._bus is not None  # noqa: S101

@@ -25,6 +25,7 @@ from fogactors.bus.amqp.login import CLIENT, connect_any, login_error, login_mec
 from fogactors.bus.base import Message, fits_property
 from fogactors.bus.embedded.channel import WireMessage
 from fogactors.bus.hosts import Hosts, parse_hosts
+from fogactors.clock import loop_time
 from fogactors.entropy import new_rng, random_hex
 from fogactors.errors import (
     AccessRefused,
@@ -86,7 +87,7 @@ class BrokerAdmin:
         """
         hosts = parse_hosts(url)
         order = hosts.order(None, new_rng())
-        deadline = anyio.current_time() + connect_timeout
+        deadline = loop_time() + connect_timeout
         connection = await connect_any(hosts, order, deadline, partial(_connect, hosts, name))
         try:
             yield cls(connection, timeout)

@@ -11,6 +11,7 @@ import anyio
 from msgspec import Struct
 
 from fogactors.bus.base import Bus, Consumer, Delivery
+from fogactors.clock import loop_time
 from fogactors.core import Actor, Exit
 from fogactors.errors import ActorError, BusError, BusUnavailable
 
@@ -37,7 +38,7 @@ async def retry_publish(bus: Bus, publish: Callable[[], Awaitable[T]], timeout_s
         try:
             return await publish()
         except BusError:
-            now = anyio.current_time()
+            now = loop_time()
             deadline = min(deadline, now + timeout_s)
             if not bus.is_open or now + delay_s > deadline:
                 raise

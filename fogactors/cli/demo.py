@@ -9,7 +9,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Annotated, Any, Final
 
-import anyio
 import msgspec
 import typer
 from rich.console import Console
@@ -18,6 +17,7 @@ from rich.text import Text
 
 from fogactors.cli.common import Json, checked_settings, output_file, print_json, print_stderr, state
 from fogactors.cli.common import run as run_main
+from fogactors.clock import loop_time
 from fogactors.config.settings import Settings
 from fogactors.core import Events
 from fogactors.core.scopes import background
@@ -118,9 +118,9 @@ async def run_demo(
             if workers and not embedded:
                 config = None if state.config is None else str(state.config)
                 await program.system.start(worker_tree(settings, (work.__name__,), config))
-            started = anyio.current_time()
+            started = loop_time()
             await JobRun(ledger, on_row, result_timeout_s).run(submitter, stopping.event, grace_s=grace_s)
-            seconds = anyio.current_time() - started
+            seconds = loop_time() - started
     stopped, missing = stopping.event.is_set(), ledger.missing
     figures = _summary(ledger, seconds=seconds, stopped=stopped)
     if json:

@@ -10,6 +10,7 @@ from typing import Final
 import anyio
 
 from fogactors.bus.embedded.shovel import Batch, Errors, Shovel, move
+from fogactors.clock import loop_time
 from fogactors.core import Backoff
 from fogactors.core.scopes import background
 from fogactors.edge.backlog import Backlog
@@ -105,7 +106,7 @@ class Forwarder:
                 self._changed = anyio.Event()
                 while taken := self._take():
                     tasks.start_soon(self._forward, *taken)
-                now = anyio.current_time()
+                now = loop_time()
                 retries = (each.retry_at for each in self._queues.values() if each.retry_at > now)
                 with anyio.CancelScope(deadline=min(retries, default=math.inf)):
                     await self._changed.wait()
@@ -117,7 +118,7 @@ class Forwarder:
 
     def _take(self) -> tuple[_QueueState, Batch] | None:
         """Take the next batch, if there is one and the window allows it."""
-        window, now = self._window, anyio.current_time()
+        window, now = self._window, loop_time()
         if window.used >= window.limit or sum(each.batches for each in self._queues.values()) >= MAX_BATCHES:
             return None
         self._queues = {each: self._queues.get(each) or _QueueState(each) for each in self._backlog.shovels().values()}
@@ -149,7 +150,7 @@ class Forwarder:
             return  # An earlier batch has already paused the queue.
         if errors:
             backoff = Backoff(first_s=0.5, max_s=max(RETRY_S, len(batch[0].body) / RETRY_BYTES_PER_S))
-            queue.error, queue.retry_at = errors[0], anyio.current_time() + backoff.delay(failures, self._rng)
+            queue.error, queue.retry_at = errors[0], loop_time() + backoff.delay(failures, self._rng)
             queue.failures += 1
         else:
             queue.error, queue.failures = None, 0
@@ -161,14 +162,14 @@ class Forwarder:
         # The next batch may repeat an idempotency key, so it must wait until these claims are confirmed.
         if not any(each.has_claim for each in outgoing):
             unblock()
-        window, size, started = self._window, _size(batch), anyio.current_time()
+        window, size, started = self._window, _size(batch), loop_time()
         window.used += size
         try:
             errors = await self._sender.send(outgoing)
         finally:
             window.used -= size
         if not any(errors) and any(each.is_needed for each in outgoing):
-            window.confirmed(size, anyio.current_time() - started, has_backlog=queue.shovel.remaining > 0)
+            window.confirmed(size, loop_time() - started, has_backlog=queue.shovel.remaining > 0)
         return errors
 
 

@@ -26,7 +26,7 @@ from msgspec import Raw
 
 from fogactors.bus.base import CONNECT_TIMEOUT_S, MAX_BODY, PUBLISH_TIMEOUT_S, Message
 from fogactors.calls import BAD_VALUE, reason, to_json
-from fogactors.clock import utc_now
+from fogactors.clock import loop_time, utc_now
 from fogactors.core import Events
 from fogactors.core.signals import stop_signal
 from fogactors.entropy import random_hex
@@ -318,7 +318,7 @@ class EventBus(Connected, EventBusOptions):
         with suppress(NoSuchChild):  # An earlier call may already have stopped the actor.
             await self.session.stop(subscription.id)
         if forget and subscription.is_ours:
-            rest_s = subscription.stats.retries_until - anyio.current_time()
+            rest_s = subscription.stats.retries_until - loop_time()
             if rest_s > 0:
                 await anyio.sleep(min(rest_s + 1.0, FORGET_S))
             if self._has(subscription):  # Keep the queue if the group has subscribed again in the meantime.

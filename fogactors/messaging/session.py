@@ -27,6 +27,7 @@ from fogactors.bus.base import MAX_BODY, PUBLISH_TIMEOUT_S, Bus, Message
 from fogactors.bus.connect import create_bus
 from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.bus.link import RECONNECT, link_spec
+from fogactors.clock import loop_time
 from fogactors.core import (
     ActorSystem,
     Backoff,
@@ -374,15 +375,15 @@ def _first_cause(error: BaseException) -> BaseException:
 
 
 async def _connect(bus: Bus, timeout: float) -> None:
-    rng, attempt, deadline = new_rng(), 0, anyio.current_time() + timeout
+    rng, attempt, deadline = new_rng(), 0, loop_time() + timeout
     while True:
         try:
-            await bus.open(timeout=max(0.1, min(ATTEMPT_TIMEOUT_S, deadline - anyio.current_time())))
+            await bus.open(timeout=max(0.1, min(ATTEMPT_TIMEOUT_S, deadline - loop_time())))
             return
         except AccessRefused:
             raise
         except BusUnavailable as error:
-            if anyio.current_time() >= deadline:
+            if loop_time() >= deadline:
                 raise BusUnavailable(f"{error} (waited {timeout:g} s)") from error
-        await anyio.sleep(min(RECONNECT.delay(attempt, rng), max(0.0, deadline - anyio.current_time())))
+        await anyio.sleep(min(RECONNECT.delay(attempt, rng), max(0.0, deadline - loop_time())))
         attempt += 1

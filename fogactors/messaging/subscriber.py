@@ -32,7 +32,7 @@ from msgspec.structs import replace
 from fogactors.bus.base import Bus, Delivery, Message
 from fogactors.bus.consuming import CLOSE_S, retry_publish
 from fogactors.calls import BAD_VALUE, Function, brief, error_info, is_json, reason
-from fogactors.clock import utc_now
+from fogactors.clock import loop_time, utc_now
 from fogactors.core import ChildSpec
 from fogactors.core.timers import TIMED_OUT
 from fogactors.entropy import random_hex
@@ -101,7 +101,7 @@ class Deduplicator:
         window_s: float,
         store: Store | None = None,
         *,
-        clock: Callable[[], float] = anyio.current_time,
+        clock: Callable[[], float] = loop_time,
         max_ids: int = MAX_SEEN,
     ) -> None:
         self._name = name
@@ -376,7 +376,7 @@ class Subscriber(ConcurrentConsumer):
 
     def _start_deadline(self) -> float:
         """Return the latest time at which an attempt can start and still finish before the consumer timeout."""
-        return anyio.current_time() + longest_s() - self._spec.timeout
+        return loop_time() + longest_s() - self._spec.timeout
 
     async def _attempt(self, delivery: Delivery, wire: EventMessage, start_by: float) -> None:
         spec = self._spec
@@ -388,7 +388,7 @@ class Subscriber(ConcurrentConsumer):
         if not spec.function.is_async:
             # A handler that timed out may still occupy the thread. Time spent waiting for the thread does not count
             # toward the time limit.
-            with self.waiting(start_by - anyio.current_time()) as waiting:
+            with self.waiting(start_by - loop_time()) as waiting:
                 slot = await spec.threads.acquire(self.pool, wire.event_id)
             if waiting.cancelled_caught:
                 return None if self.is_stopping else await self._postpone(delivery, wire)
@@ -489,7 +489,7 @@ class Subscriber(ConcurrentConsumer):
         publish = partial(self.bus.publish, retry_exchange(step), self._queue, message)
         await self._publish(publish)
         stats = self._spec.stats
-        stats.retries_until = max(stats.retries_until, anyio.current_time() + step)
+        stats.retries_until = max(stats.retries_until, loop_time() + step)
         await delivery.ack()
 
     async def _retry_here(self, delivery: Delivery, wire: EventMessage, wait_s: float) -> None:

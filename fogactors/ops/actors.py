@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from fogactors.actors.turn import Problem, Record
 from fogactors.calls import BAD_VALUE
+from fogactors.clock import loop_time
 from fogactors.errors import ActorError, ConfigError
 from fogactors.messages import ActorCounts, ActorMessage
 from fogactors.store import Store
@@ -123,7 +124,7 @@ async def skip(store: Store, address: str, timeout_s: float = SKIP_S) -> Call:
         ActorError: The actor is neither blocked nor retrying, its state cannot be read, or it was not paused within
             `timeout_s` seconds.
     """
-    inspection, deadline = store.actor_inspection, anyio.current_time() + timeout_s
+    inspection, deadline = store.actor_inspection, loop_time() + timeout_s
     first = stored = await inspection.read(_checked(address), 1)
     # Compare the messages, so that a later message is not skipped if the first one succeeds in the meantime.
     while stored.problem and stored.bodies and stored.bodies == first.bodies:
@@ -131,7 +132,7 @@ async def skip(store: Store, address: str, timeout_s: float = SKIP_S) -> Call:
             raise ActorError(f"actor {address} is blocked by its state, so nothing was skipped: {problem.error}")
         if await inspection.resume(address, stored.problem, json.encode(replace(problem, skip=True))):
             return _call(stored.bodies[0])
-        if anyio.current_time() >= deadline:
+        if loop_time() >= deadline:
             raise ActorError(f"actor {address} is running or waiting for a worker; retry when it has paused again")
         await anyio.sleep(0.05)
         stored = await inspection.read(address, 1)

@@ -28,6 +28,7 @@ from msgspec.structs import replace
 
 from fogactors.bus.base import PUBLISH_TIMEOUT_S, Bus, Consumer, Delivery, Message
 from fogactors.calls import BAD_VALUE, brief, from_json, is_json, reason
+from fogactors.clock import loop_time
 from fogactors.core import Backoff
 from fogactors.entropy import new_rng
 from fogactors.errors import (
@@ -488,13 +489,13 @@ class Operator:
             rate: The maximum number of replays per second, or 0 for no limit.
             again: Whether to include dead letters that were already replayed, and steps whose flows cannot be resumed.
         """
-        due = anyio.current_time()
+        due = loop_time()
 
         async def act(reader: StreamReader, entry: DeadLetterEntry) -> None:
             nonlocal due
-            await self._wait(due - anyio.current_time())
+            await self._wait(due - loop_time())
             if rate > 0:
-                due = max(due, anyio.current_time()) + 1.0 / rate
+                due = max(due, loop_time()) + 1.0 / rate
             await self._replay(reader, entry, again=again)
 
         return await self._each(selection, act)
@@ -665,12 +666,12 @@ class Operator:
         if replay.exchange != TASKS:
             # Check that the destination exists. A delay queue stalls if it cannot route an expired message.
             await self._bus.inspect(replay.key)
-        where, tries, deadline = replay.key, 0, anyio.current_time() + self._full_wait_s
+        where, tries, deadline = replay.key, 0, loop_time() + self._full_wait_s
         while True:
             try:
                 await self._bus.publish(replay.exchange, where, replay.message, timeout=self._timeout_s)
             except QueueFull as error:
-                if where in self._full or anyio.current_time() >= deadline:
+                if where in self._full or loop_time() >= deadline:
                     self._full.add(where)
                     raise QueueFull(
                         f"the queue for {where!r} is full; run the same command later to replay the rest"

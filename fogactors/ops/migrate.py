@@ -16,6 +16,7 @@ from msgspec import Struct
 
 from fogactors.bus.embedded import MemoryBroker
 from fogactors.bus.embedded.shovel import Batch, Errors, Shovel, attempt_all, message_of, move
+from fogactors.clock import loop_time
 from fogactors.config.settings import Settings
 from fogactors.config.topology import topology_of
 from fogactors.errors import FogError, QueueFull, TopologyMismatch
@@ -117,7 +118,7 @@ async def run_step(settings: Settings, broker: MemoryBroker, store: Keyspace, st
     from fogactors.bus.admin import BrokerAdmin  # aio-pika is slow to import.
 
     async with BrokerAdmin.open(step.to, "fogactors migrate") as target:
-        deadline = anyio.current_time() + step.duration_s
+        deadline = loop_time() + step.duration_s
         match step.part:
             case "store":
                 await _prepare(target, topology_of(settings), broker.topology())
@@ -160,7 +161,7 @@ async def _move_queues(broker: MemoryBroker, target: BrokerAdmin, deadline: floa
     names.sort(key=lambda name: (not delayed_s(name), not is_delay_queue(name)))
     counts, full = dict[str, int](), tuple[str, ...]()
     for name in names:
-        if broker.depths()[name].ready and (not counts or anyio.current_time() < deadline):
+        if broker.depths()[name].ready and (not counts or loop_time() < deadline):
             moved = await _move(broker, target, name, deadline)
             counts |= moved.counts
             full += moved.full
@@ -187,7 +188,7 @@ async def _move(
             async def send(batch: Batch) -> Errors:
                 return await attempt_all(lambda each: forward(each.routing_key, message_of(each)), batch)
 
-            while not errors and (not moved or anyio.current_time() < deadline):
+            while not errors and (not moved or loop_time() < deadline):
                 with anyio.move_on_after(READ_TIMEOUT_S):
                     while shovel.source.is_reading:
                         await broker.next_change().wait()

@@ -21,7 +21,7 @@ from fogactors.bus.base import Bus, Message
 from fogactors.bus.embedded import MemoryBroker, QueueDepth
 from fogactors.bus.management import Management
 from fogactors.calls import BAD_VALUE
-from fogactors.clock import utc_now
+from fogactors.clock import loop_time, utc_now
 from fogactors.config.settings import Settings
 from fogactors.config.topology import topology_of
 from fogactors.errors import AccessRefused, BusUnavailable, NoSuchService, QueueMissing, StoreError
@@ -352,9 +352,9 @@ async def serving_queues(session: Session, broker: MemoryBroker) -> AsyncGenerat
     """Serve requests for an embedded broker's queue statistics."""
 
     async def measure(request: Measure) -> Queues:
-        before, started_at = broker.depths(), anyio.current_time()
+        before, started_at = broker.depths(), loop_time()
         await anyio.sleep(request.seconds)
-        passed_s = anyio.current_time() - started_at
+        passed_s = loop_time() - started_at
         # Exclude the internal RPC queues, so that this request is not counted.
         depths = {name: depth for name, depth in broker.depths().items() if not name.startswith(_CALLS)}
         queues = [_measured(before.get(name), after, passed_s) for name, after in depths.items()]

@@ -28,6 +28,7 @@ from typing import Any, Final, TypeVar
 
 import anyio
 
+from fogactors.clock import loop_time
 from fogactors.core import ChildStuck, Events
 from fogactors.core.signals import REPEAT_S, receiving_signals
 from fogactors.errors import FogError, exit_code, leaves
@@ -67,7 +68,7 @@ class Stopping:
         with receiving_signals() as signals:
             async for number in signals:
                 if self.event.is_set():
-                    if anyio.current_time() - self._requested_at < REPEAT_S:
+                    if loop_time() - self._requested_at < REPEAT_S:
                         continue
                     _exit_now(128 + number, "stopped by a second signal; unfinished tasks will be redelivered")
                 print(f"fogactors: {signal.Signals(number).name}, draining; repeat to stop now", file=sys.stderr)
@@ -77,7 +78,7 @@ class Stopping:
         """Request a shutdown with the given exit code. The process must then exit within the shutdown timeout."""
         if not self.event.is_set():
             self.code = code
-            self._requested_at = anyio.current_time()
+            self._requested_at = loop_time()
             text = f"did not stop within {self._budget_s:g} s; unfinished tasks will be redelivered"
             _call_later(self._budget_s, lambda: _exit_now(EXIT_STUCK, text))
             self.event.set()
@@ -122,14 +123,14 @@ async def retry_start(start: Callable[[], AbstractAsyncContextManager[T]], wait_
 
     A program opens several connections, and its supervisors handle reconnection only after startup is complete.
     """
-    deadline = anyio.current_time() + wait_s
+    deadline = loop_time() + wait_s
     async with AsyncExitStack() as stack:
         while True:
             try:
                 started = await stack.enter_async_context(start())
                 break
             except Exception as error:
-                if exit_code(error) != EXIT_NO_BROKER or anyio.current_time() >= deadline:
+                if exit_code(error) != EXIT_NO_BROKER or loop_time() >= deadline:
                     raise
             await anyio.sleep(START_RETRY_S)
         yield started

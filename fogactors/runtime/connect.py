@@ -22,6 +22,7 @@ from fogactors.bus import Bus, MemoryBroker
 from fogactors.bus.base import CONNECT_TIMEOUT_S
 from fogactors.bus.connect import close_bus, create_bus
 from fogactors.bus.embedded.registry import embedded_broker
+from fogactors.clock import loop_time
 from fogactors.config.settings import Settings
 from fogactors.config.topology import topology_of
 from fogactors.core import Backoff
@@ -230,19 +231,19 @@ async def wait_for_servers(
 
 async def _poll_servers(clients: Clients, required: Topology, runs_scripts: bool) -> None:
     settings = clients.settings
-    started, boot_wait_s = anyio.current_time(), settings.bus.boot_wait_s
+    started, boot_wait_s = loop_time(), settings.bus.boot_wait_s
     for attempt in count():
         try:
-            bus = await clients.open_bus(min(CONNECT_TIMEOUT_S, started + boot_wait_s - anyio.current_time()))
+            bus = await clients.open_bus(min(CONNECT_TIMEOUT_S, started + boot_wait_s - loop_time()))
             await _check_topology(bus, required)
             with suppress(StoreUnavailable):
                 await clients.store.check(2.0 + TIMEOUT_ROUND_TRIPS * bus.round_trip_s, runs_scripts=runs_scripts)
             return
         except BusUnavailable as error:
-            if anyio.current_time() >= started + boot_wait_s:
+            if loop_time() >= started + boot_wait_s:
                 raise BusUnavailable(f"{error} (waited {boot_wait_s:g} s; see [bus] boot_wait_s)") from error
         except (AccessRefused, StoreRejected, _TopologyIncomplete):  # Users and queues may not exist yet.
-            if anyio.current_time() >= started + settings.bus.setup_wait_s:
+            if loop_time() >= started + settings.bus.setup_wait_s:
                 raise
         await close_bus(clients.bus)
         await anyio.sleep(_BOOT_BACKOFF.delay(attempt, new_rng()))
@@ -262,8 +263,8 @@ async def wait_for_store(settings: Settings, store: Store, *, runs_scripts: bool
         except StoreUnavailable:
             deadline = math.inf
         except StoreRejected:
-            deadline = min(deadline, anyio.current_time() + settings.bus.setup_wait_s)
-            if anyio.current_time() >= deadline:
+            deadline = min(deadline, loop_time() + settings.bus.setup_wait_s)
+            if loop_time() >= deadline:
                 raise
         await anyio.sleep(_BOOT_BACKOFF.delay(attempt, new_rng()))
 

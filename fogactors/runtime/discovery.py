@@ -31,6 +31,7 @@ from typing import Final
 
 import anyio
 
+from fogactors.clock import loop_time
 from fogactors.config.settings import Settings
 from fogactors.errors import BusUnavailable, ConfigError
 from fogactors.journal import NAME as JOURNAL_FILE
@@ -77,8 +78,8 @@ def find_for_command(service: str = "") -> Path | None:
 
 async def attach(link: Path, service: str, wait_s: float, origin: Path = Path()) -> Instance:
     """Wait up to `wait_s` seconds for the linked instance to start, then call `use` and return the instance."""
-    deadline = anyio.current_time() + wait_s
-    while running_instance(link) is None and anyio.current_time() < deadline:  # noqa: ASYNC110
+    deadline = loop_time() + wait_s
+    while running_instance(link) is None and loop_time() < deadline:  # noqa: ASYNC110
         await anyio.sleep(POLL_S)
     return use(link, service, origin)
 

@@ -39,7 +39,7 @@ class Host:
     config: Path | None
     stack: AsyncExitStack
     loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
-    pid: int = field(default_factory=os.getpid)
+    pid: int = field(default_factory=lambda: current_process().pid)
 
 
 current_host: Final[RunVar[Host | None]] = RunVar("fogactors host of services", None)

@@ -10,6 +10,7 @@ import anyio
 from msgspec import Raw
 
 from fogactors.calls import Arguments, Decoder, Function
+from fogactors.clock import loop_time
 from fogactors.errors import RemoteError, WireError
 from fogactors.messaging.rpc_server import BAD_REQUEST, MISMATCH
 from fogactors.tasks.context import step_decoder
@@ -110,7 +111,7 @@ class RemoteFunction(Generic[P, R, C]):
             request = self._arguments.encode(args, kwargs)
         except ValueError as error:
             raise WireError(f"call to {self.name}: {error}") from error
-        returns, started, waited_s = self._result.ready(), anyio.current_time(), 0.0
+        returns, started, waited_s = self._result.ready(), loop_time(), 0.0
         while True:
             try:
                 return await self._calls(self.name, request, timeout=self._timeout - waited_s, returns=returns)
@@ -119,7 +120,7 @@ class RemoteFunction(Generic[P, R, C]):
                 if error.type != BAD_REQUEST or not error.detail.startswith(MISMATCH):
                     raise
                 await anyio.sleep(max(RETRY_S, waited_s / 4))
-                waited_s = anyio.current_time() - started
+                waited_s = loop_time() - started
                 if waited_s > self._timeout / 2:
                     raise
 

@@ -7,8 +7,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
-import anyio
-
+from fogactors.clock import loop_time
 from fogactors.errors import StoreError, StoreUnavailable, WireError
 from fogactors.latency import RoundTrip
 from fogactors.store.budget import Backpressure
@@ -77,7 +76,7 @@ class CircuitBreaker:
         """
         timeout_s = self.round_trip.extend(self.timeout_s)
         if self.is_open:
-            now = anyio.current_time()
+            now = loop_time()
             if not can_close or now < self._retry_at:
                 raise StoreUnavailable("request not sent: the store has not recovered from an earlier failure")
             self._retry_at = now + timeout_s + self.retry_s  # Allow one trial call at a time.
@@ -85,7 +84,7 @@ class CircuitBreaker:
             reply = await within(timeout_s, function(*args))
         except (StoreError, WireError, Backpressure) as error:
             if isinstance(error, self.opens_on) and not is_corrupt(error):
-                self._retry_at = anyio.current_time() + self.retry_s
+                self._retry_at = loop_time() + self.retry_s
                 self._set_error(str(error) or type(error).__name__)
             elif can_close:
                 self._set_error("")

@@ -12,10 +12,10 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any
 
-import anyio
 from redis.asyncio import ConnectionPool
 from redis.exceptions import ResponseError
 
+from fogactors.clock import loop_time
 from fogactors.latency import RoundTrip
 from fogactors.store.timeouts import SEGMENT_BYTES, RequestTimeout, current_timeout, upload_s
 from fogactors.timings import METERED_IDLE_S, Timings
@@ -40,12 +40,12 @@ class NamedPool(ConnectionPool):
         return connection
 
     async def _set_name(self, connection: Any) -> None:
-        sent_at = anyio.current_time()
+        sent_at = loop_time()
         await connection.send_command("CLIENT", "SETNAME", self._name)
         with suppress(ResponseError):
             await connection.read_response()
         # On a slow link, the first request may time out. This measurement extends the timeout of the next one.
-        self._round_trip.record(sent_at, anyio.current_time())
+        self._round_trip.record(sent_at, loop_time())
 
 
 class _Transfers:

@@ -27,6 +27,7 @@ from redis.exceptions import (
 )
 from redis.retry import Retry
 
+from fogactors.clock import loop_time
 from fogactors.errors import ConfigError, StoreFull, StoreRejected, StoreUnavailable, StoreUnreachable, StoreUnsupported
 from fogactors.store.capabilities import (
     DESCRIBE,
@@ -258,11 +259,11 @@ class RedisTransport(Transport):
     async def _request(self, operation: str, command: Argument) -> AsyncGenerator[None]:
         """Wait for a free connection, apply the request timeout and translate errors."""
         self.check_open(operation)
-        queued_at, can_end = anyio.current_time(), command not in SERVED_WHILE_LOADING
+        queued_at, can_end = loop_time(), command not in SERVED_WHILE_LOADING
         timeout = _request_timeout(operation, self.round_trip.extend(CALL_TIMEOUT_S))
         with self._monitor.watch(operation, can_end=can_end), timeout, _translated(operation):
             async with self._slots:
-                if (sent_at := anyio.current_time()) - queued_at > QUEUE_TIMEOUT_S:
+                if (sent_at := loop_time()) - queued_at > QUEUE_TIMEOUT_S:
                     text = f"Redis did not reply to earlier requests within {QUEUE_TIMEOUT_S:g} s"
                     raise StoreUnreachable(f"{operation}: {text}")
                 if self._discovery is None:
@@ -272,7 +273,7 @@ class RedisTransport(Transport):
                     with self._discovery.watch():
                         yield
         if command != "SUBSCRIBE":  # `listen` also uses this method without sending anything.
-            self.round_trip.record(sent_at, anyio.current_time())
+            self.round_trip.record(sent_at, loop_time())
 
     def _client_at(self, address: str) -> Any:
         """Return the client for a server, as `Any` because redis-py's type hints mix synchronous and async replies."""
@@ -340,13 +341,13 @@ class _Notifications:
         """How long the subscription may be silent before it starts sending pings."""
         self._check_primary = check_primary
         self._pubsub = pubsub
-        self._received_at = anyio.current_time()
+        self._received_at = loop_time()
 
     def __aiter__(self) -> _Notifications:
         return self
 
     async def __anext__(self) -> str:
-        self._received_at = anyio.current_time()  # Only time spent waiting here counts toward the timeout.
+        self._received_at = loop_time()  # Only time spent waiting here counts toward the timeout.
         while not self.closed:
             with _request_timeout("listen"), _translated("listen"):
                 await self._check_primary()
@@ -354,13 +355,13 @@ class _Notifications:
                 if message is None:
                     await self._ping()
             if message is not None:
-                self._received_at = anyio.current_time()
+                self._received_at = loop_time()
                 if message["type"] == "message":
                     return cast("bytes", message["data"]).decode(errors="replace")
         raise StopAsyncIteration
 
     async def _ping(self) -> None:
-        silent_s = anyio.current_time() - self._received_at - self._quiet_s
+        silent_s = loop_time() - self._received_at - self._quiet_s
         if silent_s < 0:
             return
         if silent_s > SILENCE_S:

@@ -10,6 +10,7 @@ from typing import Final
 
 import anyio
 
+from fogactors.clock import loop_time
 from fogactors.errors import StoreError
 from fogactors.messages import ErrorInfo, TaskResult
 from fogactors.store import Store
@@ -49,7 +50,7 @@ class LossWatcher:
 
     async def check(self, *, must_mark: bool = False) -> DataLoss | None:
         """Return the most recent loss. Raises `StoreError`."""
-        detector, now = self._store.loss, anyio.current_time()
+        detector, now = self._store.loss, loop_time()
         if must_mark or now - self._marked_at >= IDLE_MARK_S:
             await detector.mark()
             self._marked_at = now
@@ -76,9 +77,9 @@ class LossWatcher:
                 await anyio.sleep(timings.loss_poll_s)
                 continue
             if is_touched:
-                busy_until = anyio.current_time() + IDLE_MARK_S
+                busy_until = loop_time() + IDLE_MARK_S
             await anyio.sleep(timings.loss_mark_s)
-            is_alert = anyio.current_time() < busy_until or is_urgent()
+            is_alert = loop_time() < busy_until or is_urgent()
             with anyio.move_on_after(timings.idle_s(timings.loss_poll_s if is_alert else IDLE_MARK_S)):
                 await self._touched.wait()
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hmac
 import secrets
-import time
 import zlib
 from collections import deque
 from contextlib import suppress
@@ -22,6 +21,7 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, RedirectResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from fogactors.clock import unix_time
 from fogactors.config.settings import Settings
 
 SESSION_S: Final = 12 * 3600
@@ -80,11 +80,11 @@ class Access:
     def user(self, request: Request) -> ConsoleUser | None:
         """Return the signed-in user for a request, or `None` if there is no valid session."""
         until, user = self._sessions.get(request.cookies.get(_cookie_name(request), ""), (0.0, None))
-        return user if time.time() < until else None
+        return user if unix_time() < until else None
 
     def sign_in(self, request: Request, response: Response, name: str, password: str) -> None:
         """Start a session and set its cookie. For a token login, `name` is empty. Raises `HTTPException`."""
-        address, now = request.client.host if request.client else "", time.time()
+        address, now = request.client.host if request.client else "", unix_time()
         expected, user = self._logins.get(name, ("", None))
         is_correct = hmac.compare_digest(password.encode(), expected.encode())
         failures = sum(each == address and 0 <= now - at < 60 for each, at in self._failures)

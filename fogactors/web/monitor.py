@@ -18,6 +18,7 @@ import msgspec
 
 from fogactors.bus.base import Bus
 from fogactors.calls import BAD_VALUE
+from fogactors.clock import loop_time
 from fogactors.config.settings import Settings
 from fogactors.errors import FogError, StoreError, WireError, leaves
 from fogactors.messages import ClusterChange, Command, Reason, Text
@@ -129,11 +130,11 @@ class Monitor:
 
     @property
     def _is_watched(self) -> bool:
-        return anyio.current_time() < self._watched_until
+        return loop_time() < self._watched_until
 
     async def watch(self) -> None:
         """Record that a page is open. If no page was open before, wait briefly for the view to catch up."""
-        was_watched, self._watched_until = self._is_watched, anyio.current_time() + UNWATCHED_S
+        was_watched, self._watched_until = self._is_watched, loop_time() + UNWATCHED_S
         if not was_watched:
             self._wake.set()
             self._wake, self.caught_up, self._inspected = anyio.Event(), anyio.Event(), anyio.Event()
@@ -224,8 +225,8 @@ class Monitor:
 
     async def _compare(self) -> None:
         # There may be 100,000 cancellations, so read them infrequently.
-        if anyio.current_time() >= self._cancellations_at:
-            self._cancellations_at = anyio.current_time() + UNWATCHED_S
+        if loop_time() >= self._cancellations_at:
+            self._cancellations_at = loop_time() + UNWATCHED_S
             await self.index.mark_cancelled(await self.store.cancelled())
         if self.errors or self.snapshot is None or self.snapshot.queues is None:
             return
@@ -260,9 +261,9 @@ class Monitor:
     async def signatures(self) -> dict[str, Signature]:
         """Return the task signatures of the running executors, keyed by `service/name`. Raises `BusError`."""
         until, known = self._signatures
-        if not known or anyio.current_time() >= until:
+        if not known or loop_time() >= until:
             expected = sum(role.startswith("tier-executor") for _, role, _ in self.executors)
             replies_by_role = await self._ask("describe", list[Signature], lambda replies: len(replies) == expected)
             known = {f"{each.service}/{each.name}": each for _, _, reply_type in replies_by_role for each in reply_type}
-            self._signatures = anyio.current_time() + UNWATCHED_S, known
+            self._signatures = loop_time() + UNWATCHED_S, known
         return known

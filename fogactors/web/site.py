@@ -30,6 +30,7 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp
 
+from fogactors.clock import loop_time
 from fogactors.errors import BusUnavailable, DeadLetterMissing, FogError, StoreError
 from fogactors.ops import formats
 from fogactors.ops.nodes import condition_of
@@ -176,7 +177,7 @@ class ConsoleApp:
         self._streams += 1
         try:
             while not self.closing.is_set() and self._access.user(request):
-                started_at = anyio.current_time()
+                started_at = loop_time()
                 await self._monitor.watch()
                 try:
                     values = self._values(request, await view(self._monitor, request.query_params))
@@ -184,7 +185,7 @@ class ConsoleApp:
                     return  # The browser marks the page as out of date and reconnects.
                 yield b"data: %b\n\n" % msgspec.json.encode(template.render(values, is_live=True))
                 # Scale the delay so that the console spends at most 20% of its time on an expensive search.
-                with anyio.move_on_after(max(UPDATE_S, 4 * (anyio.current_time() - started_at))):
+                with anyio.move_on_after(max(UPDATE_S, 4 * (loop_time() - started_at))):
                     await self.closing.wait()
         finally:
             self._streams -= 1

@@ -37,6 +37,7 @@ from fogactors.bus.base import (
     check_publish,
     fits_property,
 )
+from fogactors.clock import loop_time
 from fogactors.entropy import random_hex
 from fogactors.errors import BusError, BusUnavailable, QueueMissing, Unroutable
 from fogactors.wire.definitions import policy_definition
@@ -215,7 +216,7 @@ class AmqpBus:
 
         The channel is opened on the first publish and after a channel error. Raises `TimeoutError` at the deadline.
         """
-        with anyio.fail_after(pending.started_at + pending.timeout - anyio.current_time()):
+        with anyio.fail_after(pending.started_at + pending.timeout - loop_time()):
             while (pair := self._pair) is None:
                 await self._opened.wait()
         if self._publisher is None or self._publisher.close_reason is not None:

@@ -19,6 +19,7 @@ from fogactors.bus.amqp.connection import BY_CLIENT, AmqpConnection, start_timeo
 from fogactors.bus.amqp.login import connect, connect_any
 from fogactors.bus.amqp.upload import Upload
 from fogactors.bus.hosts import parse_hosts
+from fogactors.clock import loop_time
 from fogactors.entropy import new_rng
 from fogactors.errors import BusUnavailable
 
@@ -118,7 +119,7 @@ class Connector:
             AccessRefused: Every host rejected the login. A single rejection is not conclusive, because a node that has
                 just lost its data has no user accounts, while the other nodes still have them.
         """
-        deadline = anyio.current_time() + timeout
+        deadline = loop_time() + timeout
         with anyio.CancelScope(deadline=deadline) as waiting:
             await self._lock.acquire()  # Another bus may hold the lock while it connects.
         if waiting.cancelled_caught:
@@ -142,11 +143,11 @@ class Connector:
         return pair
 
     async def _open_host(self, index: int, timeout: float) -> ConnectionPair:
-        deadline = anyio.current_time() + timeout
+        deadline = loop_time() + timeout
         opened: list[AmqpConnection] = []
         try:
             for purpose in ("publish", "consume"):
-                name, rest = f"{self._name} ({purpose})", max(0.0, deadline - anyio.current_time())
+                name, rest = f"{self._name} ({purpose})", max(0.0, deadline - loop_time())
                 opened.append(await connect(self.hosts, index, name, heartbeat_s=self._heartbeat_s, timeout=rest))
             if (reason := opened[0].close_reason) is not None:
                 raise reason.error(opened[0].control.purpose)

@@ -14,6 +14,7 @@ from pamqp.common import FieldTable
 from fogactors.bus.amqp.connection import AmqpConnection, describe, start_timeout
 from fogactors.bus.amqp.frames import PROTOCOL_HEADER, FrameError
 from fogactors.bus.hosts import Hosts
+from fogactors.clock import loop_time
 from fogactors.errors import AccessRefused, BrokerUnsupported, BusError, BusUnavailable
 
 CLIENT: Final[FieldTable] = {"product": "fogactors", "up_protocol": 2}
@@ -46,7 +47,7 @@ async def connect_any(
     failures: list[BusUnavailable | AccessRefused] = []
     for tried, index in enumerate(order):
         left = len(order) - tried
-        rest = deadline - anyio.current_time()
+        rest = deadline - loop_time()
         try:
             return await attempt(index, rest if left == 1 else min(HOST_TIMEOUT_S, rest / left))
         except (BusUnavailable, AccessRefused) as error:

@@ -18,6 +18,7 @@ from fogactors.bus.embedded.log import Part, QueueLog
 from fogactors.bus.embedded.queue import MemoryQueue, PendingDeadLetter, Pump, QueueDepth, is_cycle
 from fogactors.bus.embedded.routing import Router
 from fogactors.bus.embedded.stream import MemoryStream
+from fogactors.clock import loop_time
 from fogactors.core.owner import OwnedTaskGroup
 from fogactors.core.timers import Timers
 from fogactors.errors import (
@@ -38,7 +39,7 @@ def _loop_time() -> float:
     try:
         return asyncio.get_running_loop().time()
     except RuntimeError:
-        return anyio.current_time()
+        return loop_time()
 
 
 class MemoryBroker:

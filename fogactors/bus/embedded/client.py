@@ -22,6 +22,7 @@ from fogactors.bus.base import (
 )
 from fogactors.bus.embedded.broker import MemoryBroker
 from fogactors.bus.embedded.channel import MemoryConnection
+from fogactors.clock import loop_time
 from fogactors.errors import BusError, BusUnavailable, QueueMissing
 from fogactors.wire.topology import Binding, Policy, Topology
 
@@ -193,7 +194,7 @@ class MemoryBus:
         with self._broker.publish_waits(), anyio.move_on_after(timeout) as scope:
             await self.wait_open()
         try:
-            return self._require(), max(0.0, scope.deadline - anyio.current_time())
+            return self._require(), max(0.0, scope.deadline - loop_time())
         except BusUnavailable as error:
             raise BusUnavailable(f"{error}; waited {timeout:g} s", unsent=message) from None
 

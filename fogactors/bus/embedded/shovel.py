@@ -10,12 +10,12 @@ import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final, TypeVar, cast
 
-import anyio
 from msgspec.structs import replace
 
 from fogactors.bus.base import BusStats, Delivery, Message
 from fogactors.bus.embedded.broker import MemoryBroker
 from fogactors.bus.embedded.channel import MemoryDelivery, Settlement
+from fogactors.clock import loop_time
 from fogactors.errors import FogError
 
 CONSUMER_PRIORITY: Final = 100
@@ -105,5 +105,5 @@ def message_of(delivery: MemoryDelivery) -> Message:
     """Convert a delivery to a message, preserving its remaining time to live."""
     stored, left_s = delivery.stored, None
     if math.isfinite(stored.expires) and delivery.offset is None:
-        left_s = max(0.0, stored.expires - anyio.current_time())
+        left_s = max(0.0, stored.expires - loop_time())
     return replace(stored.message, message_id=stored.message_id, expiration=left_s)

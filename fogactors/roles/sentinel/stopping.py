@@ -8,6 +8,7 @@ from typing import Final
 
 import anyio
 
+from fogactors.clock import loop_time
 from fogactors.cluster.config import STOP_DRAIN_S
 from fogactors.cluster.ctl import CtlFailed
 from fogactors.core import Exit, StopRequested
@@ -72,7 +73,7 @@ class Stopper(SentinelActor):
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._renew)
             await self._step("check quorum", deadline, self._quorum_without_us)
-            await self._step("drain", anyio.current_time() + STOP_DRAIN_S, state.ctl.drain)
+            await self._step("drain", loop_time() + STOP_DRAIN_S, state.ctl.drain)
             tasks.cancel_scope.cancel()
 
     async def _acquire_stop_lease(self) -> tuple[str, float]:
@@ -86,25 +87,25 @@ class Stopper(SentinelActor):
         """
         state, wait_s = self._state, self._state.config.stop_wait_s
         previous: str | None = None
-        started_at = replied_at = anyio.current_time()
+        started_at = replied_at = loop_time()
         deadline, latest = started_at + wait_s, started_at + state.config.total_stop_wait_s
         outage_s = min(state.timings.stop_lease_wait_s, wait_s / 2)  # Leave half of the time for the quorum check.
         # The holder may spend its entire timeout on the quorum check and still need time to drain and stop.
         finish_s = STOP_DRAIN_S + state.config.stop_timeout_s
-        while anyio.current_time() < min(deadline + finish_s, latest):
+        while loop_time() < min(deadline + finish_s, latest):
             try:
                 holder = await self._request_stop_lease()
             except (StoreError, TimeoutError) as error:
-                if anyio.current_time() - replied_at >= outage_s:
+                if loop_time() - replied_at >= outage_s:
                     return f"Redis was unavailable for {outage_s:g} s; stopping without the lease: {error}", deadline
             else:
-                replied_at = anyio.current_time()
+                replied_at = loop_time()
                 if holder is not None and holder != previous:
                     previous, deadline = holder, min(replied_at + wait_s, latest)
                 if state.stop_lease is not None:
                     return "done", deadline
             await anyio.sleep(POLL_S)
-        waited_s = anyio.current_time() - started_at
+        waited_s = loop_time() - started_at
         return f"timed out after {waited_s:.0f} s while {previous} held the lease; stopping anyway", deadline
 
     async def _request_stop_lease(self) -> str | None:
@@ -134,17 +135,17 @@ class Stopper(SentinelActor):
         RabbitMQ has a command that waits for this condition. However, the command fails immediately if a queue does not
         respond, for example during a leader election, so this method retries it.
         """
-        deadline = anyio.current_time() + timeout
+        deadline = loop_time() + timeout
         while True:
             try:
-                return await self._state.ctl.await_quorum_plus_one(deadline - anyio.current_time())
+                return await self._state.ctl.await_quorum_plus_one(deadline - loop_time())
             except CtlFailed as error:
-                if error.kind != "failed" or anyio.current_time() + POLL_S >= deadline:
+                if error.kind != "failed" or loop_time() + POLL_S >= deadline:
                     raise
             await anyio.sleep(POLL_S)
 
     async def _step(self, name: str, deadline: float, do: Callable[[float], Awaitable[None]]) -> None:
-        left_s, outcome = deadline - anyio.current_time(), "done"
+        left_s, outcome = deadline - loop_time(), "done"
         if left_s <= 0:
             outcome = "skipped: no time left"
         else:

@@ -14,6 +14,7 @@ import anyio
 from msgspec import DecodeError
 
 from fogactors.bus.hosts import Hosts, parse_hosts
+from fogactors.clock import loop_time
 from fogactors.errors import MessageTooLarge, StoreFull, StoreRejected, StoreUnavailable, StoreUnreachable
 from fogactors.latency import RoundTrip
 from fogactors.store.clock import clock_of
@@ -58,11 +59,11 @@ class RemoteTransport(Transport):
         self.check_open(operation)
         with self._monitor.watch(operation):
             connection = await self._connect(operation)
-            sent_at = anyio.current_time()
+            sent_at = loop_time()
             reply = await connection.request([to_bytes(command)], durable=durable)
             if not (reply.is_rejected and command[:1] == (UPLINK,)):
                 values = _values(operation, reply, is_lost=reply is connection.failure)
-                self.round_trip.record(sent_at, anyio.current_time())
+                self.round_trip.record(sent_at, loop_time())
                 return values[0]
         # Clients expect this rejection when they check for an edge site, so the monitor must not log it.
         raise StoreRejected(f"{operation}: {reply.error}")
@@ -106,9 +107,9 @@ class RemoteTransport(Transport):
         connection = _StoreClientProtocol(self._hosts, self.round_trip)
         await asyncio.get_running_loop().create_connection(lambda: connection, *self._hosts.hosts[0])
         try:
-            sent_at = anyio.current_time()
+            sent_at = loop_time()
             reply = await connection.send(0, _login(self._hosts))
-            self.round_trip.record(sent_at, anyio.current_time())
+            self.round_trip.record(sent_at, loop_time())
             _values(operation, reply, is_lost=reply is connection.failure)
             self.check_open(operation)
         except BaseException:

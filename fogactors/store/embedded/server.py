@@ -43,7 +43,7 @@ async def serve(
         OSError: The address is in use or not available.
     """
     transports: set[asyncio.Transport] = set()
-    alternatives = {HEADER[:1]: partial(_StoreServerProtocol, keyspace, password, transports)}
+    alternatives = {HEADER[:1]: partial(StoreServerProtocol, keyspace, password, transports)}
     try:
         async with serve_broker(broker, password=password, host=host, port=port, alternatives=alternatives) as address:
             yield address
@@ -52,7 +52,7 @@ async def serve(
             transport.abort()
 
 
-class _StoreServerProtocol(asyncio.Protocol):
+class StoreServerProtocol(asyncio.Protocol):
     """The server side of a store connection.
 
     Until the client logs in, `fogactors.listener` limits how much data it may send and how long it may stay connected.

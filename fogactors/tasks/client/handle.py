@@ -5,10 +5,10 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, Self, TypeVar, overload
 
-import anyio
 from msgspec import Raw
 
 from fogactors.calls import BAD_VALUE, from_json, reason
+from fogactors.clock import loop_time
 from fogactors.errors import (
     ResultTimeout,
     TaskCancelled,
@@ -158,11 +158,11 @@ class Handle(str, Generic[R]):
             SubmitterClosed: The connection was closed during the wait.
             ConfigError: The task belongs to a task queue that has no store, and therefore keeps no results.
         """
-        began = anyio.current_time()
+        began = loop_time()
         if (outcome := await self.outcome(timeout)).skipped:
             return None
         if outcome.note and outcome.note.startswith(IN_FLOW) and (flow := getattr(self._submitter, "flow", None)):
-            rest_s = max(0, began + timeout - anyio.current_time())
+            rest_s = max(0, began + timeout - loop_time())
             returns = returns or (self._task.returns if self._task else self._returns)
             return await flow(outcome.note.removeprefix(IN_FLOW)).result(rest_s, returns=returns)
         value = await self._value_of(outcome)

@@ -18,6 +18,7 @@ from typing import Final, TypeVar
 import anyio
 from msgspec.structs import replace
 
+from fogactors.clock import loop_time
 from fogactors.errors import StoreError, TaskDefinitionError, WireError
 from fogactors.messages import TaskMessage
 from fogactors.store import Claim, Store
@@ -93,7 +94,7 @@ class IdempotencyKeys:
         """
         keys, own = [scoped_key(self._scope, task) for task in tasks], {task.id for task in tasks}
         pending = dict(zip(reversed(keys), reversed(tasks), strict=True))  # The first task with each key claims it.
-        claims, deadline = dict[str, Claim](), anyio.current_time() + self._timings.claim_wait_s
+        claims, deadline = dict[str, Claim](), loop_time() + self._timings.claim_wait_s
         while True:
             if requests := self._requests(pending.values()):
                 claims.update(zip((key for key, _, _ in requests), await self._store.claim_many(requests), strict=True))
@@ -101,7 +102,7 @@ class IdempotencyKeys:
             pending = {
                 key: it for key, it in pending.items() if not (claims[key].confirmed or claims[key].task_id in own)
             }
-            if not pending or anyio.current_time() >= deadline:
+            if not pending or loop_time() >= deadline:
                 return [claims[key] for key in keys]
             await anyio.sleep(POLL_S)
 

@@ -10,6 +10,7 @@ from typing import Final
 import anyio
 
 from fogactors.bus.base import Bus
+from fogactors.clock import loop_time
 from fogactors.errors import AccessRefused, BusUnavailable, QueueMissing, StoreError, TopologyMismatch
 from fogactors.messages import ControlReply
 from fogactors.store import Store, placements_key
@@ -52,7 +53,7 @@ class PlacementClient:
                 if not self._is_prepared(placement):
                     await self._prepare(placement)
                     # Repeat this periodically, because the store may lose its data and queues may be deleted.
-                    self._valid_until[placement] = anyio.current_time() + self._timings.placement_poll_s
+                    self._valid_until[placement] = loop_time() + self._timings.placement_poll_s
                 return
         raise BusUnavailable(f"the queues for {placement} were not declared within {2 * DECLARE_S:g} s")
 
@@ -60,7 +61,7 @@ class PlacementClient:
         await self._commands.close()
 
     def _is_prepared(self, placement: str) -> bool:
-        return anyio.current_time() < self._valid_until.get(placement, -math.inf)
+        return loop_time() < self._valid_until.get(placement, -math.inf)
 
     async def _prepare(self, placement: str) -> None:
         queue = self._routes.of("normal", placement).queue

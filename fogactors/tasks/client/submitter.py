@@ -19,6 +19,7 @@ from msgspec import Raw
 from fogactors.bus import MemoryBus
 from fogactors.bus.base import PUBLISH_TIMEOUT_S, Bus, Message
 from fogactors.calls import from_json
+from fogactors.clock import loop_time
 from fogactors.core.owner import OwnedTaskGroup
 from fogactors.entropy import random_hex
 from fogactors.errors import (
@@ -528,11 +529,11 @@ class Submitter:
             StoreUnsupported: The store's version, mode or configuration is not supported.
             TaskError: The caller is a worker process, which cannot wait for tasks.
         """
-        started = anyio.current_time()
+        started = loop_time()
         result = await waiting(lambda: self._wait(task_id, timeout))
         if (holder := holder_of(result)) is None:
             return result
-        rest_s = round(max(0.0, started + timeout - anyio.current_time()), 3)
+        rest_s = round(max(0.0, started + timeout - loop_time()), 3)
         try:
             return await waiting(lambda: self._wait(holder, rest_s))
         except ResultTimeout as error:
@@ -688,10 +689,10 @@ class Submitter:
                 unchecked = list(self._unchecked)
                 self._wake(await self._outcomes.expired(unchecked))
                 self._unchecked.difference_update(unchecked)
-                if anyio.current_time() >= measured + MEMORY_S:
+                if loop_time() >= measured + MEMORY_S:
                     self._is_store_full = self._has_flow_backpressure = False
                     if task_ids:
-                        measured, memory = anyio.current_time(), await self._outcomes.budget.usage()
+                        measured, memory = loop_time(), await self._outcomes.budget.usage()
                         self._is_store_full = memory.has_backpressure or memory.used >= memory.limit
                         self._has_flow_backpressure = memory.has_flow_backpressure
                 flow_ids = [each for each in task_ids if each.endswith(FLOW)]

@@ -20,7 +20,7 @@ import msgspec
 from msgspec import Struct
 
 from fogactors.bus.base import Bus
-from fogactors.clock import utc_now
+from fogactors.clock import loop_time, utc_now
 from fogactors.errors import BusError, ConfigError, StoreError, StoreUnavailable, TaskResultError, WireError
 from fogactors.messages import UTC, Command, ControlReply, TaskResult, TaskState
 from fogactors.store import CANCEL_KEEP_S, RESULT_TTL_S, Store
@@ -231,9 +231,9 @@ class Tracker:
 
     async def _read_status(self, task_id: str, wait_s: float) -> TaskStatus:
         """Poll the store for a task's status, because executors report new tasks only after a delay."""
-        deadline = anyio.current_time() + wait_s
+        deadline = loop_time() + wait_s
         while True:
-            rest_s = deadline - anyio.current_time()
+            rest_s = deadline - loop_time()
             record = await self.result(task_id)
             if holder := holder_of(record):
                 task_id, record = holder, await self.result(holder)

@@ -13,11 +13,11 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final, cast
 
-import anyio
 from msgspec import Raw
 from msgspec.structs import replace
 
 from fogactors.calls import error_info, release_locals
+from fogactors.clock import loop_time
 from fogactors.errors import (
     ChildCrashed,
     MemoryLimitExceeded,
@@ -238,7 +238,7 @@ class Attempt:
         limit_s: float,
         on_abandoned: Callable[[], Callable[[], None]],
     ) -> Any:
-        thread, started_at = ThreadCall(fn, args, kwargs), anyio.current_time()
+        thread, started_at = ThreadCall(fn, args, kwargs), loop_time()
         try:
             self._limits.start(job, limit_s)
             await self._threads.run(thread)
@@ -262,7 +262,7 @@ class Attempt:
             raise _Raised(error) from error
         # The task may be an async function wrapped in a lambda or a synchronous decorator.
         if inspect.iscoroutine(returned):
-            return await self._in_loop(job, lambda: returned, (), {}, limit_s - (anyio.current_time() - started_at))
+            return await self._in_loop(job, lambda: returned, (), {}, limit_s - (loop_time() - started_at))
         return returned
 
     async def _in_process(

@@ -16,6 +16,7 @@ from typing import Final
 
 import anyio
 
+from fogactors.clock import loop_time
 from fogactors.errors import StoreError, WireError
 from fogactors.messages import TaskMessage
 from fogactors.store import Store
@@ -108,9 +109,9 @@ class Cancellations(Loader):
             await self.reload()
 
     async def _load(self) -> None:
-        began = anyio.current_time()
+        began = loop_time()
         recorded = await self._store.cancelled()
-        self._load_s = anyio.current_time() - began
+        self._load_s = loop_time() - began
         # Keep the cancellations that are missing from the store until a check confirms that no data was lost.
         had_any, self._recorded = bool(self), self._recorded | recorded
         self._changed()

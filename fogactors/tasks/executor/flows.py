@@ -18,6 +18,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from fogactors.calls import BAD_VALUE, error_info, from_json, to_json
+from fogactors.clock import loop_time
 from fogactors.errors import FogError, StoreError, StoreUnavailable, TaskResultError, WireError
 from fogactors.latency import REMOTE_S
 from fogactors.messages import TaskMessage
@@ -154,7 +155,7 @@ class FlowSteps:
             await asyncio.sleep(HEAD_START_S)
             await self._advancer.advance(flow_id, is_cancelled=self._is_cancelled(flow_id), has_step=True)
 
-        now, round_trip_s = anyio.current_time(), self._advancer.store.round_trip.seconds
+        now, round_trip_s = loop_time(), self._advancer.store.round_trip.seconds
         is_due = REMOTE_S <= round_trip_s <= now - self._advanced_early_at
         if is_due and (flow_id := flow_of(task)) is not None and not self._store.is_unavailable:
             self._advanced_early_at = now

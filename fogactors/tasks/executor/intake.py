@@ -10,6 +10,7 @@ from typing import Final
 import anyio
 
 from fogactors.bus.base import Bus, Consumer, Delivery
+from fogactors.clock import loop_time
 from fogactors.errors import BusError, QueueMissing
 from fogactors.tasks.events import QueueUnavailable
 from fogactors.tasks.executor.config import ExecutorConfig
@@ -85,7 +86,7 @@ class Intake:
             match instruction:
                 case Subscribe():
                     await self._subscribe(subscription)
-                    self._state.subscribed(subscription, anyio.current_time())
+                    self._state.subscribed(subscription, loop_time())
                 case Unsubscribe():
                     if (consumer := self._consumers.get(subscription)) is not None:
                         await consumer.cancel()
@@ -108,7 +109,7 @@ class Intake:
                 self._deliver(subscription, delivery)
 
         def on_lost(_: str) -> None:
-            self._state.subscription_lost(subscription, anyio.current_time())
+            self._state.subscription_lost(subscription, loop_time())
             self._changed()
 
         source = subscription.source
@@ -142,4 +143,4 @@ class Intake:
                     at=at, worker=worker, queue_tier=source.tier, priority=source.priority, error=str(error)
                 )
             )
-        self._state.subscription_lost(subscription, anyio.current_time())
+        self._state.subscription_lost(subscription, loop_time())

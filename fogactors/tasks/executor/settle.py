@@ -24,11 +24,10 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Final, assert_never
 
-import anyio
-
 from fogactors.bus.base import UNCOUNTED_REQUEUE, Bus, Delivery, Message, fits_property
 from fogactors.bus.consuming import retry_publish
 from fogactors.calls import brief, error_info
+from fogactors.clock import loop_time
 from fogactors.errors import BusError, ChildCrashed, QueueFull, TaskArgumentError
 from fogactors.messages import DeadLetter, ErrorInfo, Reason, TaskMessage, TaskResult, TaskState
 from fogactors.store import Recorded as RecordReply
@@ -326,7 +325,7 @@ class Settler:
             detail = f" with these arguments ({outcome.reason})" if outcome.reason else ""
             reason, delay_s = f"it does not recognize this task{detail}", next_delay_s(task.unknown_s)
             await self._requeue_copy(held, min(rest_s, delay_s), unknown_s=task.unknown_s + min(rest_s, delay_s))
-        self.passed_on.add(held, reason, delay_s, at, anyio.current_time(), is_unknown=isinstance(outcome, Mismatch))
+        self.passed_on.add(held, reason, delay_s, at, loop_time(), is_unknown=isinstance(outcome, Mismatch))
         return None
 
     # -- storing and publishing

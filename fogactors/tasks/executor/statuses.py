@@ -16,6 +16,7 @@ from contextlib import suppress
 
 import anyio
 
+from fogactors.clock import loop_time
 from fogactors.errors import StoreError, WireError
 from fogactors.store import Store
 from fogactors.store.breaker import within
@@ -70,13 +71,13 @@ class StatusWriter:
 
     def _collect(self) -> Mapping[str, HeldTaskStatus]:
         # Thousands of tasks may be suspended, so check their statuses less often than those of other tasks.
-        now = anyio.current_time()
+        now = loop_time()
         if is_review_due := now >= self._review_at:
             self._review_at = now + self._timings.executor_tick_s
         return self._reporter.statuses(self._known, self._timings.status_s, review_suspended=is_review_due)
 
     async def _write(self, statuses: Mapping[str, HeldTaskStatus]) -> None:
-        now, ttl_s = anyio.current_time(), self._timings.status_ttl_s
+        now, ttl_s = loop_time(), self._timings.status_ttl_s
         if is_renewal_due := now >= self._renew_at:
             self._renew_at = now + ttl_s / 3
         updates = [StatusUpdate(id_, version) for id_, version in self._versions.items() if id_ not in statuses]

@@ -10,6 +10,7 @@ from typing import Final, TypeVar
 
 import anyio
 
+from fogactors.clock import loop_time
 from fogactors.errors import StoreError
 from fogactors.messages import TaskMessage, TaskResult
 from fogactors.store import AttemptStart, Recorded, Store
@@ -116,8 +117,8 @@ class GuardedStore:
         return None
 
     def _warn_of_delay(self) -> None:
-        if anyio.current_time() >= self._warn_at:
-            self._warn_at = anyio.current_time() + WARN_EVERY_S
+        if loop_time() >= self._warn_at:
+            self._warn_at = loop_time() + WARN_EVERY_S
             self._emit(ResultsDelayed(at=self._now(), worker=self._worker))
 
     async def earlier_outcome(self, task: TaskMessage) -> Cancelled | Duplicate | None:

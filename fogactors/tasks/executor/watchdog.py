@@ -16,6 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fogactors.bus.base import Bus
+from fogactors.clock import loop_time
 from fogactors.errors import BusError
 from fogactors.tasks.events import ConsumerStalled
 from fogactors.tasks.executor.config import ExecutorConfig
@@ -91,9 +92,7 @@ class Watchdog:
     async def _check(self, source: Source[Any]) -> None:
         received, config = source.received, self._config
         has_capacity = source.credit > 0 and all(each.is_confirmed for each in source.active)
-        seen, ask = check_silence(
-            anyio.current_time(), received, has_capacity, self._seen.get(source), config.watchdog_s
-        )
+        seen, ask = check_silence(loop_time(), received, has_capacity, self._seen.get(source), config.watchdog_s)
         self._seen[source] = seen
         if not ask:
             return
@@ -103,7 +102,7 @@ class Watchdog:
             return  # An unavailable queue or connection does not indicate a stalled consumer.
         if source.received != received or source.credit <= 0:
             return
-        now = anyio.current_time()
+        now = loop_time()
         self._seen[source], is_stalled = check_depth(now, ready, seen)
         if is_stalled:
             del self._seen[source]

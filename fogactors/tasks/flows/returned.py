@@ -20,7 +20,7 @@ import anyio.lowlevel
 from msgspec import Raw
 from msgspec.structs import replace
 
-from fogactors.clock import utc_now
+from fogactors.clock import loop_time, utc_now
 from fogactors.entropy import random_hex
 from fogactors.errors import BusUnavailable, FlowDefinitionError, StoreUnavailable
 from fogactors.messages import TaskMessage
@@ -113,7 +113,7 @@ class Replacer:
             nodes.append(node)
             if len(nodes) % PAGE == 0:
                 await anyio.lowlevel.checkpoint()
-        token, deadline = random_hex(8), anyio.current_time() + self.timings.flow_submit_s
+        token, deadline = random_hex(8), loop_time() + self.timings.flow_submit_s
 
         async def attempt() -> Replacement:
             with suppress(StoreUnavailable, BusUnavailable):
@@ -123,7 +123,7 @@ class Replacer:
             return "wait"
 
         async def retry() -> Replacement:
-            while anyio.current_time() < deadline:
+            while loop_time() < deadline:
                 await anyio.sleep(self.timings.retry_s)
                 if (reply := await attempt()) != "wait":
                     return reply

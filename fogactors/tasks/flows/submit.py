@@ -12,7 +12,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from fogactors.calls import error_info
-from fogactors.clock import monotonic
+from fogactors.clock import loop_time, monotonic
 from fogactors.errors import MessageTooLarge, StoreError, StoreFull, StoreUnavailable
 from fogactors.messages import TaskMessage
 from fogactors.store.flows import END, PAGE, PAGE_BYTES, FlowHead, FlowNode
@@ -126,7 +126,7 @@ class Submission(Generic[R]):
         submission causes no retries here, because creating the flow's ID requires the store and fails first.
         """
         head, timings = self._head, self._advancer.timings
-        deadline, is_in_doubt = anyio.current_time() + timings.flow_submit_s, False
+        deadline, is_in_doubt = loop_time() + timings.flow_submit_s, False
         while True:
             try:
                 return await self._advancer.store.flows.add(head, batch, timings.flow_abandoned_s)
@@ -134,7 +134,7 @@ class Submission(Generic[R]):
                 is_rejected = isinstance(error, StoreFull) or not isinstance(error, StoreUnavailable)
                 if is_rejected and not is_in_doubt:
                     raise
-                if is_rejected or anyio.current_time() >= deadline:
+                if is_rejected or loop_time() >= deadline:
                     raise StoreUnavailable(
                         f"the store did not confirm flow {head.id}, but the flow may run; "
                         f"check its status or cancel it before you submit it again ({error})"

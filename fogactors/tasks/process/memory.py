@@ -23,6 +23,7 @@ import anyio
 import anyio.to_thread
 import psutil
 
+from fogactors.clock import loop_time
 from fogactors.errors import MemoryLimitExceeded
 from fogactors.timings import Timings
 
@@ -96,19 +97,19 @@ class MemoryWatch:
         self._name = name
         self._limit_mb = limit_mb
         self._before_mb = tree.resident_mb()
-        self.check_at = anyio.current_time() + self._pause_s(self._before_mb)
+        self.check_at = loop_time() + self._pause_s(self._before_mb)
         """When to check the memory usage again, on the event loop's clock."""
 
     async def check(self) -> None:
         """Raise `MemoryLimitExceeded` if the process tree exceeds the limit."""
         self._tree.search()
         resident_mb = self._tree.resident_mb()
-        self.check_at = anyio.current_time() + self._pause_s(resident_mb)
+        self.check_at = loop_time() + self._pause_s(resident_mb)
         if resident_mb <= self._limit_mb:
             return
         started_at = time.perf_counter()
         used_mb = await anyio.to_thread.run_sync(self._tree.proportional_mb, abandon_on_cancel=True)
-        self.check_at = anyio.current_time() + max(self._min_s, (time.perf_counter() - started_at) / _DIVIDE_SHARE)
+        self.check_at = loop_time() + max(self._min_s, (time.perf_counter() - started_at) / _DIVIDE_SHARE)
         if used_mb > self._limit_mb:
             raise MemoryLimitExceeded(self._text(used_mb))
 

@@ -20,6 +20,7 @@ import psutil
 from anyio import BrokenResourceError, CancelScope, ClosedResourceError, IncompleteRead
 from anyio.streams.buffered import BufferedByteReceiveStream
 
+from fogactors.clock import loop_time
 from fogactors.errors import ChildCrashed, MemoryLimitExceeded, StartFailed, TaskError, TimeLimitExceeded
 from fogactors.tasks.capacity import Budget
 from fogactors.tasks.context import AttemptInfo
@@ -131,7 +132,7 @@ class _Child:
 
     async def _header(self, watch: MemoryWatch | None) -> bytes:
         while watch is not None:
-            if anyio.current_time() < watch.check_at:
+            if loop_time() < watch.check_at:
                 # If the wait is cancelled, the bytes received so far stay in the stream's buffer.
                 with CancelScope(deadline=watch.check_at):
                     return await self._stdout.receive_exactly(HEADER.size)

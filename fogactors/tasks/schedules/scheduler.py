@@ -29,6 +29,7 @@ import anyio
 from msgspec.structs import asdict, replace
 
 from fogactors.bus.base import Bus
+from fogactors.clock import loop_time
 from fogactors.core import Actor, StopRequested
 from fogactors.core.scopes import move_on_when
 from fogactors.entropy import new_rng
@@ -519,7 +520,7 @@ class SchedulerActor(Actor[Any]):
                 async with move_on_when(self.ctx.wait_stop):
                     await self._listen()
                 self._woken.set()
-                group.cancel_scope.deadline = anyio.current_time() + GRACE_S
+                group.cancel_scope.deadline = loop_time() + GRACE_S
         finally:
             unsubscribe()
         raise StopRequested
