@@ -537,8 +537,9 @@ class TaskDef(Generic[P, R]):
             retry: A `RetryPolicy`, or the maximum number of retries after the first attempt.
             deadline_s: The number of seconds after submission within which the first attempt must start. Otherwise,
                 the task expires without running. The deadline includes the delay, so it must be longer than the delay.
-            delay_s: The minimum number of seconds between submission and the start of the task, up to one year.
-            not_before: The earliest start time, as a timezone-aware `datetime`. It cannot be combined with `delay_s`.
+            delay_s: The number of seconds between submission and the start of the task, up to one year. The task may
+                start up to one second early.
+            not_before: The start time, as a timezone-aware `datetime`. It cannot be combined with `delay_s`.
             idempotency_key: A string of up to 200 characters that prevents duplicates. Submitting the same task with
                 the same key again returns the handle of the first submission instead of creating a new task.
             unique: Set to `"args"` to prevent duplicates with equal arguments. An explicit `idempotency_key` takes
