@@ -9,8 +9,6 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from fogactors.deprecated import deprecated_names
-
 if TYPE_CHECKING:
     from fogactors.actors.define import ActorRef, Durable
     from fogactors.config.settings import Settings
@@ -153,5 +151,5 @@ _DEFINED_AS = {"load_settings": "load"}
 
 def __getattr__(name: str) -> Any:
     if (home := _HOME.get(name)) is None:
-        return deprecated_names(__name__, stacklevel=3)(name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module(f"{__name__}.{home}"), _DEFINED_AS.get(name, name))

@@ -9,8 +9,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, Literal, cast
 
-from fogactors.deprecated import deprecated_names
-
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
@@ -418,7 +416,3 @@ def _chain(error: BaseException) -> list[BaseException]:
         links.append(at)
         at = at.__cause__
     return links
-
-
-if not TYPE_CHECKING:
-    __getattr__ = deprecated_names(__name__)

@@ -1,7 +1,5 @@
 """Actors, mailboxes and supervisors. This package depends only on anyio and the standard library."""
 
-from typing import TYPE_CHECKING
-
 from fogactors.core.actor import Actor, ActorContext, Stop, StopRequested
 from fogactors.core.events import (
     ActorEvent,
@@ -43,7 +41,6 @@ from fogactors.core.supervisor import (
 )
 from fogactors.core.system import ActorNode, ActorSystem
 from fogactors.core.timers import Timer
-from fogactors.deprecated import deprecated_names
 
 __all__ = [
     # actors
@@ -91,6 +88,3 @@ __all__ = [
     "SupervisorEscalated",
     "SupervisorPaused",
 ]
-
-if not TYPE_CHECKING:
-    __getattr__ = deprecated_names(__name__)

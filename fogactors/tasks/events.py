@@ -6,11 +6,9 @@ See `fogactors.tasks.event_log` for the meaning of the `level` and `logger` attr
 from __future__ import annotations
 
 from datetime import datetime
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from fogactors.deprecated import deprecated_names
 from fogactors.messages import Priority, Reason, TaskState
 
 
@@ -323,7 +321,3 @@ class DeadLetterReplayed(WorkerEvent, frozen=True, kw_only=True):
     reason: str
     generation: int
     delay_s: float
-
-
-if not TYPE_CHECKING:
-    __getattr__ = deprecated_names(__name__)

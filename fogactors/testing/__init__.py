@@ -1,9 +1,6 @@
 """Test utilities: a complete in-memory system, fault injection, event recording and controllable clocks."""
 
-from typing import TYPE_CHECKING
-
 from fogactors.bus.embedded import Faults
-from fogactors.deprecated import deprecated_names
 from fogactors.testing.clock import FakeClock, SkewedClock, VirtualClock, VirtualLoop, run_virtual
 from fogactors.testing.dlq import DeadLetters
 from fogactors.testing.kit import Fog, eventually, fog
@@ -49,6 +46,3 @@ __all__ = [
     "VirtualLoop",
     "run_virtual",
 ]
-
-if not TYPE_CHECKING:
-    __getattr__ = deprecated_names(__name__)

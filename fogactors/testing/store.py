@@ -64,15 +64,6 @@ class KitKeyspace(Keyspace):
         """The time of the next allowed start, for the channel and key of each rate limit that a task is waiting for."""
         self.has_rate_waits = asyncio.Event()
 
-    @property
-    def away(self) -> bool:
-        """An alias for `unavailable`, kept for backward compatibility."""
-        return self.unavailable
-
-    @away.setter
-    def away(self, value: bool) -> None:
-        self.unavailable = value
-
     def keys(self, pattern: str) -> list[str]:
         """Return the keys that match a glob pattern."""
         return [key.decode() for key in self.execute("KEYS", pattern)]

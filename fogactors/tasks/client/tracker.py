@@ -90,8 +90,6 @@ class TaskStatus(Struct, kw_only=True, frozen=True, omit_defaults=True):
         """Whether the task has reached a final state."""
         return self.state in (*get_args(TaskState), "result_expired")
 
-    has_ended = is_finished  # This alias is kept for backward compatibility.
-
 
 class Tracker:
     """A client that looks up and cancels tasks, regardless of which submitter created them.

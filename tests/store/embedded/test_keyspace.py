@@ -150,12 +150,6 @@ async def test_expire_now_affects_only_the_selected_entries(keyspace, store):
     assert await store.result("me-1") == RESULT
 
 
-async def test_deprecated_alias_for_unavailable_flag_works(keyspace, store):
-    setattr(keyspace, "away", True)  # noqa: B010
-    with pytest.raises(StoreUnavailable):
-        await store.result("me-1")
-
-
 async def test_setting_unknown_fault_flag_raises(keyspace):
     with pytest.raises(AttributeError):
         keyspace.unreachable = True
