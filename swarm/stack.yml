@@ -17,8 +17,7 @@ x-roles: &roles
 
 x-where: &where
   FOGACTORS_BUS__URL: amqp://rabbitmq1,rabbitmq2,rabbitmq3/%2Ffog
-  # This is the old name for [store] url. Older images reject the new name, and existing override files use the old one.
-  FOGACTORS_COORD__URL: ${FOG_STORE_URL:-redis://redis:6379/0}
+  FOGACTORS_STORE__URL: ${FOG_STORE_URL:-redis://redis:6379/0}
 
 x-logins: &logins
   FOGACTORS_USERS__ADMIN__LOGIN: ${MQ_ADMIN_USER:-admin}

@@ -47,7 +47,7 @@ def read_comments(sample: str) -> Comments:
             lines, paragraph = [], []
         elif not text:
             lines, paragraph = [], lines or paragraph
-        elif not text.startswith("Uncomment"):
+        else:
             lines.append(text.replace(f"__{row}__", "__<NAME>__"))
     return comments
 

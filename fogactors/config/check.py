@@ -10,8 +10,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from fogactors.config.load import env_name
-from fogactors.config.obsolete import RENAMED
 from fogactors.config.settings import Settings, conflicts
 from fogactors.tasks.executor.config import DRAIN_MARGIN_S
 from fogactors.tasks.task import Registry, default_registry
@@ -33,16 +31,9 @@ class Finding:
 def check(settings: Settings) -> list[Finding]:
     """Return all problems, errors first. Imports the task modules."""
     findings = [Finding("error", keys[0], text) for keys, text in conflicts(settings)]
-    for rule in (_shutdown, _heartbeat, _ports, _results, _obsolete, unimportable, overlong):
+    for rule in (_shutdown, _heartbeat, _ports, _results, unimportable, overlong):
         findings.extend(rule(settings))
     return sorted(findings, key=lambda finding: finding.level)
-
-
-def _obsolete(settings: Settings) -> Iterator[Finding]:
-    for written, key in settings.obsolete.items():
-        new = RENAMED.get(key)
-        text = f"renamed to {new} ({env_name(new)}); both names work" if new else "removed and ignored; delete it"
-        yield Finding("warning", written, text)
 
 
 def _shutdown(settings: Settings) -> Iterator[Finding]:

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import difflib
 import json
-import logging
 import re
 import tomllib
 from collections.abc import Iterable, Iterator, Mapping
@@ -25,7 +24,6 @@ from typing import Any, Final, cast, get_args, get_origin, get_type_hints
 import msgspec
 from msgspec import inspect
 
-from fogactors.config.obsolete import OBSOLETE, REMOVED, RENAMED
 from fogactors.errors import ConfigError
 from fogactors.wire.url import PARAMETER_VALUE
 
@@ -62,46 +60,28 @@ def dotted(*parts: str) -> str:
     return ".".join(f'"{part}"' if _NO_WORD.search(part) else part for part in parts if part)
 
 
-def _spellings(key: str) -> list[str]:
-    return [key, *(old for old, new in RENAMED.items() if new == key)]
-
-
-def _variables(*keys: str) -> list[str]:
-    return [name + suffix for name in map(env_name, keys) for suffix in ("", "_FILE")]
-
-
 def override(env: Mapping[str, str], values: Mapping[str, str | None]) -> dict[str, str]:
     """Return a copy of `env` with `values` applied. Each dotted key is converted to its environment variable name.
 
-    Any alternative variable names for those keys are removed. Keys whose value is `None` are skipped.
+    The `_FILE` variables for those keys are removed. Keys whose value is `None` are skipped.
     """
     result = dict(env)
     for key, value in values.items():
         if value is not None:
-            for name in _variables(*_spellings(key)):
-                result.pop(name, None)
+            result.pop(f"{env_name(key)}_FILE", None)
             result[env_name(key)] = value
     return result
 
 
 def load_tables(root: type, path: Path | None, env: Mapping[str, str]) -> dict[str, Any]:
-    """Load the constructor arguments for `root`: the tables, `provenance` and `obsolete`. Raises `ConfigError`."""
+    """Load the constructor arguments for `root`: the tables and `provenance`. Raises `ConfigError`."""
     reader = _Reader(root, str(path), env)
     tables = reader.tables(root(), {} if path is None else _parse(path))
-    obsolete = {name: key for key in OBSOLETE for name in _variables(key) if name in env}
-    for name in sorted(env.keys() - obsolete):
+    for name in sorted(env):
         known = name in reader.variables or name.removesuffix("_FILE") in reader.variables
         if not known and name.startswith(_PREFIX) and "__" in name and not name.startswith(_IGNORED):
             raise ConfigError(f"unknown setting{_hint(name, reader.variables)}", source=name)
-    obsolete |= {key: key for key in reader.obsolete}
-    if ignored := [written for written, key in obsolete.items() if key in REMOVED]:
-        _warn_once(f"fogactors ignores these removed settings; delete them: {', '.join(ignored)}")
-    return tables | {"provenance": MappingProxyType(reader.provenance), "obsolete": MappingProxyType(obsolete)}
-
-
-@cache  # A process may load its settings many times.
-def _warn_once(text: str) -> None:
-    logging.getLogger("fogactors.config").warning(text)
+    return tables | {"provenance": MappingProxyType(reader.provenance)}
 
 
 def _parse(path: Path) -> dict[str, Any]:
@@ -157,14 +137,11 @@ class _Reader:
     env: Mapping[str, str]
     provenance: dict[str, str] = field(default_factory=dict[str, str])
     variables: dict[str, None] = field(default_factory=dict[str, None])
-    obsolete: dict[str, object] = field(default_factory=dict[str, object])
 
     def tables(self, default: object, document: Mapping[str, object]) -> dict[str, Any]:
         hints = {key: hint for key, hint in _hints(self.root).items() if is_dataclass(hint) or _row_type(hint)}
         for name, content in document.items():
-            if any(key.startswith(f"{name}.") for key in OBSOLETE):
-                self._extract_obsolete(name, self._content(name, content), is_current=name in hints)
-            elif name not in hints:
+            if name not in hints:
                 raise self._unknown("", name, content)
         found: dict[str, Any] = {}
         for name, hint in hints.items():
@@ -173,13 +150,6 @@ class _Reader:
             else:
                 found[name] = self._table(hint, name, getattr(default, name), document.get(name, {}))
         return found
-
-    def _extract_obsolete(self, name: str, table: dict[str, object], *, is_current: bool) -> None:
-        for key in list(table):
-            if (full := f"{name}.{key}") in OBSOLETE:
-                self.obsolete[full] = table.pop(key)
-            elif not is_current:
-                raise self._unknown(name, key, table[key])
 
     def _rows(self, kind: Any, name: str, default: Iterable[Any], content: object) -> Iterator[Any]:
         if content is None:
@@ -237,31 +207,19 @@ class _Reader:
 
     def _given(self, full: str, hint: Any, table: Mapping[str, object], key: str) -> tuple[Any, str] | None:
         """Return a setting's value and source, or `None` if it is not set in the environment or the file."""
-        self.variables[env_name(full)] = None
-        found = list(self._from_env(full, hint)) or list(self._from_file(full, hint, table.get(key)))
-        for value, source in found[1:]:
-            if value != found[0][0]:
-                raise setting_error(
-                    found[0][1], full, f"{source} sets a different value under the setting's old name; set only one"
-                )
-        return found[0] if found else None
-
-    def _from_env(self, key: str, hint: Any) -> Iterator[tuple[Any, str]]:
-        for variable, secret in map(_variables, _spellings(key)):
-            if variable in self.env and secret in self.env:
-                raise ConfigError(f"cannot be combined with {variable}; unset one of the two variables", source=secret)
-            if variable in self.env:
-                yield _convert(key, hint, self.env[variable], variable, is_text=True), variable
-            if secret in self.env:
-                text = _secret(secret, self.env[secret])
-                yield _convert(key, hint, text, secret, is_text=True, is_secret=True), secret
-
-    def _from_file(self, key: str, hint: Any, value: object) -> Iterator[tuple[Any, str]]:
-        if value is not None:
-            yield _convert(key, hint, value, self.file), self.file
-        for old in self.obsolete.keys() & _spellings(key):
-            source = "{} ([{}] {})".format(self.file, *old.split("."))
-            yield _convert(key, hint, self.obsolete[old], source), source
+        variable = env_name(full)
+        secret = f"{variable}_FILE"
+        self.variables[variable] = None
+        if variable in self.env and secret in self.env:
+            raise ConfigError(f"cannot be combined with {variable}; unset one of the two variables", source=secret)
+        if variable in self.env:
+            return _convert(full, hint, self.env[variable], variable, is_text=True), variable
+        if secret in self.env:
+            text = _secret(secret, self.env[secret])
+            return _convert(full, hint, text, secret, is_text=True, is_secret=True), secret
+        if key in table:
+            return _convert(full, hint, table[key], self.file), self.file
+        return None
 
     def _unknown(self, table: str, key: str, content: object, here: Iterable[str] = ()) -> ConfigError:
         known = list(_keys(self.root, ""))
@@ -269,9 +227,6 @@ class _Reader:
             name = f"{table}.{key}" if table else key
             hint = _hint(f"[{name}]", dict.fromkeys(f"[{each}]" for each, _ in known))
             return ConfigError(f"[{_word(name)}]: unknown table{hint}", key=name, source=self.file)
-        # If several tables contain the key, `_hint` suggests the last one. If the key has moved to another table, sort
-        # that table last so that it is suggested.
-        known.sort(key=lambda each: RENAMED.get(f"{table}.{each[1]}") == ".".join(each))
         hint = _hint(key, here, [f"[{table}] {key}" for table, key in known])
         if not table:
             return ConfigError(f"{_word(key)}: a key outside a table{hint}", key=key, source=self.file)

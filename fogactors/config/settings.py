@@ -39,12 +39,9 @@ class Settings(Tables):
     Attributes:
         provenance: The source of each setting, by dotted key. A source is `default`, a file path or the name of an
             environment variable. This field is ignored when settings are compared.
-        obsolete: The obsolete environment variables and file keys that are in use. Each is listed with the
-            corresponding key in `fogactors.config.obsolete`.
     """
 
     provenance: Mapping[str, str] = field(default_factory=dict[str, str], compare=False, repr=False)
-    obsolete: Mapping[str, str] = field(default_factory=dict[str, str], compare=False, repr=False)
 
     def items(self) -> Iterator[tuple[str, object]]:
         """Yield `(key, value)` pairs in file order. Keys are dotted, as in `executor.drain_s` or `tiers.light.cpu`."""

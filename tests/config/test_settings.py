@@ -15,7 +15,6 @@ from fogactors.tasks.tiers import DEFAULT_TIERS
 from tests.support.errors import Mentions, raises
 
 SAMPLE = Path(__file__).parents[2] / "actors.toml"
-UNCOMMENTED = re.sub(r"(?m)^#(?=\S)", "", SAMPLE.read_text())
 
 TIER = "cpu = 1\nmemory_mb = 512\nslots = 1\n"
 
@@ -42,12 +41,12 @@ def error(text: str = "", env: dict[str, str] | None = None) -> str:
 
 
 def test_sample_matches_defaults():
-    assert load(SAMPLE, {}, default_ok=False) == read(UNCOMMENTED) == Settings()
+    assert load(SAMPLE, {}, default_ok=False) == Settings()
 
 
 def test_sample_documents_every_key():
     table, commented, keys = "", False, []
-    for line in UNCOMMENTED.splitlines():
+    for line in SAMPLE.read_text().splitlines():
         if line.startswith("["):
             table = line.strip("[]")
         elif found := re.match(r"(\w+) = ", line):
@@ -59,7 +58,7 @@ def test_sample_documents_every_key():
 
 def test_sample_comments_state_correct_defaults():
     """The default stated in each comment must equal the value below it."""
-    pairs = re.findall(r"Default: (.*?)(?: \(\d+ .iB\))?\.\n\w+ = (.*)\n", UNCOMMENTED)
+    pairs = re.findall(r"Default: (.*?)(?: \(\d+ .iB\))?\.\n\w+ = (.*)\n", SAMPLE.read_text())
     assert len(pairs) == len(list(Settings().items()))
     for said, written in pairs:
         assert tomllib.loads(f"x = {said}") == tomllib.loads(f"x = {written}"), said
