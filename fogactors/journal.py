@@ -16,7 +16,7 @@ import sqlite3
 import threading
 import time
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -25,7 +25,6 @@ from typing import IO, Any, Final, Literal
 
 import anyio
 import anyio.to_thread
-import msgspec
 
 from fogactors.clock import unix_time
 from fogactors.errors import ConfigError
@@ -37,10 +36,8 @@ except ImportError:  # Windows
 
 NAME: Final = "fogactors.db"
 VERSION: Final = 3
-"""The current schema version.
-
-Version 2 added message priorities. Version 3 saves the store's contents as Redis keys; see `store.embedded.upgrade`.
-"""
+"""The version of the data format. Increase it whenever the tables, the saved messages or the store's keys change
+incompatibly. A journal with any other version is rejected."""
 RETRY_S: Final = 1.0
 """Seconds to wait before retrying a failed transaction."""
 CLOSE_S: Final = 10.0
@@ -65,13 +62,9 @@ CREATE TABLE delivered (id INTEGER PRIMARY KEY, returns INTEGER NOT NULL);
 CREATE TABLE entries (
     kind TEXT NOT NULL, key TEXT NOT NULL, expires REAL, value BLOB NOT NULL, PRIMARY KEY (kind, key)
 ) WITHOUT ROWID;
+-- History has a separate table, because its large values would slow down the `entries` table.
+CREATE TABLE history (position INTEGER PRIMARY KEY, chunk BLOB NOT NULL);
 COMMIT;
-"""
-_HISTORY: Final = "CREATE TABLE IF NOT EXISTS history (position INTEGER PRIMARY KEY, chunk BLOB NOT NULL)"
-"""The SQL statement that creates the history table.
-
-History is kept in a separate table because its large values would slow down the `entries` table. Older versions of
-fogactors ignore the history table.
 """
 _MESSAGE: Final = (
     "SELECT id, queue, seq, expires, record, priority, returns FROM messages LEFT JOIN delivered USING (id)"
@@ -111,7 +104,6 @@ class _Changes:
     emptied: list[tuple[str, int]] = field(default_factory=list[Any])
     entries: dict[tuple[str, str], tuple[float | None, bytes] | None] = field(default_factory=dict[Any, Any])
     chunks: dict[int, bytes | None] = field(default_factory=dict[int, Any])
-    upgrade_chunk: Callable[[bytes], bytes] | None = None
 
 
 @dataclass(slots=True)
@@ -128,7 +120,6 @@ class Journal:
     Call its methods from the event loop. Unless documented otherwise, they do not block.
 
     Attributes:
-        needs_upgrade: Whether the store entries use the format of an earlier version.
         waiting: The IDs of the undelivered messages found at startup, in arrival order, keyed by queue and priority.
             This mapping is meant to be read once and then cleared.
         returned: The messages that were delivered but never acknowledged or rejected. The code that reads `waiting`
@@ -149,7 +140,6 @@ class Journal:
     def __init__(self, connection: sqlite3.Connection, path: Path) -> None:
         self._connection = connection
         self.path = path
-        self.needs_upgrade: bool = connection.execute("PRAGMA user_version").fetchone()[0] < VERSION
         self._reader = sqlite3.connect(path)
         self._loop = asyncio.get_running_loop()
         self._changes: _Changes | None = None
@@ -176,7 +166,7 @@ class Journal:
                 a power failure may lose the most recent ones.
 
         Raises:
-            ConfigError: The directory is in use, is not writable, or was written by a newer version.
+            ConfigError: The directory is in use, is not writable, or has a different data format.
         """
         path = folder / NAME
         with closing(_lock(folder)):
@@ -260,14 +250,6 @@ class Journal:
     def drop(self, kind: str, key: str) -> None:
         self._now().entries[kind, key] = None
 
-    def mark_upgraded(self, convert_chunk: Callable[[bytes], bytes]) -> None:
-        """Schedule a schema upgrade, which converts all history chunks and updates the schema version.
-
-        The upgrade is committed in the same transaction as the pending changes.
-        """
-        self._now().upgrade_chunk = convert_chunk
-        self.needs_upgrade = False
-
     async def saved(self) -> str:
         """Wait for all pending changes to be committed. Return the error message, or an empty string on success."""
         waits = self._last if self._changes is None else self._changes.saved
@@ -306,13 +288,6 @@ class Journal:
     def put_chunk(self, position: int, chunk: bytes | None) -> None:
         """Save a chunk of the task history, or delete it if `chunk` is `None`."""
         self._now().chunks[position] = chunk
-
-    def chunk_sizes(self) -> Iterator[tuple[int, int]]:
-        """Yield the position and size in bytes of each saved chunk, in order.
-
-        This method blocks, so use it only at startup.
-        """
-        return self._reader.execute("SELECT position, length(chunk) FROM history ORDER BY position")
 
     def read_chunk(self, position: int) -> bytes:
         """Return a saved history chunk.
@@ -406,10 +381,6 @@ class Journal:
         run = self._connection.executemany
         with self._connection:
             self._connection.execute("BEGIN")
-            for convert in filter(None, (changes.upgrade_chunk for changes in all_changes)):
-                self._connection.create_function("convert", 1, convert)
-                self._connection.execute("UPDATE OR ROLLBACK history SET chunk = convert(chunk)")
-                self._connection.execute(f"PRAGMA user_version = {VERSION}")
             run("INSERT OR REPLACE INTO messages VALUES (?, ?, ?, ?, ?, ?)", added)
             marks = [(id_, returns) for id_, returns in delivered.items() if id_ not in removed]
             run("INSERT OR REPLACE INTO delivered VALUES (?, ?)", marks)
@@ -518,13 +489,14 @@ def _connect(path: Path, sync: str) -> sqlite3.Connection:
     connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
     try:
         version = connection.execute("PRAGMA user_version").fetchone()[0]
-        if version > VERSION:
-            raise ConfigError(f"{path} was written by a newer version of fogactors; upgrade fogactors")
         if version == 0:
             connection.executescript(_SCHEMA)
-        elif version == 1:
-            _add_priorities(connection)
-        connection.execute(_HISTORY)
+        elif version != VERSION:
+            raise ConfigError(
+                f"{path} has data format {version}, but this version of fogactors requires format {VERSION}; "
+                f"open it with the {'older' if version < VERSION else 'newer'} version of fogactors that wrote it, "
+                "or use another directory"
+            )
         connection.execute("PRAGMA journal_mode = WAL")
         connection.execute("PRAGMA temp_store = MEMORY")  # A read-only container has no temporary directory.
         connection.execute(f"PRAGMA synchronous = {sync}")
@@ -535,15 +507,3 @@ def _connect(path: Path, sync: str) -> sqlite3.Connection:
         connection.close()
         raise
     return connection
-
-
-def _add_priorities(connection: sqlite3.Connection) -> None:
-    """Migrate a database from version 1 to version 2, which adds the priority column."""
-    connection.execute("BEGIN")
-    connection.execute(f"ALTER TABLE messages ADD COLUMN priority INTEGER NOT NULL DEFAULT {DEFAULT_PRIORITY}")
-    for id_, record in connection.execute("SELECT id, record FROM messages").fetchall():
-        priority = msgspec.msgpack.decode(record)[3].get("priority")
-        if priority is not None:
-            connection.execute("UPDATE messages SET priority = ? WHERE id = ?", (min(max(priority, 0), 31), id_))
-    connection.execute("PRAGMA user_version = 2")
-    connection.execute("COMMIT")

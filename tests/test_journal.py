@@ -12,7 +12,7 @@ import pytest
 
 from fogactors.bus import MemoryBroker, MemoryBus, Message
 from fogactors.errors import BusError, ConfigError
-from fogactors.journal import NAME, Journal, copy
+from fogactors.journal import NAME, VERSION, Journal, copy
 from fogactors.store import Keyspace, local_store
 from fogactors.store.limits import Permit
 from fogactors.wire import Binding, Exchange, Policy, Queue, Topology
@@ -163,20 +163,6 @@ async def test_messages_survive_removal_of_queue_from_topology(tmp_path):
         assert one.body == b"one"
 
 
-async def test_rpc_calls_saved_by_older_version_are_removed(tmp_path, monkeypatch):
-    calls = Topology(queues=(Queue("rpc.shop"),), bindings=(Binding("x", "call", "rpc.shop"),))
-    with monkeypatch.context() as older:
-        older.setattr("fogactors.bus.embedded.broker.RPC_PREFIX", "no queue")
-        async with Life(tmp_path) as life:
-            await life.bus.declare(calls)
-            await life.bus.publish("x", "call", Message(b"its caller is gone"))
-    async with Life(tmp_path) as life:
-        assert life.broker.depths()["rpc.shop"].ready == 0
-    async with Life(tmp_path) as life:
-        assert not life.journal.waiting
-        assert life.broker.depths()["rpc.shop"].ready == 0
-
-
 async def test_queue_family_policy_survives_restart(tmp_path):
     family = QueueFamily("audit.", Policy(max_length=7))
     async with Life(tmp_path) as life:
@@ -272,20 +258,18 @@ async def test_corrupt_file_is_moved_aside(tmp_path):
         await life.bus.publish("x", "k", Message(b"new"))
 
 
-async def test_version_1_journal_is_migrated(tmp_path):
-    with closing(sqlite3.connect(tmp_path / NAME)) as old:
-        old.executescript((Path(__file__).parent / "journal_1.sql").read_text())
-    async with Life(tmp_path) as life:
-        assert [each.body for each in await life.take("q", 3)] == [b"urgent", b"first", b"second"]
-    async with Life(tmp_path) as life:
-        assert [each.body for each in await life.take("other", 1)] == [b"elsewhere"]
-
-
-async def test_locked_or_newer_journal_is_rejected(tmp_path):
+async def test_locked_journal_is_rejected(tmp_path):
     async with Journal.open(tmp_path):
         with raises(ConfigError, code="in_use"):
             await Journal.open(tmp_path).__aenter__()
+
+
+@pytest.mark.parametrize("version", [VERSION - 1, VERSION + 1])
+async def test_journal_of_another_version_is_not_mistaken_for_damaged(tmp_path, version):
     with closing(sqlite3.connect(tmp_path / NAME)) as connection:
-        connection.execute("PRAGMA user_version = 99")
-    with raises(ConfigError, "version"):
+        connection.executescript(f"CREATE TABLE other (value); PRAGMA user_version = {version}")
+    unreadable = (tmp_path / NAME).read_bytes()[:4096].ljust(8192, b"\xff")
+    (tmp_path / NAME).write_bytes(unreadable)
+    with raises(ConfigError, f"format {version}", f"format {VERSION}"):
         await Journal.open(tmp_path).__aenter__()
+    assert {path.name: path.read_bytes() for path in tmp_path.glob(f"{NAME}*")} == {NAME: unreadable}

@@ -199,10 +199,6 @@ async def embedded_servers(
     keyspace.max_memory = settings.store.memory_mb << 20
     if journal is not None:
         keyspace.keep(journal)
-        if journal.needs_upgrade:
-            from fogactors.store.embedded.upgrade import upgrade
-
-            await upgrade(journal, keyspace)
         broker.keep(journal)
     async with broker.running():
         yield broker, keyspace

@@ -5,16 +5,18 @@ from __future__ import annotations
 import json
 import shutil
 import socket
+import sqlite3
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
 from fogactors.errors import ConfigError
+from fogactors.journal import NAME, VERSION
 from fogactors.runtime.discovery import data_directory
 from tests.cli.test_cli import start, wait_line
 from tests.support.errors import Mentions, raises
@@ -293,6 +295,19 @@ def test_second_instance_on_same_data_directory_exits_with_pid_of_first(data: Pa
         _, err = second.communicate(timeout=20)
     assert second.returncode == 2
     assert err == (Mentions(data, first.pid, "--data", "--memory"))
+
+
+@pytest.mark.parametrize("version", [VERSION - 1, VERSION + 1])
+def test_data_of_another_version_is_rejected_and_left_unchanged(tmp_path: Path, version: int):
+    path = tmp_path / NAME
+    with closing(sqlite3.connect(path)) as connection:
+        connection.executescript(f"PRAGMA journal_mode = WAL; CREATE TABLE t (value); PRAGMA user_version = {version}")
+    before = path.read_bytes()
+    process = start("up", "--data", str(tmp_path))
+    _, err = process.communicate(timeout=20)
+    assert process.returncode == 2
+    assert err == Mentions(path, f"format {version}", f"format {VERSION}", "--data")
+    assert {each.name: each.read_bytes() for each in tmp_path.glob(f"{NAME}*")} == {NAME: before}
 
 
 def test_unwritable_data_directory_prints_one_line_with_fix(data: Path):

@@ -138,11 +138,7 @@ class MemoryBroker:
             else:
                 in_memory += journal.read_now(ids)
         for saved in (*in_memory, *journal.returned):
-            queue = self._restored_queue(saved.queue)
-            if queue.log is None:  # Discard remote calls that older versions saved in the journal.
-                journal.remove(saved.id)
-            else:
-                queue.restore(log.decode(saved))
+            self._restored_queue(saved.queue).restore(log.decode(saved))
         journal.waiting.clear()
         journal.returned.clear()
         for queue in self._queues.values():
