@@ -18,7 +18,7 @@ from fogactors.bus.hosts import parse_hosts
 from fogactors.cli.common import Json, print_json, print_line, print_stderr
 from fogactors.errors import ConfigError
 from fogactors.runtime import discovery
-from fogactors.runtime.instance import Instance, publishing, read_instance, running_instance
+from fogactors.runtime.instance import Instance, publishing, read_instance
 from fogactors.service.service import Service
 from fogactors.store import Keyspace
 
@@ -80,9 +80,6 @@ async def listening(
             )
         else:
             warnings = discovery.register(endpoint.path, services)
-            with suppress(OSError, ConfigError):
-                if (legacy := discovery.legacy_file()) and not running_instance(legacy):
-                    stack.enter_context(publishing(legacy, instance))
             print_stderr(f"listening on {_netloc(host, port)}; the URL with the password is in {endpoint.path}")
             for warning in warnings:
                 print_stderr(warning)
@@ -98,7 +95,7 @@ async def _bind(
     """
     from fogactors.store.embedded.server import serve  # Imported late because other commands do not need it.
 
-    last = read_instance(endpoint.path) or discovery.stopped_legacy_instance()
+    last = read_instance(endpoint.path)
     previous = parse_hosts(last.url) if last else None
     host, port = endpoint.address or (LOOPBACK, previous.hosts[0][1] if previous else 0)
     password = endpoint.password or (previous.password if previous else secrets.token_urlsafe(24))

@@ -22,7 +22,6 @@ import logging
 import os
 import stat
 import sys
-import tempfile
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -68,7 +67,7 @@ def find(service: str = "", origin: Path = Path()) -> Path | None:
     links = [link for each in own for link in (*_service_links([each], service), each / INSTANCE_FILE)]
     links += _service_links([*others, *_user_directories()], service)
     links += [each / INSTANCE_FILE for each in others]
-    return next(filter(_exists, links), None) or _running_legacy_file()
+    return next(filter(_exists, links), None)
 
 
 def find_for_command(service: str = "") -> Path | None:
@@ -93,14 +92,13 @@ def use(link: Path, service: str = "", origin: Path = Path()) -> Instance:
     """
     if (instance := running_instance(link)) is None:
         raise BusUnavailable(_not_running(link, service))
-    if instance.project:  # Instances started by earlier versions have no project and no links.
-        if not _override() and not any(_target(each).is_relative_to(instance.project) for each in (origin, Path())):
-            _log.warning(
-                "using the `fogactors up` instance started in another directory: %s; "
-                "to use a different broker, run `fogactors up --data DIR` here or set FOGACTORS_URL",
-                instance.project,
-            )
-        _link_service(service, _target(link), instance)
+    if not _override() and not any(_target(each).is_relative_to(instance.project) for each in (origin, Path())):
+        _log.warning(
+            "using the `fogactors up` instance started in another directory: %s; "
+            "to use a different broker, run `fogactors up --data DIR` here or set FOGACTORS_URL",
+            instance.project,
+        )
+    _link_service(service, _target(link), instance)
     return instance
 
 
@@ -108,7 +106,7 @@ def remember(service: str, url: str) -> None:
     """Link a service to the local instance at `url`, so that clients without a configured URL can find it."""
     with suppress(ConfigError):
         link = find_for_command(service)
-        if link and (instance := running_instance(link)) and instance.project and instance.url == url:
+        if link and (instance := running_instance(link)) and instance.url == url:
             _link_service(service, _target(link), instance)
 
 
@@ -197,8 +195,7 @@ def register(path: Path, services: Sequence[str]) -> list[str]:
         subject = f"service {name}" if name else "this project"
         if (link := find(name)) and _target(link) != path:
             warnings.append(f"clients of {subject} still use the instance in {previous.parent}")
-        # The loop above may have replaced an earlier version's instance file with a link to this instance.
-        elif _target(previous) != path and _is_durable(previous):
+        elif previous != path and _is_durable(previous):
             warnings.append(_moved(subject, previous))
     return warnings
 
@@ -227,29 +224,6 @@ def forget(service: str = "") -> list[Path]:
         except OSError as error:
             raise ConfigError(f"cannot remove {link}: {error.strerror}") from error
     return removed
-
-
-# -- compatibility with earlier versions, which had one instance file per user
-
-
-def legacy_file() -> Path | None:
-    """Return the path of the legacy instance file, or `None` if its directory is missing or not owned by this user."""
-    with suppress(OSError, AttributeError):  # There may be no temporary directory, and Windows has no user IDs.
-        directory = next(iter(_override()), None) or _xdg("XDG_RUNTIME_DIR")
-        directory = directory or Path(tempfile.gettempdir(), f"fogactors-{os.geteuid()}")
-        return directory / INSTANCE_FILE if _is_own(directory) else None
-    return None
-
-
-def stopped_legacy_instance() -> Instance | None:
-    """Return the stopped instance left by an earlier version, if any. Its URL is reused after the upgrade."""
-    path = legacy_file()
-    return read_instance(path) if path and not _project_of(path) and not _is_running(path) else None
-
-
-def _running_legacy_file() -> Path | None:
-    path = legacy_file()
-    return path if path and not _project_of(path) and _is_running(path) else None
 
 
 # -- link directories
@@ -285,12 +259,12 @@ def _is_shared(directory: Path) -> bool:
     return is_home or directory == directory.parent or bool(directory.stat().st_mode & stat.S_ISVTX)
 
 
-def _xdg(variable: str, default: str | None = None) -> Path | None:
+def _xdg(variable: str, default: str) -> Path | None:
     """Return the fogactors subdirectory of an XDG base directory. `default` is relative to the home directory."""
     if (base := Path(os.environ.get(variable, ""))).is_absolute():
         return base / "fogactors"
     with suppress(RuntimeError):
-        return Path.home() / default / "fogactors" if default else None
+        return Path.home() / default / "fogactors"
     return None
 
 

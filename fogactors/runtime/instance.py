@@ -35,7 +35,7 @@ class Instance(Struct, frozen=True):
 
     url: str
     pid: int
-    project: str = ""
+    project: str
     services: tuple[str, ...] = ()
 
 

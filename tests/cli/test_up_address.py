@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import socket
 import subprocess
@@ -61,13 +60,6 @@ def test_broker_url_is_preserved_in_data_backup(monkeypatch: pytest.MonkeyPatch)
     assert Path("copy/up.json").stat().st_mode & 0o077 == 0
     monkeypatch.setenv("FOGACTORS_RUNTIME_DIR", "new-container")
     assert url_of_run("copy") == url
-
-
-def test_upgrade_preserves_url_from_runtime_file():
-    url, path = f"amqp://up:old@127.0.0.1:{free_port()}", Path(os.environ["FOGACTORS_RUNTIME_DIR"], "up.json")
-    path.parent.mkdir()
-    path.write_text(json.dumps({"url": url, "pid": 1}))
-    assert url_of_run() == url
 
 
 def test_broker_password_changes_if_another_program_took_the_saved_port():

@@ -106,8 +106,7 @@ def test_site_without_broker_runs_tasks_in_process(site: Site):
 def test_task_state_is_stored_in_discovered_up_instance(site: Site, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(site.folder)
     monkeypatch.delenv("FOGACTORS_RUNTIME_DIR")
-    for name in ("XDG_STATE_HOME", "XDG_RUNTIME_DIR"):
-        monkeypatch.setenv(name, str(site.folder))
+    monkeypatch.setenv("XDG_STATE_HOME", str(site.folder))
     with running("up", "--memory", until="up is up"):
         task_id = site.shell("print(charge.enqueue('a', 100).id)").split()[0]
         assert site.shell(f"print(charge.get_result({task_id!r}).status)").startswith("READY")

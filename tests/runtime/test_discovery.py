@@ -27,7 +27,6 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     for name in ("FOGACTORS_RUNTIME_DIR", "XDG_DATA_HOME", "XDG_STATE_HOME"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path / "run"))
     monkeypatch.setenv("FOGACTORS_BUS__BOOT_WAIT_S", "0")
     for name in ("shop/src", "blog"):
         (tmp_path / name).mkdir(parents=True)
@@ -159,20 +158,6 @@ def test_copied_project_switches_to_its_new_instance(home: Path):
         shutil.copytree(home / "shop", home / "staging", symlinks=True)
         with instance(home / "staging", "shop", data=home / "other") as url:
             assert client_url(home / "staging") == url
-
-
-def test_running_instance_of_an_earlier_version_is_found(home: Path):
-    with publishing(home / "run/fogactors/up.json", Instance("amqp://up:old@127.0.0.1:1", 1)):
-        assert client_url(home / "shop") == "amqp://up:old@127.0.0.1:1"
-
-
-def test_stale_file_of_an_earlier_version_causes_no_warning(home: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setenv("FOGACTORS_RUNTIME_DIR", str(home / "run"))
-    with publishing(home / "run/up.json", Instance("amqp://up:old@127.0.0.1:1", 1)):
-        pass
-    with publishing(home / "data/up.json", Instance("amqp://up:old@127.0.0.1:1", 2, str(home / "shop"), ("shop",))):
-        (home / "data" / NAME).touch()
-        assert discovery.register(home / "data/up.json", ["shop"]) == []
 
 
 def test_planted_symlink_cannot_overwrite_a_file(home: Path):

@@ -202,10 +202,7 @@ class _StoreClientProtocol(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self._buffer += data
         if self._buffer.startswith(b"AMQP"):  # An AMQP server replies to an unknown protocol with its own header.
-            reason = (
-                f"{self._hosts} has no store, or is an older version of `fogactors up`; "
-                "set FOGACTORS_STORE__URL to a Redis URL, or upgrade `fogactors up`"
-            )
+            reason = f"{self._hosts} has no store; set FOGACTORS_STORE__URL to a Redis URL"
             self.abort(reason, is_rejected=True)
         while (body := pop_frame(self._buffer)) is not None:
             message = decode_reply(body)

@@ -465,22 +465,14 @@ async def test_first_frame_must_be_valid_login_within_size_limit(sent, code):
         assert frame.unmarshal(await peer.receive())[2].reply_code == code
 
 
-async def test_client_of_an_earlier_version_is_rejected():
-    start = commands.Connection.StartOk({"product": "fogactors"}, "PLAIN", f"\0user\0{KEY}")
+async def test_client_of_another_version_is_rejected_and_logged(caplog):
+    client = {"product": "fogactors", "connection_name": "shop (publish)"}
+    start = commands.Connection.StartOk(client, "PLAIN", f"\0user\0{KEY}")
     async with served() as port, await anyio.connect_tcp("127.0.0.1", port) as peer:
         await peer.send(PROTOCOL_HEADER)
         await peer.receive()
         await peer.send(frame.marshal(start, 0))
         assert frame.unmarshal(await peer.receive())[2].reply_code == 540
-
-
-async def test_discovery_probe_of_an_earlier_version_is_accepted_and_logged(caplog):
-    client = {"product": "fogactors", "connection_name": "shop (look) (publish)"}
-    async with served() as port, await anyio.connect_tcp("127.0.0.1", port) as peer:
-        await peer.send(PROTOCOL_HEADER)
-        await peer.receive()
-        await peer.send(frame.marshal(commands.Connection.StartOk(client, "PLAIN", f"\0user\0{KEY}"), 0))
-        assert isinstance(frame.unmarshal(await peer.receive())[2], commands.Connection.Tune)
     assert "client 'shop' cannot use" in caplog.text
 
 

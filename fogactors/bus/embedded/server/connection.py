@@ -48,12 +48,6 @@ A tick is half a heartbeat interval.
 """
 UNREAD_BYTES: Final = 1024 * 1024
 """The size limit of a client's send buffer, in bytes. Deliveries to the client pause while the limit is exceeded."""
-LEGACY_PROBE: Final = " (look)"
-"""The marker in the names of the connections that a 0.1.0 client opens to check whether its service has a queue.
-
-The server accepts these connections, because the client would otherwise silently fall back to an in-memory broker. The
-server rejects the next connection instead, which the client reports as an error.
-"""
 
 CAPABILITIES: Final[dict[str, Any]] = {
     "publisher_confirms": True,
@@ -258,9 +252,8 @@ class ServerConnection(asyncio.Protocol):
         if client.get("product") == CLIENT["product"] and client.get("up_protocol") != CLIENT["up_protocol"]:
             _warn_once_of_version(self._name.partition(" (")[0])
             # Reject incompatible workers. They cannot use the store, so every task that they consume would fail.
-            if LEGACY_PROBE not in self._name:
-                text = "this client needs the same fogactors version as `fogactors up`"
-                raise ProtocolError(540, f"NOT_IMPLEMENTED - {text}")
+            text = "this client needs the same fogactors version as `fogactors up`"
+            raise ProtocolError(540, f"NOT_IMPLEMENTED - {text}")
         self._is_logged_in = True
         self._reader.frame_max = FRAME_MAX
         self._timer = self.loop.call_later(OPEN_S, self.abort)
