@@ -197,7 +197,6 @@ def up(
         str | None, typer.Option("--name", metavar="NAME", help="The node or site name. Defaults to the host name.")
     ] = None,
     reload: Reload = False,
-    no_live: Annotated[bool, typer.Option("--no-live", hidden=True)] = False,
     service_file: Annotated[
         bool, typer.Option(OPTION, help="Print a systemd unit file that runs this command, and exit.")
     ] = False,
@@ -205,7 +204,6 @@ def up(
     """Start an embedded broker, store and workers.
 
     Runs until SIGTERM or SIGINT, then shuts down gracefully."""
-    del no_live  # This option is ignored. It is accepted because existing unit files and scripts pass it.
     if reload and service_file:
         raise ConfigError(f"--reload is for development, and cannot be combined with {OPTION}")
     if uplink and service_file and masked(uplink) != uplink:

@@ -256,7 +256,7 @@ def wait_line(process: subprocess.Popen[str], text: str) -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_up_exits_0_on_signal(here, number):
-    process = start("up", "--no-live", "--memory")
+    process = start("up", "--memory")
     try:
         wait_line(process, "fogactors status --watch")
         wait_line(process, "up is up")

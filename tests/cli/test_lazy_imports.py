@@ -25,7 +25,7 @@ def test_up_and_its_worker_do_not_import_aio_pika(tmp_path):
     (tmp_path / "shop.py").write_text(
         "from fogactors import Service\nshop = Service('shop')\n@shop.task\ndef noop() -> None: ...\n"
     )
-    process = start("up", "shop:shop", "--no-live", "--memory")
+    process = start("up", "shop:shop", "--memory")
     try:
         imports = "".join(takewhile(lambda line: "worker-shop is up" not in line, process.stderr))
         assert process.poll() is None

@@ -122,7 +122,7 @@ def running(*words: str, until: str) -> Iterator[subprocess.Popen[str]]:
 
 @pytest.fixture
 def up(here: Path) -> Iterator[subprocess.Popen[str]]:
-    with running("up", "--no-live", "--memory", "-i", "jobs", until="up is up") as process:
+    with running("up", "--memory", "-i", "jobs", until="up is up") as process:
         yield process
 
 
@@ -130,7 +130,7 @@ def up(here: Path) -> Iterator[subprocess.Popen[str]]:
 def shop(here: Path) -> Iterator[subprocess.Popen[str]]:
     """Provide a `fogactors up` that also runs a service's worker."""
     (here / "shop.py").write_text(SHOP)
-    with running("up", "shop:shop", "--no-live", "--memory", until="worker-shop is up") as process:
+    with running("up", "shop:shop", "--memory", until="worker-shop is up") as process:
         yield process
 
 
@@ -158,7 +158,7 @@ def test_commands_run_by_same_user_discover_up_instance():
 @pytest.mark.usefixtures("here")
 def test_up_without_tasks_leaves_work_to_external_executors():
     with (
-        running("up", "--no-live", "--memory", until="up is up"),
+        running("up", "--memory", until="up is up"),
         running("run", "tier-executor", "--tier", "light", "-i", "jobs", until="tier-executor is up"),
     ):
         assert {fog("submit", "jobs.add", "a=1", "b=2", "-i", "jobs") for _ in range(4)} == {"3\n"}
@@ -183,7 +183,7 @@ def test_workers_reconnect_after_up_restarts(up: subprocess.Popen[str], here: Pa
     with running("worker", "shop:shop", until="worker-shop is up") as worker:
         up.terminate()
         up.communicate(timeout=20)
-        with running("up", "--no-live", "--memory", until="up is up"):
+        with running("up", "--memory", until="up is up"):
             assert fog("submit", "--service", "shop:shop", "process") == f"{worker.pid}\n"
 
 
@@ -217,7 +217,7 @@ def test_up_starts_broker_without_waiting_for_service_resources(here: Path):
     (here / "shop.py").write_text(SHOP)
     for name in ("mark", "shut"):
         (here / name).touch()
-    with running("up", "shop:shop", "--no-live", "--memory", until="up is up") as process:
+    with running("up", "shop:shop", "--memory", until="up is up") as process:
         wait_line(process, "resource mark")
         assert "dlq-reaper" in fog("ping")
         (here / "shut").unlink()
@@ -243,7 +243,7 @@ def test_up_notifies_systemd_when_ready(here: Path, monkeypatch: pytest.MonkeyPa
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notices:
         notices.bind("notify")
         notices.settimeout(20)
-        with running("up", "--no-live", "--memory", until="listening on"):
+        with running("up", "--memory", until="listening on"):
             assert notices.recv(100) == b"READY=1"
 
 
@@ -272,10 +272,10 @@ def data(here: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_results_survive_a_restart(data: Path):
-    with running("up", "--no-live", "-i", "jobs", until=str(data)) as process:
+    with running("up", "-i", "jobs", until=str(data)) as process:
         wait_line(process, "up is up")
         result = json.loads(fog("submit", "jobs.add", "a=1", "b=2", "-i", "jobs", "--json"))
-    with running("up", "--no-live", until="up is up"):
+    with running("up", until="up is up"):
         assert "succeeded" in fog("where", result["task_id"])
 
 
@@ -290,8 +290,8 @@ def test_site_that_restarts_without_uplink_warns_about_backlog(here: Path, data:
 
 
 def test_second_instance_on_same_data_directory_exits_with_pid_of_first(data: Path):
-    with running("up", "--no-live", until="up is up") as first:
-        second = start("up", "--no-live")
+    with running("up", until="up is up") as first:
+        second = start("up")
         _, err = second.communicate(timeout=20)
     assert second.returncode == 2
     assert err == (Mentions(data, first.pid, "--data", "--memory"))
@@ -324,7 +324,7 @@ def test_missing_home_directory_is_reported_with_fix(monkeypatch: pytest.MonkeyP
 
 def test_up_starts_its_own_broker_regardless_of_client_url(here: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("FOGACTORS_URL", "amqp://up:old@127.0.0.1:1")
-    with running("up", "--no-live", "--memory", until="listening on"):
+    with running("up", "--memory", until="listening on"):
         pass
 
 

@@ -58,7 +58,7 @@ def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         path.parent.mkdir(mode=0o700)
         path.touch(mode=0o600)
         path.write_bytes(msgspec.json.encode(Instance(f"amqp://guest:guest@127.0.0.1:{free_ports()}", 0, "")))
-        process = start("up", "--no-live", "--data", str(path.parent))
+        process = start("up", "--data", str(path.parent))
         try:
             wait_line(process, "up is up")
             running = running_instance(path)

@@ -180,7 +180,7 @@ def own_vhost(services: Services) -> Iterator[Services]:
 @contextmanager
 def own_up() -> Iterator[Services]:
     with TemporaryDirectory() as folder:
-        command = [sys.executable, "-m", "fogactors", "up", "--no-live", "--data", folder]
+        command = [sys.executable, "-m", "fogactors", "up", "--data", folder]
         env = {**os.environ, "FOGACTORS_RUNTIME_DIR": folder, "FOGACTORS_LOG__LEVEL": "error"}
         process = subprocess.Popen(command, env=env, stderr=subprocess.PIPE, text=True)
         try:

@@ -282,7 +282,7 @@ def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     (tmp_path / f"{name}.py").write_text(SHOP.format(name=name))
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
-    process = start("up", "--no-live", f"{name}:shop")
+    process = start("up", f"{name}:shop")
     wait_line(process, f"worker-{name} is up")
     process.terminate()
     process.communicate(timeout=20)
@@ -298,7 +298,7 @@ async def run(*words: str) -> str:
 @pytest.mark.parametrize("is_running", [True, False])
 async def test_queued_tasks_run_on_new_broker(shop: str, fog: Fog, is_running: bool):
     target = ("--to", fog.services.amqp_url, "--store", fog.services.redis_url, "--json")
-    up = start("up", "--no-live")
+    up = start("up")
     try:
         wait_line(up, "up is up")
         ids = [

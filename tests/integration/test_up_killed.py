@@ -54,7 +54,7 @@ async def play(data: Path, sync: str, kills: int, end: Callable[[Process], Await
     seed = random.SystemRandom().getrandbits(32)
     print(f"random.Random({seed})")  # noqa: T201 - pytest shows it when the test fails
     rng, confirmed, seen = random.Random(seed), dict[Handle[int], int](), dict[Handle[int], TaskResult]()
-    words = ("up", "--no-live", "--data", str(data), "--sync", sync)
+    words = ("up", "--data", str(data), "--sync", sync)
     up = await begin("up is up", *words)
     worker = await begin("worker-squares is up", "worker", "tests.integration.up_service:squares")
     try:

@@ -25,7 +25,7 @@ GROWTH_MB = 20
 
 @pytest.fixture
 def up(tmp_path: Path) -> Iterator[Instance]:
-    process = start("up", "--no-live", "--data", str(tmp_path / "data"), "-i", nap.module)
+    process = start("up", "--data", str(tmp_path / "data"), "-i", nap.module)
     try:
         wait_line(process, "up is up")
         found = running_instance(tmp_path / "data/up.json")
