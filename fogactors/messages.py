@@ -330,7 +330,7 @@ class Heartbeat(Struct, kw_only=True, omit_defaults=True):
         labels: The worker's labels, apart from the name of its node.
         instance: A random ID that distinguishes workers with the same node and role. It is empty for other processes.
         uplink: The state of the uplink, if the process runs an edge site.
-        interval_s: The time in seconds until the next heartbeat is due, or 0 in older versions.
+        interval_s: The time in seconds until the next heartbeat is due, or 0 if it is unspecified.
         failing_jobs: The background jobs that keep failing.
     """
 
@@ -578,7 +578,7 @@ class NodeMetrics(Struct, kw_only=True, omit_defaults=True):
     """A periodic metrics report from a node.
 
     It contains the node's load over the last `window_s` seconds, the load of each tier, and the process's counters.
-    The next report is due after `interval_s` seconds. That field is 0 in a final report and in older versions.
+    The next report is due after `interval_s` seconds. That field is 0 in a final report.
     """
 
     schema: str = _schema("metrics/1")

@@ -84,8 +84,7 @@ class View(Struct, frozen=True, kw_only=True):
             is its only member.
         peers: One entry for each other node, or empty if the peers were not queried.
         store: The store's view, or `None` while the store is unavailable.
-        incarnation: The local data's incarnation number, which only increases. It is 0 for data created by an earlier
-            version.
+        incarnation: The local data's incarnation number, which only increases. It is 0 if it is missing.
         abandoned: The nodes whose data an operator has declared permanently lost, or `None` if no recovery was
             requested.
     """

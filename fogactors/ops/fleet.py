@@ -31,8 +31,8 @@ class Fleet:
 
     def eligible(self, service: str, placement: Placement) -> list[Heartbeat]:
         """Return the heartbeats of the workers that are eligible to run a service's tasks with the given placement."""
-        # Older workers and the executors of `@task` functions list no services in their heartbeats. They consume only
-        # tasks whose placement is a tier without a label.
+        # The executors of `@task` functions list no services in their heartbeats. They consume only tasks whose
+        # placement is a tier without a label.
         is_plain = not placement.label and placement.size in self.tiers
         return [
             beat

@@ -231,11 +231,11 @@ async def _read_store(clients: Clients, status: SystemStatus, known: DeadLetterS
         await store.check_writable()
     except StoreUnavailable as error:
         status.store.write_error = str(error)
-    with suppress(StoreError):  # Redis may still have the ACL of an earlier version.
+    with suppress(StoreError):  # This user may lack permission to read the budget.
         status.store.memory = await store.budget.usage()
     with suppress(StoreUnavailable):
         status.store.data_loss = await store.loss.check()
-    with suppress(StoreError):  # This user may lack permission to read schedules.
+    with suppress(StoreError):  # The same applies to schedules.
         status.schedule_errors = {each.id: each.error for each in await ScheduleClient(store).failing()}
     with suppress(StoreError):  # The same applies to actors.
         status.actors = await summarize(store, ACTOR_PROBLEMS)

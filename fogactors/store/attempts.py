@@ -64,14 +64,13 @@ _COUNT: Final = LuaScript("""
 -- KEYS: attempt, starts. ARGV: the copy. Returns -1 if no attempt has started, or else the copy's number of starts.
 if redis.call('TYPE', KEYS[1]).ok ~= 'string' then return -1 end
 if redis.call('GET', KEYS[1]) ~= ARGV[1] or redis.call('TYPE', KEYS[2]).ok ~= 'set' then return 0 end
-return redis.call('SISMEMBER', KEYS[2], 'of ' .. ARGV[1]) * (redis.call('SCARD', KEYS[2]) - 1)
+return redis.call('SCARD', KEYS[2])
 """)
 
 _START: Final = LuaScript("""
 -- KEYS: attempt, result, starts, released. ARGV: attempt, mark, hops, ttl in ms, generation, start. Returns 0 if a
 -- later attempt or another copy has started, otherwise the number of this copy's starts. If the task has a result, the
--- attempt expires with it. The set of starts has one more member, `of <copy>`, because an older client may change the
--- attempt without the starts.
+-- attempt expires with it.
 local known = redis.call('TYPE', KEYS[1]).ok == 'string' and redis.call('GET', KEYS[1]) or ''
 local attempt, hops, mark = string.match(known, '^(%d+) (%d+) (.*)$')
 if attempt then
@@ -87,12 +86,10 @@ if record then
 end
 local copy = ARGV[1] .. ' ' .. ARGV[3] .. ' ' .. ARGV[2]
 redis.call('SET', KEYS[1], copy, 'PX', ttl)
-local of = 'of ' .. copy
-local is_set = redis.call('TYPE', KEYS[3]).ok == 'set'
-if not (known == copy and is_set and redis.call('SISMEMBER', KEYS[3], of) == 1) then redis.call('DEL', KEYS[3]) end
-redis.call('SADD', KEYS[3], of, ARGV[6])
+if known ~= copy or redis.call('TYPE', KEYS[3]).ok ~= 'set' then redis.call('DEL', KEYS[3]) end
+redis.call('SADD', KEYS[3], ARGV[6])
 redis.call('PEXPIRE', KEYS[3], ttl)
-local count = redis.call('SCARD', KEYS[3]) - 1
+local count = redis.call('SCARD', KEYS[3])
 if redis.call('TYPE', KEYS[4]).ok == 'string' then redis.call('SREM', KEYS[3], ARGV[6]) end
 return count
 """)

@@ -23,7 +23,7 @@ so the server's overhead and other applications' data reduce it.
 
 A *bucket* counts the live data of one kind that expires at about the same time. Its bytes are subtracted at that time.
 Open flows and schedules have no expiry time, so the *ledger* lists their sizes instead. This lets the reaper subtract
-the bytes of keys that were removed by other means, for example by an older version during a deploy.
+the bytes of keys that were removed by other means, for example by an operator.
 
 | Key | Type | Content |
 |---|---|---|

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from fogactors.errors import StoreRejected, StoreUnavailable, WireError
+from fogactors.errors import StoreUnavailable, WireError
 from fogactors.messages import Heartbeat, NodeState
 from fogactors.store.clock import Clock
 from fogactors.store.nodes import NODES, state_of
@@ -102,13 +102,11 @@ class HeartbeatWriter:
     def record_node(self, heartbeat: Heartbeat, ttl_s: float) -> None:
         """Update the record of a process's node, which counts as lost after `ttl_s` seconds without an update."""
         record = replace(state_of(heartbeat), ttl_s=ttl_s, writer=_writer_id(heartbeat))
-        # This is not part of the transaction in `write`, because the ACL of an earlier version would reject all of it.
-        with suppress(StoreRejected):
-            self._transact("record a node", ["HSET", NODES, record.name, encode(record)])
+        self._transact("record a node", ["HSET", NODES, record.name, encode(record)])
 
     def withdraw_node(self, heartbeat: Heartbeat) -> None:
         """Delete the record of a process's node, unless another process on that node has replaced it."""
-        with suppress(StoreRejected, WireError):
+        with suppress(WireError):
             body = self._transact("withdraw a node", ["HGET", NODES, heartbeat.node])
             if body and decode(body, NodeState).writer == _writer_id(heartbeat):
                 self._transact("withdraw a node", ["HDEL", NODES, heartbeat.node])

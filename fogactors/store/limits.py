@@ -205,10 +205,10 @@ local function keep_list(name)
 end
 
 -- Converts a key's next start time to the current interval, so that a changed rate counts from the last start.
--- The result is capped, because workers from earlier versions set the time without storing their interval.
+-- The result is capped, because the store's clock may have been set back since the last start.
 local function rescale(next_start, old_interval, interval)
   if not next_start then return 0 end
-  return math.min(next_start + (interval - (old_interval or interval)), now + interval)
+  return math.min(next_start + (interval - old_interval), now + interval)
 end
 """
 

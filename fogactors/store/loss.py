@@ -81,7 +81,7 @@ def marked_flow_id(unique: str, mark: int | None) -> str:
 
 
 def mark_of(task_id: str) -> int | None:
-    """Return the mark in a flow's ID. Return `None` for a task, or for a flow that an earlier version submitted."""
+    """Return the mark in a flow's ID. Return `None` for a task, or for a flow whose ID has no mark."""
     found = _MARKED.fullmatch(task_id) if task_id.endswith(FLOW) else None
     return None if found is None else int(found[1], 16)
 
@@ -211,7 +211,7 @@ return reply(type(redis.pcall('ZSCORE', '{CANCELLED}', '0:' .. id)) == 'string' 
 class LossDetector(Operations):
     """The store operations that detect data loss. Each of them compares the store with this client's last mark.
 
-    If the Redis ACL of an earlier version denies these operations, they log one warning and detect nothing.
+    If the user's Redis ACL denies these operations, they log one warning and detect nothing.
 
     Attributes:
         latest: The most recent loss, as of the last reply.

@@ -39,7 +39,7 @@ class NodeStore(Operations):
         """Return the state of each node, given the unexpired heartbeats. Lost nodes come first.
 
         Raises:
-            StoreRejected: The user may not read the records, or Redis still has the ACL of an earlier version.
+            StoreRejected: The user may not read the records.
         """
         reply: list[bytes] = await self.transport.run("read the nodes", _READ_NODES, [NODES], [], durable=False)
         records: list[NodeState] = []

@@ -197,7 +197,7 @@ else
   redis.call('ZADD', KEYS[3], 0, ARGV[1])
 end
 if ARGV[6] == '1' then redis.call('ZADD', KEYS[4], 0, ARGV[1]) else redis.call('ZREM', KEYS[4], ARGV[1]) end
-if ARGV[7] == '1' then redis.pcall('PUBLISH', KEYS[2], '') end -- The ACL of an earlier version denies this command.
+if ARGV[7] == '1' then redis.pcall('PUBLISH', KEYS[2], '') end -- A failed hint must not fail the write.
 return 1
 """)
 
@@ -246,10 +246,7 @@ class ScheduleStore(Operations):
         return [_text(each) for each in found]
 
     async def failing(self, limit: int) -> list[str]:
-        """Return the IDs of up to `limit` failing schedules.
-
-        The list may be stale, because earlier versions of fogactors fix and remove schedules without updating it.
-        """
+        """Return the IDs of up to `limit` failing schedules."""
         found = await self.transport.run("list the failing schedules", _PAGE, [_FAILING], ["", limit], durable=False)
         return [_text(each) for each in found]
 

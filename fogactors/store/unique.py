@@ -102,7 +102,7 @@ local function presumed_result(holder)
   if 0 < deadline and deadline < tonumber(ARGV[6]) and not has_started then return '{{"state":"expired"}}' end
 end
 
--- An earlier version records results without releasing locks, so check that the holder is still unfinished.
+-- The holder may have finished or missed its deadline without releasing the lock.
 local holder = holder_of(lock)
 if holder then unique_on_recorded(holder, result_of(holder) or presumed_result(holder)) end
 if holder_of(lock) then return redis.call('GET', lock) end

@@ -8,7 +8,6 @@ replaying them requires no additional permissions.
 from __future__ import annotations
 
 import hashlib
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Annotated, Any, Final, get_args
@@ -18,7 +17,7 @@ from msgspec.structs import replace
 
 from fogactors.bus.base import Bus, Delivery, Message
 from fogactors.calls import brief, error_info
-from fogactors.errors import BusUnavailable, FogError, MessageTooLarge, StoreRejected, WireError
+from fogactors.errors import BusUnavailable, FogError, MessageTooLarge, WireError
 from fogactors.messages import DeadLetter, DeadLetterUpdate, ErrorInfo, Reason, TaskMessage, TaskResult, TaskState
 from fogactors.ranges import YEAR_S, Delay
 from fogactors.store import Store
@@ -87,8 +86,7 @@ async def mark_purged(store: Store, update: DeadLetterUpdate, result_ttl_s: floa
     await store.dlq.mark(update)
     # A task that has been replayed may be running, in which case it still needs its steps.
     if entry is not None and entry.task_id and (entry.state, entry.generation) == ("parked", update.generation):
-        with suppress(StoreRejected):  # With the ACL of an earlier version, the steps expire at their original time.
-            await store.steps.expire(entry.task_id, result_ttl_s)
+        await store.steps.expire(entry.task_id, result_ttl_s)
 
 
 def _as_message(dead_letter: DeadLetter) -> Message:

@@ -4,8 +4,7 @@ Every task has a *size*, which is either a tier or a size class. A *size class* 
 tier. Its name, such as `4cpu-8192mb`, states the minimum requirements of those tasks. A worker can therefore tell from
 the name alone whether to consume the class, and submitters need to know nothing about the workers.
 
-A placement is written as `<size>` or `<size>@<label>`, and is stored in the `tier` field of messages and schedules. An
-older version rejects such a tier, whereas it would ignore a separate field and run the task on the wrong node.
+A placement is written as `<size>` or `<size>@<label>`, and is stored in the `tier` field of messages and schedules.
 """
 
 from __future__ import annotations

@@ -171,7 +171,7 @@ _EXECUTE: Final = (
     _CLAIM_UNIQUE,
     "~fog:result:* +type",
     "~fog:hold:* +exists +smembers +lpop +pexpire +rpush +srem +unlink",
-    "~fog:attempt:* +get +scard +sismember +type +del +sadd +set +srem",
+    "~fog:attempt:* +get +scard +type +del +sadd +set +srem",
     "~fog:steps:* +exists +hget +hdel +hset +hsetnx +pexpire",
     "~fog:window:* +zpopmin +zremrangebyscore",
     "~fog:limit:* +exists +hmget +zcard +zrange +zrank +zscore",

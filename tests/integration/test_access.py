@@ -506,7 +506,7 @@ async def test_call_only_service_needs_no_other_permissions(fog: Fog, walled: Wa
         assert await caller.call(f"{name}.one", {}, timeout=10) == 1
     if job == "calls":
         assert f"worker-{name}" in (await fog.run("tree", "--live", "--wait", "3", **walled.as_("operator"))).out
-    else:  # Like the `heartbeat` role of earlier versions, this user may not receive commands.
+    else:  # This user may not receive commands.
         await worker.line("cannot reply")
     assert (await worker.stop()).code == 0
 

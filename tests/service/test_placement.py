@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
-from msgspec.structs import asdict
 
 from fogactors import Context, Retry, Service, SupervisorSpec, chain
 from fogactors.bus import MemoryBus
@@ -181,14 +180,6 @@ async def test_migration_copies_placements():
         for item in items:
             await copy(item)
     assert await target.members(placements_key("lab")) == {"light@gpu"}
-
-
-def test_older_version_rejects_labeled_schedule_instead_of_ignoring_label():
-    service = Service("older")
-    service.every(hours=1, name="a")(service.task(name="a", on="gpu")(where.fn))
-    template = asdict(service.schedules.declared()["older/a"].task)
-    with raises(NoTierFits):
-        TIERS.select(template["tier"], template["cpu"], template["memory_mb"])
 
 
 @pytest.mark.asyncio

@@ -325,7 +325,7 @@ async def test_new_flows_are_rejected_while_running_flows_finish(store):
     assert await flows.states(store) == ["succeeded"] * 3
 
 
-async def test_flows_closed_by_an_older_version_stop_counting(store):
+async def test_manually_closed_flows_stop_counting(store):
     await store.flows.add(flows.HEAD, flows.joined(), 60)
     still_open = (await store.budget.usage()).kinds["flows"]
     added = await fill(lambda number: store.flows.add(replace(flows.HEAD, id=f"b-{number}.flow"), flows.joined(), 60))
@@ -336,7 +336,7 @@ async def test_flows_closed_by_an_older_version_stop_counting(store):
     assert (await store.budget.usage()).kinds["flows"] == still_open
 
 
-async def test_schedule_removed_by_an_older_version_stops_counting(store, keyspace):
+async def test_manually_removed_schedule_stops_counting(store, keyspace):
     keyspace.max_memory = 10 * LIMIT
     for number in range(LEDGER_PAGE):
         await store.schedules.swap(f"s/{number:03}", "", stored(f"s/{number:03}", "1"))

@@ -300,13 +300,6 @@ async def test_partially_submitted_flow_cannot_be_resumed(store):
     assert await store.flows.resume(ID) == "incomplete"
 
 
-async def test_flow_cannot_be_resumed_if_an_earlier_version_recorded_a_later_result(store):
-    await store.flows.add(HEAD, joined(), 60)
-    await store.record(result(1, "failed"))
-    await store.transport.command("count a result", "HINCRBY", f"fog:flow:{ID}", "ended", 1)
-    assert await store.flows.resume(ID) == "incomplete"
-
-
 async def test_resumed_flow_does_not_expire_after_a_restart(tmp_path):
     async with Journal.open(tmp_path) as journal:
         keyspace = Keyspace()

@@ -131,9 +131,9 @@ async def test_raised_rate_counts_from_the_last_start(store):
     assert wait.rate_s == pytest.approx(100, abs=10)
 
 
-async def test_start_by_earlier_version_delays_the_next_start_by_at_most_the_current_interval(store, harness):
+async def test_clock_set_back_delays_next_start_by_one_interval_at_most(store, harness):
     await store.limits.acquire(permit("a", at_once=0, interval_s=100))
-    harness.execute("HSET", STATE + permit("a").key, "next_start", 1e10)  # Earlier versions do not set the interval.
+    harness.execute("HSET", STATE + permit("a").key, "next_start", 1e10)
     assert (await store.limits.acquire(permit("b", at_once=0, interval_s=100))).rate_s == pytest.approx(100)
 
 

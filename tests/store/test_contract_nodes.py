@@ -68,7 +68,7 @@ async def test_processes_of_one_node_are_combined(store):
 
 @pytest.mark.services
 async def test_running_nodes_are_listed_without_access_to_records(walled):
-    async with client(walled.url_of("task-submitter")) as store:
+    async with client(walled.url_of("heartbeat")) as store:
         beat = record_node(store, "north")
-        withdraw(store, beat)
+    async with client(walled.url_of("task-submitter")) as store:
         assert [node.name for node in await read_nodes(store, [beat])] == ["north"]

@@ -107,7 +107,6 @@ class BudgetKeeper(Actor[None]):
                 self._report(await self._budget.usage())
                 self.ctx.emit(LimitsMeasured(await self._limits.backlogs()))
                 await self._check_nodes()
-                # This comes last, because Redis may still have the ACL of an earlier version.
                 types, _ = await self._store.actor_inspection.summary()
                 self.ctx.emit(ActorsMeasured(dict(islice(types.items(), MAX_ACTOR_TYPES))))
         self.ctx.send_after(self._interval_s, None)

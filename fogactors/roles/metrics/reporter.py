@@ -191,7 +191,7 @@ def trees(context: RoleContext, roles: Iterable[str], tiers: tuple[str, ...]) ->
     """
     # The heartbeat runs alongside every role, so it does not count as a separate role.
     names, config = [role for role in roles if role != "heartbeat"], context.metrics
-    if context.has_actors and not names:  # Sinks of earlier versions would reject a new role name.
+    if context.has_actors and not names:  # A process that runs only actors reports as a worker.
         names = ["tier-executor"]
     if config is None or config.interval_s <= 0 or not set(names) & set(REPORTING):
         return ()

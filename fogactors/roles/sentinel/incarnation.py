@@ -21,7 +21,7 @@ import anyio
 
 from fogactors.cluster.ctl import CtlFailed
 from fogactors.cluster.peers import probe_peers
-from fogactors.errors import StoreError, StoreRejected
+from fogactors.errors import StoreError
 from fogactors.roles.sentinel.state import SentinelState
 
 QUERY_TIMEOUT_S: Final = 2.0
@@ -47,10 +47,7 @@ class Incarnations:
 
     async def in_redis(self) -> int:
         """Return the latest incarnation number in Redis, or 0 if there is none. Raises `StoreUnavailable`."""
-        try:
-            return max(await self._known(), default=0)
-        except StoreRejected:  # ACL files from earlier versions deny access to this key, so no number has been stored.
-            return 0
+        return max(await self._known(), default=0)
 
     async def latest(self, peers: Iterable[str], port: int) -> int:
         """Return the latest incarnation number from Redis or the first running peer, or 0 if neither has one.

@@ -77,7 +77,7 @@ A closed flow counts as a result, and can be evicted.
 | `generation:<n>` | The generation of a resumed step, or of the flow for `START` |
 | `halted`, `halted:<i>` | The list of halted steps |
 | `last` | The node that has the flow's value, even if a failure has filled `END` |
-| `tracked`, `kept` | A copy of `ended` that earlier versions do not update, and whether `close` kept all keys |
+| `kept` | Whether `close` kept all keys |
 
 Times are in milliseconds and use the store's clock.
 """

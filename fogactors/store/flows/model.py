@@ -77,7 +77,7 @@ class FlowNode(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
         handler: The first handler to run if a step fails, or the next one to run after a handler. 0 if there is none.
         parent: The step that returned this node, or 0 if the node was submitted.
         name: The name of the task of a step or a handler.
-        queue: The name of a step's queue. Empty if an earlier version submitted the flow.
+        queue: The name of a step's queue.
         task: The JSON of the `TaskMessage` of a step or a handler.
         members: The number of slots in a gather.
         returns_errors: Whether a gather returns the failures of its members as values.

@@ -164,7 +164,7 @@ end
 if step > 0 and number_at(flow, 'generation:' .. step) < wanted then restart(flow, step, wanted) end
 redis.call('ZADD', DUE, 'LT', now_ms(), id)
 if is_running then return 'unchanged' end
-redis.call('HDEL', flow, END, 'result:0', 'halted', 'tracked', 'indexed', 'expires')
+redis.call('HDEL', flow, END, 'result:0', 'halted', 'indexed', 'expires')
 redis.call('HINCRBY', flow, 'generation:0', 1)
 redis.call('PEXPIRE', 'fog:result:' .. id, 0)
 if has(flow, 'last') then fill(flow, END, number_at(flow, 'last')) end

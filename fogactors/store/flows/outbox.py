@@ -103,10 +103,8 @@ if not redis.call('ZSCORE', DUE, id) then return {{{{}}, 0, 0, 0, {{}}}} end
 ignore_memory_limit()
 local now, lease = now_ms(), tonumber(redis.call('HGET', flow, 'lease')) or math.huge
 if lease <= now then fill(flow, END, 0) end
-if has_failed(flow) then -- Recording a step's result fires its handlers, but earlier versions do not do this.
-  local last = number_at(flow, END)
-  local handler = last == 0 and tonumber(redis.call('HGET', flow, 'handler')) or (node_of(flow, last) or {{}}).handler
-  fire(flow, handler, redis.call('HGET', flow, 'result:' .. last) or '')
+if has_failed(flow) and number_at(flow, END) == 0 then -- A step's handlers fire when its result is recorded.
+  fire(flow, tonumber(redis.call('HGET', flow, 'handler')), redis.call('HGET', flow, 'result:0') or '')
 end
 local runs, next_lease = take_handlers(now, now + ARGV[3])
 if #runs > 0 then

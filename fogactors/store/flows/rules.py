@@ -82,9 +82,6 @@ end
 local function is_resumable(flow, id)
   local is_abandoned = has(flow, 'lease') and number_at(flow, END) == 0
   if is_abandoned or not has_failed(flow) then return false end
-  -- Earlier versions do not halt steps, so a flow cannot be resumed if an earlier version recorded its failure or any
-  -- later result.
-  if tonumber(redis.call('HGET', flow, 'tracked')) ~= number_at(flow, 'ended') then return false end
   return has(flow, 'kept') or redis.call('ZSCORE', DUE, id) ~= false
 end
 """
@@ -164,7 +161,6 @@ end
 
 local function fill(flow, slot, number)
   if redis.call('HSETNX', flow, slot, number) == 0 then return end
-  if slot == END then redis.call('HSET', flow, 'tracked', number_at(flow, 'ended')) end
   redis.call('ZREM', flow .. ':open', slot)
   return join(flow, gather_of(slot))
 end
@@ -203,7 +199,6 @@ end
 local function put_result(flow, number, result)
   redis.call('HSET', flow, 'result:' .. number, result)
   redis.call('HINCRBY', flow, 'ended', 1)
-  if has(flow, END) then redis.call('HINCRBY', flow, 'tracked', 1) end
   redis.call('ZREM', flow .. ':taken', number)
 end
 

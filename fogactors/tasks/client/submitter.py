@@ -702,7 +702,7 @@ class Submitter:
                 self._store_error = ""
             except StoreUnavailable as error:
                 self._store_error = _explain(error)
-            except StoreError:  # The Redis ACL of an earlier version only allows reading one result at a time.
+            except StoreError:  # Let each waiter read its own result, so that it receives any error.
                 self._wake(task_ids)
 
     def _wake(self, task_ids: Iterable[str]) -> None:

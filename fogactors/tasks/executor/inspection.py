@@ -12,7 +12,6 @@ from datetime import timedelta
 from typing import Any, Final, Literal
 
 import msgspec.inspect as types
-import psutil
 from msgspec import Struct, field
 
 from fogactors.messages import AttemptCount, Count, Number, Priority, Seconds, Text
@@ -78,15 +77,6 @@ class Load:
         )
 
 
-class Machine(Struct, frozen=True):
-    """The resource usage of a machine. `load` is the one-minute load average."""
-
-    cores: Count
-    load: Number
-    memory_used_mb: Count
-    memory_mb: Count
-
-
 class Inspection(Struct, frozen=True):
     """A snapshot of an executor.
 
@@ -99,14 +89,6 @@ class Inspection(Struct, frozen=True):
     load: Load
     pause_reason: Text | None = field(name="refuses")
     running: dict[Text, HeldTaskStatus]
-    machine: Machine  # The console of an earlier version requires this field.
-
-
-def machine() -> Machine:
-    """Return the resource usage of this machine."""
-    memory = psutil.virtual_memory()
-    used_mb, total_mb = (memory.total - memory.available) >> 20, memory.total >> 20
-    return Machine(psutil.cpu_count() or 1, psutil.getloadavg()[0], used_mb, total_mb)
 
 
 class Reporter:
@@ -155,7 +137,7 @@ class Reporter:
             filter(_is_running, self._state.tasks | self._state.stuck), key=lambda held: held.started or now
         )
         running = {held.task.id: self._status(held) for held in oldest[:MAX_REPORTED_RUNNING]}
-        return Inspection(self._config.worker, self.load(), self._state.block_reason, running, machine())
+        return Inspection(self._config.worker, self.load(), self._state.block_reason, running)
 
     def status_of(self, task_id: str) -> HeldTaskStatus | None:
         """Return a task's status, or `None` if this executor does not have it. A running copy takes precedence."""

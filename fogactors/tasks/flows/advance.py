@@ -238,7 +238,7 @@ class Advancer:
                 result = replace(result, state="cancelled", error=None)
             else:
                 result = replace(result, error=error_of(last))
-            if result.state == "succeeded":  # The head has no `result_ttl` if an earlier version submitted the flow.
+            if result.state == "succeeded":  # The last step may belong to a returned flow, which the head predates.
                 result.result_ttl = state.head.result_ttl or last.result_ttl
             elif result.state == "cancelled":  # Use the default TTL, as `cancel` does.
                 result.result_ttl = None

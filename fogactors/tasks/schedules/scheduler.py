@@ -537,7 +537,7 @@ class SchedulerActor(Actor[Any]):
 
     async def _listen(self) -> None:
         while True:
-            with suppress(StoreError):  # The store is unavailable, or has the Redis ACL of an earlier version.
+            with suppress(StoreError):  # The store is unavailable, or this user may not subscribe.
                 async with self._scheduler.store.schedules.listen(self._scheduler.service) as notifications:
                     self._is_listening = True
                     async for _ in notifications:

@@ -59,23 +59,6 @@ async def test_incarnation_is_published_only_after_node_joins(tmp_path):
             await until_known(here, mine)
 
 
-async def test_new_cluster_forms_even_if_store_denies_access_to_incarnation_key(tmp_path):
-    """Brokers are updated before Redis, which then still has the access rules of the earlier version."""
-    async with stage(tmp_path, A) as here:
-        here.says(A, A, A)
-        refused = here.sentinel.store.members
-
-        async def members(group: str) -> frozenset[str]:
-            if group == incarnation_key(A):
-                raise StoreRejected("no permission")
-            return await refused(group)
-
-        here.sentinel.store.members = members
-        async with running(here) as recorder:
-            await recorder.wait_for(ClusterSettled)
-        assert here.sentinel.data.incarnation() > 0
-
-
 async def test_volume_from_earlier_incarnation_is_rejected_and_preserved(tmp_path):
     async with stage(tmp_path, A, B, C) as here:
         here.data.mkdir(parents=True)

@@ -192,7 +192,7 @@ async def test_task_that_met_its_deadline_keeps_key():
         assert await index.submit(7) == first
 
 
-async def test_task_that_older_version_started_keeps_key_after_deadline():
+async def test_task_with_recorded_start_keeps_key_after_deadline():
     async with shop.testing(**NO_WORKER) as fog:
         first = await index.options(deadline_s=60).submit(7)
         await fog.scheduler.store.start_attempt(AttemptStart(first.id, 0, 1, "", 0), ttl_s=600)
@@ -283,7 +283,7 @@ async def test_released_key_no_longer_counts_toward_memory_budget():
 
 
 @pytest.mark.parametrize("has_expired", [False, True])
-async def test_result_recorded_by_older_version_releases_key(has_expired):
+async def test_key_left_behind_by_finished_task_is_released(has_expired):
     async with shop.testing(**NO_WORKER) as fog:
         first = await index.submit(7)
         await fog.scheduler.store.record_new([result(fog, first.id, "succeeded")])  # This does not touch the key.
