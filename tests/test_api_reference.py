@@ -103,10 +103,7 @@ def internal_names(text: str) -> list[str]:
 
 @pytest.mark.parametrize("path", GUIDES, ids=lambda path: str(path.relative_to(ROOT)))
 def test_docs_and_examples_use_only_public_modules(path: Path):
-    text = path.read_text()
-    if path.name == "upgrading.md":  # This page lists former names, so only its code blocks are checked.
-        text = "".join(text.split("```")[1::2])
-    assert internal_names(text) == []
+    assert internal_names(path.read_text()) == []
 
 
 @pytest.mark.parametrize(
