@@ -1,4 +1,4 @@
-"""A fake Docker client that runs as a real subprocess, responds from a rules file and records its calls.
+"""A fake Docker client that replaces the `docker` subprocess, responds from a list of rules and records its calls.
 
 The first rule that matches the leading arguments of a call provides the response. A rule with several responses returns
 them in order and then repeats the last one, which lets a test simulate a service starting up.
@@ -7,37 +7,17 @@ them in order and then repeats the last one, which lets a test simulate a servic
 from __future__ import annotations
 
 import json
-import marshal
-import os
 import sys
+from collections import Counter
+from collections.abc import Mapping
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
-from typing import Any
+from subprocess import DEVNULL, PIPE
+from typing import Any, Self
 
-SCRIPT = """\
-#!/bin/sh
-'''exec' "{python}" -SE "$0" "$@"  # the shell reads this line, and a path with spaces fits into no line before it
-' '''
-import marshal, os, sys
-folder, words = {folder!r}, sys.argv[1:]
-with open(folder + "/rules", "rb") as file:
-    rules = marshal.load(file)
-stdin = sys.stdin.buffer.read()
-seen = {{k: v for k, v in os.environ.items() if k.startswith(("FOG_", "MQ_", "REDIS_", "RABBITMQ_"))}}
-files = {{w: open(w).read() for b, w in zip(words, words[1:]) if b == "-c" and words[0] == "stack"}}
-with open(folder + "/calls", "ab") as calls:
-    calls.write(marshal.dumps([words, stdin.decode(errors="replace"), seen, files]))
-for number, (start, has, answers) in enumerate(rules):
-    if words[: len(start)] == start and (not has or has in words):
-        with open(f"{{folder}}/count.{{number}}", "ab+") as counter:
-            at = counter.tell()
-            counter.write(b".")
-        answer = answers[min(at, len(answers) - 1)]
-        sys.stdout.write(answer.get("out", ""))
-        sys.stderr.write(answer.get("err", ""))
-        sys.exit(answer.get("code", 0))
-sys.exit("nothing in the script answers: docker " + " ".join(words))
-"""
+PREFIXES = ("FOG_", "MQ_", "REDIS_", "RABBITMQ_")
+"""The prefixes of the environment variables that the client records."""
 
 
 @dataclass(frozen=True)
@@ -48,47 +28,96 @@ class Call:
     files: dict[str, str]
 
 
+@dataclass(frozen=True)
+class Response:
+    out: str = ""
+    err: str = ""
+    code: int = 0
+
+
 class ScriptedClient:
-    def __init__(self, folder: Path) -> None:
-        folder.mkdir()
-        self.folder = folder
-        self.program = folder / "docker"
-        self.program.write_text(SCRIPT.format(python=sys.executable, folder=str(folder)))
-        self.program.chmod(0o755)
-        self._rules: list[tuple[list[str], str, list[dict[str, Any]]]] = []
-        self._write()
+    def __init__(self) -> None:
+        self._rules: list[tuple[list[str], str, list[Response]]] = []
+        self._uses: Counter[int] = Counter()
+        self._calls: list[Call] = []
 
     def on(self, start: str, *outputs: Any, err: str = "", code: int = 0, has: str = "") -> None:
         """Add a rule for calls that begin with the arguments in `start` and include the argument `has`.
 
         Outputs that are not strings are encoded as JSON. The rule replaces any earlier rule for the same arguments.
         """
-        answers = [
-            {"out": each if isinstance(each, str) else json.dumps(each), "err": err, "code": code}
-            for each in outputs or ("",)
-        ]
+        responses = [Response(out if isinstance(out, str) else json.dumps(out), err, code) for out in outputs or ("",)]
         words = start.split()
         self._rules = [rule for rule in self._rules if rule[:2] != (words, has)]
-        self._rules.append((words, has, answers))
+        self._rules.append((words, has, responses))
         self._rules.sort(key=lambda rule: (-len(rule[0]), not rule[1]))
-        for counter in self.folder.glob("count.*"):
-            counter.unlink()
-        self._write()
+        self._uses.clear()
 
-    def _write(self) -> None:
-        (self.folder / "rules").write_bytes(marshal.dumps(self._rules))
+    def respond(self, words: list[str], stdin: bytes, environment: Mapping[str, str]) -> Response:
+        """Record a call and return its response."""
+        variables = {name: value for name, value in environment.items() if name.startswith(PREFIXES)}
+        paths = [path for option, path in pairwise(words) if option == "-c" and words[0] == "stack"]
+        files = {path: Path(path).read_text() for path in paths}
+        self._calls.append(Call(words, stdin.decode(errors="replace"), variables, files))
+        for number, (start, has, responses) in enumerate(self._rules):
+            if words[: len(start)] == start and (not has or has in words):
+                self._uses[number] += 1
+                return responses[min(self._uses[number], len(responses)) - 1]
+        return Response(err=f"no rule matches: docker {' '.join(words)}\n", code=1)
 
     def calls(self, start: str = "") -> list[Call]:
-        found: list[Call] = []
-        file = self.folder / "calls"
-        if file.exists():
-            with file.open("rb") as calls:
-                while calls.peek(1):
-                    found.append(Call(*marshal.load(calls)))  # noqa: S302 - our own script wrote it
-        return [call for call in found if call.words[: len(start.split())] == start.split()]
+        return [call for call in self._calls if call.words[: len(start.split())] == start.split()]
 
     def forget(self) -> None:
-        (self.folder / "calls").unlink(missing_ok=True)
+        self._calls.clear()
+
+
+class ScriptedProcess:
+    """The part of `subprocess.Popen` that `swarm.docker` uses, for one call to a `ScriptedClient`."""
+
+    def __init__(
+        self,
+        client: ScriptedClient,
+        command: list[str],
+        *,
+        env: Mapping[str, str],
+        stdin: Any = DEVNULL,
+        stdout: Any = None,
+        **_: object,
+    ) -> None:
+        self._client = client
+        self._words = command[1:]
+        self._environment = env
+        self._stdin = stdin
+        self._stdout = stdout
+        self.returncode: int | None = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        pass
+
+    def communicate(self, stdin: bytes | None = None, timeout: float | None = None) -> tuple[bytes | None, bytes]:
+        if self._stdin not in (PIPE, DEVNULL):
+            stdin = self._stdin.read()
+        response = self._client.respond(self._words, stdin or b"", self._environment)
+        self.returncode = response.code
+        if self._stdout == PIPE:
+            return response.out.encode(), response.err.encode()
+        self._stdout.write(response.out.encode())
+        return None, response.err.encode()
+
+    def wait(self) -> int:
+        """Run a call that is attached to the terminal."""
+        response = self._client.respond(self._words, b"", self._environment)
+        sys.stdout.write(response.out)
+        sys.stderr.write(response.err)
+        return response.code
+
+    def poll(self) -> int:
+        # A call that raised must not appear to be running, because there is no process to kill.
+        return self.returncode or 0
 
 
 def node(name: str, *, manager: bool = False, labels: dict[str, str] | None = None, **changed: Any) -> dict[str, Any]:
@@ -112,10 +141,6 @@ def node(name: str, *, manager: bool = False, labels: dict[str, str] | None = No
 def on_nodes(client: ScriptedClient, *found: dict[str, Any]) -> None:
     client.on("node ls --quiet", "".join(f"{each['ID']}\n" for each in found))
     client.on("inspect --type node", list(found))
-
-
-def path_with(client: ScriptedClient) -> str:
-    return f"{client.folder}{os.pathsep}{os.environ['PATH']}"
 
 
 def service(name: str, *, image: str = "fogactors:1", replicas: int = 1, **changed: Any) -> dict[str, Any]:

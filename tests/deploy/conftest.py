@@ -1,8 +1,10 @@
 from __future__ import annotations
 
 import os
+import subprocess
 import sys
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
@@ -10,16 +12,17 @@ from fogactors import cli
 from fogactors.cli.common import state
 from swarm.commands import swarm
 from swarm.docker import Docker
-from tests.deploy.client import ScriptedClient, path_with
+from tests.deploy.client import PREFIXES, ScriptedClient, ScriptedProcess
 
 
 @pytest.fixture
-def client(tmp_path, monkeypatch):
-    """Put a scripted Docker client on PATH."""
-    scripted = ScriptedClient(tmp_path / "client")
-    monkeypatch.setenv("PATH", path_with(scripted))
+def client(monkeypatch):
+    """Replace the Docker client with a scripted one that runs in this process."""
+    scripted = ScriptedClient()
+    replacement = SimpleNamespace(**vars(subprocess) | {"Popen": partial(ScriptedProcess, scripted)})
+    monkeypatch.setattr("swarm.docker.subprocess", replacement)
     for name in list(os.environ):
-        if name == "DOCKER" or name.startswith(("FOG_", "MQ_", "REDIS_", "RABBITMQ_", "DOCKER_")):
+        if name == "DOCKER" or name.startswith((*PREFIXES, "DOCKER_")):
             monkeypatch.delenv(name)
     return scripted
 
