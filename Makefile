@@ -6,7 +6,7 @@
 .NOTPARALLEL:
 .PHONY: help venv demo shop kitt edge failover screenshots fmt services services-stop images clean
 .PHONY: bench bench-actors bench-scheduling bench-parts bench-check
-.PHONY: check docs servers test test-system test-python test-compatibility test-full
+.PHONY: check docs prepare-tests test test-system test-python test-compatibility test-full
 .PHONY: secrets certs label doctor up update status rabbitmq redis scale logs backup restore down
 
 # Use the first interpreter that runs and is recent enough. A version manager's shim can exist but fail to run.
@@ -31,6 +31,11 @@ THEIRS := .venv-bench/.installed-$(HERE)
 WORKERS ?= 4
 BY_FILE := --dist loadfile --no-loadscope-reorder
 
+# Run a command and print its duration. Arguments: the name of the stage, then the command.
+STAGE := sh .ci/stage
+SUBMAKE := $(MAKE) --no-print-directory
+FAST := -m "not system and not slow"
+
 # Run pytest with a dedicated RabbitMQ and Redis per worker. Argument: options for `tests.services run`.
 with-services = $(PY) -m pytest $(BY_FILE) --tx '$(WORKERS)*popen//python=$(PY) -m tests.services run $(1) -- $(PY)'
 # Run the tests that need no services, except the long crash sweeps. Argument: the Python version.
@@ -41,13 +46,12 @@ on-python = $(PY) -m tests.pythons $(1) $(BY_FILE) -n $(WORKERS) --ignore tests/
 on-stores = for store in $(1); do echo "== $$store"; FOGACTORS_TEST_STORE=$$store $(2) || exit 1; done
 
 STORES ?= $(shell $(PY) -c 'from tests.services.releases import STORES; print(*STORES)')
-CI_STORES := redis-7.0 valkey-9.1
+MATRIX_STORES := redis-7.0 valkey-9.1
 STORE_TESTS := $(addprefix tests/store/test_,capabilities.py contract*.py redis_access.py)
 STORE_SYSTEM_TESTS := $(addprefix tests/integration/test_,compatibility.py flows.py steps.py)
 
-OLDEST_PYTHON := 3.11
-NEWEST_PYTHON := 3.14
-VERSION ?= $(NEWEST_PYTHON)
+PYTHONS := 3.11 3.12 3.13 3.14
+VERSION ?= $(lastword $(PYTHONS))
 
 SCENARIOS := $(PY) -m pytest tests/swarm/test_scenarios.py
 STORE_SCENARIOS := $(PY) -m pytest tests/swarm/test_store_scenarios.py
@@ -83,33 +87,25 @@ docs: $(DOCS) ## Build the documentation site in build/docs; warnings and broken
 	@$(PY) -m sphinx --quiet --fail-on-warning --fresh-env --conf-dir docs --doctree-dir build/doctrees . build/docs
 	@echo "Open build/docs/index.html in a browser."
 
-# Download the servers in the background while the checks run.
-servers: $(DEV)
+# While the checks run, download the servers and compile the tests. Otherwise, every worker would compile all of them.
+prepare-tests: $(DEV)
 	@$(PY) -m tests.services fetch &
+	@$(PY) -m pytest --collect-only $(FAST) $(ARGS) >/dev/null 2>&1 &
 
-test: servers check ## Run the checks and the fast tests (about 12 minutes), e.g. make test ARGS=tests/core
-	@echo "== fast tests"
-	@$(call with-services) -m "not system and not slow" $(ARGS)
+test: prepare-tests ## Run the checks, the fast tests and a smoke test (about 3 minutes), e.g. make test ARGS=tests/core
+	@$(STAGE) "checks" $(SUBMAKE) check
+	@$(STAGE) "fast tests" $(PY) -m pytest $(BY_FILE) -n $(WORKERS) $(FAST) $(ARGS)
 
 # Fewer workers, because each of these tests starts several processes.
 test-system: WORKERS = 3
-test-system: $(DEV) ## Build the docs and run the integration, cluster, Swarm and browser tests (about 45 minutes)
-	@echo "== system tests"
-	@$(call with-services) --durations=10 -m "system and not slow and not alone and not swarm" $(ARGS)
+test-system: $(DEV) ## Run the tests that need processes or servers, and build the docs (about 25 minutes)
+	@$(STAGE) "system tests" $(call with-services) --durations=10 \
+		-m "system and not slow and not alone and not swarm" $(ARGS)
 ifeq ($(strip $(ARGS)),)
-	@echo "== documentation"
-	@$(MAKE) --no-print-directory docs
-	@echo "== three-node RabbitMQ cluster"
-	@$(PY) -m pytest tests/integration -m "alone and not slow"
-	@echo "== RabbitMQ 4.0"
-	@$(call with-services,--rabbitmq 4.0 --redis) tests/bus tests/integration -m "versions and not slow"
-	@$(call on-stores,$(CI_STORES),$(call with-services,--redis) $(STORE_TESTS) -m "services and not system and not slow")
-	@for version in $(OLDEST_PYTHON) $(NEWEST_PYTHON); do \
-		echo "== Python $$version"; \
-		if $(PY) -V | grep -qF " $$version."; then echo "Already covered: .venv uses this version."; \
-		else $(call on-python,$$version) || exit 1; fi; done
-	@echo "== five-host Docker Swarm with TLS"
-	@FOG_SWARM_RATE=100 FOG_SWARM_TLS=on $(PY) -m pytest tests/swarm -m "swarm and not slow"
+	@$(STAGE) "documentation" $(SUBMAKE) docs
+	@$(STAGE) "three-node RabbitMQ cluster" $(PY) -m pytest tests/integration -m "alone and not slow"
+	@FOG_SWARM_RATE=100 FOG_SWARM_TLS=on $(STAGE) "five-host Docker Swarm with TLS" \
+		$(PY) -m pytest tests/swarm -m "swarm and not slow"
 endif
 
 test-python: $(DEV) ## Run the tests that need no services on another Python, e.g. make test-python VERSION=3.12
@@ -118,16 +114,21 @@ test-python: $(DEV) ## Run the tests that need no services on another Python, e.
 test-compatibility: $(DEV) ## Test the servers in docs/compatibility.md, e.g. make test-compatibility STORES=valkey-9.1
 	@$(call on-stores,$(STORES),$(PY) -m tests.services run -- $(PY) -m pytest $(STORE_TESTS) $(STORE_SYSTEM_TESTS) \
 		-m "services and not slow" -k "not TestBroker")
-	@$(call on-stores,$(filter $(CI_STORES),$(STORES)),$(PY) -m tests.services run --redis -- $(PY) -m pytest \
+	@$(call on-stores,$(filter $(MATRIX_STORES),$(STORES)),$(PY) -m tests.services run --redis -- $(PY) -m pytest \
 		tests/store/test_equivalence.py -m "not slow")
 	@echo "== brokers"
 	@$(PY) -m tests.services run -- $(PY) -m pytest tests/integration/test_compatibility.py -k TestBroker
 
-test-full: check ## Run the checks and all tests, including the slow ones, on both RabbitMQ versions
-	@$(PY) -m tests.services run -- $(PY) -m pytest -m "not swarm" $(ARGS)
-	@$(PY) -m tests.services run --rabbitmq 4.0 --redis -- $(PY) -m pytest -m services $(ARGS)
-	@$(PY) -m pytest --ignore-glob 'tests/swarm/*_scenarios.py' -m swarm $(ARGS)
-	@$(MAKE) failover
+test-full: check docs ## Run everything, including the slow tests, the version matrix and all Swarm scenarios
+	@$(STAGE) "all tests" $(PY) -m tests.services run -- $(PY) -m pytest -m "not swarm" $(ARGS)
+	@$(STAGE) "all tests on RabbitMQ 4.0" $(PY) -m tests.services run --rabbitmq 4.0 --redis -- \
+		$(PY) -m pytest -m services $(ARGS)
+	@$(STAGE) "stores" $(SUBMAKE) test-compatibility
+	@for version in $(PYTHONS); do \
+		if $(PY) -V | grep -qF " $$version."; then continue; fi; \
+		$(STAGE) "Python $$version" $(call on-python,$$version) $(ARGS) || exit 1; done
+	@$(STAGE) "Swarm testbed" $(PY) -m pytest --ignore-glob 'tests/swarm/*_scenarios.py' -m swarm $(ARGS)
+	@$(STAGE) "Swarm scenarios" $(SUBMAKE) failover
 
 failover: $(DEV) ## Inject faults into a local five-host Swarm and write docs/failover.md (requires root on Linux)
 	@export FOG_FAILOVER=docs/failover.json FOG_SWARM_RATE=$${FOG_SWARM_RATE:-100}; failed=0; \

@@ -1,6 +1,7 @@
 """Tier selection, timeouts and the skip summary, checked by running pytest with this project's configuration."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -9,6 +10,8 @@ import pytest
 
 from tests.services.errors import UNAVAILABLE
 from tests.support.cache import ROOT
+
+pytestmark = pytest.mark.system
 
 NEEDS_SERVICES = """
 from tests.services import service_url
@@ -52,6 +55,50 @@ def test_missing_service_fails_in_ci(run):
 def test_folder_determines_tier_and_timeout(run, folder, tier, seconds):
     source = f"import signal\ndef test_alarm(): assert {seconds - 60} < signal.alarm(0) <= {seconds}"
     assert run(folder, source, "-m", tier)[-1].startswith("1 passed")
+
+
+def test_services_marker_selects_system_tier_except_for_smoke_test(run):
+    source = """
+import pytest
+
+@pytest.mark.parametrize("store", ["memory", pytest.param("redis", marks=pytest.mark.services)])
+def test_contract(store): assert store == "memory"
+
+@pytest.mark.smoke
+@pytest.mark.services
+def test_smoke(): pass
+"""
+    assert run("tests/store", source, "-m", "not system")[-1].startswith("2 passed, 1 deselected")
+
+
+def test_fast_tier_does_not_import_system_folders(run):
+    assert run("tests/integration", "raise ImportError", "-m", "not system and not slow")[-1].startswith("no tests ran")
+
+
+def test_fast_test_that_starts_process_fails(run):
+    source = """
+import os, subprocess, pytest
+
+@pytest.fixture
+def server(): subprocess.run(["true"])
+
+def test_fixture(server): pass
+def test_fork(): os.waitpid(os.fork() or os._exit(0), 0)
+def test_no_process(): pass
+
+@pytest.mark.system
+def test_marked(server): pass
+"""
+    *output, total = run("tests/core", source)
+    assert total.startswith("2 failed, 2 passed")
+    assert any("started true; add @pytest.mark.system" in line for line in output)
+
+
+def test_stage_logs_duration_and_keeps_exit_code(tmp_path):
+    environment = {**os.environ, "STAGE_LOG": str(tmp_path / "log")}
+    command = ["sh", ROOT / ".ci/stage", "lint", "sh", "-c", "exit 3"]
+    assert subprocess.run(command, env=environment, timeout=60).returncode == 3
+    assert re.fullmatch(r" +0 min \d\d s  lint \(failed\)\n", (tmp_path / "log").read_text())
 
 
 def test_timeout_also_interrupts_cleanup_and_teardown(run):

@@ -1,24 +1,71 @@
-"""A pytest plugin that assigns tiers and timeouts, and summarizes skipped tests. CONTRIBUTING.md explains the tiers."""
+"""A pytest plugin that assigns and enforces tiers, sets timeouts, and summarizes skipped tests.
+
+CONTRIBUTING.md explains the tiers.
+"""
 
 import signal
+import sys
 from collections import Counter
 from collections.abc import Generator
+from pathlib import Path
 
 import pytest
 from pytest_timeout import Settings
 
 SYSTEM_FOLDERS = ("tests/clients/", "tests/integration/", "tests/swarm/")
 # The first matching marker replaces the default in pyproject.toml. These tests may install tools or build images.
-TIMEOUTS_S = {"slow": 3600, "swarm": 1800, "system": 600}
+TIMEOUTS_S = {"slow": 3600, "swarm": 1800, "smoke": 1800, "system": 600}
 _TIMEOUT = pytest.StashKey[Settings]()
+_PROCESS_EVENTS = frozenset({"subprocess.Popen", "os.fork", "os.forkpty", "os.posix_spawn", "os.system"})
+_started: list[str] = []
+"""The processes that the current test has started."""
+
+
+def pytest_configure() -> None:
+    sys.addaudithook(_record_process)
+
+
+def _record_process(event: str, arguments: tuple[object, ...]) -> None:
+    if event in _PROCESS_EVENTS:
+        _started.append(str(arguments[0]) if arguments else event)
+
+
+def _excludes_system_tests(config: pytest.Config) -> bool:
+    expression = config.getoption("markexpr")
+    return expression.startswith("not system") and " or " not in expression
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Avoid importing the folders whose tests would all be deselected."""
+    if _excludes_system_tests(config) and collection_path in [config.rootpath / name for name in SYSTEM_FOLDERS]:
+        return True
+    return None
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    if item.nodeid.startswith(SYSTEM_FOLDERS):
+    needs_servers = item.get_closest_marker("services") and not item.get_closest_marker("smoke")
+    if needs_servers or item.nodeid.startswith(SYSTEM_FOLDERS):
         item.add_marker("system")
     for marker, seconds in TIMEOUTS_S.items():
         if item.get_closest_marker(marker) and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(seconds))
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup() -> None:
+    _started.clear()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
+    """Fail a fast test if it or one of its fixtures started a process.
+
+    The audit hook only records the process, because the code under test could catch an exception from the hook.
+    """
+    yield
+    if _started and not any(map(item.get_closest_marker, TIMEOUTS_S)):
+        message = f"a fast test must not start a process, but this one started {_started[0]}; add @pytest.mark.system"
+        pytest.fail(message, pytrace=False)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -43,8 +90,8 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
     skipped = terminalreporter.stats.get("skipped", [])
     reasons = Counter(report.longrepr[2].removeprefix("Skipped: ") for report in skipped)
     lines = [f"{count} skipped: {reason}" for reason, count in reasons.most_common()]
-    if "not system" in config.getoption("markexpr"):
-        lines.append("`make test-system` runs the integration, cluster, Swarm, browser and compatibility tests.")
+    if _excludes_system_tests(config):
+        lines.append("`make test-system` runs the tests that need processes or servers.")
     if lines:
         terminalreporter.section("tests not run")
         terminalreporter.line("\n".join(lines))

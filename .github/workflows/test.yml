@@ -13,10 +13,10 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
-  # The tests start RabbitMQ and Redis themselves, using the runner's Docker engine.
+  # The smoke test starts RabbitMQ and Redis itself, using the runner's Docker engine.
   test:
     runs-on: ubuntu-latest
-    timeout-minutes: 30
+    timeout-minutes: 15
     steps:
       - uses: actions/checkout@v5
         with:

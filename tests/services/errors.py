@@ -29,7 +29,8 @@ def service_url(variable: str) -> str:
     """Return a shared service's URL from an environment variable. Skip or fail the test if it is not set."""
     if url := os.environ.get(variable):
         return url
-    hint = f"{variable} is not set; use `make test` or `python -m tests.services run -- COMMAND`"
+    commands = "`make test-system` or `python -m tests.services run -- COMMAND`"
+    hint = f"{variable} is not set; tests with the `services` marker get it from {commands}"
     skip_or_fail(ServiceUnavailable(os.environ.get(UNAVAILABLE, hint)))
 
 
