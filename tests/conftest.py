@@ -9,7 +9,7 @@ from hypothesis import HealthCheck, settings
 
 from fogactors.tasks.process.setup import preloaded
 
-pytest_plugins = ["tests.tiers"]
+pytest_plugins = ["tests.tiers", "tests.virtual_time"]
 
 # Hypothesis fails slow examples by default, and any example can be slow on a busy machine.
 settings.register_profile(

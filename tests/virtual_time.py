@@ -1,0 +1,55 @@
+"""A pytest plugin that runs `asyncio` tests with the `virtual_time` marker on a `VirtualLoop`.
+
+The marker can apply to a whole module. Tests with the `real_time` or `system` marker ignore it, which includes the
+variants that use RabbitMQ or Redis.
+"""
+
+import asyncio
+import sys
+from collections.abc import Callable, Generator
+
+import pytest
+
+from fogactors.testing.clock import VirtualLoop
+
+# The virtual clock does not wait for threads or sockets, so a test that uses them would fail only occasionally.
+_REAL_TIME_EVENTS = frozenset({"_thread.start_new_thread", "_thread.start_joinable_thread", "socket.connect"})
+_is_virtual = False
+"""Whether the current test runs in virtual time."""
+_violations: list[str] = []
+
+
+def pytest_configure() -> None:
+    sys.addaudithook(_record_violation)
+
+
+def _record_violation(event: str, arguments: tuple[object, ...]) -> None:
+    if _is_virtual and event in _REAL_TIME_EVENTS:
+        _violations.append(event)
+
+
+def _create_loop() -> asyncio.AbstractEventLoop:
+    return VirtualLoop() if _is_virtual else asyncio.new_event_loop()
+
+
+def pytest_asyncio_loop_factories() -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
+    # This hook cannot see the markers of a single variant, so the factory chooses the loop when the test starts.
+    return {"loop": _create_loop}
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    global _is_virtual
+    markers = {marker.name for marker in item.iter_markers()}
+    _is_virtual = {"virtual_time", "asyncio"} <= markers and not markers & {"real_time", "system"}
+    _violations.clear()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call() -> Generator[None, None, None]:
+    try:
+        yield
+    finally:
+        if _violations:
+            reason = f"virtual time does not wait for threads or sockets ({_violations[0]})"
+            pytest.fail(f"{reason}; add @pytest.mark.real_time")
