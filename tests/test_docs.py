@@ -51,7 +51,8 @@ def blocks(page: Path) -> Iterator[Any]:
             name = file[1]
             files[name] = f"{files[name]}\n\n{text}" if file[2] else text
         line = source[: at.start()].count("\n") + 1
-        yield pytest.param(kind, text, {"block.py": text, **files}, name, id=f"{page.name}:{line}")
+        marks = [pytest.mark.system] if kind in {"python", "console", "sh"} else []  # These blocks start processes.
+        yield pytest.param(kind, text, {"block.py": text, **files}, name, id=f"{page.name}:{line}", marks=marks)
 
 
 BLOCKS = [block for page in PAGES for block in blocks(page)]

@@ -889,6 +889,7 @@ async def test_full_queue_does_not_delay_tasks_for_other_queues(shop):
     assert ran == ["high"]
 
 
+@pytest.mark.system
 @asynchronous
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 async def test_forked_process_is_not_part_of_the_turn(shop):

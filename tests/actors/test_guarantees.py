@@ -14,7 +14,7 @@ from fogactors.store.actors import MAILBOX_LIMIT
 from tests.support.polling import eventually
 from tests.support.proxy import Link, TcpProxy
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.system, pytest.mark.asyncio]
 
 FAST = RetryPolicy(attempts=3, first_s=0.1, factor=1, jitter=False)
 

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from textwrap import dedent
 
+import pytest
+
 from .programs import Programs
+
+pytestmark = pytest.mark.system
 
 PREAMBLE = """
 import multiprocessing, threading, time

@@ -13,6 +13,8 @@ from tests.support.errors import Mentions
 
 from .programs import Programs
 
+pytestmark = pytest.mark.system
+
 CONSUMER = """
     import time
     from fogactors.blocking import EventBus
@@ -113,7 +115,6 @@ with EventBus("memory://", source="audit-service") as bus:
 """
 
 
-@pytest.mark.system
 def test_exit_waits_at_most_ten_seconds_for_hung_handler(programs: Programs):
     started = programs.start(DEDENTED_LONG)
     started.until("begun")

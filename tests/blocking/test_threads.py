@@ -19,6 +19,8 @@ from tests.support.polling import eventually_sync
 from .conftest import BlockingBackend
 from .support import Heard, Worker, word
 
+pytestmark = pytest.mark.system
+
 
 class Blocks:
     """A handler that blocks on "slow" until released. `most` is the peak number of concurrent calls."""

@@ -11,6 +11,8 @@ import pytest
 
 from .programs import ROOT
 
+pytestmark = pytest.mark.system
+
 pytest.importorskip("basedpyright")
 
 PROGRAM = """

@@ -96,6 +96,7 @@ def test_failed_task_exits_1_with_error_type_and_message(fog, here):
     assert err.splitlines()[-1] == f"fogactors: {here}.fails failed after 1 attempt: ValueError: no luck"
 
 
+@pytest.mark.system
 def test_task_that_kills_its_worker_fails_permanently(fog, here):
     code, _, err = fog("submit", f"{here}.dies", "-i", here)
     assert code == 1
@@ -254,6 +255,7 @@ def wait_line(process: subprocess.Popen[str], text: str) -> None:
     raise AssertionError(f"{text!r} never came; exit code {process.wait()}")
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_up_exits_0_on_signal(here, number):
     process = start("up", "--memory")
@@ -267,6 +269,7 @@ def test_up_exits_0_on_signal(here, number):
         process.communicate()
 
 
+@pytest.mark.system
 def test_second_signal_exits_immediately(here, tmp_path):
     mark = tmp_path / "mark"
     process = start("submit", f"{here}.slow", f"mark={mark}", "seconds=30", "-i", here)
@@ -285,6 +288,7 @@ def test_second_signal_exits_immediately(here, tmp_path):
         process.communicate()
 
 
+@pytest.mark.system
 def test_hung_thread_does_not_block_exit(here, tmp_path, monkeypatch):
     monkeypatch.setenv("FOGACTORS_SHUTDOWN__TIMEOUT_S", "1.5")
     monkeypatch.setenv("FOGACTORS_EXECUTOR__DRAIN_S", "0.2")

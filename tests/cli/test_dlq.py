@@ -182,12 +182,14 @@ def editor(tmp_path, monkeypatch):
     return use
 
 
+@pytest.mark.system
 def test_editor_receives_pretty_json_and_returns_edits(editor, tmp_path):
     editor(f'cp "$1" {tmp_path}/seen; echo \'{{"a": 9}}\' > "$1"')
     assert commands.in_editor(task_of(letter_of("a"))) == b'{"a": 9}\n'
     assert (tmp_path / "seen").read_text() == '{\n  "a": 1,\n  "b": 2\n}'
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("script", ["true", 'echo "{}" > "$1"; exit 1'])
 def test_unchanged_or_failed_edit_has_no_effect(editor, script, capsys):
     editor(script)
@@ -196,6 +198,7 @@ def test_unchanged_or_failed_edit_has_no_effect(editor, script, capsys):
     assert capsys.readouterr().err == Mentions("fogactors:")
 
 
+@pytest.mark.system
 def test_missing_editor_is_reported_by_name(monkeypatch):
     monkeypatch.setenv("VISUAL", "no-such-editor -w")
     with raises(ConfigError, "no-such-editor"):

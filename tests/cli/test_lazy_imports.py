@@ -8,6 +8,8 @@ import pytest
 
 from tests.cli.test_cli import start
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(autouse=True)
 def report_imports(tmp_path, monkeypatch):

@@ -62,6 +62,7 @@ async def opened(asked: Settings, up: anyio.Event, stop: anyio.Event | None = No
     up.set()
 
 
+@pytest.mark.system
 async def test_sentinel_starts_broker_and_retries_when_store_rejects_login(tmp_path: Path):
     (tmp_path / "data" / NODE).mkdir(parents=True)
     (tmp_path / "data" / NODE / "kept").touch()

@@ -22,6 +22,8 @@ from tests.cli.test_cli import start, wait_line
 from tests.support.errors import Mentions, raises
 from tests.support.polling import eventually_sync
 
+pytestmark = pytest.mark.system
+
 TASKS = """
 import asyncio
 

@@ -23,6 +23,8 @@ from tests.cli.test_up import SHOP, fog, run, running
 from tests.services import ServiceUnavailable, skip_or_fail
 from tests.support.errors import Mentions, raises
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(autouse=True)
 def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,6 +13,8 @@ from fogactors.store.embedded.server import serve
 from tests.cli.test_cli import start, wait_line
 from tests.support.polling import eventually
 
+pytestmark = pytest.mark.system
+
 SHOP = """
 import multiprocessing
 from pathlib import Path

@@ -13,7 +13,7 @@ from fogactors.cluster.ctl import Ctl, CtlFailed, Status
 from fogactors.testing.kit import eventually
 from tests.support.errors import Mentions, raises
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.system, pytest.mark.asyncio]
 
 STATUS_4_3 = """Some warning of the runtime's
 {"alarms":[{"node":"rabbit@a","resource":"memory"}],"disk_nodes":["rabbit@a","rabbit@b"],

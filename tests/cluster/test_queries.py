@@ -65,6 +65,7 @@ async def test_status_includes_alarms_and_partitions_of_running_nodes(tmp_path, 
     )
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("code", "body"),
     [
@@ -85,12 +86,14 @@ async def test_status_falls_back_to_command_line_tool(tmp_path, monkeypatch, cod
     assert status == FROM_TOOL
 
 
+@pytest.mark.system
 async def test_api_is_not_used_for_nodes_that_share_a_host(tmp_path):
     async with queries_with_api(tmp_path, 200, json.dumps(NODES), nodes=(A, "other@a")) as nodes:
         status = await nodes.status(A)
     assert status == FROM_TOOL
 
 
+@pytest.mark.system
 async def test_parameter_missing_from_api_is_confirmed_with_tool(tmp_path):
     async with queries_with_api(tmp_path, 200, '[{"name": "other", "value": 1}]') as nodes:
         value = await nodes.parameter(A, "number")

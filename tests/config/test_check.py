@@ -127,6 +127,7 @@ def fine(event: Event[int], db: Connection = use(database)): ...
 """
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("arguments", [["--import", "jobs"], ["jobs:shop"]], ids=["module", "service"])
 def test_check_reports_all_unrunnable_definitions(arguments, tmp_path):
     (tmp_path / "jobs.py").write_text(UNRUNNABLE)

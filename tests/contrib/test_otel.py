@@ -150,6 +150,7 @@ def test_traceparent_parsing_follows_standard(text, parsed):
     assert parse(text) == parsed
 
 
+@pytest.mark.system
 @pytest.mark.asyncio
 async def test_traceparent_reaches_children_events_and_calls():
     async with shop.testing():
@@ -165,6 +166,7 @@ async def test_retried_task_keeps_its_traceparent():
             assert await (await flaky.submit()).result(timeout=30) == PARENT
 
 
+@pytest.mark.system
 @pytest.mark.asyncio
 async def test_trace_context_does_not_leak_from_startup_or_earlier_work():
     with traced(PARENT):
@@ -181,6 +183,7 @@ async def test_task_with_invalid_traceparent_runs_without_trace():
         assert await handle.result(timeout=30) is None
 
 
+@pytest.mark.system
 def test_only_the_otel_module_needs_opentelemetry():
     program = "import sys; sys.modules['opentelemetry'] = None; from fogactors import *; print('ok')"
     program += "; import fogactors.contrib.otel"
@@ -192,6 +195,7 @@ def test_only_the_otel_module_needs_opentelemetry():
 # -- with OpenTelemetry
 
 
+@pytest.mark.system
 def test_spans_stay_nested_across_blocking_api_threads_events_and_calls(spans: Spans):
     with shop.blocking, tracer.start_as_current_span("request"):
         shop.blocking.submit(order).result(timeout=30)
@@ -240,7 +244,11 @@ async def test_each_attempt_records_span_with_its_error(spans: Spans, name):
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize(
-    ("task", "error"), [(hang.options(time_limit=0.05), "TimeLimitExceeded"), (crash, "ChildCrashed")]
+    ("task", "error"),
+    [
+        (hang.options(time_limit=0.05), "TimeLimitExceeded"),
+        pytest.param(crash, "ChildCrashed", marks=pytest.mark.system),
+    ],
 )
 async def test_attempt_that_never_returns_records_failed_span(spans: Spans, task, error):
     async with shop.testing():

@@ -28,7 +28,7 @@ from fogactors.tasks.process import is_worker_process
 from fogactors.testing import eventually
 from fogactors.wire.topology import DLX
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.system, pytest.mark.asyncio]
 
 shop = Service("shop")
 released = threading.Event()

@@ -24,6 +24,7 @@ def test_signal_handlers_stay_installed_until_last_wait_ends():
     assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
 
 
+@pytest.mark.system
 @pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 def test_forked_child_gets_the_original_signal_handlers():
     with stopped_by_signals(lambda reason: None):
@@ -32,6 +33,7 @@ def test_forked_child_gets_the_original_signal_handlers():
     assert os.waitpid(child, 0) == (child, 0)
 
 
+@pytest.mark.system
 @pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 @pytest.mark.parametrize("use_uvloop", [False, True])
 def test_terminating_forked_child_does_not_signal_parent(use_uvloop):

@@ -71,6 +71,7 @@ def rows_of(out: Path) -> list[dict]:
 # -- the whole command
 
 
+@pytest.mark.system
 def test_demo_writes_one_result_per_file_and_task_kind(fogactors, folder, tmp_path):
     out = tmp_path / "out.jsonl"
     code, stdout, _ = fogactors("demo", folder, "--out", out)
@@ -98,6 +99,7 @@ def test_demo_writes_one_result_per_file_and_task_kind(fogactors, folder, tmp_pa
     assert "9 succeeded, 0 failed, 0 lost" in stdout
 
 
+@pytest.mark.system
 def test_summary_is_printed_as_json(fogactors, folder):
     code, stdout, stderr = fogactors("demo", folder, "--json")
     summary = json.loads(stdout)
@@ -111,6 +113,7 @@ def test_summary_is_printed_as_json(fogactors, folder):
     assert sum(groups.values()) == 9
 
 
+@pytest.mark.system
 def test_summary_reports_the_median_run_time(fogactors, folder, tmp_path):
     (folder / "third-small-file").touch()
     _, stdout, _ = fogactors("demo", folder, "--json", "--out", tmp_path / "out")
@@ -119,6 +122,7 @@ def test_summary_reports_the_median_run_time(fogactors, folder, tmp_path):
     assert json.loads(stdout)["groups"][0]["run_p50_s"] == pytest.approx(median, abs=2e-6)
 
 
+@pytest.mark.system
 def test_unreadable_file_counts_as_failed_not_lost(fogactors, folder, tmp_path, monkeypatch):
     out = tmp_path / "out.jsonl"
 
@@ -138,6 +142,7 @@ def test_unreadable_file_counts_as_failed_not_lost(fogactors, folder, tmp_path, 
     assert "Traceback" not in stderr
 
 
+@pytest.mark.system
 def test_unparsable_source_is_reported_without_failing(fogactors, folder):
     (folder / "bad.py").write_bytes(b"# coding: no-such-codec\n")
     code, stdout, stderr = fogactors("demo", folder)
@@ -155,6 +160,7 @@ def test_tokenizer_errors_are_returned_as_unparsable(tmp_path, source):
     assert isinstance(tokens(tmp_path / "bad.py"), Unparsable)
 
 
+@pytest.mark.system
 def test_non_utf8_filename_fails_only_tasks_for_that_file(fogactors, folder):
     Path(os.fsdecode(os.fsencode(folder) + b"/\xff")).touch()
     code, stdout, _ = fogactors("demo", folder)
@@ -190,12 +196,14 @@ def test_unwritable_output_file_is_rejected(fogactors, folder, out):
     assert stderr.count("\n") == 1
 
 
+@pytest.mark.system
 def test_full_disk_is_reported(fogactors, folder):
     code, _, stderr = fogactors("demo", folder, "--out", "/dev/full")
     assert code == 2
     assert stderr == Mentions("--out", "/dev/full", "No space left on device")
 
 
+@pytest.mark.system
 def test_output_file_is_not_scanned_and_survives_run_with_invalid_path(fogactors, folder):
     out = folder / "out.jsonl"
     for _ in range(2):
@@ -206,6 +214,7 @@ def test_output_file_is_not_scanned_and_survives_run_with_invalid_path(fogactors
     assert len(rows_of(out)) == 9
 
 
+@pytest.mark.system
 def test_limit_restricts_number_of_files(fogactors, folder):
     code, stdout, _ = fogactors("demo", folder, "--limit", 2)
     assert code == 0
@@ -213,6 +222,7 @@ def test_limit_restricts_number_of_files(fogactors, folder):
     assert "5 succeeded" in stdout
 
 
+@pytest.mark.system
 def test_temporary_journal_is_used_and_removed(fogactors, folder, tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     add, folders = Journal.add, set[Path]()
@@ -227,6 +237,7 @@ def test_temporary_journal_is_used_and_removed(fogactors, folder, tmp_path, monk
     assert not list(tmp_path.glob("fogactors-demo-*"))
 
 
+@pytest.mark.system
 def test_single_tier_runs_all_tasks(fogactors, folder):
     Path("actors.toml").write_text("[tiers.only]\ncpu = 1.0\nmemory_mb = 512\nslots = 2\n")
     code, stdout, _ = fogactors("demo", folder, "--json")
@@ -235,6 +246,7 @@ def test_single_tier_runs_all_tasks(fogactors, folder):
     assert json.loads(stdout)["succeeded"] == 9
 
 
+@pytest.mark.system
 def test_signal_stops_job(tmp_path):
     many, out = tmp_path / "many", tmp_path / "out.jsonl"
     many.mkdir()
@@ -257,6 +269,7 @@ def test_signal_stops_job(tmp_path):
 # -- losses
 
 
+@pytest.mark.system
 @pytest.mark.asyncio
 async def test_killed_worker_process_loses_no_tasks(tmp_path):
     big = tmp_path / "big.py"
@@ -303,6 +316,7 @@ def test_ledger_derives_the_expected_number_of_results_from_the_files():
     assert (ledger.recorded, ledger.missing) == (1, 4)
 
 
+@pytest.mark.system
 @pytest.mark.asyncio
 async def test_lost_task_fails_command(folder, monkeypatch, capsys):
     async def unrecorded(_: object, batch: list[tuple[object, object]], on_settled) -> None:

@@ -14,6 +14,8 @@ from fogactors.errors import ConfigError
 from swarm.certs import NAMES, create_certs
 from tests.support.errors import Mentions, raises
 
+pytestmark = pytest.mark.system
+
 
 def handshake(folder: Path, name: str) -> None:
     """Perform a TLS handshake with strict verification. Raise `ssl.SSLError` if it fails."""

@@ -127,6 +127,7 @@ def test_deploy_preserves_replica_counts(fog, client, env):
     assert extra == [{"version": "3.9", "services": {"fog-node-1": {"deploy": {"replicas": 3}}}}]
 
 
+@pytest.mark.system
 def test_deploy_with_tls_requires_certificates(fog, client, env, monkeypatch, tmp_path):
     empty_swarm(client)
     on_services(client, ([], []), is_converged("a"))

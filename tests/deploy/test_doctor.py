@@ -146,6 +146,7 @@ def test_unknown_placement_constraint_leaves_all_nodes_eligible():
 # -- on the hosts
 
 
+@pytest.mark.system
 def test_host_reports_used_ports_and_free_disk_space():
     with socket.socket() as listening:
         listening.bind(("127.0.0.1", 0))

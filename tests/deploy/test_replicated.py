@@ -95,6 +95,7 @@ def test_return_to_single_redis_is_rejected(fog, client, monkeypatch, command):
     assert not client.calls("stack deploy")
 
 
+@pytest.mark.system
 def test_certificate_without_member_names_is_rejected(fog, client, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr("swarm.certs.NAMES", ("redis",))

@@ -8,6 +8,8 @@ import pytest
 
 from tests.images.conf import IMAGES
 
+pytestmark = pytest.mark.system
+
 _CLI = """#!/bin/sh
 echo "$REDISCLI_AUTH $*" > "{folder}/asked"
 cat "{folder}/answer"

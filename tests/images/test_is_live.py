@@ -11,7 +11,11 @@ from fogactors.observe.probe import ProbeServer
 from fogactors.roles.health import Health
 from tests.images.conf import IMAGES
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.skipif(not shutil.which("bash"), reason="bash is not installed")]
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.asyncio,
+    pytest.mark.skipif(not shutil.which("bash"), reason="bash is not installed"),
+]
 
 
 async def is_live(port: int) -> bool:

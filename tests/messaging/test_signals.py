@@ -11,6 +11,8 @@ from tests.blocking.programs import Programs
 
 __all__ = ["programs"]  # a fixture
 
+pytestmark = pytest.mark.system
+
 EVERYTHING = """
     import sys
     import anyio

@@ -122,6 +122,7 @@ shop.blocking.submit(charge).outcome(timeout=30)
 """
 
 
+@pytest.mark.system
 def test_task_failure_is_logged_once_when_application_uses_dict_config(tmp_path):
     (tmp_path / "shop.py").write_text(DICT_CONFIG)
     done = subprocess.run([sys.executable, "shop.py"], cwd=tmp_path, capture_output=True, text=True, timeout=60)

@@ -62,6 +62,7 @@ def fogactors(*words, folder, **env):
     )
 
 
+@pytest.mark.system
 @pytest.mark.asyncio
 async def test_failed_probe_prints_problems_and_exits_1(tmp_path):
     health = Health()
@@ -86,6 +87,7 @@ async def test_failed_probe_prints_problems_and_exits_1(tmp_path):
     assert (done.returncode, done.stdout) == (1, Mentions(f"127.0.0.1:{port}", "Connection refused"))
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("words", "env", "says"),
     [
@@ -104,6 +106,7 @@ def test_probe_usage_error_prints_one_line_and_exits_2(words, env, says, tmp_pat
     assert done.stderr == Mentions(says)
 
 
+@pytest.mark.system
 def test_fast_probe_does_not_import_heavy_modules(tmp_path):
     code = "import sys; from fogactors.ops.probe import main; main(['livez']); print(sorted(sys.modules))"
     done = subprocess.run(

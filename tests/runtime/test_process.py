@@ -4,7 +4,11 @@ import shutil
 import subprocess
 import sys
 
+import pytest
+
 from tests.services.errors import ServiceUnavailable, skip_or_fail
+
+pytestmark = pytest.mark.system
 
 CONTAINER = ["unshare", "--map-root-user", "--pid", "--fork", "--kill-child"]
 

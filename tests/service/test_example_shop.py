@@ -46,6 +46,7 @@ def test_example_uses_at_most_12_lines_of_fogactors_code():
     assert len([line for line in lines if OURS.search(line)]) <= 12
 
 
+@pytest.mark.system
 def test_example_runs_in_one_process():
     printed = run_shop()
     assert [line for line in printed if not line.startswith("mail")] == PRINTED

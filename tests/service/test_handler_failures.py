@@ -266,7 +266,9 @@ count_in_thread = retries.task(name="thread", retry=2)(count_leaks)
 count_in_process = retries.task(name="process", retry=2, process=True)(count_leaks)
 
 
-@pytest.mark.parametrize("task", [count_in_thread, count_in_process], ids=["thread", "process"])
+@pytest.mark.parametrize(
+    "task", [count_in_thread, pytest.param(count_in_process, marks=pytest.mark.system)], ids=["thread", "process"]
+)
 async def test_locals_are_released_before_the_retry(task):
     async with retries.testing():
         assert await (await task.submit()).result(timeout=60) == 0

@@ -231,14 +231,16 @@ async def outcome(task):
 
 
 @pytest.mark.asyncio
-@pytest.mark.parametrize("task", [in_loop, in_thread, in_process])
+@pytest.mark.parametrize("task", [in_loop, in_thread, pytest.param(in_process, marks=pytest.mark.system)])
 async def test_context_does_not_leak_between_attempts_without_middleware(task):
     async with shop.testing():
         assert [await run(task), await run(task)] == [None, None]
 
 
 @pytest.mark.asyncio
-@pytest.mark.parametrize("task", [in_loop, in_thread, in_process, in_loop.options(delay_s=60)])
+@pytest.mark.parametrize(
+    "task", [in_loop, in_thread, pytest.param(in_process, marks=pytest.mark.system), in_loop.options(delay_s=60)]
+)
 async def test_headers_reach_only_their_own_task(install, task):
     install(Tenants())
     async with shop.testing():
@@ -321,6 +323,7 @@ def test_submit_hook_can_reject_messages_of_the_compatibility_client(install):
                 publish("orders", {})
 
 
+@pytest.mark.system
 @pytest.mark.asyncio
 async def test_submit_hook_runs_in_the_child_process_and_not_again_in_the_worker(install):
     install(Tenants())
@@ -614,6 +617,7 @@ async def test_time_limit_is_reported_once_with_the_stack_of_the_function(instal
     assert task.__name__ in [frame.name for frame in traceback.extract_tb(failures.seen[0][1].error.__traceback__)]
 
 
+@pytest.mark.system
 @pytest.mark.asyncio
 async def test_worker_reports_to_middleware_that_its_child_process_lacks(install):
     failures = install(Failures())  # The child process has only `Tenants`.
@@ -622,6 +626,7 @@ async def test_worker_reports_to_middleware_that_its_child_process_lacks(install
     assert failures.summary() == [("RemoteError", "failed", True)]
 
 
+@pytest.mark.system
 @pytest.mark.asyncio
 async def test_crashes_are_reported_until_the_task_is_lost(install):
     failures = install(Failures())

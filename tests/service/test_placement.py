@@ -182,6 +182,7 @@ async def test_migration_copies_placements():
     assert await target.members(placements_key("lab")) == {"light@gpu"}
 
 
+@pytest.mark.system
 @pytest.mark.asyncio
 async def test_task_in_worker_process_reads_its_node_and_submits_labeled_task():
     async with fleet() as fog:

@@ -16,7 +16,7 @@ from fogactors.tasks.events import TaskRequeued
 from fogactors.testing import eventually
 from tests.support.errors import Mentions
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.system, pytest.mark.asyncio]
 
 lab = Service("lab")
 events: list[Event[int]] = []

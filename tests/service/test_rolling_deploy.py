@@ -151,6 +151,7 @@ async def test_scheduled_run_waits_for_compatible_worker():
         assert (finished.name, finished.state, finished.attempt) == (mail.name, "succeeded", 1)
 
 
+@pytest.mark.system
 async def test_task_waits_if_the_child_process_imports_newer_code(tmp_path, monkeypatch):
     code = "from fogactors import Service\nshop = Service('shop')\n@shop.task(process=True)\ndef mail({}): ..."
     (tmp_path / "redeployed.py").write_text(code.format("user"))

@@ -9,6 +9,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.system
+
 ROOT = Path(__file__).parents[2]
 PROGRAM = Path(__file__).with_name("typed_shop.py")
 REFUSED = {number for number, line in enumerate(PROGRAM.read_text().splitlines(), 1) if line.endswith("# refused")}

@@ -89,6 +89,7 @@ async def test_cancel_stops_task_or_reports_that_its_thread_is_still_running(kin
         assert await (await system.submit(tasks.note, "next")).result(5) == "next"
 
 
+@pytest.mark.system
 async def test_cancel_kills_worker_process(tmp_path):
     async with listening() as system:
         handle = await system.submit(tasks.stay, tmp_path)

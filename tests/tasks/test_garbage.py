@@ -3,6 +3,10 @@
 import subprocess
 import sys
 
+import pytest
+
+pytestmark = pytest.mark.system
+
 PROGRAM = """
 import asyncio, gc, time, weakref
 from fogactors import Service

@@ -43,7 +43,11 @@ def in_process(ctx: Context = Context()) -> int:
     return ctx.blocking_step("charge", charge)
 
 
-@pytest.mark.parametrize("task", [in_loop, in_task_group, in_thread, in_process], ids=lambda task: task.name)
+@pytest.mark.parametrize(
+    "task",
+    [in_loop, in_task_group, in_thread, pytest.param(in_process, marks=pytest.mark.system)],
+    ids=lambda task: task.name,
+)
 async def test_step_timeout_requeues_task_without_using_an_attempt(task):
     async with shop.testing(timings=fast(step_wait_s=0.05)) as fog:
         fog.store.unavailable = True

@@ -261,6 +261,7 @@ print(greet.name)
 """
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("command", "name"),
     [

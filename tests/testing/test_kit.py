@@ -72,7 +72,11 @@ async def test_task_succeeds_after_two_injected_failures():
 # -- injected failures
 
 
-@pytest.mark.parametrize("kind", [charge, charge_in_a_thread, charge_in_a_process], ids=lambda each: each.mode)
+@pytest.mark.parametrize(
+    "kind",
+    [charge, charge_in_a_thread, pytest.param(charge_in_a_process, marks=pytest.mark.system)],
+    ids=lambda each: each.mode,
+)
 async def test_failure_injection_works_in_every_execution_mode(kind):
     async with fog() as system:
         system.fail_next(kind, ConnectionError("reset"))

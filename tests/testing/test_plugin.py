@@ -11,6 +11,8 @@ import pytest
 
 from tests.support.errors import Mentions
 
+pytestmark = pytest.mark.system
+
 SHOP = """
 import asyncio
 import unittest

@@ -37,7 +37,7 @@ from tests.support.errors import Mentions
 from tests.web import shop
 from tests.web.support import TOKEN, Visitor, install_shop, shopping, start_console, text_of
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.system, pytest.mark.asyncio]
 
 PAGES = (
     "/",

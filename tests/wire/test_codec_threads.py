@@ -3,6 +3,10 @@
 import subprocess
 import sys
 
+import pytest
+
+pytestmark = pytest.mark.system
+
 # The annotation is evaluated while msgspec builds the decoder, which lets the other thread run at that moment.
 PROGRAM = """
 import threading

@@ -17,7 +17,7 @@ from fogactors.testing.kit import eventually
 from tests.roles.sentinel.stage import A, B, C, Stage, running, stage
 from tests.support.errors import Mentions
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.system, pytest.mark.asyncio]
 
 
 async def known(here: Stage) -> frozenset[str]:

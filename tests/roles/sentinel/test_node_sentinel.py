@@ -37,6 +37,7 @@ from tests.support.errors import Mentions
 pytestmark = pytest.mark.asyncio
 
 
+@pytest.mark.system
 async def test_blank_node_creates_and_configures_cluster(tmp_path):
     async with stage(tmp_path, A) as here:
         here.says(A, A, A)
@@ -51,6 +52,7 @@ async def test_blank_node_creates_and_configures_cluster(tmp_path):
         assert not (tmp_path / "data/.fog-definitions.json").exists()  # Password hashes must not remain on disk.
 
 
+@pytest.mark.system
 async def test_only_managed_users_missing_from_settings_are_removed(tmp_path):
     users = {
         "guest": ["administrator"],
@@ -73,6 +75,7 @@ async def test_only_managed_users_missing_from_settings_are_removed(tmp_path):
         assert first == "import_definitions"  # A renamed user is created before the old name is deleted.
 
 
+@pytest.mark.system
 async def test_settings_without_users_remove_no_users(tmp_path):
     (tmp_path / "users").write_text(json.dumps([{"user": "worker1", "tags": [TAG]}]))
     async with stage(tmp_path, A, users=DEFAULT_USERS) as here:
@@ -83,6 +86,7 @@ async def test_settings_without_users_remove_no_users(tmp_path):
         assert not any("delete_user" in call for call in here.calls)
 
 
+@pytest.mark.system
 async def test_unexpected_server_exit_is_reported_and_server_restarts(tmp_path):
     async with stage(tmp_path, A) as here:
         here.says(A, A, A)
@@ -97,6 +101,7 @@ async def test_unexpected_server_exit_is_reported_and_server_restarts(tmp_path):
             await recorder.wait_for(ClusterSettled)
 
 
+@pytest.mark.system
 async def test_node_with_lost_volume_is_removed_from_cluster_and_rejoins(tmp_path):
     async with stage(tmp_path, A, B, C) as here:
         here.registered = {"other", "third"}
@@ -120,6 +125,7 @@ async def test_node_with_lost_volume_is_removed_from_cluster_and_rejoins(tmp_pat
         assert f"-rabbit cluster_nodes {{['{B}','{A}'],disc}}" in (tmp_path / "arguments").read_text()
 
 
+@pytest.mark.system
 async def test_join_that_creates_separate_cluster_is_retried(tmp_path):
     async with stage(tmp_path, A, B, C) as here:
         here.registered = {"other"}
@@ -134,6 +140,7 @@ async def test_join_that_creates_separate_cluster_is_retried(tmp_path):
             assert not recorder.of(ClusterSettled)
 
 
+@pytest.mark.system
 async def test_leftovers_from_interrupted_join_do_not_block_new_cluster(tmp_path):
     """During a cluster's first boot, the founding node loses its volume while this node is joining."""
     async with stage(tmp_path, A, B, C) as here:
@@ -153,6 +160,7 @@ async def test_leftovers_from_interrupted_join_do_not_block_new_cluster(tmp_path
         assert not list((tmp_path / "data").glob("fog-*"))
 
 
+@pytest.mark.system
 async def test_slow_first_boot_does_not_request_operator_action(tmp_path):
     """The other nodes are blank, as they are after a majority has lost its volumes."""
     async with stage(tmp_path, A, B, C, timings=Timings(slow_boot_s=0.001)) as here:
@@ -189,6 +197,7 @@ async def test_wait_times_out_and_reports_reason(tmp_path):
         assert not any("rabbitmq-server" in call for call in here.calls)
 
 
+@pytest.mark.system
 async def test_wrong_erlang_cookie_is_reported(tmp_path):
     async with stage(tmp_path, A, B) as here:
         here.registered = {"other"}

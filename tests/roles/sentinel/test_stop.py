@@ -17,7 +17,7 @@ from fogactors.timings import Timings
 from tests.roles.sentinel.stage import A, B, running, stage
 from tests.support.errors import Mentions
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.system, pytest.mark.asyncio]
 
 
 async def test_shutdown_waits_for_stop_lease_then_drains_and_stops_server(tmp_path):

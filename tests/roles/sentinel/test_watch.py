@@ -24,7 +24,7 @@ from fogactors.timings import Timings
 from tests.roles.sentinel.stage import A, B, C, Stage, running, stage
 from tests.support.errors import Mentions
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.system, pytest.mark.asyncio]
 
 
 async def test_booting_node_without_peers_reports_lost_quorum(tmp_path):

@@ -68,6 +68,7 @@ async def test_stop_just_after_delivery_does_not_count_as_attempt():
         assert {event.reason for event in system.recorder.of(TaskRequeued)} == {"draining"}
 
 
+@pytest.mark.system
 async def test_drain_abandons_threads_and_kills_processes(tmp_path):
     before = set(psutil.Process().children())  # Exclude servers started by other tests.
     async with fog(drain_s=0.05) as system:

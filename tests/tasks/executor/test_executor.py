@@ -31,6 +31,7 @@ pytestmark = pytest.mark.asyncio
 # -- successful tasks
 
 
+@pytest.mark.system
 async def test_task_runs_in_async_thread_and_process_modes(tmp_path):
     (tmp_path / "pid").touch()
     async with fog() as system:
@@ -93,7 +94,7 @@ async def test_failing_task_does_not_affect_others(task, how, kind, text):
         (tasks.bad, "object", ("object", "JSON")),
         (tasks.bad, "nan", ("NaN", "JSON")),
         (tasks.bad_thread, "large", (70002, 65536)),
-        (tasks.bad_process, "large", (70002, 65536)),
+        pytest.param(tasks.bad_process, "large", (70002, 65536), marks=pytest.mark.system),
     ],
 )
 async def test_task_succeeds_even_if_return_value_cannot_be_stored(task, how, why):
@@ -121,7 +122,7 @@ async def test_self_cancelling_task_does_not_affect_executor():
         await settled(system)
 
 
-@pytest.mark.parametrize("task", [tasks.hang, tasks.hang_process])
+@pytest.mark.parametrize("task", [tasks.hang, pytest.param(tasks.hang_process, marks=pytest.mark.system)])
 async def test_hanging_task_stops_at_time_limit(task):
     async with fog() as system:
         with raises(TaskFailed, type="TimeLimitExceeded") as failed:
@@ -158,6 +159,7 @@ async def test_thread_call_abandoned_before_start_never_runs():
     assert tasks.runs["late"] == 0
 
 
+@pytest.mark.system
 async def test_task_that_kills_its_process_fails_after_four_deliveries():
     async with fog() as system:
         handle = await system.submit(tasks.die)
@@ -170,6 +172,7 @@ async def test_task_that_kills_its_process_fails_after_four_deliveries():
         await settled(system)
 
 
+@pytest.mark.system
 async def test_task_is_requeued_when_no_process_can_start(monkeypatch, tmp_path):
     (tmp_path / "pid").touch()
     real = sys.executable
@@ -254,7 +257,7 @@ async def test_rejection_is_logged_with_task_fields():
         )
 
 
-@pytest.mark.parametrize("kind", ["runs", "unknown", "dies"])
+@pytest.mark.parametrize("kind", ["runs", "unknown", pytest.param("dies", marks=pytest.mark.system)])
 async def test_external_client_gets_reply_for_every_outcome(kind):
     name = {"runs": tasks.add, "unknown": None, "dies": tasks.die}[kind]
     async with fog() as system:

@@ -108,6 +108,7 @@ async def test_requeue_during_connection_loss_does_not_delay_restart():
         await system.recorder.wait_for(ActorStarted, path=EXECUTOR, incarnation=2, timeout=2)
 
 
+@pytest.mark.system
 async def test_task_reruns_after_worker_process_is_killed(tmp_path):
     async with fog() as system:
         handle = await system.submit(tasks.stay, tmp_path)

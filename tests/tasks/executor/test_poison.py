@@ -338,6 +338,7 @@ async def test_task_over_crash_limit_fails_without_running():
         assert (letter.reason, letter.attempts) == ("worker_lost", CRASHES_ALLOWED + 1)
 
 
+@pytest.mark.system
 @pytest.mark.asyncio
 async def test_task_in_worker_process_is_never_isolated():
     async with fog() as system:

@@ -64,7 +64,7 @@ async def test_flow_without_steps_has_a_working_handle():
     [
         (chain(nothing), None),
         (chain(nothing, times, note.call("never")), None),
-        (chain(nothing_in_process, note.call("never")), None),
+        pytest.param(chain(nothing_in_process, note.call("never")), None, marks=pytest.mark.system),
         (chain(chain(times.call(1), nothing), gather([note.call("never")])), None),
         (gather([times.call(1), chain(nothing, note.call("never"), times.call(1)), nothing]), [2]),
         (gather([nothing, times.call(1)], into=paged_total), 2),

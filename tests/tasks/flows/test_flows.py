@@ -74,7 +74,7 @@ async def reach(gate: str) -> None:
         (gather([note.call("a"), note.call("b")]), [None, None]),
         (gather([times.call(1), times.call(2)], into=total), 6),
         (gather([measure.call(1), measure.call(2)]), [Size(1), Size(2)]),
-        (gather([measure.call(1), measure.call(2)], into=widest), Size(2)),
+        pytest.param(gather([measure.call(1), measure.call(2)], into=widest), Size(2), marks=pytest.mark.system),
         (chain(times.call(1), gather([times, chain(times, times)]), total, times), 24),
         (chain(gather([times.call(1)]), gather([total, paged_total])), [2, 2]),
         (gather([gather([times.call(1), times.call(2)]), gather([times.call(3)])]), [[2, 4], [6]]),

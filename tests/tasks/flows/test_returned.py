@@ -94,7 +94,7 @@ async def mistyped() -> Flow[int]:
     [
         (chain(times.call(1), fan_out, total), 2),
         (chain(fan_out_in_thread.call(3), total), 6),
-        (chain(fan_out_in_process.call(3), total), 6),
+        pytest.param(chain(fan_out_in_process.call(3), total), 6, marks=pytest.mark.system),
         (chain(fan_out.call(3)), [0, 2, 4]),
         (chain(fan_out.call(0)), []),
         (chain(fan_out.call(3), paged_total), 6),
@@ -194,7 +194,12 @@ async def test_flow_returning_task_can_be_submitted_directly():
 
 @pytest.mark.parametrize(
     ("call", "result"),
-    [(fan_out.call(2), [0, 2]), (fan_out.call(0), []), (fan_out_in_process.call(1), [0]), (become.call("chain"), 8)],
+    [
+        (fan_out.call(2), [0, 2]),
+        (fan_out.call(0), []),
+        pytest.param(fan_out_in_process.call(1), [0], marks=pytest.mark.system),
+        (become.call("chain"), 8),
+    ],
 )
 async def test_ordinary_task_submits_its_returned_flow(call, result):
     async with shop.testing():

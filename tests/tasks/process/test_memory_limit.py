@@ -31,7 +31,11 @@ from tests.support.polling import eventually
 from tests.tasks import memory_tasks as tasks
 from tests.tasks.process.test_pool import both_loops, dead
 
-pytestmark = [pytest.mark.anyio, pytest.mark.skipif(sys.platform != "linux", reason="counts as Linux does")]
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.anyio,
+    pytest.mark.skipif(sys.platform != "linux", reason="counts as Linux does"),
+]
 
 BASE_MB = 64
 """An upper bound on the memory used by an idle process."""

@@ -24,7 +24,7 @@ from fogactors.timings import Timings
 from tests.support.errors import Mentions, raises
 from tests.support.polling import eventually
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.system, pytest.mark.anyio]
 
 SAMPLES = "tests.tasks.sample_tasks"
 ROOT = Path(__file__).parents[3]
