@@ -6,7 +6,9 @@ variants that use RabbitMQ or Redis.
 
 import asyncio
 import sys
+import threading
 from collections.abc import Callable, Generator
+from typing import Any
 
 import pytest
 
@@ -28,8 +30,17 @@ def _record_violation(event: str, arguments: tuple[object, ...]) -> None:
         _violations.append(event)
 
 
+class _CheckedLoop(VirtualLoop):
+    """A loop that also notices the threads that an earlier test has started, such as those of a shared pool."""
+
+    def call_soon_threadsafe(self, *arguments: Any, **options: Any) -> asyncio.Handle:
+        if threading.current_thread() is not threading.main_thread():
+            _violations.append("call_soon_threadsafe")
+        return super().call_soon_threadsafe(*arguments, **options)
+
+
 def _create_loop() -> asyncio.AbstractEventLoop:
-    return VirtualLoop() if _is_virtual else asyncio.new_event_loop()
+    return _CheckedLoop() if _is_virtual else asyncio.new_event_loop()
 
 
 def pytest_asyncio_loop_factories() -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:

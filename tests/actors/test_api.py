@@ -54,6 +54,8 @@ from fogactors.store import local_store
 from fogactors.testing import eventually
 from fogactors.wire.codec import encode
 
+pytestmark = pytest.mark.virtual_time
+
 asynchronous = pytest.mark.asyncio
 TRACE = f"00-{'1' * 32}-{'2' * 16}-01"
 

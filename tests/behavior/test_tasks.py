@@ -27,7 +27,11 @@ from fogactors.tasks.executor import sources
 from tests.behavior.apis import COMBINATIONS, NODE
 from tests.support.polling import TIMEOUT_S, eventually
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.parametrize(("open_api", "open_backend"), COMBINATIONS, indirect=True)]
+pytestmark = [
+    pytest.mark.virtual_time,
+    pytest.mark.asyncio,
+    pytest.mark.parametrize(("open_api", "open_backend"), COMBINATIONS, indirect=True),
+]
 
 
 async def echo(run):

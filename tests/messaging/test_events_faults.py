@@ -27,6 +27,8 @@ from tests.support.polling import eventually
 
 from .support import Got, word
 
+pytestmark = pytest.mark.virtual_time
+
 TWICE = RetryPolicy(attempts=2, first_s=1.0, jitter=False)
 
 

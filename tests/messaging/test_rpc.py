@@ -55,7 +55,7 @@ from tests.support.polling import eventually
 
 from .support import DEADLINE_S
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
 
 
 @dataclass
@@ -357,7 +357,7 @@ async def test_reply_of_wrong_type_raises(open_backend: OpenBackend):
 
 async def test_unknown_service_fails_immediately(open_backend: OpenBackend):
     async with open_backend() as backend, RPCClient(backend.url) as client:
-        began = time.monotonic()
+        began = anyio.current_time()
         errors: list[NoSuchService] = []
 
         async def call(service: str) -> None:
@@ -370,7 +370,7 @@ async def test_unknown_service_fails_immediately(open_backend: OpenBackend):
             for _ in range(20):
                 tasks.start_soon(call, service)
         assert len(errors) == 20
-        assert time.monotonic() - began < 10  # The timeout is 30 s.
+        assert anyio.current_time() - began < 10  # The timeout is 30 s.
 
 
 async def test_call_to_queue_without_consumer_raises_no_such_service_error(open_backend: OpenBackend):
@@ -396,10 +396,10 @@ async def test_caller_detects_lost_server_within_one_second(open_backend: OpenBa
             await server.stop()
 
         tasks.start_soon(stop)
-        began = time.monotonic()
+        began = anyio.current_time()
         with raises(NoSuchService, code="no_consumer"):
             await client.call(server.service, 1)
-        assert 0.9 < time.monotonic() - began < 10  # The timeout is 30 s.
+        assert 0.9 < anyio.current_time() - began < 10  # The timeout is 30 s.
 
 
 async def test_server_finishes_running_calls_while_it_stops(open_backend: OpenBackend):
@@ -449,6 +449,7 @@ async def test_expired_request_does_not_run(open_backend: OpenBackend, prefetch:
         assert gate.asked == [1, 3]
 
 
+@pytest.mark.real_time
 async def test_calls_with_a_short_timeout_are_delivered_once():
     """Use virtual time, because a server requeues such requests on purpose after its process was paused."""
 
@@ -548,10 +549,10 @@ async def test_losing_reply_queue_fails_calls_immediately(open_backend: OpenBack
             for number in range(5):
                 tasks.start_soon(call, number)
             await asked(gate, 5)
-            old, began = client.replies.name, time.monotonic()
+            old, began = client.replies.name, anyio.current_time()
             await client.session.bus.delete(old)
             await eventually(lambda: len(errors) == 5, "all callers were told")
-            assert time.monotonic() - began < 10  # The timeout is 30 s.
+            assert anyio.current_time() - began < 10  # The timeout is 30 s.
         gate.open.set()
         assert await client.call(server.service, 6) == 6
 
@@ -571,9 +572,9 @@ async def test_connection_loss_fails_calls_immediately_and_both_sides_recover(op
 
         tasks.start_soon(call)
         await asked(gate, 1)
-        began = time.monotonic()
+        began = anyio.current_time()
         backend.cut()
-        assert time.monotonic() - began < 10  # The timeout is 30 s.
+        assert anyio.current_time() - began < 10  # The timeout is 30 s.
         gate.open.set()
         await answers_again(client, server)
 

@@ -33,7 +33,7 @@ from tests.support.polling import eventually
 
 from .support import DEADLINE_S, Got
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
 
 
 class Reader(Actor[Any]):
@@ -225,6 +225,7 @@ async def test_cancelled_start_leaves_nothing_running(open_backend: OpenBackend)
         await got.wait(1)
 
 
+@pytest.mark.real_time
 async def test_start_that_times_out_leaves_nothing_running():
     """Use virtual time, because the short timeout also applies to the cleanup after the failed start."""
 

@@ -24,7 +24,7 @@ from tests.support.polling import eventually
 
 from .support import DEADLINE_S, Got, word
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
 
 
 def is_stopping(session: Session, id_: str) -> bool:
@@ -250,6 +250,7 @@ async def test_cancelled_subscribe_leaves_no_subscription(monkeypatch: pytest.Mo
 # -- functions that are cancelled
 
 
+@pytest.mark.real_time
 async def test_sync_handler_is_cancelled_when_caller_times_out(open_backend: OpenBackend):
     ended = list[bool]()
 

@@ -115,6 +115,7 @@ async def mortal_worker(backend: Backend, name: str) -> AsyncIterator[tuple[anyi
 # -- workers that die
 
 
+@pytest.mark.system
 @pytest.mark.asyncio
 async def test_task_reruns_after_worker_kill_and_finishes_once(open_backend: OpenBackend):
     async with open_backend() as backend, queue_at(backend, word()) as (queue, recorder):

@@ -17,7 +17,7 @@ from tests.support.polling import eventually
 
 from .support import DEADLINE_S, Got, word
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
 
 
 @asynccontextmanager

@@ -29,6 +29,8 @@ from fogactors.testing import Fog, eventually
 from fogactors.wire.codec import encode
 from tests.support.errors import raises
 
+pytestmark = pytest.mark.virtual_time
+
 TIERS = Tiers(DEFAULT_TIERS)
 lab = Service("lab")
 

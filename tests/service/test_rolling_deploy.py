@@ -17,7 +17,7 @@ from fogactors.testing.kit import eventually, fog
 from fogactors.testing.recorder import EventRecorder
 from tests.support.errors import Mentions, raises
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
 
 HOUR = 3600.0
 

@@ -35,7 +35,7 @@ from fogactors.testing import Fog, eventually
 from tests.support.crash import Mortal, crash_at
 from tests.support.errors import raises
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
 
 MIDNIGHT = datetime(2027, 1, 4, tzinfo=UTC)
 HOUR_S = 3600

@@ -24,7 +24,7 @@ from tests.support.errors import Mentions, raises
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import Refusing, fog, settled
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 WORKER = "node/light"

@@ -14,7 +14,7 @@ from fogactors.wire import decode, encode, fog_topology
 from fogactors.wire.topology import CONTROL, REPLIES
 from tests.support.errors import raises
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
 
 
 class Roles:

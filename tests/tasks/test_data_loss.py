@@ -28,7 +28,7 @@ from tests.support.backup import backup
 from tests.support.errors import raises
 from tests.tasks.flows.shop import Size, alone, hold, note, paged_total, seen, shop, times, total
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
 
 FAST = Timings(loss_poll_s=0.02, loss_mark_s=0.0, flow_repair_s=0.02, result_poll_s=0.02, flow_cache_s=0.0)
 
@@ -55,6 +55,7 @@ def stranger(fog) -> Submitter:
 # -- flows
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("is_running", [True, False])
 async def test_step_of_erased_flow_fails_the_flow(is_running):
     async with shop.testing(roles=("tier-executor",), skip_delays=False, timings=FAST) as fog:
@@ -70,6 +71,7 @@ async def test_step_of_erased_flow_fails_the_flow(is_running):
         assert fog.store.result(handle.id).error.type == "FlowLost"
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize(
     ("state", "note", "expected"),
     [
@@ -102,6 +104,7 @@ async def test_step_that_finishes_during_the_outage_fails_its_erased_flow():
         await fog.recorder.wait_for(FlowLost, flow_id=handle.id)
 
 
+@pytest.mark.real_time
 async def test_step_dead_lettered_by_the_broker_fails_its_erased_flow():
     async with shop.testing(roles=("dlq-reaper",), timings=FAST) as fog:
         handle = await chain(times.call(1), times).submit()
@@ -122,6 +125,7 @@ async def test_step_reveals_loss_that_no_process_witnessed(monkeypatch):
         await fog.recorder.wait_for(StoreDataLost)
 
 
+@pytest.mark.real_time
 async def test_waiting_handle_reports_erased_flow():
     async with shop.testing(roles=(), timings=FAST) as fog:
         handle = await chain(times.call(1)).submit()

@@ -25,7 +25,7 @@ from fogactors.wire.codec import encode
 from fogactors.wire.topology import RESULTS, RESULTS_PENDING
 from tests.support.timings import fast
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
 
 shop = Service("shop")
 HOUR = 3600

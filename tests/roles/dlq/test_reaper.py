@@ -24,7 +24,7 @@ from tests.support.timings import FAST, fast
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import Hanging, fog, nothing_in_hand
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
 
 REAPER = "fogactors/dlq-reaper/reaper"
 NOW = datetime.now(UTC)
@@ -105,6 +105,7 @@ async def dies(_reaper, _held, error):
     raise error
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize(
     ("owner", "step"),
     [

@@ -18,7 +18,7 @@ from tests.support.timings import FAST
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import Hanging, fog, message, nothing_in_hand, publish
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
 
 EXECUTOR = "fogactors/tier-executor-light/executor"
 

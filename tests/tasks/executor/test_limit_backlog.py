@@ -12,7 +12,7 @@ from tests.support.polling import eventually
 from tests.support.timings import fast
 from tests.tasks.executor.test_limits import Order, Shop
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
 
 NO_POLLING = {"skip_delays": False, "timings": fast(limit_poll_s=3600)}
 
@@ -24,6 +24,7 @@ async def wait_for_backlog(fog, count):
     await eventually(is_reached, f"{count} waiting tasks", 60)
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("limit", [{"at_once": 1}, {"rate": "1/h"}, {"rate": "1/h", "per": "order.customer"}])
 async def test_high_priority_goes_first_and_low_priority_gets_every_tenth_start(limit):
     shop, ann = Shop(**limit), Order("ann")
@@ -83,6 +84,7 @@ async def test_limit_does_not_outlast_its_worker():
     assert [await limits.acquire(each) is None for each in permits] == [True, False]
 
 
+@pytest.mark.real_time
 async def test_late_import_announces_limit_without_overriding_newer_worker():
     async def later() -> None: ...
 

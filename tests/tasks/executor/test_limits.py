@@ -33,7 +33,7 @@ from tests.support.polling import eventually
 from tests.support.timings import fast
 from tests.tasks.harness import message, publish, settled
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
 
 
 @dataclass
@@ -93,6 +93,7 @@ async def test_executors_share_and_saturate_limit():
     assert (shop.most, len(shop.started)) == (3, 20)
 
 
+@pytest.mark.real_time
 async def test_short_tasks_start_in_order_without_delay_or_polling(monkeypatch):
     # Without this cap, a stall would inflate the estimated wait and send some tasks to a delay queue.
     monkeypatch.setattr(limiter, "MAX_INTERVAL_S", 0.02)
@@ -212,6 +213,7 @@ async def test_drain_requeues_waiting_tasks_and_releases_permit():
     assert shop.started == [0]
 
 
+@pytest.mark.real_time
 async def test_worker_crashes_do_not_count_against_waiting_task():
     shop = Shop(at_once=1)
     async with shop.testing(serve=("light", "heavy")) as fog:
@@ -287,6 +289,7 @@ async def test_permits_lost_in_store_outages_do_not_count_as_crashes():
         await shop.finish(handles)
 
 
+@pytest.mark.real_time
 async def test_task_that_always_loses_permit_fails_permanently():
     shop = Service("shop")
 

@@ -16,7 +16,7 @@ from fogactors.tasks.requests import Pause
 from fogactors.testing import eventually
 from tests.support.timings import fast
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
 
 
 @pytest.fixture(autouse=True)

@@ -10,7 +10,7 @@ from fogactors.tasks.requests import Pause, Resume
 from fogactors.testing import eventually
 from fogactors.timings import Timings
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
 
 WINDOW = 10
 SMALL = Timings(flow_window=WINDOW, flow_lease_s=600, flow_repair_s=0.05)

@@ -46,7 +46,7 @@ from tests.tasks.flows.shop import (
 )
 from tests.tasks.test_history import records
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
 
 
 async def run(flow):
@@ -351,6 +351,7 @@ async def test_flow_larger_than_its_queue_waits_in_store():
         await eventually(lambda: fog.ready("tasks.normal") == Timings().flow_window, "one window of steps")
 
 
+@pytest.mark.real_time
 async def test_generator_is_consumed_lazily_until_flow_finishes():
     async with shop.testing():
         assert await run(chain(nothing, gather(map(times.call, itertools.count())))) is None

@@ -11,7 +11,7 @@ from tests.support.errors import raises
 from tests.tasks.flows.shop import alert, crash, fail, failures, hold, note, report, seen, shop, text, times, total
 from tests.tasks.flows.test_flows import breaking, reach, run
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
 
 fails = fail.options(retry=0)
 

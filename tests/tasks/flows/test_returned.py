@@ -28,7 +28,7 @@ from tests.tasks.flows.shop import (
 from tests.tasks.flows.test_flows import reach, run, states
 from tests.tasks.flows.test_on_error import handled, on_error
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
 
 other = Service("other-flows")
 
