@@ -372,3 +372,20 @@ async def test_task_retries_and_failures_are_logged_by_default(
             ("WARNING", "TaskRetried", str(handle)),
             ("ERROR", "TaskDeadLettered", str(handle)),
         ]
+
+
+def test_worker_under_asyncio_run_resubscribes_after_its_consumer_is_cancelled():
+    """Like `asyncio.run`, `run_virtual` does not tell sniffio which library is running."""
+
+    async def scenario() -> None:
+        async with TaskQueue(f"memory://{word()}", "t") as queue:
+            got, bus = Got(), queue.session.bus
+            queue.handler("t")(got.hear)
+            await queue.start()
+            await anyio.sleep(2)
+            await bus.delete(work_queue("t"))
+            await anyio.sleep(15)
+            await queue.submit("t")
+            await got.wait(1)
+
+    run_virtual(scenario)
