@@ -1,10 +1,23 @@
 """Tests for event delivery to subscribers that may fail, and for the actor test kit."""
 
+import asyncio
+from datetime import UTC, datetime
+
 import anyio
 import pytest
 
+from fogactors.clock import utc_now
 from fogactors.core import ActorExited, ActorStarted, Events, SubscriberFailed
-from fogactors.testing import Crash, EventRecorder, FakeClock, IgnoreStop, Script, run_virtual
+from fogactors.testing import (
+    Crash,
+    EventRecorder,
+    FakeClock,
+    IgnoreStop,
+    Script,
+    VirtualClock,
+    VirtualLoop,
+    run_virtual,
+)
 from tests.panics import PanicException
 from tests.support.errors import raises
 
@@ -165,6 +178,32 @@ def test_run_virtual_returns_result_without_waiting():
 def test_run_virtual_fails_immediately_on_deadlock():
     with pytest.raises(TimeoutError):
         run_virtual(anyio.sleep_forever, within_s=60)
+
+
+def test_virtual_time_passes_while_a_task_polls():
+    async def poll():
+        with anyio.move_on_after(0.05):
+            while True:
+                await anyio.lowlevel.checkpoint()
+        return anyio.current_time()
+
+    assert run_virtual(poll) == pytest.approx(0.05, abs=0.001)
+
+
+def test_virtual_loop_reports_a_deadlock():
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner, raises(RuntimeError, "deadlock"):
+        runner.run(asyncio.Event().wait())
+
+
+def test_virtual_clock_applies_only_while_its_loop_runs():
+    async def tomorrow():
+        await anyio.sleep(86_400)
+        return utc_now()
+
+    clock = VirtualClock(datetime(2001, 2, 3, tzinfo=UTC))
+    with asyncio.Runner(loop_factory=lambda: VirtualLoop(clock)) as runner:
+        assert runner.run(tomorrow()) == datetime(2001, 2, 4, tzinfo=UTC)
+    assert utc_now().year > 2001
 
 
 def test_fake_clock_can_be_advanced():
