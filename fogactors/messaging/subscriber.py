@@ -9,6 +9,7 @@ Each event is settled exactly once, as follows:
 - If the data does not match the handler, the event is delayed so that another process in the group can take it. It is
   dead-lettered after `unknown_for_s`.
 - If the message is malformed, it is dead-lettered immediately.
+- If lost connections have caused many redeliveries, the event is replaced by a copy, which resets its delivery count.
 - If processes have crashed too often while holding the event, it is dead-lettered without calling the handler.
 
 If the process is killed between any two steps, the broker redelivers the event. Retries wait in the broker, so that a
@@ -66,9 +67,15 @@ A suspect event is handled in isolation, with no other events running.
 CRASH_LIMIT: Final = 10
 """The number of unacknowledged deliveries after which an event is dead-lettered.
 
-A delivery counts whether it ended in a crash or a lost connection. This limit must be below the broker's delivery limit
-of 20, at which the broker would discard the event.
+This limit must be below the broker's default delivery limit of 20, at which the broker would discard the event.
 """
+RECYCLE_AFTER: Final = CRASH_LIMIT // 2
+"""The number of unacknowledged deliveries after which an event is replaced by a copy, if it has not caused a crash.
+
+The broker cannot distinguish a crash from a lost connection. A process can, if it receives the same event again.
+"""
+MAX_REDELIVERED: Final = 10_000
+"""The maximum number of redelivered events that a subscription remembers."""
 MISMATCH_REPORT_S: Final = 60.0
 """The minimum interval between two `EventUnknown` warnings, so that a backlog does not flood the log."""
 MAX_SEEN: Final = 100_000
@@ -229,6 +236,7 @@ class Subscription:
         self.threads = ThreadLimiter(self.concurrency)
         self._data = self.function.data_decoder(Event, self.data_type)
         self._data.ready()
+        self._redelivered: OrderedDict[int, None] = OrderedDict()
 
     def __repr__(self) -> str:
         return f"Subscription(pattern={self.pattern!r}, group={self.group!r})"
@@ -240,6 +248,14 @@ class Subscription:
             forget: Whether to delete the group's queue and the events in it.
         """
         await self.bus.unsubscribe(self, forget=forget)
+
+    def has_survived(self, delivery: Delivery) -> bool:
+        """Record a redelivery, and return whether this process has already survived a redelivery of that message."""
+        was_seen = (key := hash(delivery.body)) in self._redelivered
+        self._redelivered[key] = None
+        if len(self._redelivered) > MAX_REDELIVERED:
+            self._redelivered.popitem(last=False)
+        return was_seen
 
     def decode(self, wire: EventMessage) -> Event[Any]:
         """Convert a message to the event that the handler receives.
@@ -320,9 +336,11 @@ class Subscriber(ConcurrentConsumer):
     # -- one event
 
     async def _work(self, delivery: Delivery) -> None:
-        start_by = self._start_deadline()
+        start_by, failed = self._start_deadline(), delivery.delivery_count or 0
         try:
-            if (delivery.delivery_count or 0) < SUSPECT:
+            if failed and self._spec.has_survived(delivery) and failed >= RECYCLE_AFTER:
+                return await self._delay(delivery, delivery.body, delivery.correlation_id, RETRY_STEPS_S[0])
+            if failed < SUSPECT:
                 async with self._slots:
                     return await self._handle(delivery, start_by)
             # This event may crash the process, so handle it in isolation.
@@ -353,12 +371,6 @@ class Subscriber(ConcurrentConsumer):
         return None
 
     async def _handle_once(self, delivery: Delivery, wire: EventMessage, start_by: float) -> None:
-        crashes = delivery.delivery_count or 0
-        if crashes >= CRASH_LIMIT and not self._has_dead_lettered:
-            # Dead-letter only the first event that reaches the limit. The others may not have caused the crashes.
-            self._has_dead_lettered = True
-            error = ErrorInfo(type="WorkerLost", message=f"the worker crashed or disconnected {crashes} times")
-            return await self._fail_permanently(delivery, wire, "worker_lost", error)
         while (other := self._in_progress.get(wire.event_id)) is not None:
             # Another copy of the event is being handled. Wait for it, because this copy is a duplicate if the other one
             # succeeds.
@@ -368,6 +380,11 @@ class Subscriber(ConcurrentConsumer):
             if await self._spec.seen.handled(wire.event_id):
                 self._spec.stats.duplicates += 1
                 return await self._ack(delivery)
+            if (crashes := delivery.delivery_count or 0) >= CRASH_LIMIT and not self._has_dead_lettered:
+                # Dead-letter only the first event that reaches the limit. The others may not have caused the crashes.
+                self._has_dead_lettered = True
+                error = ErrorInfo(type="WorkerLost", message=f"the worker crashed or disconnected {crashes} times")
+                return await self._fail_permanently(delivery, wire, "worker_lost", error)
             return await self._attempt(delivery, wire, start_by)
         finally:
             self._spec.seen.leave(wire.event_id)
@@ -482,9 +499,11 @@ class Subscriber(ConcurrentConsumer):
         self, delivery: Delivery, wire: EventMessage, step: int, attempt: int, unknown_s: float = 0
     ) -> None:
         body = amend(delivery.body, {"attempt": attempt, "unknown_s": unknown_s}, delivery.content_type)
-        message = Message(
-            body, type=delivery.type, content_type=delivery.content_type, correlation_id=wire.correlation_id
-        )
+        await self._delay(delivery, body, wire.correlation_id, step)
+
+    async def _delay(self, delivery: Delivery, body: bytes, correlation_id: str | None, step: int) -> None:
+        """Replace a delivery with a message that returns to the queue after `step` seconds."""
+        message = Message(body, type=delivery.type, content_type=delivery.content_type, correlation_id=correlation_id)
         # The routing key is the queue name, so that the event returns to this group only.
         publish = partial(self.bus.publish, retry_exchange(step), self._queue, message)
         await self._publish(publish)

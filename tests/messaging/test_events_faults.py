@@ -321,27 +321,51 @@ async def test_publish_without_broker_times_out_and_can_be_retried(open_backend:
 
 @pytest.mark.asyncio
 async def test_event_that_crashes_process_is_dead_lettered_and_others_are_handled(open_backend: OpenBackend):
-    """Simulate a process crash by dropping the connection, which looks the same to the broker."""
-    async with open_backend() as backend, bus_at(backend) as (bus, recorder):
-        s, got, published = word(), Got(), anyio.Event()
+    """Simulate a process crash by dropping the connection and replacing the event bus."""
+    async with open_backend() as backend, bus_at(backend, "publisher") as (publisher, _):
+        s, got, dead = word(), Got(), []
 
         async def handle(event: Event[Any]) -> None:
             if event.data == "poison":
-                await published.wait()  # Repeating an interrupted publish could create a second poison event.
+                process.cancel()
                 backend.cut()
                 await anyio.sleep_forever()
             got.add(event.data)
 
-        subscription = await bus.subscribe(f"{s}.#", handle, group="a", timeout=30)
-        for data in (1, "poison", 2, 3):
-            await bus.publish(f"{s}.one", data, event_id=f"{s}-{data}")
+        async with bus_at(backend) as (bus, _):
+            queue = (await bus.subscribe(f"{s}.#", handle, group="a")).queue
+        for data in ("poison", 1, 2, 3):
+            await publisher.publish(f"{s}.one", data, event_id=f"{s}-{data}")
+        for _ in range(11):
+            async with bus_at(backend) as (bus, recorder):
+                with anyio.CancelScope() as process:
+                    await bus.subscribe(f"{s}.#", handle, group="a", timeout=30)
+                    dead.append(await recorder.wait_for(EventDeadLettered, timeout=60))
+                    await eventually(lambda: set(got.all) == {1, 2, 3}, "the others are handled")
+                    await letters(bus, 1, queue)
+                    assert recorder.of(EventDeadLettered) == dead
+                    break
+        assert [(each.event_id, each.reason) for each in dead] == [(f"{s}-poison", "worker_lost")]
+        assert "10 times" in dead[0].error
+
+
+@pytest.mark.asyncio
+async def test_lost_connections_do_not_dead_letter_an_event(open_backend: OpenBackend):
+    async with open_backend() as backend, bus_at(backend) as (bus, recorder):
+        s, got, published, cuts = word(), Got(), anyio.Event(), []
+
+        async def handle(event: Event[Any]) -> None:
+            await published.wait()
+            if len(cuts) < 12:
+                cuts.append(backend.cut())
+                await anyio.sleep_forever()
+            got.add(event.data)
+
+        await bus.subscribe(f"{s}.#", handle, group="a", timeout=30)
+        await bus.publish(f"{s}.one", 1)
         published.set()
-        dead = await recorder.wait_for(EventDeadLettered, timeout=60)
-        assert (dead.event_id, dead.reason) == (f"{s}-poison", "worker_lost")
-        assert "10 times" in dead.error
-        await eventually(lambda: set(got.all) == {1, 2, 3}, "the others are handled")
-        await letters(bus, 1, subscription.queue)
-        assert len(recorder.of(EventDeadLettered)) == 1
+        await eventually(lambda: got.all or recorder.of(EventDeadLettered), "the event is settled", timeout=60)
+        assert got.all == [1]
 
 
 @pytest.mark.asyncio
