@@ -602,7 +602,11 @@ Command = Literal[
 
 
 class Control(Struct, kw_only=True, omit_defaults=True):
-    """A control command. It is sent to all processes unless the `node` or `role` field restricts the recipients."""
+    """A control command. It is sent to all processes unless the `node` or `role` field restricts the recipients.
+
+    Attributes:
+        generation: The generation of the task that `cancel` applies to. A later replay has a newer one, and must run.
+    """
 
     schema: str = _schema("control/1")
     id: Text
@@ -611,6 +615,7 @@ class Control(Struct, kw_only=True, omit_defaults=True):
     node: Text | None = None
     role: Text | None = None
     task_id: Text | None = None
+    generation: AttemptCount = 0
     queue: Text | None = None
     reply_to: Text | None = None
 

@@ -13,6 +13,7 @@ from fogactors.actors.events import (
 )
 from fogactors.tasks.event_log import Log
 from fogactors.tasks.events import (
+    CancellationsUnknown,
     ConsumerStalled,
     DeadLetterReplayed,
     DeadLetterStored,
@@ -52,6 +53,7 @@ __all__ = [
     "TextFormatter",
     "add_ids",
     # worker events
+    "CancellationsUnknown",
     "ConsumerStalled",
     "DeadLetterReplayed",
     "DeadLetterStored",

@@ -25,7 +25,7 @@ from fogactors.messaging.session import Session
 from fogactors.store import Keyspace
 from fogactors.store.connect import close_store, create_store
 from fogactors.store.export import copy_plan
-from fogactors.wire.topology import DLQ_STREAM, RPC_PREFIX, Topology, delayed_s, is_delay_queue
+from fogactors.wire.topology import CANCELLATIONS, DLQ_STREAM, RPC_PREFIX, Topology, delayed_s, is_delay_queue
 
 if TYPE_CHECKING:
     from fogactors.bus.admin import BrokerAdmin
@@ -147,8 +147,8 @@ async def _prepare(target: BrokerAdmin, wanted: Topology, declared: Topology) ->
 
 
 def _is_moved(queue: str) -> bool:
-    """Return whether to migrate a queue. RPC and metrics queues are skipped, because their messages are transient."""
-    return not queue.startswith((RPC_PREFIX, "metrics."))
+    """Return whether to migrate a queue. Calls and metrics are transient, and cancellations move with the store."""
+    return queue != CANCELLATIONS and not queue.startswith((RPC_PREFIX, "metrics."))
 
 
 # -- Messages

@@ -35,7 +35,16 @@ from fogactors.runtime.connect import Clients, routes_of
 from fogactors.store import PAUSED_QUEUES, Store, placements_key
 from fogactors.tasks.commands import CommandClient
 from fogactors.wire.access import control_queue
-from fogactors.wire.topology import DLQ, DLQ_STREAM, RPC_PREFIX, delayed_s, due_queue, fog_topology, is_delay_queue
+from fogactors.wire.topology import (
+    CANCELLATIONS,
+    DLQ,
+    DLQ_STREAM,
+    RPC_PREFIX,
+    delayed_s,
+    due_queue,
+    fog_topology,
+    is_delay_queue,
+)
 from fogactors.wire.work import actor_service, work_delay_queue, work_queue
 
 QUEUES: Final = "fogactors.queues"
@@ -103,7 +112,7 @@ class QueueState(Struct, frozen=True, kw_only=True):
     @property
     def is_feed(self) -> bool:
         """Whether this is a feed queue. A feed buffers messages for optional readers, so it needs no consumer."""
-        return self.name == DLQ_STREAM or (self.name in _FEEDS and not self.consumers)
+        return self.name in (DLQ_STREAM, CANCELLATIONS) or (self.name in _FEEDS and not self.consumers)
 
     @property
     def backlog_s(self) -> float | None:

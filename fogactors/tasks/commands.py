@@ -87,6 +87,7 @@ class CommandClient:
         command: Command,
         *,
         task_id: str | None = None,
+        generation: int = 0,
         queue: str | None = None,
         node: str | None = None,
         role: str | None = None,
@@ -98,6 +99,7 @@ class CommandClient:
         Args:
             command: The command to send.
             task_id: The ID of the task that the command applies to.
+            generation: The generation of that task.
             queue: The queue that the command applies to.
             node: If given, only the roles on this node execute the command.
             role: If given, only this role executes the command. `tier-executor` matches the executors of all tiers,
@@ -120,6 +122,7 @@ class CommandClient:
             node=node,
             role=role,
             task_id=task_id,
+            generation=generation,
             queue=queue,
             reply_to=key,
         )

@@ -210,6 +210,19 @@ class LimitsUnavailable(WorkerEvent, frozen=True, kw_only=True):
     store_component = "limits"
 
 
+class CancellationsUnknown(WorkerEvent, frozen=True, kw_only=True):
+    """A worker that has just connected can read the cancellations from neither the store nor the broker.
+
+    Attributes:
+        waits: Whether the worker waits for either server. If false, it takes tasks, and may run a cancelled one.
+    """
+
+    waits: bool
+    error: str
+
+    level = "warning"
+
+
 class ConsumerStalled(WorkerEvent, frozen=True, kw_only=True):
     """A consumer is idle even though `ready` messages are waiting in its queue. The executor will resubscribe.
 

@@ -75,6 +75,7 @@ class Cancel(Struct, frozen=True):
     """
 
     task_id: str
+    generation: int = 0
 
 
 @dataclass(slots=True)

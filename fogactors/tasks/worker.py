@@ -73,7 +73,7 @@ def build_worker(
 
     handlers: dict[Command, CommandHandler] = {
         "place": place,
-        "cancel": lambda control, command: ask(control, Cancel(command.task_id or "")),
+        "cancel": lambda control, command: ask(control, Cancel(command.task_id or "", command.generation)),
         "where": lambda control, command: ask(control, GetStatus(command.task_id or "")),
         "refresh": lambda control, _: ask(control, Refresh()),
         "inspect": lambda control, _: ask(control, Inspect()),

@@ -15,6 +15,8 @@ from typing import Any, Final, Literal, get_args
 
 from fogactors.messages import PRIORITIES
 from fogactors.wire.topology import (
+    ACTORS_PREFIX,
+    CANCELLATIONS,
     CLUSTER,
     CONTROL,
     DLQ,
@@ -111,6 +113,7 @@ class Grant:
 _RETRY: Final = tuple(retry_exchange(step) for step in RETRY_STEPS_S)
 _ALL: Final = ".*"
 _WORK_PREFIXES: Final = (WORK_PREFIX, due_queue(WORK_PREFIX))
+_WORKER_PREFIXES: Final = (*_WORK_PREFIXES, ACTORS_PREFIX, due_queue(ACTORS_PREFIX))
 
 # The Redis selectors list individual commands rather than categories. `@write` includes commands that return data, such
 # as XCLAIM, and categories grow with each release. Redis also checks each command that a script calls.
@@ -253,8 +256,8 @@ _SUBMITTER: Final = Grant(
 
 GRANTS: Final[Mapping[AccessRole, Grant]] = {
     "tier-executor": Grant(
-        write=(RESULTS, REPLIES, METRICS, DLX, TASKS, *_RETRY),
-        read=(CONTROL, TASK_CONTROL),
+        write=(RESULTS, REPLIES, METRICS, DLX, TASKS, *_RETRY, TASK_CONTROL),
+        read=(CONTROL, TASK_CONTROL, CANCELLATIONS),
         tasks=True,
         control=True,
         redis=_EXECUTE,
@@ -324,8 +327,8 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
     # This role also publishes scheduled runs, and cancels runs that have been replaced.
     "task-worker": Grant(
         write=(RESULTS, REPLIES, METRICS, DLX, *_RETRY, TASK_QUEUES, TASK_CONTROL),
-        read=(CONTROL, TASK_CONTROL, TASK_QUEUES),
-        declares=_WORK_PREFIXES,
+        read=(CONTROL, TASK_CONTROL, CANCELLATIONS, TASK_QUEUES),
+        declares=_WORKER_PREFIXES,
         control=True,
         redis=(
             *_EXECUTE,
@@ -347,7 +350,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
     # A site submits tasks and events like an application, but it receives only the tasks that are addressed to it.
     "site": Grant(
         write=(RESULTS, REPLIES, DLX, *_RETRY, TASK_QUEUES, TASK_CONTROL, EVENTS),
-        read=(CONTROL, TASK_CONTROL, TASK_QUEUES, REPLIES),
+        read=(CONTROL, TASK_CONTROL, CANCELLATIONS, TASK_QUEUES, REPLIES),
         inspects=(WORK_PREFIX,),
         pinned=True,
         control=True,
@@ -487,7 +490,7 @@ def _binds(user: User) -> dict[str, str]:
     """
     if any(_ALL in grant.read for grant in user.grants):
         return dict.fromkeys((REPLIES, TASK_QUEUES, RPC), "^.*$")
-    served = [_family(prefix, user.services) for prefix in _WORK_PREFIXES]
+    served = [_family(prefix, user.services) for prefix in _WORKER_PREFIXES]
     return {
         REPLIES: _anchored([_quoted(reply_key(user.name, "")) + ".+"]),
         TASK_QUEUES: _anchored(served if "task-worker" in user.roles else _pinned(user) or served),

@@ -55,6 +55,8 @@ def policy_definition(queue: Queue) -> dict[str, Any]:
         del found["delivery-limit"]
     if policy.max_age_s is not None:
         found["max-age"] = f"{policy.max_age_s}s"
+    if policy.max_bytes is not None:  # RabbitMQ removes only whole segments, whose default size is 500 MB.
+        found |= {"max-length-bytes": policy.max_bytes, "stream-max-segment-size-bytes": policy.max_bytes // 8}
     return found
 
 

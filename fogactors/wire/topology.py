@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, Literal
 
 from fogactors.errors import SpecError
@@ -35,6 +35,8 @@ The commands are `pause`, `resume`, `drain`, `tree`, `refresh`, `inspect` and `d
 """
 TASK_CONTROL: Final = "tasks.fanout"
 """The exchange for the commands that submitters send about a single task: `cancel` and `where`."""
+CANCELLATIONS: Final = "cancellations"
+"""The stream that keeps the commands of `tasks.fanout`, for workers that cannot read cancellations from the store."""
 CLUSTER: Final = "cluster.fanout"
 """The exchange on which sentinel processes announce changes to the RabbitMQ cluster."""
 REPLIES: Final = "replies.topic"
@@ -93,6 +95,8 @@ RPC_PREFIX: Final = "rpc."
 
 WORK_PREFIX: Final = "work."
 """The name prefix for the broker queues that back a task queue: `work.<name>`. See `fogactors.wire.work`."""
+ACTORS_PREFIX: Final = f"{WORK_PREFIX}_actors."
+"""The name prefix for the queues that hold messages for durable actors during a store outage."""
 WORK_MAX_LENGTH: Final = 10_000
 """The default length limit of a task queue. A full queue rejects new tasks."""
 WORK_MAX_ON_DISK: Final = 1_000_000
@@ -133,6 +137,7 @@ class Policy:
         dead_letter_strategy: The delivery guarantee for dead letters. With `at-most-once`, they may be lost.
         expires_ms: Milliseconds after which a queue without consumers is deleted, along with its messages.
         max_age_s: Seconds that a stream keeps its messages.
+        max_bytes: The approximate size at which a stream removes its oldest messages.
         consumer_timeout_ms: Milliseconds that a consumer may hold an unsettled message before it is redelivered.
     """
 
@@ -145,6 +150,7 @@ class Policy:
     dead_letter_strategy: Literal["at-most-once", "at-least-once"] | None = None
     expires_ms: int | None = None
     max_age_s: int | None = None
+    max_bytes: int | None = None
     consumer_timeout_ms: int | None = None
 
 
@@ -309,6 +315,7 @@ def fog_topology(
         Queue("metrics.node", policy=Policy(max_length=100_000, overflow="drop-head")),
         Queue(DLQ),
         Queue(DLQ_STREAM, "stream", Policy(max_age_s=retention_s)),
+        Queue(CANCELLATIONS, "stream", Policy(max_age_s=7 * 24 * 3600, max_bytes=16 << 20)),
     )
     bindings = (
         Binding(RESULTS, "results.success.#", "results.success"),
@@ -317,11 +324,14 @@ def fog_topology(
         Binding(METRICS, "metrics.node.#", "metrics.node"),
         Binding(DLX, "#", DLQ),
         Binding(DLQ_STREAM, "", DLQ_STREAM),
+        Binding(TASK_CONTROL, "", CANCELLATIONS),
     )
     work = work_policy(tasks_max_length, consumer_timeout_s)
     families = (
         QueueFamily(EVENTS_PREFIX, Policy(max_length=events_max_length, overflow="drop-head")),
         QueueFamily(WORK_PREFIX, work),
+        # These messages run no application code, so only lost connections could exhaust a delivery limit.
+        QueueFamily(ACTORS_PREFIX, replace(work, delivery_limit=-1)),
         QueueFamily(due_queue(WORK_PREFIX), delay_policy(0, exchange=TASK_QUEUES)),
         # The queue expires a minute after its last server disconnects, so calls to an abandoned service fail fast.
         QueueFamily(RPC_PREFIX, Policy(max_length=10_000, overflow="reject-publish", expires_ms=60_000)),

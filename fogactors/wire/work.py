@@ -17,6 +17,7 @@ from typing import Final
 from fogactors.errors import ConfigError
 from fogactors.messages import PRIORITIES, Priority
 from fogactors.wire.topology import (
+    ACTORS_PREFIX,
     CONSUMER_TIMEOUT_S,
     TASK_QUEUES,
     WORK_MAX_LENGTH,
@@ -50,13 +51,12 @@ def work_delay_queue(queue: str) -> str:
 
 def actor_queue(service: str) -> str:
     """Return the name of the queue that holds messages for a service's durable actors during a store outage."""
-    return work_queue(f"{service}._actors")
+    return f"{ACTORS_PREFIX}{service}"
 
 
 def actor_service(queue: str) -> str | None:
     """Return the service whose `actor_queue` has this name, or `None` for any other queue."""
-    service = queue.removeprefix(WORK_PREFIX).rpartition(".")[0]
-    return service if queue == actor_queue(service) else None
+    return queue.removeprefix(ACTORS_PREFIX) if queue.startswith(ACTORS_PREFIX) else None
 
 
 def work_topology(name: str, exchange: str = TASK_QUEUES, *, levels: bool = False) -> Topology:

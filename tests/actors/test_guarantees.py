@@ -11,6 +11,8 @@ from fogactors.errors import ActorError, AskTimeout, MailboxFull, RemoteError, S
 from fogactors.ops.actors import skip
 from fogactors.service.connection import hosting
 from fogactors.store.actors import MAILBOX_LIMIT
+from fogactors.wire.topology import TASK_DELIVERY_LIMIT
+from fogactors.wire.work import actor_queue
 from tests.support.polling import eventually
 from tests.support.proxy import Link, TcpProxy
 
@@ -487,6 +489,27 @@ async def test_running_turn_survives_a_store_outage(open_system, shop):
         await system.recorder.wait_for(ActorCommitsFailing, timeout=30)
         system.store_proxy.refusing = False
         assert await asked == 1
+
+
+@pytest.mark.system
+async def test_reconnects_during_a_store_outage_lose_no_message(open_system, shop):
+    Log = define_log(shop)
+    async with open_system() as system:
+        await system.run(shop)
+        system.cut(system.store_proxy)
+        await Log.ref("a").tell(Log.add, 1)
+
+        async def is_delivered() -> bool:
+            queue = await system.session.bus.inspect(actor_queue(shop.name))
+            return system.bus_proxy.accepted > before and queue.consumers and not queue.ready
+
+        before = -1
+        for _ in range(TASK_DELIVERY_LIMIT + 2):
+            await eventually(is_delivered, timeout=30)
+            before = system.bus_proxy.accepted
+            system.bus_proxy.cut()
+        system.store_proxy.refusing = False
+        assert await Log.ref("a").options(timeout=30).ask(Log.read) == [1]
 
 
 async def test_stopping_worker_commits_running_turns_and_releases_the_rest(open_system, shop):

@@ -198,7 +198,7 @@ async def test_status_reports_outboxes_separately_from_blocked_actors(stores):
 
 
 def test_fallback_queue_is_not_a_task_queue():
-    name = "work.shop.orders._actors"
+    name = "work._actors.shop.orders"
     (queue,), _ = merged([QueueState(name=each, ready=0, consumers=0) for each in (name, f"due.{name}")], set())
     assert not queue.has_tasks
     [problem] = test_problems.with_queue(name, 2)

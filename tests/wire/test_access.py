@@ -49,13 +49,15 @@ def matched(pattern: str, names: list[str] = NAMES) -> set[str]:
 def test_executor_can_read_own_and_smaller_tier_queues(tiers, ends):
     read = permissions(user("tier-executor", tiers=tiers), TIERS).read
     levels = ("tasks.high_priority", "tasks.normal", "tasks.low_priority")
-    assert matched(read) == {level + end for level in levels for end in ends} | {"system.fanout", "tasks.fanout"}
+    commands = {"system.fanout", "tasks.fanout", "cancellations"}
+    assert matched(read) == {level + end for level in levels for end in ends} | commands
 
 
 def test_executor_has_expected_write_and_configure_permissions():
     may = permissions(user("tier-executor", tiers=("light",)), TIERS)
     delays = {f"retry.{4**n}" for n in range(9)}
-    assert matched(may.write) == {"results.topic", "replies.topic", "metrics.topic", "dlx", "tasks.direct"} | delays
+    exchanges = {"results.topic", "replies.topic", "metrics.topic", "dlx", "tasks.direct", "tasks.fanout"}
+    assert matched(may.write) == exchanges | delays
     assert matched(may.configure) == set()
     mine, foreign = (
         control_queue("worker-1", "node", "role", "ab12"),
@@ -63,6 +65,13 @@ def test_executor_has_expected_write_and_configure_permissions():
     )
     for pattern in (may.configure, may.write, may.read):
         assert matched(pattern, [mine, foreign, "ctl.worker-1", f"x{mine}"]) == {mine}
+
+
+def test_worker_can_use_only_the_actor_queue_of_its_service():
+    may = permissions(User("worker-1", ("task-worker",), services=("shop",)), TIERS)
+    own = {"work._actors.shop", "due.work._actors.shop"}
+    for pattern in (may.configure, may.read, may.binds["taskqueues.topic"]):
+        assert matched(pattern, [*own, "work._actors.bank"]) == own
 
 
 @pytest.mark.parametrize("role", ACCESS_ROLES)

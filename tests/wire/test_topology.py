@@ -89,6 +89,7 @@ QUEUES = {
     "metrics.node": ("quorum", Policy(max_length=100_000, overflow="drop-head", delivery_limit=-1)),
     "dlq": ("quorum", Policy(delivery_limit=-1)),
     "dlq.parked": ("stream", Policy(max_age_s=86_400)),
+    "cancellations": ("stream", Policy(max_age_s=7 * 86_400, max_bytes=16 * 1024 * 1024)),
 }
 BINDINGS = {
     *(("tasks.direct", key, f"tasks.{key}") for key in KEYS),
@@ -99,6 +100,7 @@ BINDINGS = {
     ("metrics.topic", "metrics.node.#", "metrics.node"),
     ("dlx", "#", "dlq"),
     ("dlq.parked", "", "dlq.parked"),
+    ("tasks.fanout", "", "cancellations"),
 }
 
 
@@ -128,8 +130,9 @@ def test_call_queues_expire_without_servers_and_reject_messages_when_full():
 
 
 def test_task_queue_policies_reject_messages_when_full_and_lose_none():
-    _, queues, rooms, _ = fog_topology().families
+    _, queues, actors, rooms, _ = fog_topology().families
     assert (queues.prefix, queues.policy) == ("work.", TASK_POLICY)
+    assert (actors.prefix, actors.policy) == ("work._actors.", replace(TASK_POLICY, delivery_limit=-1))
     assert rooms.prefix == "due.work."
     # A shared policy cannot name a queue, so expired messages go to `taskqueues.topic` with their original routing key.
     assert rooms.policy == Policy(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Literal
 
 from fogactors.bus.base import Message, QueueInfo
@@ -25,17 +26,16 @@ class MemoryStream(MessageSource):
     def __init__(self, name: str, policy: Policy, *, pump: Pump, timers: Timers) -> None:
         super().__init__(name, policy, pump=pump, timers=timers)
         self._log: list[StoredMessage] = []
-        self._first = 0
+        self._first = self._bytes = 0
 
     def offer(self, stored: StoredMessage, *, forced: bool = False) -> bool:
         """Append a message. A stream never rejects messages."""
         stored.seq = self.taken
         self.taken += 1
         if self._policy.max_age_s is not None:
-            now = self._timers.clock()
-            stored.expires = now + self._policy.max_age_s
-            self._remove_old(now)
-        self._log.append(stored)
+            stored.expires = self._timers.clock() + self._policy.max_age_s
+        self._remove_old()
+        self._append(stored)
         if self.log is not None:
             self.log.added(self.name, stored)
         self._pump.wake(self)
@@ -47,7 +47,7 @@ class MemoryStream(MessageSource):
             self._first = self.taken = stored.seq
         stored.seq = self.taken
         self.taken += 1
-        self._log.append(stored)
+        self._append(stored)
 
     def attach(self, subscription: MemoryConsumer, offset: int | Literal["first", "next"] | None = None) -> None:
         """Add a consumer that starts at `offset`.
@@ -55,8 +55,7 @@ class MemoryStream(MessageSource):
         As in RabbitMQ, the default is `"next"`. If the message at that offset has been removed, the consumer starts at
         the oldest remaining message.
         """
-        if self._policy.max_age_s is not None:
-            self._remove_old(self._timers.clock())
+        self._remove_old()
         if offset == "first":
             subscription.next_offset = self._first
         elif offset is None or offset == "next":
@@ -88,9 +87,15 @@ class MemoryStream(MessageSource):
     def purge(self) -> int:
         raise BusError(f"cannot purge {self.name!r} because it is a stream; streams remove messages by age")
 
-    def _remove_old(self, now: float) -> None:
-        old = 0
-        while old < len(self._log) and self._log[old].expires <= now:
+    def _append(self, stored: StoredMessage) -> None:
+        self._log.append(stored)
+        self._bytes += len(stored.message.body)
+
+    def _remove_old(self) -> None:
+        old, max_bytes = 0, self._policy.max_bytes or math.inf
+        now = -math.inf if self._policy.max_age_s is None else self._timers.clock()
+        while old < len(self._log) and (self._log[old].expires <= now or self._bytes > max_bytes):
+            self._bytes -= len(self._log[old].message.body)
             self._log_removal(self._log[old])
             old += 1
         del self._log[:old]

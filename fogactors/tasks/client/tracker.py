@@ -5,7 +5,8 @@ has neither is queued, delayed or nonexistent, unless the store remembers that i
 executors for a status in only two cases: the store cannot be read, or the store has no status for the task and is
 rejecting writes.
 
-A cancellation is sent to all executors, because any of them may receive the task later.
+A cancellation is sent to all executors, because any of them may receive the task later. The broker also keeps it for
+executors that start during a store outage.
 """
 
 from __future__ import annotations
@@ -184,7 +185,7 @@ class Tracker:
                 note=f"it had already {outcome}",
             )
         try:
-            held = await self.ask_workers("cancel", task_id, wait_s)
+            held = await self.ask_workers("cancel", task_id, wait_s, record.generation)
         except BusError as error:
             raise type(error)(
                 f"{task_id} is recorded as cancelled, but the executors could not be notified: {error}; "
@@ -298,7 +299,9 @@ class Tracker:
         """Return whether the task was replayed after this result was recorded. If so, it may be queued or running."""
         return await _latest_generation(self._store, record.task_id) > record.generation
 
-    async def ask_workers(self, command: Command, task_id: str, wait_s: float) -> HeldTaskStatus | None:
+    async def ask_workers(
+        self, command: Command, task_id: str, wait_s: float, generation: int = 0
+    ) -> HeldTaskStatus | None:
         """Send a command to all executors, and return the status from the one that holds the task, if any."""
 
         def enough(replies: list[ControlReply]) -> bool:
@@ -306,7 +309,9 @@ class Tracker:
 
         if self._open_bus is not None:
             await self._open_bus()
-        replies = await self._commands.ask(command, task_id=task_id, wait_s=wait_s, enough=enough)
+        replies = await self._commands.ask(
+            command, task_id=task_id, generation=generation, wait_s=wait_s, enough=enough
+        )
         return next((held for held in map(_held, replies) if held is not None), None)
 
 

@@ -162,7 +162,7 @@ class TierExecutor(Actor[Any]):
             config.lookahead,
         )
         self._history = HistoryWriter(store, config.worker) if config.history else None
-        self._cancelled = Cancellations(store, lambda: self._cancel(self._cancelled.should_stop), config.timings)
+        self._cancelled = Cancellations(bus, store, config, lambda: self._cancel(self._cancelled.should_stop))
         self._paused_queues = Loader(self._load_paused_queues, config.timings)
         self._succeeded: list[tuple[HeldTask, Succeeded]] = []
         self._is_recording = False
@@ -298,16 +298,15 @@ class TierExecutor(Actor[Any]):
                 return self._reporter.inspect()
             case GetStatus(task_id):
                 return self._reporter.status_of(task_id)
-            case Cancel(task_id):
+            case Cancel(task_id, generation):
                 status = self._reporter.status_of(task_id)
-                self._cancelled.add(task_id)
-                self._jobs.start(self._cancelled.look_up(task_id))
+                self._cancelled.add(task_id, generation)
                 self._flows.forget(task_id)
                 self._loss.touch()
                 self._cancel(lambda task: task_id in (task.id, flow_of(task)))
                 return status
             case Refresh():
-                self._cancelled.refresh()
+                self._jobs.start(self._cancelled.catch_up(self.ctx.emit))
                 self._paused_queues.refresh()
                 self._placements.refresh()
             case Place(placement):
@@ -350,12 +349,13 @@ class TierExecutor(Actor[Any]):
                 outage.start_soon(self._cancelled.poll)  # Running tasks continue, but no command can reach them.
                 await self._bus.wait_open()
                 outage.cancel_scope.cancel()
-            # Commands may have been missed during the outage, so read the store before taking any tasks.
-            with anyio.move_on_after(self._store.round_trip.extend(self._config.timings.store_timeout_s)):
-                async with anyio.create_task_group() as loading:
-                    loading.start_soon(self._cancelled.reload)
-                    loading.start_soon(self._paused_queues.reload)
-                    loading.start_soon(self._placements.reload)
+            # Commands may have been missed during the outage, so look them up before taking any tasks.
+            async with anyio.create_task_group() as catching_up:
+                catching_up.start_soon(self._cancelled.catch_up, self.ctx.emit)
+                with anyio.move_on_after(self._store.round_trip.extend(self._config.timings.store_timeout_s)):
+                    async with anyio.create_task_group() as loading:
+                        loading.start_soon(self._paused_queues.reload)
+                        loading.start_soon(self._placements.reload)
             self._state.connected(self.ctx.now())
             self._schedule_step()
             await self._bus.wait_lost()

@@ -5,25 +5,38 @@ be queued or delayed. They reload the whole set whenever they connect, and poll 
 a delivery therefore needs no store request. If a task starts before the executor learns of its cancellation, the task
 is interrupted.
 
+The broker keeps the commands in a stream, which an executor reads if the store does not reply. Tasks can then run
+during a store outage, and an executor that starts in that time still skips the cancelled ones.
+
 If the store loses data, each executor writes back the cancellations that it remembers.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
 
 import anyio
 
-from fogactors.clock import loop_time
-from fogactors.errors import StoreError, WireError
-from fogactors.messages import TaskMessage
+from fogactors.bus.base import Bus, Delivery, Message
+from fogactors.bus.consuming import CLOSE_S
+from fogactors.clock import loop_time, utc_now
+from fogactors.core.scopes import move_on_when
+from fogactors.entropy import random_hex
+from fogactors.errors import AccessRefused, BusError, BusUnavailable, QueueMissing, StoreError, WireError
+from fogactors.messages import Control, TaskMessage
 from fogactors.store import Store
 from fogactors.store.flows import FLOW
 from fogactors.store.loss import DataLoss
+from fogactors.tasks.commands import BUS_TIMEOUT_S
+from fogactors.tasks.events import CancellationsUnknown
+from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.flows import flow_of, is_replay
 from fogactors.timings import Timings
+from fogactors.wire.codec import decode, encode
+from fogactors.wire.topology import CANCELLATIONS, TASK_CONTROL
 
 MAX_NOTIFIED: Final = 100_000
 """The maximum number of cancellations from commands to keep in memory. The store keeps the complete set."""
@@ -32,6 +45,9 @@ POLL_BACKOFF: Final = 20
 
 All executors poll during a broker outage. This ratio makes them poll less often if the store slows down.
 """
+PREFETCH: Final = 1000
+STREAM_TIMEOUT_S: Final = 5.0
+"""The timeout for the next message of the stream, in seconds."""
 
 
 class Loader:
@@ -61,7 +77,8 @@ class Loader:
 
     async def reload(self) -> None:
         """Reload from the store and wait for its reply. The caller must apply a timeout."""
-        self._loaded = anyio.Event()
+        if self._loaded.is_set():  # Otherwise, another caller may be waiting for this event.
+            self._loaded = anyio.Event()
         self.refresh()
         await self._loaded.wait()
 
@@ -73,13 +90,17 @@ class Loader:
 class Cancellations(Loader):
     """The set of cancelled tasks. Each update calls `changed`, so that the executor can interrupt those tasks."""
 
-    def __init__(self, store: Store, changed: Callable[[], None], timings: Timings) -> None:
-        super().__init__(self._load, timings)
+    def __init__(self, bus: Bus, store: Store, config: ExecutorConfig, changed: Callable[[], None]) -> None:
+        super().__init__(self._load, config.timings)
+        self._bus = bus
         self._store = store
+        self._config = config
         self._changed = changed
         self._recorded: dict[str, int] = {}
         self._notified: dict[str, int] = {}
         self._load_s = 0.0
+        self._offset = 0
+        """The position in the broker's stream up to which all cancellations are known."""
         self._loss: DataLoss | None = None
         """The last data loss after which the cancellations were written back."""
 
@@ -137,23 +158,72 @@ class Cancellations(Loader):
             ):
                 await self._write_back()
 
-    def add(self, task_id: str) -> None:
-        """Record a cancellation that was received as a command.
-
-        The command does not specify the task's generation, so the first generation is assumed until `look_up` finishes.
-        This method cannot wait for the store, because the task may be the very next delivery.
-        """
-        self._notified.setdefault(task_id, 0)
+    def add(self, task_id: str, generation: int) -> None:
+        """Record a cancellation that was received as a command."""
+        self._notified[task_id] = max(generation, self._notified.get(task_id, 0))
         while len(self._notified) > MAX_NOTIFIED:
             del self._notified[next(iter(self._notified))]
 
-    async def look_up(self, task_id: str) -> None:
-        """Look up which generation of a task was cancelled. A later replay has a newer generation, and must run."""
+    async def catch_up(self, emit: Callable[[object], None]) -> None:
+        """Wait until all earlier cancellations are known, or until the broker connection is lost."""
+        has_warned, quiet_s = False, self._store.round_trip.extend(self._timings.store_timeout_s)
+        async with move_on_when(self.reload):
+            await anyio.sleep(quiet_s)
+            while self._bus.is_open:
+                try:
+                    return await self._read_stream(quiet_s)
+                except BusError as error:
+                    # A missing queue or permission will not recover, and must not stop all tasks during the outage.
+                    waits = not isinstance(error, QueueMissing | AccessRefused)
+                    if self._bus.is_open and not has_warned:
+                        has_warned, config = True, self._config
+                        emit(CancellationsUnknown(at=config.now(), worker=config.worker, waits=waits, error=str(error)))
+                    if not waits:
+                        break
+                await anyio.sleep(self._timings.retry_s)
+        return None
+
+    async def _read_stream(self, quiet_s: float) -> None:
+        """Read the stream up to a new marker, because AMQP does not report where a stream ends."""
+        inbox = asyncio.Queue[Delivery | str]()
+        put = inbox.put_nowait
+        consumer = await self._bus.consume(CANCELLATIONS, put, prefetch=PREFETCH, on_lost=put, offset=self._offset)
         try:
-            with anyio.fail_after(self._store.round_trip.extend(self._timings.store_timeout_s)):
-                result = await self._store.result(task_id)
-        except (StoreError, WireError, TimeoutError):
-            return
-        if result is not None and result.state == "cancelled" and result.generation > self._notified.get(task_id, -1):
-            self._notified[task_id] = result.generation
+            marker = await self._publish_marker()
+            while True:
+                with anyio.fail_after(STREAM_TIMEOUT_S if marker else quiet_s):
+                    delivery = await inbox.get()
+                if isinstance(delivery, str):
+                    raise BusUnavailable(f"lost the consumer of {CANCELLATIONS}: {delivery}")
+                if await self._read(delivery) == marker:
+                    return
+        except TimeoutError:
+            self._offset = 0  # The stream may have been recreated.
+            if not self._bus.is_blocked:
+                raise BusUnavailable(f"{CANCELLATIONS} delivered no message within {STREAM_TIMEOUT_S:g} s") from None
+        finally:
             self._changed()
+            with anyio.move_on_after(CLOSE_S, shield=True):
+                await consumer.close()
+
+    async def _publish_marker(self) -> str | None:
+        """Return the marker's ID, or `None` if the broker blocks publishers. Workers must then drain its queues."""
+        marker = Control(id=random_hex(8), command="ping", at=utc_now())  # Roles ignore a ping on this exchange.
+        try:
+            await self._bus.publish(TASK_CONTROL, "", Message(encode(marker), type="control"), timeout=BUS_TIMEOUT_S)
+        except BusError:
+            if self._bus.is_blocked:
+                return None
+            raise
+        return marker.id
+
+    async def _read(self, delivery: Delivery) -> str:
+        """Record the cancellation in a delivery, if there is one, and return the command's ID."""
+        self._offset = (delivery.offset or 0) + 1
+        await delivery.ack()
+        with suppress(WireError):
+            control = decode(delivery.body, Control, delivery.content_type)
+            if control.command == "cancel" and control.task_id:
+                self.add(control.task_id, control.generation)
+            return control.id
+        return ""

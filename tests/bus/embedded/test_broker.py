@@ -340,3 +340,11 @@ async def test_cancelled_consumer_is_not_notified_of_lost_connection():
         await (await bus.consume("q", Inbox(), prefetch=1, on_lost=reasons.append)).cancel()
         broker.kill_connection(bus.name)
         assert reasons == []
+
+
+@pytest.mark.asyncio
+async def test_stream_removes_its_oldest_messages_at_its_size_limit():
+    async with client(queue(Policy(max_bytes=30), "stream")) as (broker, bus):
+        for number in range(10):
+            await bus.publish("x", "k", Message(b"%010d" % number))
+        assert [int(each.body) for each in broker.read("q")] == [6, 7, 8, 9]

@@ -5,15 +5,19 @@ from datetime import UTC, datetime
 import anyio
 import pytest
 
+from fogactors.bus import MemoryBroker, MemoryBus
 from fogactors.core import ActorStarted
 from fogactors.errors import StoreUnavailable
 from fogactors.messages import TaskMessage, TaskResult
 from fogactors.store import Keyspace, local_store
-from fogactors.tasks.events import DuplicateResult, TaskFinished
+from fogactors.tasks.commands import CommandClient
+from fogactors.tasks.events import CancellationsUnknown, DuplicateResult, TaskFinished
 from fogactors.tasks.executor import cancellations
 from fogactors.tasks.executor.cancellations import Cancellations
+from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.requests import Cancel, GetStatus, Pause, Resume
 from fogactors.testing.kit import eventually
+from fogactors.wire.topology import CANCELLATIONS, TASK_CONTROL
 from tests.support.timings import FAST
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import Hanging, fog, message, nothing_in_hand, publish
@@ -41,6 +45,11 @@ class Recorded:
             self.refused += 1
             raise StoreUnavailable("away")
         return dict(self.found)
+
+
+def cancellations_in(store):
+    config = ExecutorConfig(node="node", tier="light", timings=FAST)
+    return Cancellations(MemoryBus(MemoryBroker()), store, config, lambda: None)
 
 
 def of(task_id, generation):
@@ -159,9 +168,9 @@ async def test_task_delivered_just_after_cancel_command_is_cancelled():
 
 
 async def test_cancellation_of_older_generation_does_not_replace_newer_cancellation():
-    known = Cancellations(Recorded({"a": 1, "b": 0}), lambda: None, FAST)
-    known.add("a")
-    known.add("c")
+    known = cancellations_in(Recorded({"a": 1, "b": 0}))
+    known.add("a", 0)
+    known.add("c", 0)
     async with anyio.create_task_group() as group:
         group.start_soon(known.run)
         await known.reload()
@@ -173,20 +182,20 @@ async def test_cancellation_of_older_generation_does_not_replace_newer_cancellat
 
 
 async def test_flood_of_cancel_commands_does_not_evict_stored_cancellations():
-    known = Cancellations(Recorded({f"r{n}": 0 for n in range(10)}), lambda: None, FAST)
+    known = cancellations_in(Recorded({f"r{n}": 0 for n in range(10)}))
     async with anyio.create_task_group() as group:
         group.start_soon(known.run)
         await known.reload()
         group.cancel_scope.cancel()
     for n in range(cancellations.MAX_NOTIFIED + 2):
-        known.add(f"t{n}")
+        known.add(f"t{n}", 0)
     assert all(of(f"r{n}", 0) in known for n in range(10))
     assert [of(f"t{n}", 0) in known for n in range(5)] == [False, False, True, True, True]
 
 
 async def test_refresh_is_retried_after_store_fails_to_respond():
     store = Recorded({})
-    known = Cancellations(store, lambda: None, FAST)
+    known = cancellations_in(store)
     async with anyio.create_task_group() as group:
         group.start_soon(known.run)
         await known.reload()
@@ -216,3 +225,54 @@ async def test_tasks_run_during_store_outage_and_cancellations_load_later():
         assert (ended.state, tasks.runs["waiting"]) == ("cancelled", 0)
         tasks.gate("all").set()
         assert [await each.result(5) for each in held] == list("abcd")
+
+
+# -- an executor that starts during a store outage
+
+
+async def restart_without_store(system):
+    system.store.unavailable = True
+    system.kill("tier-executor-light")
+    await system.recorder.wait_for(ActorStarted, path=EXECUTOR, incarnation=2)
+    await system.executor().ask(Resume())
+
+
+async def test_new_executor_reads_cancellations_from_the_broker():
+    async with fog() as system:
+        cancelled, other = await paused(system, (tasks.note, "cancelled"), (tasks.note, "other"))
+        await system.submitter.cancel(cancelled.id)
+        await restart_without_store(system)
+        await system.recorder.wait_for(TaskFinished, task_id=other.id, state="succeeded")
+        await system.recorder.wait_for(TaskFinished, task_id=cancelled.id, state="cancelled")
+        assert tasks.runs["cancelled"] == 0
+
+
+async def test_cancellation_from_the_broker_applies_only_to_its_generation():
+    async with fog() as system:
+        await CommandClient(system.bus).ask("cancel", task_id="foreign-1", generation=1, wait_s=0)
+        await restart_without_store(system)
+        await publish(system, message(tasks.note, b'{"name": "cancelled"}', generation=1))
+        await system.recorder.wait_for(TaskFinished, state="cancelled")
+        await publish(system, message(tasks.note, b'{"name": "replayed"}', generation=2))
+        await system.recorder.wait_for(TaskFinished, state="succeeded")
+        assert (tasks.runs["cancelled"], tasks.runs["replayed"]) == (0, 1)
+
+
+async def test_executor_waits_while_neither_server_can_list_cancellations():
+    async with fog() as system:
+        (handle,) = await paused(system, (tasks.note, "a"))
+        system.broker.faults.reject(TASK_CONTROL, times=1000)
+        await restart_without_store(system)
+        await system.recorder.wait_for(CancellationsUnknown, waits=True)
+        assert system.ready("tasks.normal") == 1
+        system.store.unavailable = False
+        assert await handle.result(5) == "a"
+
+
+async def test_missing_stream_is_reported_and_does_not_stop_tasks():
+    async with fog() as system:
+        (handle,) = await paused(system, (tasks.note, "a"))
+        await system.bus.delete(CANCELLATIONS)
+        await restart_without_store(system)
+        await system.recorder.wait_for(CancellationsUnknown, waits=False)
+        await system.recorder.wait_for(TaskFinished, task_id=handle.id, state="succeeded")
