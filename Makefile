@@ -6,7 +6,7 @@
 .NOTPARALLEL:
 .PHONY: help venv demo shop kitt edge failover screenshots fmt services services-stop images clean
 .PHONY: bench bench-actors bench-scheduling bench-parts bench-check
-.PHONY: check docs prepare-tests test test-system test-python test-compatibility test-full
+.PHONY: check docs prepare-tests test test-system test-python test-compatibility test-full simulate
 .PHONY: secrets certs label doctor up update status rabbitmq redis scale logs backup restore down
 
 # Use the first interpreter that runs and is recent enough. A version manager's shim can exist but fail to run.
@@ -108,6 +108,9 @@ ifeq ($(strip $(ARGS)),)
 		$(PY) -m pytest tests/swarm -m "swarm and not slow"
 endif
 
+simulate: $(RUNTIME) ## Simulate the whole system under faults, e.g. make simulate ARGS="--seeds 1000"
+	@$(PY) -m tests.simulation $(ARGS)
+
 test-python: $(DEV) ## Run the tests that need no services on another Python, e.g. make test-python VERSION=3.12
 	@$(call on-python,$(VERSION)) $(ARGS)
 
@@ -123,6 +126,7 @@ test-full: check docs ## Run everything, including the slow tests, the version m
 	@$(STAGE) "all tests" $(PY) -m tests.services run -- $(PY) -m pytest -m "not swarm" $(ARGS)
 	@$(STAGE) "all tests on RabbitMQ 4.0" $(PY) -m tests.services run --rabbitmq 4.0 --redis -- \
 		$(PY) -m pytest -m services $(ARGS)
+	@$(STAGE) "simulation" $(PY) -m tests.simulation --seeds 1000
 	@$(STAGE) "stores" $(SUBMAKE) test-compatibility
 	@for version in $(PYTHONS); do \
 		if $(PY) -V | grep -qF " $$version."; then continue; fi; \

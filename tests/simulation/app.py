@@ -1,0 +1,206 @@
+"""The application that the simulated workers run. Each function records its runs in the history.
+
+Every message carries a `job`, the name of the operation that sent it. Version 2 of the application adds a parameter to
+a task and to an actor's method, and changes the type of an event.
+"""
+
+import asyncio
+from collections.abc import Collection
+from types import SimpleNamespace
+
+from fogactors import Context, Durable, Event, FlowFailure, RetryPolicy, Service
+from tests.simulation.history import History
+from tests.simulation.world import START
+
+ATTEMPTS = 3
+AT_ONCE = 2
+RATE_PER_S = 4
+TICK_S = 2
+TIMER_S = 3
+
+
+class PlannedFailure(Exception):
+    """The only exception that the application raises."""
+
+
+def build(history: History, features: Collection[str], version: int, **urls: str) -> SimpleNamespace:
+    """Return the service, as `service`, and its definitions. Features that need a background loop are optional."""
+    service = Service("shop", **urls)
+    app = SimpleNamespace(service=service)
+    _add_tasks(app, history, version)
+    if "schedules" in features:
+        service.every(seconds=TICK_S, overlap="allow", missed="all", missed_max=1000, name="tick")(app.tick)
+    if "events" in features:
+        _add_events(app, history, version)
+    if "calls" in features:
+        _add_calls(app, history)
+    if "actors" in features or "timers" in features:
+        _add_actors(app, history, version)
+    return app
+
+
+def _add_tasks(app: SimpleNamespace, history: History, version: int) -> None:
+    retry = RetryPolicy(attempts=ATTEMPTS, first_s=1.0, max_s=2.0)
+
+    def task(**options):
+        def define(function):
+            setattr(app, function.__name__, app.service.task(name=function.__name__, **options)(function))
+
+        return define
+
+    async def sleep(name: str, job: str, seconds: float, ctx: Context, failures: int = 0) -> int:
+        with history.running(name, job, ctx.id, ctx.attempt) as run:
+            await asyncio.sleep(seconds)
+            if ctx.attempt <= failures:
+                raise PlannedFailure
+            return run.number
+
+    @task()
+    async def plain(job: str, seconds: float, ctx: Context = Context()) -> int:
+        return await sleep("plain", job, seconds, ctx)
+
+    @task(retry=retry)
+    async def flaky(job: str, seconds: float, failures: int, ctx: Context = Context()) -> int:
+        return await sleep("flaky", job, seconds, ctx, failures)
+
+    @task(retry=retry)
+    async def stepped(job: str, seconds: float, ctx: Context = Context()) -> int:
+        async def draw() -> int:
+            with history.running("draw", job) as step:
+                await asyncio.sleep(seconds)
+                return step.number
+
+        with history.running("stepped", job, ctx.id, ctx.attempt) as run:
+            run.notes["drawn"] = await ctx.step("draw", draw)
+            run.notes["drawn_at"] = history.world.elapsed_s
+            if ctx.attempt == 1:
+                raise PlannedFailure
+            return run.number
+
+    @task(at_once=AT_ONCE, per="key")
+    async def limited(job: str, seconds: float, key: int, ctx: Context = Context()) -> int:
+        return await sleep(f"limited {key}", job, seconds, ctx)
+
+    @task(rate=f"{RATE_PER_S}/s")
+    async def paced(job: str, ctx: Context = Context()) -> int:
+        return await sleep("paced", job, 0, ctx)
+
+    @task(unique="args")
+    async def unique(job: str, ctx: Context = Context()) -> int:
+        return await sleep("unique", job, 0.1, ctx)
+
+    @task()
+    async def append(path: str, job: str, step: str, seconds: float = 0.05, ctx: Context = Context()) -> str:
+        await sleep(step, job, seconds, ctx)
+        return path + step
+
+    @task()
+    async def join(paths: list[str], job: str, ctx: Context = Context()) -> str:
+        await sleep("join", job, 0, ctx)
+        return f"({' '.join(paths)})"
+
+    @task()
+    async def broken(path: str, job: str, until: float, ctx: Context = Context()) -> str:
+        await sleep("broken", job, 0, ctx, failures=history.world.elapsed_s < until)
+        return path
+
+    @task()
+    async def alert(failure: FlowFailure, job: str, ctx: Context = Context()) -> None:
+        await sleep("alert", job, 0, ctx)
+
+    @task()
+    async def tick(ctx: Context = Context()) -> None:
+        with history.running("tick", "schedule", ctx.id) as run:
+            run.notes["due_s"] = round((ctx.due - START).total_seconds())
+
+    if version == 1:
+
+        @task()
+        async def changed(job: str, ctx: Context = Context()) -> int:
+            return await sleep("changed in version 1", job, 0.05, ctx)
+
+    else:
+
+        @task()
+        async def changed(job: str, is_new: bool = False, ctx: Context = Context()) -> int:
+            return await sleep("changed in version 2", job, 0.05, ctx)
+
+
+def _add_events(app: SimpleNamespace, history: History, version: int) -> None:
+    Seconds = float if version == 1 else float | str  # noqa: N806
+
+    @app.service.on("shop.order.paid", group="mail", concurrency=4)
+    async def mail(event: Event[tuple[str, Seconds]]) -> None:
+        with history.running("mail", event.data[0], attempt=event.attempt):
+            await asyncio.sleep(float(event.data[1]))
+
+    @app.service.on("shop.order.*", group="audit", retry=RetryPolicy(attempts=ATTEMPTS, first_s=1.0, max_s=1.0))
+    async def audit(event: Event[tuple[str, Seconds]]) -> None:
+        with history.running("audit", event.data[0], attempt=event.attempt):
+            if event.attempt == 1 and event.data[1]:
+                raise PlannedFailure
+
+
+def _add_calls(app: SimpleNamespace, history: History) -> None:
+    @app.service.rpc(name="echo")
+    async def echo(job: str, seconds: float) -> str:
+        with history.running("echo", job):
+            await asyncio.sleep(seconds)
+            return job
+
+    app.echo = echo
+
+
+def _add_actors(app: SimpleNamespace, history: History, version: int) -> None:
+    class Account(Durable):
+        """An actor whose state lists the jobs that it has handled."""
+
+        entries: list[str] = []  # noqa: RUF012 - Durable copies the default
+        credits: list[str] = []  # noqa: RUF012
+
+        async def add(self, job: str, seconds: float) -> int:
+            with history.running("add", job):
+                self.entries.append(job)
+                await asyncio.sleep(seconds)
+                return len(self.entries)
+
+        async def pay(self, job: str, seconds: float, payee: str) -> None:
+            with history.running("pay", job):
+                self.entries.append(job)
+                await Account.ref(payee).tell(Account.credit, job)
+                await app.plain.submit(job, 0)
+                await asyncio.sleep(seconds)
+
+        async def credit(self, job: str) -> None:
+            with history.running("credit", job):
+                self.credits.append(job)
+
+        async def set_timer(self, job: str, delay_s: float) -> None:
+            with history.running("set_timer", job):
+                self.after(delay_s, self.ring, job)
+
+        async def clear_timer(self, job: str) -> None:
+            with history.running("clear_timer", job):
+                self.entries.append("cleared")
+                self.cancel_timer(self.ring)
+
+        async def ring(self, job: str) -> None:
+            with history.running("ring", job):
+                self.entries.append("rang")
+
+        async def read(self) -> tuple[list[str], list[str]]:
+            return self.entries, self.credits
+
+        if version == 1:
+
+            async def changed(self, job: str) -> None:
+                with history.running("changed", job):
+                    self.entries.append(job)
+
+        else:
+
+            async def changed(self, job: str, is_new: bool = False) -> None:
+                with history.running("changed", job):
+                    self.entries.append(job)
+
+    app.Account = app.service.actor(name="Account")(Account)

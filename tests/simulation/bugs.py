@@ -1,0 +1,79 @@
+"""Deliberate bugs, which show that the simulation can fail: `make simulate ARGS="--bug NAME --seeds 100"`.
+
+A bug replaces a piece of source code in a temporary copy of the package.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import NamedTuple
+
+import fogactors
+from tests.support.cache import ROOT
+
+PACKAGE = ROOT / "fogactors"
+
+
+class Bug(NamedTuple):
+    """A change to the source code. The `right` text must occur exactly once in the package."""
+
+    right: str
+    wrong: str
+
+
+BUGS = {
+    "ack-before-result": Bug(
+        "        others = await self._store.record_new(results, registered)\n",
+        "        for held, _ in batch:\n"
+        "            await held.delivery.ack()\n"
+        "        others = await self._store.record_new(results, registered)\n",
+    ),
+    "ack-before-retry": Bug(
+        "                await self._retry_later(held, outcome)\n",
+        "                await held.delivery.ack()\n                await self._retry_later(held, outcome)\n",
+    ),
+    "ack-before-handler": Bug(
+        "        interceptor = self._intercept(wire, is_started=True)\n",
+        "        interceptor = self._intercept(wire, is_started=True)\n        await self._ack(delivery)\n",
+    ),
+    "overwrite-result": Bug(
+        "if known == ARGV[1] or (generation and generation >= tonumber(ARGV[2]) and not is_redirect) then",
+        "if known == ARGV[1] then",
+    ),
+    "no-fencing": Bug("if fence ~= token and fence ~= number then return false end", ""),
+    "repeat-batch": Bug("elseif call('HDEL', key, number) == 0 then", "elseif false then"),
+    "release-permit-twice": Bug(
+        "  redis.call('ZREM', permits, holder)\n  if ran > 0",
+        "  redis.call('ZREM', permits, holder)\n  redis.call('ZPOPMIN', permits)\n  if ran > 0",
+    ),
+    "overwrite-step": Bug("return stored or ARGV[2]\n", "return ARGV[2]\n"),
+    "new-id-for-claimed-key": Bug("            task.id = claim.task_id\n", ""),
+    "no-flow-repair": Bug("group.start_soon(self._advancer.advance, flow_id)", "pass"),
+}
+
+
+def files_with(text: str) -> list[Path]:
+    """Return the package's source files that contain `text`, once for each occurrence."""
+    sources = [path for pattern in ("*.py", "*.lua") for path in PACKAGE.rglob(pattern)]
+    return [path for path in sources for _ in range(path.read_text().count(text))]
+
+
+def is_planted() -> bool:
+    """Return whether this process has imported a copy of the package."""
+    return not PACKAGE.samefile(fogactors.__path__[0])
+
+
+def run_with(name: str, arguments: list[str]) -> int:
+    """Run the simulation on a copy of the package that has a bug, and return the exit code."""
+    bug = BUGS[name]
+    [path] = files_with(bug.right)
+    with tempfile.TemporaryDirectory() as folder:
+        copy = shutil.copytree(PACKAGE, Path(folder, PACKAGE.name))
+        (copy / path.relative_to(PACKAGE)).write_text(path.read_text().replace(bug.right, bug.wrong))
+        command = [sys.executable, "-m", "tests.simulation", *arguments]
+        return subprocess.call(command, cwd=folder, env=os.environ | {"PYTHONPATH": str(ROOT)})

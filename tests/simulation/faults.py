@@ -1,0 +1,202 @@
+"""The faults. To add one, write a method of `Nemesis` and list its name in `FAULTS`."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections.abc import Iterable
+
+from tests.simulation.network import Link, Socket
+from tests.simulation.system import Role, System
+from tests.simulation.world import Process
+
+FAULTS = (
+    "kill",
+    "sigterm",
+    "freeze",
+    "cut",
+    "flap",
+    "refuse",
+    "outage",
+    "stall",
+    "lost_replies",
+    "full_store",
+    "deploy",
+)
+SERVERS = ("broker", "store")
+DURATIONS_S = (0.3, 1.2, 2.5, 4, 6, 6, 12, 25)
+"""The possible durations of a fault. They lie on both sides of the timeouts and leases, which are 1 to 10 seconds."""
+BYTES_PER_FAULT = 30_000
+"""The mean amount of request data between two faults that directly follow a request, per second of fault interval."""
+
+
+class Nemesis:
+    """The source of all faults in one run.
+
+    Some faults occur at random times. Others occur just after a process has sent a request, because a protocol is most
+    vulnerable between two of its messages.
+    """
+
+    def __init__(self, system: System) -> None:
+        self._system, self._plan, self._history = system, system.plan, system.history
+        self._rng = system.world.rng("faults")
+        self._full_periods = 0
+        self.count = 0
+
+    async def run(self) -> None:
+        """Inject faults for the planned time, and return when all of them are over."""
+        end = self._now + self._plan.seconds
+        self._system.network.on_request = self._after_request
+        async with asyncio.TaskGroup() as faults:
+            while self._plan.faults and (pause_s := self._rng.expovariate(1 / self._plan.fault_interval_s)):
+                if self._now + pause_s > end:
+                    break
+                await asyncio.sleep(pause_s)
+                fault = getattr(self, self._rng.choice(self._plan.faults))
+                faults.create_task(fault(self._rng.choice(DURATIONS_S)))
+            await asyncio.sleep(end - self._now)
+            self._system.network.on_request = lambda *_: None
+
+    async def kill(self, _: float) -> None:
+        """Kill a worker or the reaper."""
+        self._kill(self._role().process)
+
+    async def sigterm(self, _: float) -> None:
+        """Stop a worker or the reaper gracefully."""
+        await self._terminate(self._role())
+
+    async def freeze(self, seconds: float) -> None:
+        """Suspend a worker, the reaper or a server."""
+        if self._rng.random() < 0.8:
+            self._freeze(self._role().process, seconds)
+        else:
+            server = self._rng.choice(SERVERS)
+            self._disturb("freeze", self._links_to(server), seconds)
+            self._system.network.servers[server][0].freeze(seconds)
+        await asyncio.sleep(seconds)
+
+    async def cut(self, _: float) -> None:
+        """Reset the connections between a node and a server."""
+        self._disturb("cut", [link := self._link()], 0)
+        link.cut()
+
+    async def flap(self, seconds: float) -> None:
+        """Reset the workers' connections to one server repeatedly."""
+        links = self._links_to(self._rng.choice(SERVERS), self._system.workers)
+        for _ in range(round(seconds)):
+            self._disturb("cut", links, 0)
+            for link in links:
+                link.cut()
+            await asyncio.sleep(1.5)
+
+    async def refuse(self, seconds: float) -> None:
+        """Make a server unavailable to one node."""
+        await self._refuse([self._link()], seconds)
+
+    async def outage(self, seconds: float) -> None:
+        """Make a server unavailable to all nodes, as in a restart that keeps its data."""
+        await self._refuse(self._links_to(self._rng.choice(SERVERS)), seconds)
+
+    async def stall(self, seconds: float) -> None:
+        """Delay all data on a link. A request can then arrive after its sender has timed out."""
+        link, end = self._link(), self._now + seconds
+        self._disturb("stall", [link], seconds)
+        link.requests_held_until = max(link.requests_held_until, end)
+        link.replies_held_until = max(link.replies_held_until, end)
+        for each in [each for each in link.sockets if 0 < each.timeout_s < seconds]:
+            error = TimeoutError(errno.ETIMEDOUT, "Connection timed out")
+            asyncio.get_running_loop().call_later(each.timeout_s, each.close, error)
+        await asyncio.sleep(seconds)
+
+    async def lost_replies(self, seconds: float) -> None:
+        """Let a server execute a node's requests, but discard the replies."""
+        link, seconds = self._link(), min(seconds, 2.5)
+        self._disturb("discard replies on", [link], seconds)
+        link.replies_held_until = max(link.replies_held_until, self._now + seconds + 0.01)
+        await asyncio.sleep(seconds)
+        link.cut()
+
+    async def full_store(self, seconds: float) -> None:
+        """Make the store reject writes, as Redis does at its memory limit."""
+        self._disturb("fill", self._links_to("store"), seconds)
+        self._full_periods += 1
+        self._system.keyspace.full = True
+        await asyncio.sleep(seconds)
+        self._full_periods -= 1
+        self._system.keyspace.full = self._full_periods > 0
+
+    async def deploy(self, seconds: float) -> None:
+        """Deploy version 2 of the application: first the clients, and then one worker at a time."""
+        if self._system.version == 1:
+            self._log("deploy version 2")
+            self._system.version = 2
+            for node in self._system.workers:
+                await asyncio.sleep(seconds)
+                if (role := self._system.roles[node]).version == 1:
+                    await self._terminate(role)
+
+    def _after_request(self, sock: Socket, size: int) -> None:
+        # Large requests carry tasks, results and commits, whereas small ones are mostly polls and heartbeats.
+        if self._rng.random() * BYTES_PER_FAULT * self._plan.fault_interval_s >= size or not self._plan.faults:
+            return
+        fault, seconds = self._rng.choice(self._plan.faults), self._rng.choice((1.2, 6, 8))
+        process, link = sock.process, sock.link
+        if fault == "kill" and process.node in self._system.roles:
+            self._kill(process)
+        elif fault == "freeze" and process.node in self._system.roles:
+            self._freeze(process, seconds)
+        elif fault in ("cut", "lost_replies"):
+            self._disturb("discard the reply to a request on", [link], 0)
+            sock.close()
+        elif fault == "stall":
+            self._disturb("delay the next requests on", [link], seconds)
+            link.requests_held_until = max(link.requests_held_until, self._now + seconds)
+
+    def _kill(self, process: Process) -> None:
+        """Kill a process. If its machine crashes instead, its last requests to one server are lost."""
+        if process.is_alive:
+            server = self._rng.choice((*SERVERS, None))
+            self._log(f"kill {process}{f', and discard its requests to the {server}' if server else ''}")
+            if server:
+                self._system.network.link(process.node, server).cut()
+            process.kill()
+
+    async def _terminate(self, role: Role) -> None:
+        if role.process.is_alive:
+            self._log(f"send SIGTERM to {role.process}")
+            await role.terminate()
+
+    async def _refuse(self, links: list[Link], seconds: float) -> None:
+        self._disturb("refuse connections on", links, seconds)
+        for link in links:
+            link.refused_until = max(link.refused_until, self._now + seconds)
+            link.cut()
+        await asyncio.sleep(seconds)
+
+    def _freeze(self, process: Process, seconds: float) -> None:
+        self._log(f"freeze {process} for {seconds:g} s")
+        self._history.add_outage(process.node, "cpu", seconds)
+        process.freeze(seconds)
+
+    def _disturb(self, action: str, links: list[Link], seconds: float) -> None:
+        target = str(links[0]) if len(links) == 1 else f"*-{links[0].server}"
+        self._log(f"{action} {target}{f' for {seconds:g} s' if seconds else ''}")
+        for link in links:
+            self._history.add_outage(link.node, link.server, seconds)
+
+    def _log(self, text: str) -> None:
+        self.count += 1
+        self._history.add("fault", "", text)
+
+    def _role(self) -> Role:
+        return self._rng.choice(list(self._system.roles.values()))
+
+    def _link(self) -> Link:
+        return self._system.network.link(self._rng.choice(self._system.nodes), self._rng.choice(SERVERS))
+
+    def _links_to(self, server: str, nodes: Iterable[str] = ()) -> list[Link]:
+        return [self._system.network.link(node, server) for node in nodes or self._system.nodes]
+
+    @property
+    def _now(self) -> float:
+        return self._system.world.elapsed_s

@@ -1,0 +1,122 @@
+"""The guarantees that the simulation checks, and the invariants that span several operations.
+
+`workload` has the invariants of the individual operations.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from enum import StrEnum
+from itertools import pairwise
+
+from tests.simulation.app import AT_ONCE, RATE_PER_S, TICK_S
+from tests.simulation.history import History, Run
+from tests.simulation.plan import Plan
+
+RECOVERY_S = 8.0
+"""The time that a process may need to use a server again after an outage. It covers a timeout and a reconnect."""
+
+
+class Guarantee(StrEnum):
+    """The guarantees, as quoted from docs/semantics.md."""
+
+    FINISHES = "every confirmed task and flow finishes with the correct result"
+    FIRST_RESULT = "The first result recorded for a task is kept."
+    NO_RERUN = "Once a task's result is recorded, the task does not run again"
+    RUN_LIMIT = "A task runs at most as many times as its retry policy allows, plus once for each crash"
+    CRASH_LIMIT = "A task that crashes its worker four times fails permanently."
+    DEAD_LETTER = "every permanently failed task has a dead letter"
+    DELAY = "Delays, deadlines, retries and calls keep their timing even if machine clocks are wrong"
+    DEADLINE = "A task that has not started by its deadline never runs."
+    STEP = "Once a step's result is stored, the step does not run again"
+    AT_ONCE = "At most `at_once` attempts run concurrently, even if workers are killed."
+    RATE = "A `rate` limit applies to all workers combined."
+    CAPACITY = "With `--concurrency N`, a worker has capacity for exactly N tasks"
+    KEY = "Submissions with the same task name and idempotency key create only one task"
+    UNIQUE = 'With `unique="args"`, submissions with equal arguments create only one task'
+    FLOW_STEP = "The `into` task of a gather is submitted only once."
+    ERROR_HANDLER = "An error handler is submitted once for each failure of its part"
+    RESUME = "Resuming a failed flow runs its failed and cancelled steps, and does not repeat steps"
+    SCHEDULE = "Exactly one task is created for each scheduled time"
+    CANCEL_QUEUED = "Cancelling a queued task takes effect within 5 seconds, and no worker starts the task afterward."
+    CANCEL_RUNNING = "Cancelling a running task takes effect within 5 seconds."
+    DEPLOY = "the task waits for another worker without using up retries"
+    EVENT = "Each group handles every confirmed event at least once, even if connections are lost."
+    DUPLICATE_EVENT = "Within the deduplication window, a process drops duplicates of events that it has seen."
+    CALL = "A call returns a reply or raises an error within its timeout."
+    RECONNECTS = "Clients and servers reconnect automatically."
+    MESSAGE_ONCE = "A confirmed message takes effect once"
+    MESSAGE_ORDER = "Messages from one process or actor to one actor keep their order."
+    ATOMIC_TURN = "A turn's state, timers, messages, tasks, events and reply are committed together or not at all."
+    TIMER = "Timers survive the loss of all workers."
+    CANCELLED_TIMER = "A replaced or cancelled timer never runs, even if it was already due."
+    DRAINS = "On SIGTERM, a worker stops taking tasks, finishes as many as it can, and requeues the rest."
+    NO_INTERNAL_ERROR = "While the broker is unavailable, the components that depend on it pause until it recovers."
+
+
+def was_frozen(history: History, run: Run, before_s: float = 0.0) -> bool:
+    """Return whether a run's worker was frozen during the run, or within `before_s` seconds before it."""
+    return history.outages(run.process.node, ["cpu"], run.started - before_s, run.stopped) > 0
+
+
+def could_use(history: History, run: Run, server: str, at: float | None = None) -> bool:
+    """Return whether a run's worker could use a server at the given time, which defaults to the start of the run."""
+    at = run.started if at is None else at
+    return not history.outages(run.process.node, [server, "cpu"], at - RECOVERY_S, at)
+
+
+def check_history(history: History, plan: Plan, quiet_at: float) -> None:
+    """Check the invariants that span several operations. All work that was due before `quiet_at` has finished."""
+    _check_at_once(history)
+    _check_rate(history)
+    _check_capacity(history, plan.concurrency)
+    if "schedules" in plan.features:
+        _check_schedule(history, quiet_at)
+
+
+def _overlaps(runs: list[Run], limit: int) -> Iterator[list[Run]]:
+    """Yield each group of more than `limit` concurrent runs. The runs must be sorted by their start."""
+    active: list[Run] = []
+    for run in runs:
+        active = [*(each for each in active if each.stopped > run.started), run]
+        if len(active) > limit:
+            yield active
+
+
+def _check_at_once(history: History) -> None:
+    by_key = defaultdict(list)
+    for run in history.runs:
+        if run.name.startswith("limited") and not was_frozen(history, run, 1.0):  # A frozen worker's permit expires.
+            by_key[run.name].append(run)
+    for runs in by_key.values():
+        for group in _overlaps(runs, AT_ONCE):
+            history.require(False, Guarantee.AT_ONCE, group[-1].job, f"concurrent runs: {', '.join(map(str, group))}")
+
+
+def _check_rate(history: History) -> None:
+    # A permit that is delayed on its way to a worker can start its task together with the next one.
+    starts = [run for run in history.runs if run.name == "paced" and could_use(history, run, "store")]
+    for first, last in zip(starts, starts[RATE_PER_S + 1 :], strict=False):
+        detail = f"{RATE_PER_S + 2} tasks started within {last.started - first.started:.3f} s"
+        history.require(last.started - first.started >= 1, Guarantee.RATE, last.job, detail)
+
+
+def _check_capacity(history: History, concurrency: int) -> None:
+    by_worker = defaultdict(list)
+    for run in history.runs:
+        if run.task_id and run.name != "stepped":  # A task gives up its slot while a step waits for the store.
+            by_worker[run.process].append(run)
+    for worker, runs in by_worker.items():
+        for group in _overlaps(runs, concurrency):
+            history.require(False, Guarantee.CAPACITY, group[-1].job, f"{worker} ran {len(group)} tasks at once")
+
+
+def _check_schedule(history: History, quiet_at: float) -> None:
+    tasks = defaultdict(set)
+    for run in history.runs_of("schedule"):
+        tasks[run.notes["due_s"]].add(run.task_id)
+    for due, ids in tasks.items():
+        history.require(len(ids) == 1, Guarantee.SCHEDULE, "schedule", f"the run at {due} s has the tasks {ids}")
+    for due, following in pairwise([0, *sorted(due for due in tasks if due < quiet_at), quiet_at]):
+        history.require(following - due <= TICK_S, Guarantee.SCHEDULE, "schedule", f"no run at {due + TICK_S} s")

@@ -1,0 +1,183 @@
+"""One run: start the system, apply load and faults, wait until all work has finished, and check the invariants."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Coroutine
+from contextvars import Context
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+import anyio
+
+from fogactors.errors import FogError
+from fogactors.testing import DeadLetters
+from tests.simulation.faults import Nemesis
+from tests.simulation.history import Violation
+from tests.simulation.invariants import Guarantee, check_history
+from tests.simulation.plan import Plan
+from tests.simulation.system import CLIENTS, System
+from tests.simulation.workload import ACCOUNTS, FEATURES, ChangedTask, Client, FinalState, Operation, retry
+from tests.simulation.world import Process
+
+T = TypeVar("T")
+
+SETTLE_S = 600.0
+"""The time after the last fault in which all work must finish. A limited task may be in a 256-second delay queue."""
+WORK_QUEUES = ("work.", "due.", "retry.", "events.", "rpc.", "results.pending")
+
+
+@dataclass(frozen=True)
+class Report:
+    """The result of one run.
+
+    Attributes:
+        trace: The hash of all network traffic.
+        timeline: The whole timeline if it was requested. Otherwise, the part that concerns the first violation.
+    """
+
+    plan: Plan
+    trace: str
+    simulated_s: float
+    cpu_s: float
+    operations: int
+    faults: int
+    violations: list[Violation]
+    timeline: list[str]
+
+
+def simulate(plan: Plan, *, has_timeline: bool = False) -> Report:
+    """Run a plan. Call this only once in an OS process, because the simulated processes are never cleaned up."""
+    started, run = time.process_time(), _Run(plan)
+    history, world = run.history, run.system.world
+    logger = logging.getLogger("fogactors")
+    logger.handlers, logger.propagate = [history], False
+    logger.setLevel(logging.INFO)
+    main = run.system.spawn("simulation").start(run.main())
+    violations = history.violations
+    world.run_until(lambda: violations or main.done())
+    if not violations:
+        main.result()
+    return Report(
+        plan=plan,
+        trace=run.system.network.trace.hexdigest()[:16],
+        simulated_s=world.elapsed_s,
+        cpu_s=time.process_time() - started,
+        operations=len(run.operations),
+        faults=run.nemesis.count,
+        violations=violations,
+        timeline=history.timeline() if has_timeline else history.timeline(violations[0].job) if violations else [],
+    )
+
+
+class _Run:
+    def __init__(self, plan: Plan) -> None:
+        self.plan, self.system = plan, System(plan)
+        self.history, self.nemesis = self.system.history, Nemesis(self.system)
+        self.operations: dict[Operation, asyncio.Task[None]] = {}
+        self._clients: dict[Process, Client] = {}
+
+    async def main(self) -> None:
+        system, history = self.system, self.history
+        async with asyncio.TaskGroup() as background:
+            orchestrator = background.create_task(system.run())
+            await self._start()
+            loads = [_call(process, self._apply_load(client)) for process, client in self._clients.items()]
+            await asyncio.gather(self.nemesis.run(), *loads)
+            history.add("fault", "", "all faults are over")
+            await self._settle_and_verify()
+            orchestrator.cancel()
+        await asyncio.gather(*(role.terminate() for role in system.roles.values()))
+
+    async def _start(self) -> None:
+        """Wait until the workers have declared their queues and the schedule, and then connect the clients."""
+        with anyio.fail_after(SETTLE_S):
+            while not (self.system.roles and all(role.is_ready for role in self.system.roles.values())):  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+            for node in CLIENTS:
+                process = self.system.spawn(node)
+                settings = self.system.settings(process)
+                app = self.system.application(2, url=settings.bus.url, store=settings.store.url)
+                await _call(process, app.service.__aenter__())
+                self._clients[process] = Client(self.system, app)
+
+    async def _apply_load(self, client: Client) -> None:
+        node, loop = self.system.world.current.node, asyncio.get_running_loop()
+        rng, end = self.system.world.rng(node), loop.time() + self.plan.seconds
+        features = [FEATURES[name] for name in self.plan.features] + [(ChangedTask,)] * ("deploy" in self.plan.faults)
+        while loop.time() < end:
+            job = f"{node}/{len(self.operations)}"
+            operation = rng.choice(rng.choice(features))(client, job, self.system.world.rng(job))
+            self.operations[operation] = loop.create_task(self._perform(operation))
+            await asyncio.sleep(rng.expovariate(self.plan.rate / len(CLIENTS)))
+
+    async def _perform(self, operation: Operation) -> None:
+        operation.log(f"{type(operation).__name__} started")
+        try:
+            await operation.run()
+        except FogError as error:
+            operation.log(f"not confirmed: {error!r}")
+        except Exception as error:
+            self.system.report(error)
+
+    async def _settle_and_verify(self) -> None:
+        """Check liveness, and then the remaining invariants."""
+        history, quiet_at = self.history, self.system.world.elapsed_s
+        with anyio.move_on_after(SETTLE_S) as settling:
+            while self._unfinished() or self._backlog() or self._is_active(quiet_at):  # noqa: ASYNC110
+                await asyncio.sleep(0.5)
+            await self._verify()
+        if settling.cancelled_caught:
+            text = f"{SETTLE_S:g} s after the last fault"
+            for operation in self._unfinished():
+                operation.require(False, operation.liveness, f"it has not finished {text}")
+            history.require(history.violations, Guarantee.FINISHES, "", f"work remains {text}: {self._backlog()}")
+        else:
+            check_history(history, self.plan, quiet_at)
+
+    def _unfinished(self) -> list[Operation]:
+        return [operation for operation, task in self.operations.items() if not task.done()]
+
+    def _backlog(self) -> dict[str, int]:
+        """Count the messages that the broker holds, and the actors that have messages or timers."""
+        depths = self.system.broker.depths()
+        counts = {
+            name: depth.ready + depth.unsettled + depth.stalled
+            for name, depth in depths.items()
+            if name.startswith(WORK_QUEUES) or name == "dlq"
+        }
+        counts |= self.system.actor_backlog()
+        return {name: count for name, count in counts.items() if count}
+
+    def _is_active(self, quiet_at: float) -> bool:
+        """Return whether the schedule is still catching up, or a worker is restarting."""
+        runs = self.history.runs_of("schedule")
+        is_behind = "schedules" in self.plan.features and not (runs and runs[-1].notes["due_s"] > quiet_at)
+        return is_behind or not all(role.is_ready and role.process.is_alive for role in self.system.roles.values())
+
+    async def _verify(self) -> None:
+        state = FinalState(list(DeadLetters(self.system.broker)), {})
+
+        async def verify(client: Client) -> None:
+            for key in ACCOUNTS if "actors" in self.plan.features and not state.accounts else ():
+                read, ref = client.app.Account.read, client.app.Account.ref(key)
+                state.accounts[key] = await retry(lambda: ref.ask(read))  # noqa: B023 - it is awaited immediately
+            await asyncio.gather(*(each.verify(state) for each in self.operations if each.client is client))
+
+        for process, client in self._clients.items():
+            await _call(process, verify(client))
+        for each in state.dead_letters:
+            is_expected = each.reason == "worker_lost" and each.name == "tick"
+            detail = f"unexpected dead letter from {each.origin} ({each.reason}): {each.body[:300]!r}"
+            self.history.require(is_expected, Guarantee.FINISHES, "", detail)
+
+
+async def _call(process: Process, coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine in another simulated process, and return its result."""
+    caller, done = asyncio.get_running_loop(), asyncio.Event()
+    task = process.start(coroutine)
+    task.add_done_callback(lambda _: caller.schedule(caller.time(), done.set, context=Context()))
+    await done.wait()
+    return task.result()

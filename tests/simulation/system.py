@@ -1,0 +1,202 @@
+"""The system under test: the servers, and the processes that an orchestrator keeps running."""
+
+from __future__ import annotations
+
+import asyncio
+import traceback
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager, nullcontext
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import anyio
+
+from fogactors.bus.connect import sharing_connections
+from fogactors.bus.embedded import MemoryBroker
+from fogactors.bus.embedded.server.connection import ServerConnection
+from fogactors.config.settings import Settings, load
+from fogactors.config.topology import topology_of
+from fogactors.core import ActorExited, ChildStuck, Events, RestartFailed, SubscriberFailed
+from fogactors.errors import FogError, StoppedAtBoot, exit_code, leaves
+from fogactors.runtime.boot import EXIT_NO_BROKER, retry_start
+from fogactors.runtime.program import Program
+from fogactors.service.connection import hosting
+from fogactors.service.worker import serve
+from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.embedded.server import StoreServerProtocol
+from fogactors.tasks.event_log import Log
+from tests.simulation.app import build
+from tests.simulation.history import History
+from tests.simulation.invariants import Guarantee
+from tests.simulation.network import Network
+from tests.simulation.plan import Plan
+from tests.simulation.world import Process, World
+
+PASSWORD = "simulated"  # noqa: S105
+CLIENTS = ("client1", "client2")
+REAPER = "reaper"
+STOP_S = 60.0
+"""The time in which a process must exit after SIGTERM: the sum of the drain timeouts for tasks, events and actors."""
+
+
+class System:
+    """The servers and the nodes of one run.
+
+    Attributes:
+        version: The version of the application that a new worker runs.
+        roles: The current process on each node that runs a worker or the reaper.
+    """
+
+    broker: MemoryBroker
+    keyspace: Keyspace
+
+    def __init__(self, plan: Plan) -> None:
+        self.plan = plan
+        self.world = World(plan.seed)
+        self.history = History(self.world)
+        self.network = Network(self.world, plan.latency_s)
+        self.workers = tuple(f"worker{number}" for number in range(1, plan.workers + 1))
+        self.nodes = (*self.workers, REAPER, *CLIENTS)
+        self.version = 1
+        self.roles: dict[str, Role] = {}
+        self._rng = self.world.rng("system")
+        self._skews = {node: self._rng.uniform(-plan.skew_s, plan.skew_s) for node in self.nodes}
+
+    def spawn(self, node: str) -> Process:
+        """Start a process that has no tasks yet."""
+        process = Process(self.world, node, self._skews.get(node, 0.0))
+        process.set_exception_handler(lambda _, context: self.report(context.get("exception") or context["message"]))
+        self.network.attach(process)
+        return process
+
+    def settings(self, process: Process) -> Settings:
+        # Some caches are keyed by URL. With a separate user name, each simulated process gets separate entries.
+        login = f"{process.node}-{process.pid}:{PASSWORD}"
+        env = {
+            "FOGACTORS_BUS__URL": f"amqp://{login}@broker/%2F",
+            "FOGACTORS_STORE__URL": f"amqp://{login}@store",
+            "FOGACTORS_NODE__NAME": process.node,
+            "FOGACTORS_NODE__CPU": "2",
+            "FOGACTORS_NODE__MEMORY_MB": "8192",
+            "FOGACTORS_EXECUTOR__CONCURRENCY": str(self.plan.concurrency),
+            "FOGACTORS_PROBE__PORT": "0",
+        }
+        return load(None, env, default_ok=True)
+
+    def application(self, version: int, **urls: str) -> SimpleNamespace:
+        return build(self.history, self.plan.features, version, **urls)
+
+    def report(self, error: BaseException | str) -> None:
+        """Record an error that can only be caused by a bug in fogactors."""
+        text = error if isinstance(error, str) else "".join(traceback.format_exception(error)).rstrip()
+        self.history.require(False, Guarantee.NO_INTERNAL_ERROR, "", text)
+
+    def actor_backlog(self) -> dict[str, int]:
+        """Count the actors that have messages, and the timers."""
+        mailboxes, timers = self.keyspace.transact(
+            [[b"KEYS", b"fog:actor:box:*"], [b"ZCARD", b"fog:actor:timers:shop"]]
+        )
+        return {"mailboxes": len(mailboxes), "timers": timers}
+
+    async def run(self) -> None:
+        """Start the servers, and restart every worker and reaper that exits. Run until cancelled."""
+        for node, main in (("broker", self._run_broker), ("store", self._run_store)):
+            process = self.spawn(node)
+            process.start(main(process))
+        async with asyncio.TaskGroup() as tasks:
+            for node in (*self.workers, REAPER):
+                tasks.create_task(self._keep_running(node))
+
+    async def _keep_running(self, node: str) -> None:
+        while True:
+            role = self.roles[node] = Role(self, node)
+            await role.wait()
+            await asyncio.sleep(self._rng.uniform(0.1, 6))
+
+    async def _run_broker(self, process: Process) -> None:
+        async with MemoryBroker().running() as self.broker:
+            self.broker.declare(topology_of(self.settings(process)))
+            accept = partial(ServerConnection, self.broker, PASSWORD, set(), lambda: None)
+            self.network.servers["broker"] = process, accept
+            await anyio.sleep_forever()
+
+    async def _run_store(self, process: Process) -> None:
+        self.keyspace = Keyspace()
+        self.network.servers["store"] = (
+            process,
+            partial(StoreServerProtocol, self.keyspace, PASSWORD, set(), lambda: None),
+        )
+
+
+class Role:
+    """A process that runs `fogactors worker` or `fogactors run dlq-reaper`, without heartbeats and probes."""
+
+    def __init__(self, system: System, node: str) -> None:
+        self.process, self.version = system.spawn(node), system.version
+        self.is_ready = False
+        self._system = system
+        self._stop, self._exited = anyio.Event(), asyncio.Event()
+        observer = asyncio.get_running_loop()
+        self.process.on_exit.append(lambda: observer.schedule(observer.time(), self._exited.set, context=None))
+        self.process.start(self._main())
+
+    async def wait(self) -> None:
+        """Wait until the process has exited."""
+        await self._exited.wait()
+
+    async def terminate(self) -> None:
+        """Send SIGTERM, and wait until the process has exited."""
+        process, history = self.process, self._system.history
+        sent = process.time()
+        process.schedule(sent, self._stop.set, context=None)
+        while process.is_alive and (rest_s := max(sent, process.frozen_until) + STOP_S - process.time()) > 0:
+            with anyio.move_on_after(rest_s):
+                await self.wait()
+        history.require(not process.is_alive, Guarantee.DRAINS, "", f"{process} ignored SIGTERM for {STOP_S:g} s")
+        process.kill()
+
+    async def _main(self) -> None:
+        history = self._system.history
+        history.add("fault", "", f"started version {self.version}")
+        try:
+            await self._serve()
+        except BaseException as error:
+            if (
+                not any(isinstance(each, StoppedAtBoot) for each in leaves(error))
+                and exit_code(error) != EXIT_NO_BROKER
+            ):
+                self._system.report(error)
+        if self.process.is_alive:
+            history.add("fault", "", "exited")
+            self.process.kill()
+
+    async def _serve(self) -> None:
+        system, node = self._system, self.process.node
+        settings, events = system.settings(self.process), Events()
+        service = None if node == REAPER else system.application(self.version).service
+        Log().attach(events)
+        events.subscribe(self._check, lambda kind: kind in (ActorExited, RestartFailed, ChildStuck, SubscriberFailed))
+
+        @asynccontextmanager
+        async def start() -> AsyncGenerator[None]:
+            roles, options = ("dlq-reaper",), {}
+            if service:
+                roles, needs = ("tier-executor",), ("heartbeat", "task-worker")
+                options = {"registry": service.registry, "service": service.name, "needs": needs}
+            async with (
+                Program.start(settings, roles, events=events, stop=self._stop, **options) as program,
+                serve(service, program, settings.store.url) if service else nullcontext(),
+            ):
+                yield
+
+        with sharing_connections(settings.bus.url, node, settings.timings):
+            async with hosting(settings, [service], None), retry_start(start, settings.bus.boot_wait_s):
+                self.is_ready = True
+                await self._stop.wait()
+
+    def _check(self, event: Any) -> None:
+        """Report the failure of an actor, unless an outage explains it."""
+        error = event.exit.error if isinstance(event, ActorExited) else getattr(event, "error", str(event))
+        if isinstance(error, str) or (error and not all(isinstance(each, FogError) for each in leaves(error))):
+            self._system.report(error)

@@ -1,0 +1,576 @@
+"""The operations of the clients. Each one uses a feature through the public API, and checks its guarantees.
+
+To add a feature, define its tasks in `app`, write an `Operation`, and list it in `FEATURES`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import pairwise
+from random import Random
+from types import SimpleNamespace
+from typing import Any, TypeVar
+
+from msgspec import json
+
+from fogactors import Handle, chain, gather
+from fogactors.errors import FlowNotResumable, FogError
+from fogactors.messages import DeadLetter, TaskResult
+from tests.simulation.app import ATTEMPTS, TIMER_S
+from tests.simulation.history import Run
+from tests.simulation.invariants import RECOVERY_S, Guarantee, could_use
+from tests.simulation.system import System
+
+T = TypeVar("T")
+
+ACCOUNTS = ("a", "b", "c", "d")
+CANCEL_S = 5.0
+CALL_S = 5.0
+EARLY_S = 1.1
+"""The time by which a delayed task may start early: one second, plus the error in the estimate of the store's clock."""
+CRASHES = 4
+"""The number of crashes after which a task or an actor's message fails permanently."""
+
+
+@dataclass
+class Client:
+    """A client process.
+
+    Attributes:
+        sent: The account and the job of each tell, in the order in which the client sent them.
+    """
+
+    system: System
+    app: SimpleNamespace
+    sent: list[tuple[str, str]] = field(default_factory=list)
+
+
+@dataclass
+class FinalState:
+    """The state of the system after all work has finished.
+
+    Attributes:
+        dead_letters: The dead letters that no operation has accounted for yet.
+        accounts: The entries and the credits of each actor in `ACCOUNTS`.
+    """
+
+    dead_letters: list[DeadLetter]
+    accounts: dict[str, tuple[list[str], list[str]]]
+
+    def take_dead_letters(self, job: str) -> list[DeadLetter]:
+        found = [each for each in self.dead_letters if f'"{job}"'.encode() in each.body]
+        self.dead_letters = [each for each in self.dead_letters if each not in found]
+        return found
+
+
+async def retry(request: Callable[[], Awaitable[T]]) -> T:
+    """Repeat a request until it succeeds. The run's deadline limits the wait."""
+    while True:
+        with suppress(FogError):
+            return await request()
+        await asyncio.sleep(1)
+
+
+class Operation:
+    """One use of a feature.
+
+    Attributes:
+        job: The name of the operation, which its messages carry.
+        liveness: The guarantee that is violated if the operation never finishes.
+    """
+
+    liveness = Guarantee.FINISHES
+
+    def __init__(self, client: Client, job: str, rng: Random) -> None:
+        self.client, self.app, self.job, self.rng = client, client.app, job, rng
+        self.system, self.history = client.system, client.system.history
+        self.started = self.now
+        self.seconds = rng.choice((0, 0, 0.03, 0.03, 0.4, 2))
+        """The duration of the application's code."""
+
+    async def run(self) -> None:
+        """Perform the operation during the faults. A `FogError` means that the system did not confirm it."""
+        raise NotImplementedError
+
+    async def verify(self, state: FinalState) -> None:
+        """Check the guarantees after all work has finished."""
+
+    @property
+    def now(self) -> float:
+        return self.system.world.elapsed_s
+
+    def runs(self, name: str = "") -> list[Run]:
+        return self.history.runs_of(self.job, name)
+
+    def log(self, text: str) -> None:
+        self.history.add("work", self.job, text)
+
+    def require(self, condition: object, guarantee: Guarantee, detail: str) -> bool:
+        return self.history.require(condition, guarantee, self.job, detail)
+
+    def may_have_crashed(self) -> bool:
+        """Return whether this job may have reached the crash limit. One crash can occur just before the code starts."""
+        return max(Counter(run.name for run in self.runs()).values(), default=0) >= CRASHES - 1
+
+
+# -- tasks
+
+
+class PlainTask(Operation):
+    """A task that must succeed. This is also the base class of every operation that has a handle."""
+
+    attempts = 1
+    handle: Handle[Any] | None = None
+    result: TaskResult | None = None
+
+    async def run(self) -> None:
+        await self.confirm(self.submit())
+        await self.wait()
+
+    def submit(self) -> Awaitable[Handle[Any]]:
+        priority = self.rng.choice(("high", "normal", "normal", "low"))
+        return self.app.plain.options(priority=priority).submit(self.job, self.seconds)
+
+    async def confirm(self, submission: Awaitable[Handle[Any]]) -> None:
+        self.handle = await submission
+        self.confirmed = self.now
+        self.history.ids[self.job].add(self.handle.id)
+        self.log(f"confirmed as {self.handle.id}")
+
+    async def wait(self) -> None:
+        self.result = await retry(lambda: self.handle.outcome(timeout=30))
+        self.finished = self.now
+        self.log(f"the outcome is {self.outcome}")
+
+    @property
+    def outcome(self) -> str:
+        return _describe(self.result)
+
+    @property
+    def value(self) -> Any:
+        return json.decode(self.result.value) if self.result.state == "succeeded" else None
+
+    async def verify(self, state: FinalState) -> None:
+        dead_letters = state.take_dead_letters(self.job)
+        if self.result is None:
+            return
+        again = _describe(await retry(lambda: self.handle.outcome(timeout=5)))
+        self.require(again == self.outcome, Guarantee.FIRST_RESULT, f"the outcome changed to {again}")
+        if self.result.state in ("failed", "worker_lost"):
+            self.require(dead_letters, Guarantee.DEAD_LETTER, "there is no dead letter")
+        if "WorkerLost" in self.outcome:
+            self.require(self.may_have_crashed(), Guarantee.CRASH_LIMIT, f"it failed after {len(self.runs())} runs")
+        else:
+            self.check_outcome()
+        self.check_runs()
+
+    def check_outcome(self) -> None:
+        numbers = [run.number for run in self.runs() if run.returned]
+        self.require(self.value in numbers, Guarantee.FINISHES, f"{self.outcome}, but the runs returned {numbers}")
+
+    def check_runs(self) -> None:
+        runs = [run for run in self.runs() if run.task_id == self.handle.id]
+        for run in runs:
+            self.require(run.attempt <= self.attempts, Guarantee.RUN_LIMIT, f"{run} is attempt {run.attempt}")
+            if self.result.state == "succeeded" and run.started > self.finished + 1:
+                self.require(not could_use(self.history, run, "store"), Guarantee.NO_RERUN, f"{run} started later")
+        for earlier, later in pairwise(runs):
+            if later.attempt <= earlier.attempt:
+                self.require(self.may_repeat(later), Guarantee.RUN_LIMIT, f"{later} repeats an attempt without a fault")
+
+    def may_repeat(self, run: Run) -> bool:
+        """Return whether a fault affected the client, or one of the workers that ran this job earlier."""
+        processes = {each.process for each in self.runs() if each.started <= run.started}
+        nodes = {self.job.partition("/")[0], *(each.node for each in processes)}
+        since, resources = self.started - RECOVERY_S, ("broker", "store", "cpu")
+        has_exited = any(each.exited_at < run.started + RECOVERY_S for each in processes)
+        return has_exited or any(self.history.outages(node, resources, since, run.started) for node in nodes)
+
+
+def _describe(result: TaskResult) -> str:
+    detail = result.error.type if result.error else bytes(result.value or b"").decode()
+    return f"{result.state} {detail}".rstrip()
+
+
+class DelayedTask(PlainTask):
+    def submit(self) -> Awaitable[Handle[Any]]:
+        self.delay_s = self.rng.choice((2, 3, 10))
+        return self.app.plain.options(delay_s=self.delay_s).submit(self.job, self.seconds)
+
+    def check_runs(self) -> None:
+        super().check_runs()
+        for run in self.runs():
+            waited_s = run.started - self.started
+            self.require(waited_s > self.delay_s - EARLY_S, Guarantee.DELAY, f"it started after {waited_s:.3f} s")
+
+
+class TaskWithDeadline(PlainTask):
+    def submit(self) -> Awaitable[Handle[Any]]:
+        self.deadline_s = self.rng.choice((1, 4))
+        return self.app.plain.options(deadline_s=self.deadline_s).submit(self.job, self.seconds)
+
+    def check_outcome(self) -> None:
+        if self.result.state == "expired":
+            waited_s = self.finished - self.started
+            self.require(waited_s > self.deadline_s - 0.1, Guarantee.DELAY, f"it expired after {waited_s:.3f} s")
+        else:
+            super().check_outcome()
+        for run in self.runs()[:1]:
+            is_late = run.started > self.confirmed + self.deadline_s + 0.5 and could_use(self.history, run, "store")
+            self.require(not is_late, Guarantee.DEADLINE, f"{run} started after the deadline of {self.deadline_s} s")
+
+
+class RetriedTask(PlainTask):
+    attempts = ATTEMPTS
+
+    def submit(self) -> Awaitable[Handle[Any]]:
+        self.failures = self.rng.randint(1, ATTEMPTS)
+        return self.app.flaky.submit(self.job, self.seconds, self.failures)
+
+    def check_outcome(self) -> None:
+        if self.failures < ATTEMPTS:
+            super().check_outcome()
+        else:
+            is_right = self.outcome == "failed PlannedFailure" and self.result.attempts == ATTEMPTS
+            self.require(is_right, Guarantee.FINISHES, f"{self.outcome} after {self.result.attempts} attempts")
+
+
+class TaskWithStep(PlainTask):
+    attempts = ATTEMPTS
+
+    def submit(self) -> Awaitable[Handle[Any]]:
+        return self.app.stepped.submit(self.job, self.seconds)
+
+    def check_runs(self) -> None:
+        super().check_runs()
+        # The steps of a finished task expire, so only earlier runs can rely on them.
+        stored = [run.notes for run in self.runs("stepped") if run.notes and run.started < self.finished]
+        values, stored_at = {each["drawn"] for each in stored}, min((each["drawn_at"] for each in stored), default=0)
+        self.require(len(values) <= 1, Guarantee.STEP, f"the step has the values {sorted(values)}")
+        for run in self.runs("draw"):
+            is_repeated = stored_at + 1 < run.started < self.finished and could_use(self.history, run, "store")
+            self.require(not (stored and is_repeated), Guarantee.STEP, f"{run} started after the step was stored")
+
+
+class LimitedTask(PlainTask):
+    def submit(self) -> Awaitable[Handle[Any]]:
+        return self.app.limited.submit(self.job, self.rng.choice((0.2, 0.5, 1.5)), self.rng.randrange(2))
+
+
+class PacedTask(PlainTask):
+    def submit(self) -> Awaitable[Handle[Any]]:
+        return self.app.paced.submit(self.job)
+
+
+class KeyedTask(PlainTask):
+    """Two submissions with one idempotency key. Each is repeated until it is confirmed."""
+
+    guarantee = Guarantee.KEY
+
+    async def run(self) -> None:
+        await self.confirm(retry(self.submit))
+        await asyncio.sleep(self.rng.choice((0, 1, 8)))
+        second = await retry(self.submit)
+        await self.wait()
+        if self.result.state == "succeeded":  # A unique task that fails releases its key.
+            self.require(second.id == self.handle.id, self.guarantee, f"the second submission created {second.id}")
+
+    def submit(self) -> Awaitable[Handle[Any]]:
+        return self.app.plain.options(idempotency_key=self.job).submit(self.job, self.seconds)
+
+    def check_outcome(self) -> None:
+        super().check_outcome()
+        ids = {run.task_id for run in self.runs()}
+        self.require(len(ids) <= 1, self.guarantee, f"the tasks {sorted(ids)} ran")
+
+
+class UniqueTask(KeyedTask):
+    guarantee = Guarantee.UNIQUE
+
+    def submit(self) -> Awaitable[Handle[Any]]:
+        return self.app.unique.submit(self.job)
+
+
+class ChangedTask(PlainTask):
+    """A task that only version 2 of the application accepts, once the deploy has started."""
+
+    def submit(self) -> Awaitable[Handle[Any]]:
+        self.is_new = self.system.version == 2
+        return self.app.changed.submit(self.job, **({"is_new": True} if self.is_new else {}))
+
+    def check_outcome(self) -> None:
+        if self.require(self.result.state == "succeeded", Guarantee.DEPLOY, self.outcome):
+            super().check_outcome()
+        self.require(not (self.is_new and self.runs("changed in version 1")), Guarantee.DEPLOY, "an old worker ran it")
+
+
+# -- flows
+
+
+class Flow(PlainTask):
+    """A chain that contains a gather. Each step appends its name to the result."""
+
+    expected = "(a bc d)e"
+
+    def submit(self) -> Awaitable[Handle[Any]]:
+        members = [self.first("a"), chain(self.first("b"), self.then("c")), self.first("d")]
+        return chain(gather(members, into=self.app.join.partial(job=self.job)), self.then("e")).submit()
+
+    def first(self, step: str) -> Any:
+        return self.app.append.call("", self.job, step, self.seconds / 4)
+
+    def then(self, step: str) -> Any:
+        return self.app.append.partial(job=self.job, step=step)
+
+    def check_outcome(self) -> None:
+        self.require(self.value == self.expected, Guarantee.FINISHES, f"{self.outcome}, not {self.expected}")
+
+    def check_runs(self) -> None:
+        for name in sorted({run.name for run in self.runs()} - {"alert"}):
+            ids = {run.task_id for run in self.runs(name)}
+            self.require(len(ids) == 1, Guarantee.FLOW_STEP, f"step {name} has the tasks {sorted(ids)}")
+
+
+class ResumedFlow(Flow):
+    """A flow with an error handler, whose second step fails for a few seconds."""
+
+    expected = "ab"
+    failed_at: float | None = None
+
+    async def run(self) -> None:
+        until, app = self.now + 4, self.app
+        steps = chain(self.first("a"), app.broken.partial(job=self.job, until=until), self.then("b"))
+        await self.confirm(steps.on_error(app.alert.partial(job=self.job)).submit())
+        await self.wait()
+        if self.outcome == "failed PlannedFailure":
+            self.failed_at, self.result = self.now, None
+            await asyncio.sleep(until - self.now + 0.1)
+            await retry(self.resume)
+            await self.wait()
+
+    async def resume(self) -> None:
+        try:
+            self.log(f"resumed: {await self.handle.resume()}")
+        except FlowNotResumable as error:
+            self.require(False, Guarantee.RESUME, str(error))
+
+    def check_runs(self) -> None:
+        super().check_runs()
+        if self.failed_at is not None and self.result.state == "succeeded":
+            handlers = {run.task_id for run in self.runs("alert")}
+            self.require(len(handlers) == 1, Guarantee.ERROR_HANDLER, f"the handlers were {sorted(handlers)}")
+            for run in self.runs("a"):
+                is_repeated = run.started > self.failed_at + 1 and could_use(self.history, run, "store")
+                self.require(not is_repeated, Guarantee.RESUME, f"{run} started after the flow had failed")
+
+
+# -- cancellation
+
+
+class CancelledTask(PlainTask):
+    """A task that is cancelled while it is delayed, queued or running."""
+
+    cancelled_at: float | None = None
+
+    async def run(self) -> None:
+        await self.confirm(self.submit())
+        await asyncio.sleep(self.rng.choice((0, 0.5, 2)))
+        if (await retry(self.handle.cancel)).state == "cancelled":
+            self.cancelled_at = self.now
+            self.log("the cancellation is confirmed")
+        await self.wait()
+
+    def submit(self) -> Awaitable[Handle[Any]]:
+        delay_s, seconds = self.rng.choice(((None, self.seconds), (None, 9), (10, 0), (16, 0)))
+        return self.app.plain.options(delay_s=delay_s).submit(self.job, seconds)
+
+    def check_outcome(self) -> None:
+        if self.cancelled_at is None:
+            return super().check_outcome()
+        self.require(self.result.state == "cancelled", Guarantee.FIRST_RESULT, f"{self.outcome} after a cancellation")
+        limit = self.cancelled_at + CANCEL_S
+        for run in self.runs():
+            if run.started > limit:
+                self.require(self.may_miss(run, run.started), Guarantee.CANCEL_QUEUED, f"{run} started")
+            elif run.stopped > limit:
+                self.require(self.may_miss(run, limit), Guarantee.CANCEL_RUNNING, f"{run} ran until {run.stopped:.3f}")
+        return None
+
+    def may_miss(self, run: Run, at: float) -> bool:
+        """Return whether a worker may have missed the cancellation, because it could reach neither server."""
+        return not could_use(self.history, run, "broker", at) and not could_use(self.history, run, "store", at)
+
+
+class CancelledFlow(CancelledTask, Flow):
+    expected = "abc"
+
+    def submit(self) -> Awaitable[Handle[Any]]:
+        slow = self.app.append.partial(job=self.job, step="b", seconds=self.rng.choice((0.5, 9)))
+        return chain(self.first("a"), slow, self.then("c")).submit()
+
+
+# -- events and calls
+
+
+class PublishedEvent(Operation):
+    """An event for two groups. One of the handlers fails on its first attempt."""
+
+    is_confirmed = False
+
+    async def run(self) -> None:
+        seconds = self.seconds if self.system.version == 1 else str(self.seconds)
+        await self.app.service.publish("shop.order.paid", (self.job, seconds))
+        self.is_confirmed = True
+        self.log("confirmed")
+
+    async def verify(self, state: FinalState) -> None:
+        lost = {each.origin.split(".")[1] for each in state.take_dead_letters(self.job)}
+        for group in ("mail", "audit"):
+            handled = [run for run in self.runs(group) if run.returned]
+            if self.is_confirmed and not handled:
+                crashes = sum(run.stopped == run.process.exited_at for run in self.runs(group))
+                detail = f"group {group} has {'dead-lettered' if group in lost else 'lost'} it after {crashes} crashes"
+                self.require(group in lost and crashes >= CRASHES, Guarantee.EVENT, detail)
+            for process, count in Counter(run.process for run in handled).items():
+                self.require(count == 1, Guarantee.DUPLICATE_EVENT, f"{process} handled it {count} times for {group}")
+
+
+class Call(Operation):
+    """A remote call, which is repeated until it succeeds."""
+
+    liveness = Guarantee.RECONNECTS
+
+    async def run(self) -> None:
+        reply = await retry(self.call)
+        self.require(reply == self.job, Guarantee.CALL, f"the reply was {reply!r}")
+
+    async def call(self) -> str:
+        started = self.now
+        try:
+            return await self.app.echo.options(timeout=CALL_S).call(self.job, self.seconds)
+        except FogError as error:
+            self.log(f"failed: {error!r}")
+            raise
+        finally:
+            self.require(self.now - started < CALL_S + 0.1, Guarantee.CALL, f"it took {self.now - started:.3f} s")
+
+
+# -- actors
+
+
+class Tell(Operation):
+    """A message that adds an entry to an account. This is also the base class of the other messages to accounts."""
+
+    liveness = Guarantee.MESSAGE_ONCE
+    is_confirmed = False
+
+    async def run(self) -> None:
+        self.account, self.seconds = self.rng.choice(ACCOUNTS), self.seconds / 4
+        await self.send(self.app.Account.ref(self.account))
+        self.is_confirmed = True
+        self.log(f"confirmed for account {self.account}")
+
+    async def send(self, ref: Any) -> None:
+        self.client.sent.append((self.account, self.job))
+        if self.system.version == 2 and self.rng.random() < 0.3:
+            await ref.tell(self.app.Account.changed, self.job, is_new=True)
+        else:
+            await ref.tell(self.app.Account.add, self.job, self.seconds)
+
+    async def verify(self, state: FinalState) -> None:
+        self.entries, _ = state.accounts[self.account]
+        self.count = self.entries.count(self.job)
+        self.has_crashed = any(each.reason == "worker_lost" for each in state.take_dead_letters(self.job))
+        if self.has_crashed:
+            self.require(self.may_have_crashed(), Guarantee.MESSAGE_ONCE, f"it failed after {len(self.runs())} runs")
+        elif self.count > 1 or (self.is_confirmed and not self.count):
+            self.require(False, Guarantee.MESSAGE_ONCE, f"it took effect {self.count} times")
+        if self.count and self.is_confirmed and (self.account, self.job) in self.client.sent:
+            later = self.client.sent[self.client.sent.index((self.account, self.job)) + 1 :]
+            ahead = [job for job in self.entries[: self.entries.index(self.job)] if (self.account, job) in later]
+            self.require(not ahead, Guarantee.MESSAGE_ORDER, f"it was overtaken by {ahead}")
+
+
+class Payment(Tell):
+    """A turn that changes its state, sends a message to another actor, and submits a task."""
+
+    async def send(self, ref: Any) -> None:
+        self.payee = self.rng.choice(ACCOUNTS)
+        self.client.sent.append((self.account, self.job))
+        await ref.tell(self.app.Account.pay, self.job, self.seconds, self.payee)
+
+    async def verify(self, state: FinalState) -> None:
+        await super().verify(state)
+        credits_, tasks = state.accounts[self.payee][1].count(self.job), {run.task_id for run in self.runs("plain")}
+        detail = f"it has {self.count} entries, {credits_} credits and {len(tasks)} tasks"
+        self.require(self.count == credits_ == len(tasks) or self.has_crashed, Guarantee.ATOMIC_TURN, detail)
+
+
+class Ask(Tell):
+    """An ask with an idempotency key, which is repeated until it is answered."""
+
+    position = 0
+
+    async def send(self, ref: Any) -> None:
+        async def ask() -> None:
+            try:
+                self.position = await keyed.ask(self.app.Account.add, self.job, self.seconds)
+            except FogError as error:
+                if "WorkerLost" not in str(error):
+                    raise
+
+        keyed = ref.options(timeout=CALL_S, idempotency_key=self.job)
+        await retry(ask)
+
+    async def verify(self, state: FinalState) -> None:
+        await super().verify(state)
+        if self.position:
+            found = self.entries[self.position - 1 : self.position]
+            self.require(found == [self.job], Guarantee.ATOMIC_TURN, f"the reply was {self.position}, which is {found}")
+
+
+class Timer(Operation):
+    """A timer of a new actor. Some timers are cancelled just when they are due."""
+
+    liveness = Guarantee.TIMER
+    is_set = False
+
+    async def run(self) -> None:
+        self.ref = self.app.Account.ref(self.job)
+        await self.ref.tell(self.app.Account.set_timer, self.job, TIMER_S)
+        self.is_set = True
+        self.log("confirmed")
+        if self.rng.random() < 0.5:
+            await asyncio.sleep(TIMER_S - self.rng.choice((0, 0.01, 1)))
+            await self.ref.tell(self.app.Account.clear_timer, self.job)
+
+    async def verify(self, state: FinalState) -> None:
+        entries, _ = await retry(lambda: self.ref.ask(self.app.Account.read))
+        if state.take_dead_letters(self.job):
+            self.require(self.may_have_crashed(), Guarantee.TIMER, f"it failed after {len(self.runs())} runs")
+        elif self.is_set:
+            self.require(entries[:1] != ["cleared"] or len(entries) == 1, Guarantee.CANCELLED_TIMER, str(entries))
+            self.require(entries and entries.count("rang") <= 1, Guarantee.TIMER, f"the actor has {entries}")
+        for run in self.runs("ring"):
+            self.require(run.started > self.started + TIMER_S, Guarantee.TIMER, f"{run} started early")
+
+
+FEATURES: dict[str, tuple[type[Operation], ...]] = {
+    "tasks": (PlainTask, PlainTask, DelayedTask, TaskWithDeadline),
+    "retries": (RetriedTask,),
+    "steps": (TaskWithStep,),
+    "flows": (Flow, ResumedFlow),
+    "limits": (LimitedTask, LimitedTask, PacedTask),
+    "keys": (KeyedTask, UniqueTask),
+    "schedules": (PlainTask,),  # The workers submit the scheduled runs, which compete with these tasks.
+    "cancellation": (CancelledTask, CancelledTask, CancelledFlow),
+    "events": (PublishedEvent,),
+    "calls": (Call,),
+    "actors": (Tell, Tell, Payment, Ask),
+    "timers": (Timer,),
+}
+"""The operations of each feature. An operation that is listed twice is chosen twice as often."""
