@@ -16,7 +16,15 @@ from fogactors.actors.sender import Sender
 from fogactors.bus.base import CONNECT_TIMEOUT_S
 from fogactors.config.settings import Settings, load, with_urls
 from fogactors.core import Events
-from fogactors.errors import BusError, ConfigError, StoreError, StoreUnavailable, TopologyMismatch
+from fogactors.errors import (
+    BusError,
+    BusUnavailable,
+    CallTimeout,
+    ConfigError,
+    StoreError,
+    StoreUnavailable,
+    TopologyMismatch,
+)
 from fogactors.messaging.events import EventBus
 from fogactors.messaging.rpc_client import RPCClient
 from fogactors.messaging.session import Connected, Session
@@ -80,9 +88,17 @@ class Link:
 
     async def call(self, function: str, request: Any, timeout: float, returns: Any) -> Any:
         """Call a remote function. See `RPCClient.call`."""
-        if self.site_store is not None:
-            await ask_relay(self.site_store, RelayCalls(function))
-        return await (await self._client(RPCClient)).call(function, request, timeout=timeout, returns=returns)
+        client: RPCClient | None = self._clients.get(RPCClient) if self.site_store is None else None
+        if client is not None:
+            return await client.call(function, request, timeout=timeout, returns=returns)
+        with anyio.move_on_after(timeout):  # Opening the client counts toward the timeout.
+            if self.site_store is not None:
+                await ask_relay(self.site_store, RelayCalls(function))
+            client = await self._client(RPCClient)
+            return await client.call(function, request, timeout=timeout, returns=returns)
+        if client is None:
+            raise BusUnavailable(f"call to {function}: the request could not be sent within {timeout:g} s")
+        raise CallTimeout(f"call to {function}: no reply within {timeout:g} s; the handler may have run")
 
     async def send_to_actor(self, message: ActorMessage) -> ActorReply | None:
         """Send a message to a durable actor. See `Sender.send`."""

@@ -12,6 +12,7 @@ import pytest
 
 from fogactors import Event, Service, use
 from fogactors.errors import (
+    BusUnavailable,
     ConfigError,
     NoSuchService,
     PartiallySubmitted,
@@ -107,6 +108,24 @@ async def test_invalid_call_arguments_are_rejected_before_sending():
     async with shop:
         with raises(WireError, "shop.estimate", "grams", "Expected `float`, got `str`"):
             await estimate.call("many")  # pyright: ignore[reportArgumentType]
+
+
+@pytest.mark.virtual_time
+async def test_first_call_times_out_while_the_broker_is_unavailable():
+    calls = Service("calls")
+
+    @calls.rpc
+    async def ping() -> None: ...
+
+    async with calls.testing() as fog:
+        fog.broker.faults.down()
+        started = anyio.current_time()
+        with pytest.raises(BusUnavailable):
+            await ping.options(timeout=2).call()
+        assert anyio.current_time() - started == pytest.approx(2)
+        fog.broker.faults.up()
+        await anyio.sleep(10)
+        assert await ping.call() is None
 
 
 async def test_call_without_a_worker_raises_no_such_service_error():
