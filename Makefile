@@ -108,7 +108,7 @@ ifeq ($(strip $(ARGS)),)
 		$(PY) -m pytest tests/swarm -m "swarm and not slow"
 endif
 
-simulate: $(RUNTIME) ## Simulate the whole system under faults, e.g. make simulate ARGS="--seeds 1000"
+simulate: $(DEV) ## Simulate the whole system under faults, e.g. make simulate ARGS="--seeds 1000"
 	@$(PY) -m tests.simulation $(ARGS)
 
 test-python: $(DEV) ## Run the tests that need no services on another Python, e.g. make test-python VERSION=3.12

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 import fogactors
-from tests.support.cache import ROOT
 
+ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "fogactors"
 
 

@@ -71,20 +71,20 @@ class Nemesis:
             self._freeze(self._role().process, seconds)
         else:
             server = self._rng.choice(SERVERS)
-            self._disturb("freeze", self._links_to(server), seconds)
+            self._disturb("freeze the {server}", self._links_to(server), seconds)
             self._system.network.servers[server][0].freeze(seconds)
         await asyncio.sleep(seconds)
 
     async def cut(self, _: float) -> None:
         """Reset the connections between a node and a server."""
-        self._disturb("cut", [link := self._link()], 0)
+        self._disturb("cut {links}", [link := self._link()], 0)
         link.cut()
 
     async def flap(self, seconds: float) -> None:
         """Reset the workers' connections to one server repeatedly."""
         links = self._links_to(self._rng.choice(SERVERS), self._system.workers)
         for _ in range(round(seconds)):
-            self._disturb("cut", links, 0)
+            self._disturb("cut {links}", links, 0)
             for link in links:
                 link.cut()
             await asyncio.sleep(1.5)
@@ -100,7 +100,7 @@ class Nemesis:
     async def stall(self, seconds: float) -> None:
         """Delay all data on a link. A request can then arrive after its sender has timed out."""
         link, end = self._link(), self._now + seconds
-        self._disturb("stall", [link], seconds)
+        self._disturb("stall {links}", [link], seconds)
         link.requests_held_until = max(link.requests_held_until, end)
         link.replies_held_until = max(link.replies_held_until, end)
         for each in [each for each in link.sockets if 0 < each.timeout_s < seconds]:
@@ -111,14 +111,14 @@ class Nemesis:
     async def lost_replies(self, seconds: float) -> None:
         """Let a server execute a node's requests, but discard the replies."""
         link, seconds = self._link(), min(seconds, 2.5)
-        self._disturb("discard replies on", [link], seconds)
+        self._disturb("discard replies on {links}", [link], seconds)
         link.replies_held_until = max(link.replies_held_until, self._now + seconds + 0.01)
         await asyncio.sleep(seconds)
         link.cut()
 
     async def full_store(self, seconds: float) -> None:
         """Make the store reject writes, as Redis does at its memory limit."""
-        self._disturb("fill", self._links_to("store"), seconds)
+        self._disturb("fill the store", self._links_to("store"), seconds)
         self._full_periods += 1
         self._system.keyspace.full = True
         await asyncio.sleep(seconds)
@@ -146,10 +146,10 @@ class Nemesis:
         elif fault == "freeze" and process.node in self._system.roles:
             self._freeze(process, seconds)
         elif fault in ("cut", "lost_replies"):
-            self._disturb("discard the reply to a request on", [link], 0)
+            self._disturb("discard the reply to a request on {links}", [link], 0)
             sock.close()
         elif fault == "stall":
-            self._disturb("delay the next requests on", [link], seconds)
+            self._disturb("delay the next requests on {links}", [link], seconds)
             link.requests_held_until = max(link.requests_held_until, self._now + seconds)
 
     def _kill(self, process: Process) -> None:
@@ -167,7 +167,7 @@ class Nemesis:
             await role.terminate()
 
     async def _refuse(self, links: list[Link], seconds: float) -> None:
-        self._disturb("refuse connections on", links, seconds)
+        self._disturb("refuse connections on {links}", links, seconds)
         for link in links:
             link.refused_until = max(link.refused_until, self._now + seconds)
             link.cut()
@@ -179,8 +179,9 @@ class Nemesis:
         process.freeze(seconds)
 
     def _disturb(self, action: str, links: list[Link], seconds: float) -> None:
-        target = str(links[0]) if len(links) == 1 else f"*-{links[0].server}"
-        self._log(f"{action} {target}{f' for {seconds:g} s' if seconds else ''}")
+        server, owners = links[0].server, f"{links[0].node}'s link" if len(links) == 1 else f"{len(links)} links"
+        text = action.format(server=server, links=f"{owners} to the {server}")
+        self._log(f"{text} for {seconds:g} s" if seconds else text)
         for link in links:
             self._history.add_outage(link.node, link.server, seconds)
 

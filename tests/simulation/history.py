@@ -12,7 +12,7 @@ from typing import Any, Literal, NamedTuple
 
 from tests.simulation.world import Process, World
 
-Kind = Literal["fault", "work", "log", "violation"]
+Kind = Literal["fault", "process", "work", "log", "violation"]
 
 
 class Entry(NamedTuple):
@@ -132,12 +132,12 @@ class History(logging.Handler):
         def is_related(entry: Entry) -> bool:
             if entry.kind == "log":
                 return any(name in str(entry) for name in names)
-            return entry.job == job and entry.kind != "fault"
+            return entry.job == job and entry.kind in ("work", "violation")
 
         related = {at for at, entry in enumerate(self.entries) if is_related(entry)}
         first, last = self.entries[min(related)].at - 30, self.entries[max(related)].at
         return [
             str(entry)
             for at, entry in enumerate(self.entries)
-            if at in related or (entry.kind == "fault" and first <= entry.at <= last)
+            if at in related or (entry.kind in ("fault", "process") and first <= entry.at <= last)
         ]

@@ -36,9 +36,6 @@ class Link:
     replies_held_until: float = 0.0
     sockets: list[Socket] = field(default_factory=list)
 
-    def __str__(self) -> str:
-        return f"{self.node}-{self.server}"
-
     def cut(self) -> None:
         """Reset all connections, and discard the data that is in transit."""
         for each in [end for near in self.sockets for end in (near, near.peer)]:

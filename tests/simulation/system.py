@@ -158,7 +158,7 @@ class Role:
 
     async def _main(self) -> None:
         history = self._system.history
-        history.add("fault", "", f"started version {self.version}")
+        history.add("process", "", "started" if self.process.node == REAPER else f"started version {self.version}")
         try:
             await self._serve()
         except BaseException as error:
@@ -168,7 +168,7 @@ class Role:
             ):
                 self._system.report(error)
         if self.process.is_alive:
-            history.add("fault", "", "exited")
+            history.add("process", "", "exited")
             self.process.kill()
 
     async def _serve(self) -> None:

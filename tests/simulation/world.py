@@ -22,6 +22,7 @@ from unittest.mock import patch
 import anyio
 import psutil
 
+from fogactors.clock import time_source
 from fogactors.entropy import random_source
 from fogactors.testing import VirtualClock, VirtualLoop, run_virtual
 
@@ -67,7 +68,7 @@ class World(VirtualClock):
                 now = max(self.elapsed_s, min([each.ready_at for each in self.processes]))
                 ready = [each for each in self.processes if each.ready_at <= now]
                 self.elapsed_s, self.current = now, ready[0] if len(ready) == 1 else self._rng.choice(ready)
-                self.current.run_forever()
+                asyncio.SelectorEventLoop.run_forever(self.current)  # The time source is already set.
                 self.elapsed_s += STEP_S
             self.current = None
 
@@ -80,6 +81,7 @@ class World(VirtualClock):
     def _deterministic(self) -> Generator[None]:
         gc.disable()  # Finalizers would run at times that depend on memory use.
         with (
+            time_source(self),
             random_source(self.rng("ids")),
             patch.object(os, "getpid", lambda: self.current.pid),
             patch.multiple(psutil, **_MACHINE),
