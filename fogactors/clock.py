@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import sys
 import time
-from asyncio import get_running_loop
+from asyncio import Future, get_running_loop
 from collections.abc import Generator
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from typing import Protocol
+from typing import Any, Protocol
 
 
 class TimeSource(Protocol):
@@ -21,6 +21,8 @@ class TimeSource(Protocol):
     def monotonic(self) -> float: ...
 
     def unix_time(self) -> float: ...
+
+    def expect_thread(self, done: Future[Any]) -> None: ...
 
 
 _source: TimeSource | None = None
@@ -54,6 +56,12 @@ def unix_time() -> float:
 def utc_now() -> datetime:
     """Return the wall-clock time in UTC."""
     return datetime.now(UTC) if _source is None else datetime.fromtimestamp(_source.unix_time(), UTC)
+
+
+def expect_thread(done: Future[Any]) -> None:
+    """Announce that a thread will complete a future. A virtual clock must not skip ahead until then."""
+    if _source is not None:
+        _source.expect_thread(done)
 
 
 @contextmanager

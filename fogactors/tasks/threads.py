@@ -16,6 +16,7 @@ import anyio
 import anyio.to_thread
 
 from fogactors.calls import release_locals
+from fogactors.clock import expect_thread
 
 try:
     from sniffio import current_async_library_cvar as library_marker
@@ -140,6 +141,7 @@ class ThreadPool:
             host = self._loop.create_task(self._host_thread(), context=self._context.copy())
             self._threads.add(host)
             host.add_done_callback(self._threads.discard)
+        expect_thread(done)
         self._calls.put((context, thread, done))
         await done
 

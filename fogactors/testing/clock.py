@@ -1,7 +1,7 @@
 """Clocks that a test controls.
 
 - `run_virtual` runs an async function on a `VirtualLoop`, whose clock jumps to the next timer whenever all tasks are
-  blocked. An hour of retries takes milliseconds, and a deadlock fails immediately.
+  blocked. An hour of retries takes milliseconds.
 - `FakeClock` changes only when the test advances it. Use it for code that takes a clock as a parameter.
 - `SkewedClock` follows this machine's clock, but the test can also advance it.
 """
@@ -11,15 +11,18 @@ from __future__ import annotations
 import asyncio
 import math
 import selectors
+import time
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, TypeVar
 
 import anyio
+import anyio.to_thread
 
 from fogactors.clock import monotonic, time_source, unix_time, utc_now
 
 T = TypeVar("T")
+_Events = list[tuple[selectors.SelectorKey, int]]
 
 FREE_ITERATIONS: Final = 1000
 """The number of consecutive event loop iterations that take no virtual time."""
@@ -35,10 +38,12 @@ class VirtualClock:
 
     Attributes:
         elapsed_s: The virtual time in seconds since the start.
+        threads: The futures that a thread has yet to complete.
     """
 
     def __init__(self, start: datetime | None = None) -> None:
         self.elapsed_s = 0.0
+        self.threads = set[asyncio.Future[Any]]()
         self._start = unix_time() if start is None else start.timestamp()
 
     def monotonic(self) -> float:
@@ -49,13 +54,24 @@ class VirtualClock:
         """Return the virtual time in seconds since the epoch."""
         return self._start + self.elapsed_s
 
+    def expect_thread(self, done: asyncio.Future[Any]) -> None:
+        """Let the clock run at real speed until a thread has completed a future.
+
+        Args:
+            done: The future.
+        """
+        self.threads.add(done)
+        done.add_done_callback(self.threads.discard)
+
 
 class VirtualLoop(asyncio.SelectorEventLoop):
     """An event loop that skips to its next timer whenever all tasks are blocked, like trio's `MockClock`.
 
     While the loop runs, its clock also controls fogactors: delays, deadlines, leases, schedules and timestamps. It does
-    not affect the `time` and `datetime` modules. The loop does not wait for threads, child processes or servers, so
-    their timeouts would expire immediately.
+    not affect the `time` and `datetime` modules.
+
+    The clock runs at real speed while a synchronous task or handler is running, and during `asyncio.to_thread` and
+    `anyio.to_thread.run_sync`. It does not wait for child processes or servers, so their timeouts expire immediately.
 
     Args:
         clock: The clock to use. By default, the loop has a separate clock that starts at the current date and time.
@@ -64,7 +80,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def __init__(self, clock: VirtualClock | None = None) -> None:
         self.clock = clock or VirtualClock()
         self._busy_iterations = 0
-        super().__init__(_Selector(self._pass_time))
+        self._anyio_threads: anyio.CapacityLimiter | None = None
+        super().__init__(_Selector(self._select))
 
     def time(self) -> float:
         """Return the virtual time in seconds."""
@@ -72,8 +89,20 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     def run_forever(self) -> None:
         """Run until `stop` is called. `run_until_complete` also uses this method."""
+        if self._anyio_threads is None:
+            self.create_task(self._find_anyio_threads())
         with time_source(self.clock):
             super().run_forever()
+
+    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # pyright: ignore[reportIncompatibleMethodOverride]
+        """Call a function in an executor, and let the clock run at real speed until it returns."""
+        self.clock.expect_thread(done := super().run_in_executor(executor, func, *args))
+        return done
+
+    async def shutdown_default_executor(self, *args: Any) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
+        """Wait in real time for the threads of the default executor to exit."""
+        self.clock.expect_thread(done := self.create_task(super().shutdown_default_executor(*args)))
+        await done
 
     def wait(self, seconds: float) -> None:
         """Advance the clock instead of blocking. Override this method to run several loops on one clock.
@@ -88,28 +117,33 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             raise RuntimeError("deadlock: all tasks are blocked, and none has a timeout")
         self.clock.elapsed_s += seconds
 
-    def _pass_time(self, timeout_s: float | None) -> None:
+    async def _find_anyio_threads(self) -> None:
+        self._anyio_threads = anyio.to_thread.current_default_thread_limiter()
+
+    def _select(self, select: Callable[[float | None], _Events], timeout_s: float | None) -> _Events:
         if timeout_s == 0:
             self._busy_iterations += 1
             if self._busy_iterations > FREE_ITERATIONS:
                 self.wait(ITERATION_S)
-        else:
-            self._busy_iterations = 0
-            self.wait(math.inf if timeout_s is None else timeout_s)
+            return []
+        self._busy_iterations = 0
+        if self.clock.threads or (self._anyio_threads and self._anyio_threads.borrowed_tokens):
+            started, events = time.monotonic(), select(timeout_s)
+            self.clock.elapsed_s += min(time.monotonic() - started, timeout_s or math.inf)
+        elif not (events := select(0)):  # Signals still arrive through the loop's socket.
+            self.wait(timeout_s or math.inf)
+        return events
 
 
 class _Selector(selectors.DefaultSelector):
-    """A selector that calls `pass_time` instead of blocking."""
+    """A selector that lets a `VirtualLoop` decide whether to block."""
 
-    def __init__(self, pass_time: Callable[[float | None], None]) -> None:
+    def __init__(self, wrapper: Callable[[Callable[[float | None], _Events], float | None], _Events]) -> None:
         super().__init__()
-        self._pass_time = pass_time
+        self._wrapper = wrapper
 
-    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        events = [] if timeout == 0 else super().select(0)  # Signals still arrive through the loop's socket.
-        if not events:
-            self._pass_time(timeout)
-        return events
+    def select(self, timeout: float | None = None) -> _Events:
+        return self._wrapper(super().select, timeout)
 
 
 def run_virtual(main: Callable[..., Awaitable[T]], *args: Any, within_s: float = 30 * 86_400.0) -> T:
@@ -125,10 +159,10 @@ def run_virtual(main: Callable[..., Awaitable[T]], *args: Any, within_s: float =
         run_virtual(scenario)
 
     Args:
-        main: The async function to run. It must not wait for threads, child processes or servers.
+        main: The async function to run. It must not wait for child processes or servers.
         args: Its positional arguments.
-        within_s: The timeout in virtual seconds. Defaults to 30 days. If the function deadlocks, the timeout expires
-            immediately.
+        within_s: The timeout in virtual seconds. Defaults to 30 days. A deadlock also ends with this timeout, which
+            expires immediately unless some task has a periodic timer.
 
     Returns:
         The return value of `main`.
@@ -138,8 +172,9 @@ def run_virtual(main: Callable[..., Awaitable[T]], *args: Any, within_s: float =
     """
 
     async def bounded() -> T:
-        with anyio.fail_after(within_s):
+        with anyio.move_on_after(within_s):
             return await main(*args)
+        raise TimeoutError(f"the function is deadlocked, or needs more than within_s={within_s:.10g} virtual seconds")
 
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         return runner.run(bounded())

@@ -1,11 +1,14 @@
 """Tests for event delivery to subscribers that may fail, and for the actor test kit."""
 
 import asyncio
+import time
 from datetime import UTC, datetime
 
 import anyio
+import anyio.to_thread
 import pytest
 
+from fogactors import Service
 from fogactors.clock import utc_now
 from fogactors.core import ActorExited, ActorStarted, Events, SubscriberFailed
 from fogactors.testing import (
@@ -176,7 +179,7 @@ def test_run_virtual_returns_result_without_waiting():
 
 
 def test_run_virtual_fails_immediately_on_deadlock():
-    with pytest.raises(TimeoutError):
+    with raises(TimeoutError, "within_s=60"):
         run_virtual(anyio.sleep_forever, within_s=60)
 
 
@@ -188,6 +191,31 @@ def test_virtual_time_passes_while_a_task_polls():
         return anyio.current_time()
 
     assert run_virtual(poll) == pytest.approx(0.05, abs=0.001)
+
+
+@pytest.mark.parametrize("to_thread", [asyncio.to_thread, anyio.to_thread.run_sync])
+def test_virtual_clock_waits_for_a_thread(to_thread):
+    async def wait():
+        await to_thread(time.sleep, 0.05)
+        await anyio.sleep(3600)
+        return anyio.current_time()
+
+    assert 3600.04 < run_virtual(wait) < 3700
+
+
+def test_virtual_clock_waits_for_a_synchronous_task():
+    service = Service("virtual")
+
+    @service.task
+    def work() -> int:
+        time.sleep(0.3)
+        return 7
+
+    async def scenario():
+        async with service.testing():
+            return await (await work.submit()).result(timeout=30)
+
+    assert run_virtual(scenario) == 7
 
 
 def test_virtual_loop_reports_a_deadlock():

@@ -1,12 +1,14 @@
 """Tests for timers and ask timeouts."""
 
+import asyncio
+
 import anyio
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fogactors.core import Actor, ActorStarted, ChildSpec
-from fogactors.core.timers import TIMED_OUT, PortableWaiter, Timers
+from fogactors.core.timers import TIMED_OUT, Timers
 from fogactors.testing import run_virtual
 from tests.support.errors import raises
 
@@ -116,7 +118,7 @@ def test_deadlines_never_fire_early_or_more_than_one_bucket_late(timeouts):
         late = []
 
         async def wait(timeout):
-            waiter = PortableWaiter()
+            waiter = asyncio.Future()
             due = anyio.current_time() + timeout
             timers.expire_at(due, waiter)
             assert await waiter is TIMED_OUT
@@ -136,7 +138,7 @@ def test_deadlines_never_fire_early_or_more_than_one_bucket_late(timeouts):
 
 async def test_reply_removes_ask_timeout():
     timers = Timers(anyio.current_time)
-    waiter = PortableWaiter()
+    waiter = asyncio.Future()
     bucket = timers.expire_at(anyio.current_time() + 1, waiter)
     timers.forget(bucket, waiter)
     async with anyio.create_task_group() as group:
@@ -151,11 +153,11 @@ async def test_cancelled_timers_are_removed_before_they_are_due():
     far = anyio.current_time() + 3600
     for number in range(200):
         timers.call_at(far - number, lambda number=number: fired.append(number))
-    waiter = PortableWaiter()
+    waiter = asyncio.Future()
     timers.expire_at(far, waiter)
     for number in range(20_000):
         timers.call_at(far + number, lambda: fired.append("cancelled")).cancel()
-        answered = PortableWaiter()
+        answered = asyncio.Future()
         timers.forget(timers.expire_at(far + number, answered), answered)
     assert len(timers._heap) < 2_000
     assert len(timers._buckets) < 2_000
