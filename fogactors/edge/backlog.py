@@ -27,7 +27,7 @@ from fogactors.journal import Journal
 from fogactors.messages import EventMessage, TaskMessage, UplinkReport
 from fogactors.store.clock import Clock
 from fogactors.wire.codec import decode
-from fogactors.wire.topology import EVENTS, WORK_PREFIX, Binding, Queue, Topology
+from fogactors.wire.topology import ACTORS_PREFIX, EVENTS, WORK_PREFIX, Binding, Queue, Topology
 
 EVENT_QUEUE: Final = "uplink.events"
 CLOCK_TOLERANCE_S: Final = 0.5
@@ -134,7 +134,7 @@ class Backlog:
 
 
 def _is_forwarded(local: Collection[str], queue: str) -> bool:
-    is_local = any(f"{queue}.".startswith(f"{WORK_PREFIX}{name}.") for name in local)
+    is_local = f"{queue}.".startswith((ACTORS_PREFIX, *(f"{WORK_PREFIX}{name}." for name in local)))
     return queue == EVENT_QUEUE or (queue.startswith(WORK_PREFIX) and not is_local)
 
 

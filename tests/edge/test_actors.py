@@ -3,8 +3,10 @@
 import pytest
 
 from fogactors import Durable, Service
+from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.errors import RemoteError, StoreUnavailable
 from fogactors.service.worker import serve
+from fogactors.wire.work import actor_queue
 from tests.edge.network import Network
 from tests.support.errors import raises
 from tests.support.polling import eventually
@@ -58,3 +60,16 @@ async def test_offline_actor_reaches_the_center_through_a_task(tmp_path):
                 assert net.ran == []
                 await net.connect()
                 await eventually(lambda: net.ran == ["door"])
+
+
+async def test_uplink_does_not_forward_messages_for_local_actors(tmp_path):
+    async with Network.open(tmp_path) as net:
+        define_counter(local := Service("cams"))
+        async with net.worker(), net.running_site() as site:
+            local.url = local.store = net.hub.url
+            async with local, serve(local, site.program, None):
+                await net.disconnect()
+                await net.connect()
+                await (await net.echo.submit("forwarded")).result(timeout=30)
+                depths = embedded_broker(site.program.settings.bus.url).depths()
+                assert depths[actor_queue("cams")].consumers == 1
