@@ -74,6 +74,8 @@ RECYCLE_AFTER: Final = CRASH_LIMIT // 2
 
 The broker cannot distinguish a crash from a lost connection. A process can, if it receives the same event again.
 """
+MAX_SURVIVED: Final = 100
+"""The number of redeliveries after which an event is no longer replaced, because it may cause the disconnects."""
 MAX_REDELIVERED: Final = 10_000
 """The maximum number of redelivered events that a subscription remembers."""
 MISMATCH_REPORT_S: Final = 60.0
@@ -236,7 +238,7 @@ class Subscription:
         self.threads = ThreadLimiter(self.concurrency)
         self._data = self.function.data_decoder(Event, self.data_type)
         self._data.ready()
-        self._redelivered: OrderedDict[int, None] = OrderedDict()
+        self._redelivered: OrderedDict[int, int] = OrderedDict()
 
     def __repr__(self) -> str:
         return f"Subscription(pattern={self.pattern!r}, group={self.group!r})"
@@ -249,13 +251,13 @@ class Subscription:
         """
         await self.bus.unsubscribe(self, forget=forget)
 
-    def has_survived(self, delivery: Delivery) -> bool:
-        """Record a redelivery, and return whether this process has already survived a redelivery of that message."""
-        was_seen = (key := hash(delivery.body)) in self._redelivered
-        self._redelivered[key] = None
+    def count_survived(self, delivery: Delivery) -> int:
+        """Record a redelivery, and return how many earlier redeliveries of that message this process has survived."""
+        count = self._redelivered.get(key := hash(delivery.body), 0)
+        self._redelivered[key] = count + 1
         if len(self._redelivered) > MAX_REDELIVERED:
             self._redelivered.popitem(last=False)
-        return was_seen
+        return count
 
     def decode(self, wire: EventMessage) -> Event[Any]:
         """Convert a message to the event that the handler receives.
@@ -338,7 +340,7 @@ class Subscriber(ConcurrentConsumer):
     async def _work(self, delivery: Delivery) -> None:
         start_by, failed = self._start_deadline(), delivery.delivery_count or 0
         try:
-            if failed and self._spec.has_survived(delivery) and failed >= RECYCLE_AFTER:
+            if failed and 0 < self._spec.count_survived(delivery) < MAX_SURVIVED and failed >= RECYCLE_AFTER:
                 return await self._delay(delivery, delivery.body, delivery.correlation_id, RETRY_STEPS_S[0])
             if failed < SUSPECT:
                 async with self._slots:

@@ -369,6 +369,23 @@ async def test_lost_connections_do_not_dead_letter_an_event(open_backend: OpenBa
 
 
 @pytest.mark.asyncio
+@pytest.mark.virtual_time
+async def test_event_that_always_causes_a_disconnect_is_dead_lettered():
+    events, url = Events(), f"memory://{word()}"
+    async with EventBus(url, source="shop", events=events) as bus:
+        recorder = EventRecorder(events)
+
+        async def handle(event: Event[Any]) -> None:
+            await anyio.sleep(1)
+            embedded_broker(url).faults.drop_connections()
+            await anyio.sleep_forever()
+
+        await bus.subscribe("a.#", handle, group="a")
+        await bus.publish("a.one")
+        await recorder.wait_for(EventDeadLettered, reason="worker_lost", timeout=3600)
+
+
+@pytest.mark.asyncio
 async def test_deleted_queue_is_redeclared(open_backend: OpenBackend):
     async with open_backend() as backend, bus_at(backend) as (bus, recorder), bus_at(backend, "other") as (other, _):
         s, got = word(), Got()
