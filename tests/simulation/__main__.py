@@ -13,6 +13,7 @@ import textwrap
 import traceback
 from collections import Counter
 from collections.abc import Collection, Iterator
+from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
 
@@ -45,7 +46,8 @@ def main() -> int:
     reports, console = [], Console(stderr=True)
     is_hidden = options.json or options.seeds == 1 or not console.is_terminal
     columns = (*Progress.get_default_columns(), MofNCompleteColumn())
-    with Progress(*columns, console=console, transient=True, auto_refresh=False, disable=is_hidden) as progress:
+    progress = Progress(*columns, console=console, transient=True, auto_refresh=False, disable=is_hidden)
+    with suppress(KeyboardInterrupt), progress:
         bar = progress.add_task("Simulating", total=options.seeds)
         for report in _run_all(options):
             reports.append(report)
@@ -55,12 +57,12 @@ def main() -> int:
             if report.violations and not options.keep_going:
                 break
     if not options.json:
-        sys.stdout.write(f"{_summary(reports)}\n")
-    return any(report.violations for report in reports)
+        sys.stdout.write(f"{_summary(reports, options.bug)}\n")
+    return 1 if any(report.violations for report in reports) else 130 if len(reports) < options.seeds else 0
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="make simulate ARGS=", description="Simulate the whole system under faults.")
+    parser = argparse.ArgumentParser(prog="simulate", description="Simulate the whole system under faults.")
     add = parser.add_argument
     add("--seed", type=int, default=1, help="the first seed (default: 1)")
     add("--seeds", type=_positive(int), default=1, metavar="N", help="the number of consecutive seeds (default: 1)")
@@ -88,6 +90,8 @@ def _names(known: Collection[str], text: str) -> tuple[str, ...]:
     for name in (names := text.split(",")):
         if name not in known:
             raise argparse.ArgumentTypeError(f"unknown name {name!r}; choose from {', '.join(known)}")
+    if "none" in names and len(names) > 1:
+        raise argparse.ArgumentTypeError("none cannot be combined with other names")
     return tuple(sorted(set(names) - {"none"}))
 
 
@@ -125,13 +129,13 @@ def _describe(report: Report, options: argparse.Namespace) -> str:
     counts = Counter(each.guarantee for each in others)
     return "\n".join(
         [
-            f"Seed {report.plan.seed} FAILED",
+            f"Seed {report.plan.seed} FAILED with trace {report.trace}",
             _indent(report.plan),
             f"\nTimeline{f' of {first.job}' if first.job and not options.timeline else ''}, in simulated seconds:",
             *lines,
             f'\nViolated guarantee (docs/semantics.md): "{first.guarantee}"',
             _indent(f"{first.job}: {first.detail}" if first.job else first.detail),
-            *(f'{count} more of "{guarantee}"' for guarantee, count in counts.items()),
+            *(f'Also violated ({count}x): "{guarantee}"' for guarantee, count in counts.items()),
             f"\nReplay it with:\n  make simulate ARGS={shlex.quote(_replay_arguments(report.plan, options))}\n",
         ]
     )
@@ -150,7 +154,7 @@ def _replay_arguments(plan: Plan, options: argparse.Namespace) -> str:
     return " ".join([*words, "--timeline"])
 
 
-def _summary(reports: list[Report]) -> str:
+def _summary(reports: list[Report], bug: str | None) -> str:
     failed = [str(each.plan.seed) for each in reports if each.violations]
     names = f" (failed: {', '.join(failed)})" if failed else ""
     simulated_s, cpu_s = sum(each.simulated_s for each in reports), sum(each.cpu_s for each in reports)
@@ -158,7 +162,7 @@ def _summary(reports: list[Report]) -> str:
         f"{len(reports) - len(failed)} of {len(reports)} seeds passed{names}: "
         f"{sum(each.operations for each in reports):,} operations, {sum(each.faults for each in reports):,} faults, "
         f"{simulated_s:,.0f} simulated seconds, {simulated_s / (cpu_s or 1):.0f} per CPU second"
-    )
+    ) + (f"\nThe planted bug {bug} was {'found' if failed else 'NOT found; try more seeds'}." if bug else "")
 
 
 def _indent(value: object) -> str:
@@ -170,3 +174,5 @@ if __name__ == "__main__":
         sys.exit(main())
     except KeyboardInterrupt:
         sys.exit(130)
+    except BrokenPipeError:  # The reader, such as `head`, has exited.
+        os._exit(141)

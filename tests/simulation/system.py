@@ -8,7 +8,6 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from types import SimpleNamespace
-from typing import Any
 
 import anyio
 
@@ -195,8 +194,15 @@ class Role:
                 self.is_ready = True
                 await self._stop.wait()
 
-    def _check(self, event: Any) -> None:
-        """Report the failure of an actor, unless an outage explains it."""
-        error = event.exit.error if isinstance(event, ActorExited) else getattr(event, "error", str(event))
-        if isinstance(error, str) or (error and not all(isinstance(each, FogError) for each in leaves(error))):
-            self._system.report(error)
+    def _check(self, event: ActorExited | RestartFailed | ChildStuck | SubscriberFailed) -> None:
+        """Report the failure of an actor, unless a fault explains it."""
+        history, process = self._system.history, self.process
+        if isinstance(event, ChildStuck):
+            # A freeze can use up the time that an actor has to stop. A real process then exits with code 5.
+            was_frozen = history.outages(process.node, ["cpu"], event.at - event.waited_s, event.at)
+            history.require(was_frozen, Guarantee.DRAINS, "", f"{event.path} did not stop within {event.waited_s:g} s")
+            history.add("process", "", "exited, because an actor is stuck")
+            process.kill()
+        elif error := event.exit.error if isinstance(event, ActorExited) else event.error:
+            if not all(isinstance(each, FogError) for each in leaves(error)):
+                self._system.report(error)

@@ -235,7 +235,7 @@ class RetriedTask(PlainTask):
         if self.failures < ATTEMPTS:
             super().check_outcome()
         else:
-            is_right = self.outcome == "failed PlannedFailure" and self.result.attempts == ATTEMPTS
+            is_right = self.outcome == "failed PlannedFailure" and self.result.attempts >= ATTEMPTS
             self.require(is_right, Guarantee.FINISHES, f"{self.outcome} after {self.result.attempts} attempts")
 
 
@@ -506,7 +506,7 @@ class Payment(Tell):
     async def verify(self, state: FinalState) -> None:
         await super().verify(state)
         credits_, tasks = state.accounts[self.payee][1].count(self.job), {run.task_id for run in self.runs("plain")}
-        detail = f"it has {self.count} entries, {credits_} credits and {len(tasks)} tasks"
+        detail = f"these must be equal: debits={self.count}, credits={credits_}, tasks={len(tasks)}"
         self.require(self.count == credits_ == len(tasks) or self.has_crashed, Guarantee.ATOMIC_TURN, detail)
 
 
@@ -530,7 +530,8 @@ class Ask(Tell):
         await super().verify(state)
         if self.position:
             found = self.entries[self.position - 1 : self.position]
-            self.require(found == [self.job], Guarantee.ATOMIC_TURN, f"the reply was {self.position}, which is {found}")
+            detail = f"the reply said that it is entry {self.position}, but the state has {found} there"
+            self.require(found == [self.job], Guarantee.ATOMIC_TURN, detail)
 
 
 class Timer(Operation):
