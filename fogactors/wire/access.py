@@ -248,7 +248,7 @@ _ADMINISTER: Final = (
 )
 
 _SUBMITTER: Final = Grant(
-    write=(TASKS, *_RETRY, TASK_CONTROL),
+    write=(TASKS, *_RETRY, TASK_CONTROL, CANCELLATIONS),
     read=(REPLIES,),
     control=True,
     redis=(*_RECORD, *_AWAIT_RESULTS, _CANCEL, _CLAIM, _CLAIM_UNIQUE, _GET_DEAD_LETTER, "~fog:status:* +get"),
@@ -256,7 +256,7 @@ _SUBMITTER: Final = Grant(
 
 GRANTS: Final[Mapping[AccessRole, Grant]] = {
     "tier-executor": Grant(
-        write=(RESULTS, REPLIES, METRICS, DLX, TASKS, *_RETRY, TASK_CONTROL),
+        write=(RESULTS, REPLIES, METRICS, DLX, TASKS, *_RETRY, CANCELLATIONS),
         read=(CONTROL, TASK_CONTROL, CANCELLATIONS),
         tasks=True,
         control=True,
@@ -311,7 +311,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
     "submitter": _SUBMITTER,
     # This role may not create task queues, because a user can read any queue that it creates.
     "task-submitter": Grant(
-        write=(TASK_QUEUES, *_RETRY, TASK_CONTROL),
+        write=(TASK_QUEUES, *_RETRY, TASK_CONTROL, CANCELLATIONS),
         read=_SUBMITTER.read,
         inspects=(WORK_PREFIX,),
         control=True,
@@ -326,7 +326,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
     ),
     # This role also publishes scheduled runs, and cancels runs that have been replaced.
     "task-worker": Grant(
-        write=(RESULTS, REPLIES, METRICS, DLX, *_RETRY, TASK_QUEUES, TASK_CONTROL),
+        write=(RESULTS, REPLIES, METRICS, DLX, *_RETRY, TASK_QUEUES, TASK_CONTROL, CANCELLATIONS),
         read=(CONTROL, TASK_CONTROL, CANCELLATIONS, TASK_QUEUES),
         declares=_WORKER_PREFIXES,
         control=True,
@@ -349,7 +349,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
     "rpc-server": Grant(write=(REPLIES,), read=(RPC,), declares=(RPC_PREFIX,)),
     # A site submits tasks and events like an application, but it receives only the tasks that are addressed to it.
     "site": Grant(
-        write=(RESULTS, REPLIES, DLX, *_RETRY, TASK_QUEUES, TASK_CONTROL, EVENTS),
+        write=(RESULTS, REPLIES, DLX, *_RETRY, TASK_QUEUES, TASK_CONTROL, CANCELLATIONS, EVENTS),
         read=(CONTROL, TASK_CONTROL, CANCELLATIONS, TASK_QUEUES, REPLIES),
         inspects=(WORK_PREFIX,),
         pinned=True,

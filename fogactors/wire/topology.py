@@ -34,9 +34,9 @@ CONTROL: Final = "system.fanout"
 The commands are `pause`, `resume`, `drain`, `tree`, `refresh`, `inspect` and `describe`.
 """
 TASK_CONTROL: Final = "tasks.fanout"
-"""The exchange for the commands that submitters send about a single task: `cancel` and `where`."""
+"""The exchange for the commands that submitters send about a single task: `where` and `place`."""
 CANCELLATIONS: Final = "cancellations"
-"""The stream that keeps the commands of `tasks.fanout`, for workers that cannot read cancellations from the store."""
+"""The exchange for the `cancel` command, and the stream that keeps it for workers that cannot read the store."""
 CLUSTER: Final = "cluster.fanout"
 """The exchange on which sentinel processes announce changes to the RabbitMQ cluster."""
 REPLIES: Final = "replies.topic"
@@ -222,7 +222,7 @@ def command_exchange(command: Command) -> str:
 
     Only users with write permission on that exchange can send the command.
     """
-    return TASK_CONTROL if command in ("cancel", "where", "place") else CONTROL
+    return CANCELLATIONS if command == "cancel" else TASK_CONTROL if command in ("where", "place") else CONTROL
 
 
 def task_key(priority: Priority, tier: str, light: str = "light") -> str:
@@ -299,6 +299,7 @@ def fog_topology(
         Exchange(METRICS, "topic"),
         Exchange(CONTROL, "fanout"),
         Exchange(TASK_CONTROL, "fanout"),
+        Exchange(CANCELLATIONS, "fanout"),
         Exchange(CLUSTER, "fanout"),
         Exchange(REPLIES, "topic"),
         Exchange(TASK_QUEUES, "topic"),
@@ -324,7 +325,7 @@ def fog_topology(
         Binding(METRICS, "metrics.node.#", "metrics.node"),
         Binding(DLX, "#", DLQ),
         Binding(DLQ_STREAM, "", DLQ_STREAM),
-        Binding(TASK_CONTROL, "", CANCELLATIONS),
+        Binding(CANCELLATIONS, "", CANCELLATIONS),
     )
     work = work_policy(tasks_max_length, consumer_timeout_s)
     families = (

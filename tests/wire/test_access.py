@@ -56,7 +56,7 @@ def test_executor_can_read_own_and_smaller_tier_queues(tiers, ends):
 def test_executor_has_expected_write_and_configure_permissions():
     may = permissions(user("tier-executor", tiers=("light",)), TIERS)
     delays = {f"retry.{4**n}" for n in range(9)}
-    exchanges = {"results.topic", "replies.topic", "metrics.topic", "dlx", "tasks.direct", "tasks.fanout"}
+    exchanges = {"results.topic", "replies.topic", "metrics.topic", "dlx", "tasks.direct", "cancellations"}
     assert matched(may.write) == exchanges | delays
     assert matched(may.configure) == set()
     mine, foreign = (

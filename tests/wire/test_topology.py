@@ -30,6 +30,7 @@ EXCHANGES = {
     "system.fanout": "fanout",
     "events.topic": "topic",
     "tasks.fanout": "fanout",
+    "cancellations": "fanout",
     "cluster.fanout": "fanout",
     "replies.topic": "topic",
     "taskqueues.topic": "topic",
@@ -100,7 +101,7 @@ BINDINGS = {
     ("metrics.topic", "metrics.node.#", "metrics.node"),
     ("dlx", "#", "dlq"),
     ("dlq.parked", "", "dlq.parked"),
-    ("tasks.fanout", "", "cancellations"),
+    ("cancellations", "", "cancellations"),
 }
 
 

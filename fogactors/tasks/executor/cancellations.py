@@ -36,7 +36,7 @@ from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.flows import flow_of, is_replay
 from fogactors.timings import Timings
 from fogactors.wire.codec import decode, encode
-from fogactors.wire.topology import CANCELLATIONS, TASK_CONTROL
+from fogactors.wire.topology import CANCELLATIONS
 
 MAX_NOTIFIED: Final = 100_000
 """The maximum number of cancellations from commands to keep in memory. The store keeps the complete set."""
@@ -210,7 +210,7 @@ class Cancellations(Loader):
         """Return the marker's ID, or `None` if the broker blocks publishers. Workers must then drain its queues."""
         marker = Control(id=random_hex(8), command="ping", at=utc_now())  # Roles ignore a ping on this exchange.
         try:
-            await self._bus.publish(TASK_CONTROL, "", Message(encode(marker), type="control"), timeout=BUS_TIMEOUT_S)
+            await self._bus.publish(CANCELLATIONS, "", Message(encode(marker), type="control"), timeout=BUS_TIMEOUT_S)
         except BusError:
             if self._bus.is_blocked:
                 return None
@@ -223,7 +223,8 @@ class Cancellations(Loader):
         await delivery.ack()
         with suppress(WireError):
             control = decode(delivery.body, Control, delivery.content_type)
-            if control.command == "cancel" and control.task_id:
+            # A user who may not cancel tasks can still reach the stream through a delay queue.
+            if control.command == "cancel" and control.task_id and delivery.exchange == CANCELLATIONS:
                 self.add(control.task_id, control.generation)
             return control.id
         return ""

@@ -17,7 +17,7 @@ from fogactors.tasks.executor.cancellations import Cancellations
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.requests import Cancel, GetStatus, Pause, Resume
 from fogactors.testing.kit import eventually
-from fogactors.wire.topology import CANCELLATIONS, TASK_CONTROL
+from fogactors.wire.topology import CANCELLATIONS
 from tests.support.timings import FAST
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import Hanging, fog, message, nothing_in_hand, publish
@@ -261,7 +261,7 @@ async def test_cancellation_from_the_broker_applies_only_to_its_generation():
 async def test_executor_waits_while_neither_server_can_list_cancellations():
     async with fog() as system:
         (handle,) = await paused(system, (tasks.note, "a"))
-        system.broker.faults.reject(TASK_CONTROL, times=1000)
+        system.broker.faults.reject(CANCELLATIONS, times=1000)
         await restart_without_store(system)
         await system.recorder.wait_for(CancellationsUnknown, waits=True)
         assert system.ready("tasks.normal") == 1
