@@ -203,6 +203,7 @@ class Role:
             history.require(was_frozen, Guarantee.DRAINS, "", f"{event.path} did not stop within {event.waited_s:g} s")
             history.add("process", "", "exited, because an actor is stuck")
             process.kill()
-        elif error := event.exit.error if isinstance(event, ActorExited) else event.error:
-            if not all(isinstance(each, FogError) for each in leaves(error)):
-                self._system.report(error)
+            return
+        error = event.exit.error if isinstance(event, ActorExited) else event.error
+        if error is not None and not all(isinstance(each, FogError) for each in leaves(error)):
+            self._system.report(error)
