@@ -96,8 +96,8 @@ test: prepare-tests ## Run the checks, the fast tests and a smoke test (about 3 
 	@$(STAGE) "checks" $(SUBMAKE) check
 	@$(STAGE) "fast tests" $(PY) -m pytest $(BY_FILE) -n $(WORKERS) $(FAST) $(ARGS)
 
-# Fewer workers, because each of these tests starts several processes.
-test-system: WORKERS = 3
+# More workers, because these tests wait in real time for servers and processes.
+test-system: WORKERS = 5
 test-system: $(DEV) ## Run the tests that need processes or servers, and build the docs (about 25 minutes)
 	@$(STAGE) "system tests" $(call with-services) --durations=10 \
 		-m "system and not slow and not alone and not swarm" $(ARGS)
@@ -139,7 +139,7 @@ failover: $(DEV) ## Inject faults into a local five-host Swarm and write docs/fa
 	$(SCENARIOS) $(ARGS) || failed=1; \
 	FOG_SWARM_RATE=500 $(SCENARIOS) -m overload $(ARGS) || failed=1; \
 	FOG_SWARM_RABBITMQ=4.0 $(SCENARIOS) -m versions $(ARGS) || failed=1; \
-	FOG_SWARM_TLS=on $(SCENARIOS) -m "not slow" $(ARGS) || failed=1; \
+	FOG_SWARM_TLS=on $(SCENARIOS) -k "not slow or tier_memory or durable_actor" $(ARGS) || failed=1; \
 	$(STORE_SCENARIOS) $(ARGS) || failed=1; \
 	$(PY) -m tests.swarm.failover docs/failover.json; exit $$failed
 

@@ -13,6 +13,8 @@ import pytest
 from pytest_timeout import Settings
 
 SYSTEM_FOLDERS = ("tests/clients/", "tests/integration/", "tests/swarm/")
+# These paths take long and would otherwise start last, which would leave the other workers idle.
+START_FIRST = ("tests/test_smoke.py", "tests/simulation/", "tests/test_docs.py", "tests/web/", "tests/tasks/")
 # The first matching marker replaces the default in pyproject.toml. These tests may install tools or build images.
 TIMEOUTS_S = {"slow": 3600, "swarm": 1800, "smoke": 1800, "system": 600}
 _TIMEOUT = pytest.StashKey[Settings]()
@@ -49,6 +51,12 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     for marker, seconds in TIMEOUTS_S.items():
         if item.get_closest_marker(marker) and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(seconds))
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if hasattr(config, "workerinput"):  # Only parallel runs benefit.
+        items.sort(key=lambda item: not item.nodeid.startswith(START_FIRST))
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -26,7 +26,8 @@ def pytest_configure() -> None:
 
 
 def _record_violation(event: str, arguments: tuple[object, ...]) -> None:
-    if _is_virtual and event in _REAL_TIME_EVENTS:
+    # Ignore the background threads of earlier tests, which may still reconnect.
+    if _is_virtual and event in _REAL_TIME_EVENTS and threading.current_thread() is threading.main_thread():
         _violations.append(event)
 
 

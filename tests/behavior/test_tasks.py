@@ -147,6 +147,7 @@ async def test_oversized_task_is_rejected(open_api):
             await api.submit(echo, "x" * (1 << 20))
 
 
+@pytest.mark.real_time
 async def test_sync_handler_does_not_block_other_tasks(open_api, gate):
     async with open_api(gate.block, echo) as api, api.worker(concurrency=2):
         blocked = await api.submit(gate.block, 1)
@@ -156,6 +157,7 @@ async def test_sync_handler_does_not_block_other_tasks(open_api, gate):
         assert await blocked.result(TIMEOUT_S) == 1
 
 
+@pytest.mark.real_time
 async def test_child_task_inherits_the_correlation_id(open_api):
     async def parent(run):
         return [run.id, run.correlation_id, await result_of(api.submit(child))]
@@ -196,6 +198,7 @@ async def test_task_is_retried_until_success_or_its_last_attempt(open_api):
         assert (dead.reason, dead.name, dead.attempts) == ("failed", api.names[fail], 2)
 
 
+@pytest.mark.real_time
 async def test_retryable_error_overrides_the_retry_policy(open_api):
     def busy(run):
         raise RetryableError("busy", delay=900)
@@ -324,6 +327,7 @@ async def test_cancel_stops_a_running_task(open_api, gate):
         assert gate.exited == ["running"]
 
 
+@pytest.mark.real_time
 async def test_cancel_reports_that_a_thread_keeps_running(open_api, gate):
     async with open_api(gate.block) as api, api.worker():
         handle = await api.submit(gate.block)

@@ -144,6 +144,7 @@ def test_server_concurrency_setting_limits_number_of_threads(backend: BlockingBa
     assert most == 1
 
 
+@pytest.mark.system
 def test_stop_finishes_running_requests_and_allows_restart(backend: BlockingBackend):
     entered, go = threading.Event(), threading.Event()
 

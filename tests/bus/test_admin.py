@@ -148,6 +148,7 @@ async def test_unresponsive_host_times_out():
             await connect(url, connect_timeout=0.1)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("fault", [TcpProxy.cut, TcpProxy.stall])
 async def test_lost_connection_fails_every_pending_forward(fault, n, caplog):
     async with broker() as (url, proxy):

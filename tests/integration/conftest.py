@@ -14,7 +14,7 @@ import redis
 
 from fogactors import cli
 from fogactors.cli.common import state
-from tests.integration.django_environments import PYTHONS, make_environment
+from tests.integration.django_environments import NEWEST, PYTHONS, make_environment
 from tests.integration.fog import Done, Fog, Services, apply_topology, own_vhost
 from tests.services import PostgreSQL, ServiceUnavailable, service_url, skip_or_fail
 from tests.services.archive import ensure_tools
@@ -102,9 +102,9 @@ def postgresql() -> Iterator[PostgreSQL]:
     anyio.run(server.stop, 0)
 
 
-@pytest.fixture(params=PYTHONS)
+@pytest.fixture(params=[each if each == NEWEST else pytest.param(each, marks=pytest.mark.slow) for each in PYTHONS])
 def django_python(request: pytest.FixtureRequest) -> Path:
-    """Return an interpreter for each supported Django version in turn."""
+    """Return an interpreter for each supported Django version in turn. Only `make test-full` uses the older ones."""
     return anyio.run(make_environment, request.param)
 
 

@@ -14,6 +14,7 @@ from tests.support.cache import ROOT, cached, environment
 
 PYTHONS = {"5.2": ("3.11",), "6": ("3.14", "3.13", "3.12")}
 """The Python versions for each Django version. constraints.txt selects the Django release by the Python version."""
+NEWEST = "6"
 
 
 async def make_environment(version: str) -> Path:

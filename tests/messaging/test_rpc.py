@@ -113,6 +113,7 @@ async def answers_again(client: RPCClient, server: RPCServer) -> None:
 # -- return values
 
 
+@pytest.mark.real_time
 async def test_reply_is_converted_to_requested_type(open_backend: OpenBackend):
     async def add(a: int, b: int = 10) -> int:
         return a + b
@@ -153,6 +154,7 @@ async def test_null_is_valid_reply(open_backend: OpenBackend):
         assert await client.call(server.service, None) is None
 
 
+@pytest.mark.real_time
 async def test_sync_function_runs_in_thread_without_blocking_loop(open_backend: OpenBackend):
     entered, leave = threading.Event(), threading.Event()
 
@@ -209,6 +211,7 @@ async def test_server_concurrency_limits_running_requests(open_backend: OpenBack
         await eventually(lambda: sorted(gate.asked) == list(range(6)), "all have had their turn")
 
 
+@pytest.mark.real_time
 async def test_correlation_id_is_propagated_through_calls(open_backend: OpenBackend):
     async with open_backend() as backend, RPCClient(backend.url) as client:
 
@@ -249,6 +252,7 @@ class Unsayable(Exception):
         raise RuntimeError
 
 
+@pytest.mark.real_time
 async def test_handler_failures_reach_caller_and_server_keeps_running(open_backend: OpenBackend):
     async def misbehave(request: str) -> str:
         match request:

@@ -135,6 +135,7 @@ class Found:
     at: datetime
 
 
+@pytest.mark.real_time
 async def test_data_and_results_are_typed_by_annotation(open_backend: OpenBackend):
     async with open_backend() as backend, queue_at(backend, word(), unknown_for_s=0) as queue:
         at = datetime(2026, 1, 2, tzinfo=UTC)
@@ -160,6 +161,7 @@ async def test_data_and_results_are_typed_by_annotation(open_backend: OpenBacken
             await wrong.result(timeout=DEADLINE_S)
 
 
+@pytest.mark.real_time
 async def test_any_callable_can_handle_tasks():
     async with TaskQueue(f"memory://{word()}", "t") as queue:
 
@@ -180,6 +182,7 @@ async def test_any_callable_can_handle_tasks():
         assert await results["lambda"].result(timeout=DEADLINE_S) == "lambda"
 
 
+@pytest.mark.real_time
 async def test_tasks_and_events_propagate_correlation_id(open_backend: OpenBackend):
     async with (
         open_backend() as backend,

@@ -82,6 +82,7 @@ async def test_check_that_raises_fails_without_hiding_other_checks():
         assert (facts["a"], facts["b"]) == ("KeyError: 'missing'", "ok")
 
 
+@pytest.mark.system
 async def test_blocked_loop_is_reported_only_after_threshold():
     with Probed(dead_s=1.0) as probed:
         seen = {}

@@ -262,6 +262,7 @@ async def test_blocked_loop_is_reported_immediately_with_task_name(caplog):
         assert not system.recorder.of(ActorExited)
 
 
+@pytest.mark.system
 async def test_each_loop_block_is_reported_once(caplog):
     async with fog(loop_blocked_s=1) as (system, watched):
         for n in (1, 2):

@@ -120,6 +120,7 @@ async def test_exit_in_a_validator_fails_only_its_task():
             await (await system.submitter.submit_raw("mail", Raw(b'{"user":{}}'))).result(30)
 
 
+@pytest.mark.real_time
 async def test_argument_error_inside_task_fails_without_waiting():
     shop = Service("shop")
     mail = deploy(shop, original)
@@ -129,6 +130,7 @@ async def test_argument_error_inside_task_fails_without_waiting():
             await (await parent.submit()).result(30)
 
 
+@pytest.mark.real_time
 async def test_flow_step_waits_for_a_worker_that_accepts_its_input():
     shop = Service("shop")
     find = shop.task(name="find")(lambda: "ann")

@@ -127,6 +127,7 @@ async def test_schedule_determines_id_due_time_and_arguments_of_each_run():
     assert (status.last_run.due.hour, status.last_run.state, status.next_run.hour) == (2, "succeeded", 3)
 
 
+@pytest.mark.real_time
 async def test_late_retry_keeps_original_due_time():
     service = Service("shop")
 
@@ -222,12 +223,14 @@ async def test_run_that_expired_unseen_is_not_replaced():
         assert (submitted(fog), fog.recorder.of(RunReplaced)) == (["01:00", "02:00"], [])
 
 
+@pytest.mark.system
 async def test_run_without_result_does_not_block_schedule_forever():
     async with Shop().testing(roles=("dlq-reaper",)) as fog:
         await live(fog, 3 * HOUR_S, fog.scheduler)
         assert (submitted(fog), len(fog.recorder.of(RunLost))) == (["01:00", "03:00"], 1)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(("queue", "runs"), [("tasks.normal", 1), ("tasks.low_priority", 2)])
 async def test_run_in_paused_queue_is_not_presumed_lost(queue, runs):
     async with Shop().testing(roles=("dlq-reaper",)) as fog:
@@ -246,6 +249,7 @@ async def test_run_interrupted_by_outage_is_not_presumed_lost():
         assert submitted(fog) == ["01:00"]
 
 
+@pytest.mark.real_time
 async def test_draining_worker_records_last_run_but_starts_no_new_runs():
     url, began = "memory://draining-scheduler", anyio.Event()
     service = Service("shop", url=url, store=url)

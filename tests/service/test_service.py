@@ -20,7 +20,7 @@ from fogactors.testing import eventually
 from fogactors.timings import Timings
 from tests.support.errors import Mentions, raises
 
-pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
+pytestmark = pytest.mark.asyncio
 
 shop = Service("shop")
 seen: list[str] = []

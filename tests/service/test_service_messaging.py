@@ -27,7 +27,7 @@ from fogactors.tasks.resources import opened
 from fogactors.testing import eventually
 from tests.support.errors import Mentions, raises
 
-pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
+pytestmark = pytest.mark.asyncio
 
 shop = Service("shop")
 heard: list[tuple[str, object]] = []

@@ -88,6 +88,7 @@ async def test_cancellation_outlives_its_result(store, harness):
     assert await store.cancelled() == {"me-1": 0, "me-3": 0}
 
 
+@pytest.mark.system
 async def test_cancellation_list_can_span_multiple_batches(store):
     async def cancel(numbers: range) -> None:
         for n in numbers:

@@ -71,6 +71,7 @@ def test_console_shows_cluster_and_executors_after_login(stack: Stack) -> None:
     assert "Cannot update" not in stack.console("/tasks")
 
 
+@pytest.mark.slow
 def test_concurrent_tasks_can_use_all_tier_memory(stack: Stack) -> None:
     share_mb = {tier.name: tier.memory_mb // tier.slots for tier in Settings().tiers}["heavy"]
     args = json.dumps({"mb": share_mb - WORKER_MB, "folder": "/tmp/fill", "together": 2})
@@ -82,6 +83,7 @@ def test_concurrent_tasks_can_use_all_tier_memory(stack: Stack) -> None:
     assert [event for event in stack.events("fog-node-3", began) if event["event"] == "WorkerCrashed"] == []
 
 
+@pytest.mark.slow
 def test_durable_actor_replies_fires_timer_and_submits_task(stack: Stack) -> None:
     began = time.time()
     stack.set_tasks_service("fog-node-3", "tests.swarm.orders:orders")

@@ -74,6 +74,7 @@ class alone:  # noqa: N801
 # -- cancel
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize(("kind", "note"), [(tasks.hold, ""), (tasks.block, THREAD)], ids=["loop", "thread"])
 async def test_cancel_stops_task_or_reports_that_its_thread_is_still_running(kind, note):
     async with listening() as system:

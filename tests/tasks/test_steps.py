@@ -16,7 +16,7 @@ from tests.support.errors import Mentions
 from tests.support.timings import fast
 from tests.tasks.harness import message, publish
 
-pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
+pytestmark = pytest.mark.asyncio
 
 shop = Service("shop")
 charged: list[int] = []
@@ -85,7 +85,6 @@ async def test_replay_resumes_after_completed_steps():
     assert charged == [7, 0]
 
 
-@pytest.mark.real_time
 async def test_direct_call_runs_every_step():
     assert [await pay(1), await pay(1), pay_blocking(1)] == [7] * 3
     assert charged == [7, 0] * 3

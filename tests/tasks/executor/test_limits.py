@@ -104,6 +104,7 @@ async def test_short_tasks_start_in_order_without_delay_or_polling(monkeypatch):
     assert shop.started == list(range(200))
 
 
+@pytest.mark.system
 async def test_waiting_tasks_do_not_block_other_tasks_or_keys():
     shop = Shop(at_once=1, per="order.customer")
     async with shop.testing():
@@ -304,6 +305,7 @@ async def test_task_that_always_loses_permit_fails_permanently():
             await (await block.submit()).result(timeout=30)
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("cause", ["time limit", "killed executor"])
 async def test_abandoned_thread_holds_its_permit_until_it_exits(cause):
     shop, go, runs = Service("shop"), threading.Event(), []

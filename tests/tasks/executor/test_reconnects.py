@@ -84,6 +84,7 @@ async def test_task_that_finishes_during_broker_outage_is_not_rerun_on_redeliver
         assert len(system.recorder.of(TaskFinished)) == 1
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("store_is_down", [False, True])
 @virtual
 async def test_fifty_disconnects_do_not_affect_running_task(store_is_down):

@@ -64,6 +64,7 @@ async def reach(gate: str) -> None:
 # -- results
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize(
     ("flow", "result"),
     [
@@ -87,6 +88,7 @@ async def test_results_reach_next_step_without_reaper(flow, result):
         assert await run(flow) == result
 
 
+@pytest.mark.system
 async def test_results_keep_member_order_across_pages():
     numbers = range(2 * PAGE + 1)
     async with shop.testing():
@@ -107,6 +109,7 @@ async def test_step_delay_and_deadline_start_when_step_is_ready():
         assert abs(fog.now() - began - timedelta(days=2)) < timedelta(minutes=1)
 
 
+@pytest.mark.real_time
 async def test_limit_key_can_come_from_previous_step_result():
     async with shop.testing():
         handle = await gather([chain(measure.call(width), alone) for width in (1, 1, 1, 2)], into=total).submit()
@@ -345,6 +348,7 @@ async def test_reaper_stops_without_waiting_for_unconfirmed_step():
 # -- submitting
 
 
+@pytest.mark.system
 async def test_flow_larger_than_its_queue_waits_in_store():
     async with shop.testing(roles=("dlq-reaper",)) as fog:
         await gather((times.call(n) for n in range(10_001)), into=total).submit()
@@ -373,6 +377,7 @@ def breaking():
     raise OSError("no more rows")
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("is_blocking", [False, True])
 async def test_generator_error_propagates_and_fails_flow(is_blocking):
     async with shop.testing() as fog:
@@ -444,6 +449,7 @@ async def test_store_outage_or_oversized_step_publishes_nothing():
         assert fog.ready("tasks.normal") == 0
 
 
+@pytest.mark.real_time
 async def test_blocking_caller_consumes_generator_in_calling_thread():
     def program():
         mine = threading.get_ident()

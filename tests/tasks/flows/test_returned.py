@@ -89,6 +89,7 @@ async def mistyped() -> Flow[int]:
     return chain(text.call(1))
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize(
     ("flow", "result"),
     [

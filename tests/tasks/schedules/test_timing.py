@@ -50,6 +50,7 @@ def debians_cron(line: str, zone: ZoneInfo, start: datetime, end: datetime) -> l
     return runs
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("change", [0, 1])
 @pytest.mark.parametrize("name", ZONES)
 def test_due_times_match_debian_cron_across_dst_changes(name, change):
