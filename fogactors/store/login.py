@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import Any
 
 from redis.asyncio import ConnectionPool
+from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import ResponseError
 
 from fogactors.clock import loop_time
@@ -55,6 +56,7 @@ class _Transfers:
     """
 
     def __init__(self, connection: Any, round_trip: RoundTrip) -> None:
+        self._connection = connection
         self._round_trip = round_trip
         self._timeout: RequestTimeout | None = None
         self._parts = 0
@@ -63,6 +65,11 @@ class _Transfers:
         connection.register_connect_callback(self._watch_replies)
 
     async def _send_request(self, command: Iterable[bytes], check_health: bool = True) -> None:
+        writer: asyncio.StreamWriter | None = self._connection._writer
+        if writer is not None and writer.is_closing():
+            # On Python 3.12 and 3.13, `writelines` would raise `AttributeError`, which redis-py does not retry.
+            await self._connection.disconnect(nowait=True)
+            raise RedisConnectionError("the connection was closed")
         parts = list(command)
         self._timeout, self._parts = current_timeout(), 0
         if self._timeout and (delay_s := upload_s(sum(map(len, parts)), self._round_trip.seconds)):

@@ -10,14 +10,16 @@ import anyio.to_thread
 import pytest
 import redis.asyncio
 from msgspec import structs
+from redis.exceptions import ConnectionError as RedisConnectionError
 
 from fogactors.errors import StoreFull, StoreRejected, StoreUnavailable
-from fogactors.latency import SAMPLES
+from fogactors.latency import SAMPLES, RoundTrip
 from fogactors.messages import DeadLetterUpdate, Heartbeat, TaskResult
 from fogactors.ops.flows import report, unfinished
 from fogactors.store import Store, done_channel
 from fogactors.store.dlq import DeadLetterEntry
 from fogactors.store.flows import END, FlowHead, FlowNode
+from fogactors.store.login import NamedPool
 from tests.services import RedisServer
 from tests.store.far import client, far, lose_the_answer
 from tests.store.heartbeats import write_beat, write_broker_beat
@@ -362,3 +364,16 @@ async def test_every_method_finds_new_master_after_failover(server: RedisServer)
             finally:
                 writer.close()
                 await old.replicaof("NO", "ONE")
+
+
+async def test_request_on_reset_connection_raises_connection_error(server):
+    """On Python 3.12 and 3.13, writing to a closed transport raises `AttributeError`, which redis-py does not retry."""
+    pool = NamedPool.from_url(server.url, name="test", round_trip=RoundTrip())
+    connection = await pool.get_connection()
+    try:
+        connection._writer.transport.abort()
+        await anyio.wait_all_tasks_blocked()
+        with pytest.raises(RedisConnectionError):
+            await connection.send_command("PING")
+    finally:
+        await pool.disconnect()
