@@ -194,6 +194,7 @@ def isolate(monkeypatch, tmp_path):
     monkeypatch.setattr("fogactors.messaging.rpc_server.stop_signal", stop_signal)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(("name", "source"), EXAMPLES, ids=[name for name, _ in EXAMPLES])
 def test_docstring_example_runs(name: str, source: str):
     Example(name, source).run()

@@ -65,6 +65,7 @@ async def test_restart_preserves_message_order_and_properties(tmp_path):
         assert {(each.type, each.correlation_id, each.redelivered) for each in found} == {("t", "c", False)}
 
 
+@pytest.mark.system
 async def test_long_queue_keeps_order_and_priorities_across_restarts(tmp_path):
     def key(body: bytes) -> tuple[int, int]:
         return -(int(body) % 2), int(body)
@@ -93,6 +94,7 @@ async def test_long_queue_keeps_order_and_priorities_across_restarts(tmp_path):
         assert rest == expected[3_000:]
 
 
+@pytest.mark.system
 async def test_long_queue_can_be_purged(tmp_path):
     async with Life(tmp_path) as life:
         async with anyio.create_task_group() as group:

@@ -94,6 +94,25 @@ def test_marked(server): pass
     assert any("started true; add @pytest.mark.system" in line for line in output)
 
 
+def test_virtual_time_skips_sleeps_and_rejects_threads_and_sockets(run):
+    source = """
+import asyncio, socket, pytest
+
+pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
+
+async def test_sleep(): await asyncio.sleep(3600)
+async def test_thread(): asyncio.get_running_loop().run_in_executor(None, int)
+async def test_socket():
+    with socket.socket(type=socket.SOCK_DGRAM) as client: client.connect(("127.0.0.1", 9))
+
+@pytest.mark.real_time
+async def test_marked(): await asyncio.to_thread(int)
+"""
+    *output, total = run("tests/core", source, "-p", "tests.virtual_time")
+    assert total.startswith("2 failed, 2 passed")
+    assert any("add @pytest.mark.real_time" in line for line in output)
+
+
 def test_stage_logs_duration_and_keeps_exit_code(tmp_path):
     environment = {**os.environ, "STAGE_LOG": str(tmp_path / "log")}
     command = ["sh", ROOT / ".ci/stage", "lint", "sh", "-c", "exit 3"]

@@ -54,8 +54,6 @@ from fogactors.store import local_store
 from fogactors.testing import eventually
 from fogactors.wire.codec import encode
 
-pytestmark = pytest.mark.virtual_time
-
 asynchronous = pytest.mark.asyncio
 TRACE = f"00-{'1' * 32}-{'2' * 16}-01"
 
@@ -508,7 +506,6 @@ async def test_method_receives_resources(shop):
         assert await Price.ref("a").ask(Price.of, 2) == 6
 
 
-@pytest.mark.real_time
 @asynchronous
 async def test_middleware_wraps_messages_and_turns(shop):
     Box, functions = define_box(shop, retry=1)
@@ -540,7 +537,6 @@ async def test_middleware_wraps_messages_and_turns(shop):
     assert seen == [turns[0], (ZeroDivisionError, False), turns[1], (ZeroDivisionError, True)]
 
 
-@pytest.mark.real_time
 @asynchronous
 async def test_blocking_reference_works_in_a_thread(shop):
     Box, _ = define_box(shop)
@@ -554,7 +550,6 @@ async def test_blocking_reference_works_in_a_thread(shop):
         assert await (await use_actor.submit()).result(timeout=10) == "ab"
 
 
-@pytest.mark.real_time
 @asynchronous
 async def test_thread_of_a_turn_sends_with_its_commit(shop):
     Box, functions = define_box(shop)
@@ -579,7 +574,6 @@ async def test_turn_cannot_tell_an_actor_in_another_store(shop):
             await Box.ref("a").ask(Box.run)
 
 
-@pytest.mark.real_time
 @asynchronous
 async def test_in_process_mode_warns_about_unhandled_messages(caplog):
     shop = Service("actors-unfinished", url="memory://")
@@ -590,7 +584,6 @@ async def test_in_process_mode_warns_about_unhandled_messages(caplog):
     assert "will be lost when this process exits: actor Box (1)" in caplog.text
 
 
-@pytest.mark.real_time
 @asynchronous
 async def test_actors_run_in_process_without_servers():
     shop = Service("actors-in-process", url="memory://")
@@ -818,7 +811,6 @@ async def test_context_variables_last_for_one_turn(shop):
     assert seen == [["anonymous", "ada"], ["anonymous", "bob"]]
 
 
-@pytest.mark.real_time
 @asynchronous
 async def test_failure_hook_can_submit_tasks_after_a_failed_turn(shop):
     Box, functions = define_box(shop, retry=0)

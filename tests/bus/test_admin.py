@@ -28,7 +28,7 @@ from tests.support.proxy import TcpProxy
 
 from .support import work
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.system, pytest.mark.asyncio]
 on_both = pytest.mark.parametrize("kind", ["up", pytest.param("rabbitmq", marks=pytest.mark.services)])
 
 PASSWORD = "p%41ss/w@rd:+ é"  # noqa: S105
@@ -148,7 +148,6 @@ async def test_unresponsive_host_times_out():
             await connect(url, connect_timeout=0.1)
 
 
-@pytest.mark.system
 @pytest.mark.parametrize("fault", [TcpProxy.cut, TcpProxy.stall])
 async def test_lost_connection_fails_every_pending_forward(fault, n, caplog):
     async with broker() as (url, proxy):

@@ -14,7 +14,7 @@ from tests.edge.network import Network
 from tests.support.errors import raises
 from tests.support.polling import TIMEOUT_S, eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.system, pytest.mark.asyncio]
 
 
 async def invert(number: float) -> float:

@@ -27,7 +27,7 @@ from tests.edge.network import Network
 from tests.support.errors import Mentions, raises
 from tests.support.polling import TIMEOUT_S, eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.system, pytest.mark.asyncio]
 
 
 async def test_task_submitted_offline_returns_result_after_reconnect(tmp_path):

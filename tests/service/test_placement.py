@@ -275,6 +275,7 @@ async def test_test_kit_runs_tasks_with_any_label_or_size():
         assert await lab.handle(handles["node"]).result(5) == "node"
 
 
+@pytest.mark.real_time
 @pytest.mark.asyncio
 async def test_in_process_mode_runs_tasks_with_any_label_or_size():
     service = Service("alone", url="memory://")

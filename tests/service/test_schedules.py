@@ -268,6 +268,7 @@ async def test_draining_worker_records_last_run_but_starts_no_new_runs():
 # -- failures
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("when", ["before", "after"])
 async def test_crash_at_any_point_neither_loses_nor_repeats_scheduled_run(when):
     for number in count(1):

@@ -662,6 +662,7 @@ def limited(task: str, number: int, *, key: object = "", interval_s: float = DAY
     return Permit(f"shop {task} {key}", "channel", f"{number:020} 0:{number:020}", str(number), 0, interval_s, 15)
 
 
+@pytest.mark.system
 async def test_backlogs_of_all_limits_have_one_share(store, keyspace):
     for task in "abcde":
         for number in range(400):

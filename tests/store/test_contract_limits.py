@@ -186,6 +186,7 @@ async def test_backlog_of_concurrency_limit_is_estimated_from_run_times(store):
     assert [each.wait_s for each in await store.limits.backlogs()] == [15.0]
 
 
+@pytest.mark.system
 async def test_dead_tickets_behind_a_live_one_do_not_inflate_positions(store):
     for ticket in ("0", "1"):
         await store.limits.acquire(permit(ticket, lease_s=600))

@@ -294,6 +294,7 @@ def login() -> list[bytes]:
     ]
 
 
+@pytest.mark.system
 async def test_stalled_consumer_uses_bounded_memory():
     async with served() as port:
         bus = AmqpBus(f"amqp://user:{KEY}@127.0.0.1:{port}")
