@@ -26,7 +26,10 @@ FAULTS = (
 SERVERS = ("broker", "store")
 DURATIONS_S = (0.3, 1.2, 2.5, 4, 6, 6, 12, 25)
 """The possible durations of a fault. They lie on both sides of the timeouts and leases, which are 1 to 10 seconds."""
-BYTES_PER_FAULT = 30_000
+SETTLING_S = 0.1
+SETTLING_WEIGHT = 8
+"""Faults are this much more likely within `SETTLING_S` of a run, while the worker makes the run's outcome durable."""
+BYTES_PER_FAULT = 40_000
 """The mean amount of request data between two faults that directly follow a request, per second of fault interval."""
 
 
@@ -137,6 +140,8 @@ class Nemesis:
 
     def _after_request(self, sock: Socket, size: int) -> None:
         # Large requests carry tasks, results and commits, whereas small ones are mostly polls and heartbeats.
+        if self._now - self._history.last_exit.get(sock.process, -1.0) < SETTLING_S:
+            size *= SETTLING_WEIGHT
         if self._rng.random() * BYTES_PER_FAULT * self._plan.fault_interval_s >= size or not self._plan.faults:
             return
         fault, seconds = self._rng.choice(self._plan.faults), self._rng.choice((1.2, 6, 8))
@@ -145,7 +150,10 @@ class Nemesis:
             self._kill(process)
         elif fault == "freeze" and process.node in self._system.roles:
             self._freeze(process, seconds)
-        elif fault in ("cut", "lost_replies"):
+        elif fault == "cut":
+            self._disturb("discard a request on {links}", [link], 0)
+            sock.reset()
+        elif fault == "lost_replies":
             self._disturb("discard the reply to a request on {links}", [link], 0)
             sock.close()
         elif fault == "stall":

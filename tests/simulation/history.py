@@ -74,6 +74,8 @@ class History(logging.Handler):
         self.violations: list[Violation] = []
         self.ids: defaultdict[str, set[str]] = defaultdict(set)
         """The task and flow IDs of each job."""
+        self.last_exit: dict[Process, float] = {}
+        """The time at which each process last finished a run."""
         self._runs_by_job: defaultdict[str, list[Run]] = defaultdict(list)
         self._outages: defaultdict[tuple[str, str], list[tuple[float, float]]] = defaultdict(list)
 
@@ -110,7 +112,7 @@ class History(logging.Handler):
             run.returned = run.process.is_alive
             self.add("work", job, f"{name} returned (run {run.number})")
         finally:
-            run.exited = self.world.elapsed_s
+            run.exited = self.last_exit[run.process] = self.world.elapsed_s
 
     def runs_of(self, job: str, name: str = "") -> list[Run]:
         return [each for each in self._runs_by_job[job] if name in ("", each.name)]

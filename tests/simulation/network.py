@@ -37,9 +37,9 @@ class Link:
     sockets: list[Socket] = field(default_factory=list)
 
     def cut(self) -> None:
-        """Reset all connections, and discard the data that is in transit."""
-        for each in [end for near in self.sockets for end in (near, near.peer)]:
-            each.lose(ConnectionResetError(errno.ECONNRESET, "Connection reset by peer"))
+        """Reset all connections."""
+        for each in list(self.sockets):
+            each.reset()
 
 
 class Network:
@@ -132,6 +132,11 @@ class Socket(asyncio.Transport):
 
     def abort(self) -> None:
         self.close()
+
+    def reset(self) -> None:
+        """Close both ends, and discard the data that is in transit."""
+        for end in (self, self.peer):
+            end.lose(ConnectionResetError(errno.ECONNRESET, "Connection reset by peer"))
 
     def lose(self, error: OSError | None = None) -> None:
         """Close this end without notifying the peer."""
