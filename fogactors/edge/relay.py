@@ -94,7 +94,9 @@ class Relay:
             case PrepareQueue():
                 return await center.prepare(request.queue)
             case AskWorkers():
-                return await self._tracker.ask_workers(request.command, request.task_id, request.wait_s)
+                return await self._tracker.ask_workers(
+                    request.command, request.task_id, request.wait_s, request.generation
+                )
             case RelayCalls():
                 return await self._relay_calls(request.function)
 

@@ -52,6 +52,7 @@ class AskWorkers(Struct, tag=True):
     command: Command
     task_id: str
     wait_s: float
+    generation: int
 
 
 class RelayCalls(Struct, tag=True):

@@ -129,8 +129,11 @@ class _RelayPublisher:
 
 
 class _CentralTracker(Tracker):
-    async def ask_workers(self, command: Command, task_id: str, wait_s: float) -> HeldTaskStatus | None:
-        status = await ask_relay(cast("CentralStore", self._store).local, AskWorkers(command, task_id, wait_s))
+    async def ask_workers(
+        self, command: Command, task_id: str, wait_s: float, generation: int = 0
+    ) -> HeldTaskStatus | None:
+        request = AskWorkers(command, task_id, wait_s, generation)
+        status = await ask_relay(cast("CentralStore", self._store).local, request)
         return msgspec.convert(status, HeldTaskStatus | None)
 
 

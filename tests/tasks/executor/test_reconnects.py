@@ -8,6 +8,7 @@ import psutil
 import pytest
 
 from fogactors import Service, gather
+from fogactors.bus import MemoryBroker, MemoryBus
 from fogactors.core import Intensity
 from fogactors.store import Keyspace, local_store
 from fogactors.tasks.events import (
@@ -19,11 +20,11 @@ from fogactors.tasks.events import (
     TaskStarted,
 )
 from fogactors.tasks.executor.cancellations import POLL_BACKOFF, Cancellations
+from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.store import GuardedStore
 from fogactors.tasks.requests import Cancel, Pause, Resume
 from fogactors.testing import kit
 from fogactors.testing.kit import eventually
-from fogactors.timings import DEFAULT_TIMINGS
 from fogactors.wire.topology import DLQ_STREAM
 from tests.support.timings import FAST, fast
 from tests.tasks import fog_tasks as tasks
@@ -179,7 +180,7 @@ async def test_cancellations_are_polled_less_often_when_store_is_slow():
             return {}
 
     store = Slow()
-    known = Cancellations(store, lambda: None, DEFAULT_TIMINGS)
+    known = Cancellations(MemoryBus(MemoryBroker()), store, ExecutorConfig(node="node", tier="light"), lambda: None)
     with anyio.move_on_after(2.5 * POLL_BACKOFF):
         async with anyio.create_task_group() as group:
             group.start_soon(known.run)
