@@ -96,7 +96,7 @@ test: prepare-tests ## Run the checks, the fast tests and a smoke test (about 3 
 	@$(STAGE) "checks" $(SUBMAKE) check
 	@$(STAGE) "fast tests" $(PY) -m pytest $(BY_FILE) -n $(WORKERS) $(FAST) $(ARGS)
 
-# More workers, because these tests wait in real time for servers and processes.
+# Use more workers, because these tests wait in real time for servers and processes.
 test-system: WORKERS = 5
 test-system: $(DEV) ## Run the tests that need processes or servers, and build the docs (about 25 minutes)
 	@$(STAGE) "system tests" $(call with-services) --durations=10 \

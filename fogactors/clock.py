@@ -1,4 +1,4 @@
-"""The clocks of this machine.
+"""Access to the system clocks.
 
 fogactors reads the time through these functions, so that a test can replace all its clocks at once.
 The exceptions are deadlines for threads and child processes, which always run in real time.
@@ -59,7 +59,7 @@ def utc_now() -> datetime:
 
 
 def expect_thread(done: Future[Any]) -> None:
-    """Announce that a thread will complete a future. A virtual clock must not skip ahead until then."""
+    """Register a future that a thread will complete, so that a virtual clock does not skip ahead until then."""
     if _source is not None:
         _source.expect_thread(done)
 

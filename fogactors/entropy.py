@@ -1,7 +1,7 @@
 """Random IDs and jitter.
 
-They come from one source, so that a simulation can repeat a run. Passwords and tokens use `secrets` instead, because
-they must never be reproducible.
+They come from one source, so that a simulation can reproduce a run. Passwords and tokens use `secrets` instead,
+because they must never be reproducible.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def new_rng() -> Random:
 
 @contextmanager
 def random_source(source: Random) -> Generator[None]:
-    """Draw all IDs and seeds from `source` within the `with` block. This affects all threads."""
+    """Generate all IDs and seeds from `source` within the `with` block. This affects all threads."""
     global _source
     previous, _source = _source, source
     try:

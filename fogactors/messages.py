@@ -605,7 +605,7 @@ class Control(Struct, kw_only=True, omit_defaults=True):
     """A control command. It is sent to all processes unless the `node` or `role` field restricts the recipients.
 
     Attributes:
-        generation: The generation of the task that `cancel` applies to. A later replay has a newer one, and must run.
+        generation: The generation of the task that `cancel` applies to. A replay has a newer one and still runs.
     """
 
     schema: str = _schema("control/1")

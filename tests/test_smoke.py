@@ -1,4 +1,4 @@
-"""The only fast test that starts processes: a task's path through a real worker, broker and store."""
+"""The only fast test that starts processes. It runs a task through a real worker, broker and store."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack

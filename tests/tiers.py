@@ -13,7 +13,7 @@ import pytest
 from pytest_timeout import Settings
 
 SYSTEM_FOLDERS = ("tests/clients/", "tests/integration/", "tests/swarm/")
-# These paths take long and would otherwise start last, which would leave the other workers idle.
+# These paths are slow and would otherwise start last, which would leave the other workers idle.
 START_FIRST = ("tests/test_smoke.py", "tests/simulation/", "tests/test_docs.py", "tests/web/", "tests/tasks/")
 # The first matching marker replaces the default in pyproject.toml. These tests may install tools or build images.
 TIMEOUTS_S = {"slow": 3600, "swarm": 1800, "smoke": 1800, "system": 600}

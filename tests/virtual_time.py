@@ -1,6 +1,6 @@
 """A pytest plugin that runs `asyncio` tests with the `virtual_time` marker on a `VirtualLoop`.
 
-The marker can apply to a whole module. Tests with the `real_time` or `system` marker ignore it, which includes the
+The marker can apply to a whole module. It is ignored by tests with the `real_time` or `system` marker, including the
 variants that use RabbitMQ or Redis.
 """
 
@@ -36,12 +36,12 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call() -> Generator[None, None, None]:
-    """Fail a virtual-time test that starts a thread or connects a socket. It would otherwise fail only occasionally."""
+    """Fail a virtual-time test that starts a thread or connects a socket. Such a test would otherwise be flaky."""
     calls: list[str] = []
 
     def record(method: Callable[..., Any]) -> Callable[..., Any]:
         def call(*arguments: Any) -> Any:
-            if threading.current_thread() is threading.main_thread():  # Threads of earlier tests may still run.
+            if threading.current_thread() is threading.main_thread():  # Threads of earlier tests may still be running.
                 calls.append(method.__qualname__)
             return method(*arguments)
 

@@ -72,10 +72,10 @@ This limit must be below the broker's default delivery limit of 20, at which the
 RECYCLE_AFTER: Final = CRASH_LIMIT // 2
 """The number of unacknowledged deliveries after which an event is replaced by a copy, if it has not caused a crash.
 
-The broker cannot distinguish a crash from a lost connection. A process can, if it receives the same event again.
+The broker cannot distinguish a crash from a lost connection. A process can do so if it receives the same event again.
 """
 MAX_SURVIVED: Final = 100
-"""The number of redeliveries after which an event is no longer replaced, because it may cause the disconnects."""
+"""The number of redeliveries after which an event is no longer replaced, because it may be causing disconnects."""
 MAX_REDELIVERED: Final = 10_000
 """The maximum number of redelivered events that a subscription remembers."""
 MISMATCH_REPORT_S: Final = 60.0

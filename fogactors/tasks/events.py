@@ -211,10 +211,10 @@ class LimitsUnavailable(WorkerEvent, frozen=True, kw_only=True):
 
 
 class CancellationsUnknown(WorkerEvent, frozen=True, kw_only=True):
-    """A worker that has just connected can read the cancellations from neither the store nor the broker.
+    """A worker that has just connected cannot read the cancellations from either the store or the broker.
 
     Attributes:
-        waits: Whether the worker waits for either server. If false, it takes tasks, and may run a cancelled one.
+        waits: Whether the worker waits for either server. If false, it takes tasks and may run a cancelled one.
     """
 
     waits: bool

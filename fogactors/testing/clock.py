@@ -38,7 +38,7 @@ class VirtualClock:
 
     Attributes:
         elapsed_s: The virtual time in seconds since the start.
-        threads: The futures that a thread has yet to complete.
+        threads: The pending futures that threads will complete.
     """
 
     def __init__(self, start: datetime | None = None) -> None:
@@ -58,7 +58,7 @@ class VirtualClock:
         """Let the clock run at real speed until a thread has completed a future.
 
         Args:
-            done: The future.
+            done: The future that the thread will complete.
         """
         self.threads.add(done)
         done.add_done_callback(self.threads.discard)
@@ -71,7 +71,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     not affect the `time` and `datetime` modules.
 
     The clock runs at real speed while a synchronous task or handler is running, and during `asyncio.to_thread` and
-    `anyio.to_thread.run_sync`. It does not wait for child processes or servers, so their timeouts expire immediately.
+    `anyio.to_thread.run_sync`. It does not wait for child processes or servers, so waits for them time out at once.
 
     Args:
         clock: The clock to use. By default, the loop has a separate clock that starts at the current date and time.
@@ -161,8 +161,8 @@ def run_virtual(main: Callable[..., Awaitable[T]], *args: Any, within_s: float =
     Args:
         main: The async function to run. It must not wait for child processes or servers.
         args: Its positional arguments.
-        within_s: The timeout in virtual seconds. Defaults to 30 days. A deadlock also ends with this timeout, which
-            expires immediately unless some task has a periodic timer.
+        within_s: The timeout in virtual seconds. Defaults to 30 days. A deadlock also triggers this timeout, which
+            then expires immediately unless a task has a periodic timer.
 
     Returns:
         The return value of `main`.

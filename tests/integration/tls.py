@@ -27,7 +27,7 @@ def make_authority(folder: Path, name: str) -> Path:
     """Create a certificate authority and return its certificate's path. The key is in the same directory."""
     ca = folder / f"{name}.pem"
     curve = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-days", "2")
-    usage = ("-addext", "keyUsage=critical,keyCertSign")  # Python 3.13 rejects an authority without this extension.
+    usage = ("-addext", "keyUsage=critical,keyCertSign")  # Python 3.13 rejects a CA without this extension.
     _openssl("req", "-x509", *curve, *usage, "-keyout", ca.with_suffix(".key"), "-out", ca, "-subj", f"/CN={name}")
     return ca
 

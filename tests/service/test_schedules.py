@@ -426,7 +426,7 @@ async def test_worker_that_cannot_publish_run_does_not_stall_schedule():
     shop = Shop("0 0 1 1 *")
     async with shop.testing() as fog:
         await shop.schedules.add("labeled", shop.report.options(on="gpu").call(), hours=1)
-        # This submitter has no queues for labels. It always gets to the schedule first.
+        # This submitter has no queues for labels. It always processes the schedule first.
         submitter = Submitter(fog.bus, fog.scheduler.store, fog.tiers, now=fog.now)
         await live(fog, 1800 + 20, dataclasses.replace(fog.scheduler, submitter=submitter), fog.scheduler)
         assert (submitted(fog), (await shop.schedules.list())[0].error) == (["01:00"], "")

@@ -2,7 +2,7 @@
 
 Workers, a reaper, clients, the embedded broker and the embedded store run the production code in one OS process. They
 share a virtual clock, and use the production protocols over a simulated network. A seed selects the features, the
-faults and the order of all events, so every run can be repeated exactly.
+faults and the order of all events, so every run can be reproduced exactly.
 
 | Module | Content |
 |---|---|

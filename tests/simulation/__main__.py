@@ -1,4 +1,4 @@
-"""The command line of the simulation. See the package's docstring."""
+"""The simulation's command-line interface. See the package's docstring."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.simulation.world import fix_set_order
 
 SECONDS = 60.0
 CPU_LIMIT_S = 5.0
-"""The CPU time per simulated second of load after which a run is considered stuck."""
+"""The CPU time limit per simulated second of load. A run that exceeds it is considered stuck."""
 TIMELINE_LINES = 80
 
 
@@ -69,7 +69,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--seconds", type=_positive(float), default=SECONDS, help="the simulated duration of the load (default: 60)")
     add("--features", type=partial(_names, FEATURES), help=f"use exactly these features: {','.join(FEATURES)}")
     add("--faults", type=partial(_names, ("none", *FAULTS)), help=f"use exactly these faults: none,{','.join(FAULTS)}")
-    add("--bug", choices=bugs.BUGS, metavar="NAME", help=f"plant a bug: {', '.join(bugs.BUGS)}")
+    add("--bug", choices=bugs.BUGS, metavar="NAME", help=f"insert a deliberate bug: {', '.join(bugs.BUGS)}")
     add("--jobs", type=_positive(int), default=os.cpu_count(), help="the number of parallel runs (default: all cores)")
     add("--keep-going", action="store_true", help="continue after a seed has failed")
     add("--timeline", action="store_true", help="print the whole timeline of each run")
@@ -91,7 +91,7 @@ def _names(known: Collection[str], text: str) -> tuple[str, ...]:
         if name not in known:
             raise argparse.ArgumentTypeError(f"unknown name {name!r}; choose from {', '.join(known)}")
     if "none" in names and len(names) > 1:
-        raise argparse.ArgumentTypeError("none cannot be combined with other names")
+        raise argparse.ArgumentTypeError("'none' cannot be combined with other names")
     return tuple(sorted(set(names) - {"none"}))
 
 
@@ -105,7 +105,7 @@ def _run_all(options: argparse.Namespace) -> Iterator[Report]:
 
 
 def _run_one(plan: Plan, has_timeline: bool) -> Report:
-    # asyncio lets only this exception and `SystemExit` escape from a callback.
+    # Raise `KeyboardInterrupt`, because asyncio lets only it and `SystemExit` propagate from a callback.
     signal.signal(signal.SIGVTALRM, signal.default_int_handler)
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent handles Ctrl-C.
     signal.setitimer(signal.ITIMER_VIRTUAL, CPU_LIMIT_S * max(plan.seconds, SECONDS))
@@ -162,7 +162,7 @@ def _summary(reports: list[Report], bug: str | None) -> str:
         f"{len(reports) - len(failed)} of {len(reports)} seeds passed{names}: "
         f"{sum(each.operations for each in reports):,} operations, {sum(each.faults for each in reports):,} faults, "
         f"{simulated_s:,.0f} simulated seconds, {simulated_s / (cpu_s or 1):.0f} per CPU second"
-    ) + (f"\nThe planted bug {bug} was {'found' if failed else 'NOT found; try more seeds'}." if bug else "")
+    ) + (f"\nThe deliberate bug {bug} was {'found' if failed else 'NOT found; try more seeds'}." if bug else "")
 
 
 def _indent(value: object) -> str:

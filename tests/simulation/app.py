@@ -24,7 +24,7 @@ class PlannedFailure(Exception):
 
 
 def build(history: History, features: Collection[str], version: int, **urls: str) -> SimpleNamespace:
-    """Return the service, as `service`, and its definitions. Features that need a background loop are optional."""
+    """Return a namespace with `service` and its definitions. Features that need a background loop are optional."""
     service = Service("shop", **urls)
     app = SimpleNamespace(service=service)
     _add_tasks(app, history, version)

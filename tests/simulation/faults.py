@@ -1,4 +1,4 @@
-"""The faults. To add one, write a method of `Nemesis` and list its name in `FAULTS`."""
+"""Fault injection. To add a fault, write a method of `Nemesis` and list its name in `FAULTS`."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ FAULTS = (
 )
 SERVERS = ("broker", "store")
 DURATIONS_S = (0.3, 1.2, 2.5, 4, 6, 6, 12, 25)
-"""The possible durations of a fault. They lie on both sides of the timeouts and leases, which are 1 to 10 seconds."""
+"""The possible durations of a fault. Some are shorter and some longer than the timeouts and leases (1 to 10 s)."""
 SETTLING_S = 0.1
 SETTLING_WEIGHT = 8
-"""Faults are this much more likely within `SETTLING_S` of a run, while the worker makes the run's outcome durable."""
+"""The factor by which faults are more likely for `SETTLING_S` after a run, while the worker saves its outcome."""
 BYTES_PER_FAULT = 40_000
-"""The mean amount of request data between two faults that directly follow a request, per second of fault interval."""
+"""The mean number of request bytes between two request-triggered faults, per second of `fault_interval_s`."""
 
 
 class Nemesis:
@@ -161,7 +161,7 @@ class Nemesis:
             link.requests_held_until = max(link.requests_held_until, self._now + seconds)
 
     def _kill(self, process: Process) -> None:
-        """Kill a process. If its machine crashes instead, its last requests to one server are lost."""
+        """Kill a process. Sometimes discard its last requests to one server, as if its machine had crashed."""
         if process.is_alive:
             server = self._rng.choice((*SERVERS, None))
             self._log(f"kill {process}{f', and discard its requests to the {server}' if server else ''}")

@@ -126,7 +126,7 @@ class History(logging.Handler):
         return sum(start <= until and end >= since for each in resources for start, end in self._outages[node, each])
 
     def timeline(self, job: str | None = None) -> list[str]:
-        """Return all entries, or only those of one job and the faults from shortly before its first to its last."""
+        """Return all entries, or only one job's entries and the faults that occurred during or shortly before it."""
         if job is None:
             return [str(each) for each in self.entries]
         names = self.ids[job] - {job}

@@ -1,6 +1,6 @@
 """The guarantees that the simulation checks, and the invariants that span several operations.
 
-`workload` has the invariants of the individual operations.
+`workload` defines the invariants of the individual operations.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def check_history(history: History, plan: Plan, quiet_at: float) -> None:
 
 
 def _overlaps(runs: list[Run], limit: int) -> Iterator[list[Run]]:
-    """Yield each group of more than `limit` concurrent runs. The runs must be sorted by their start."""
+    """Yield each group of more than `limit` concurrent runs. The runs must be sorted by start time."""
     active: list[Run] = []
     for run in runs:
         active = [*(each for each in active if each.stopped > run.started), run]
@@ -95,7 +95,7 @@ def _check_at_once(history: History) -> None:
 
 
 def _check_rate(history: History) -> None:
-    # A permit that is delayed on its way to a worker can start its task together with the next one.
+    # If a permit reaches a worker late, its task can start at the same time as the next one.
     starts = [run for run in history.runs if run.name == "paced" and could_use(history, run, "store")]
     for first, last in zip(starts, starts[RATE_PER_S + 1 :], strict=False):
         detail = f"{RATE_PER_S + 2} tasks started within {last.started - first.started:.3f} s"
@@ -105,7 +105,7 @@ def _check_rate(history: History) -> None:
 def _check_capacity(history: History, concurrency: int) -> None:
     by_worker = defaultdict(list)
     for run in history.runs:
-        if run.task_id and run.name != "stepped":  # A task gives up its slot while a step waits for the store.
+        if run.task_id and run.name != "stepped":  # A task releases its slot while a step waits for the store.
             by_worker[run.process].append(run)
     for worker, runs in by_worker.items():
         for group in _overlaps(runs, concurrency):

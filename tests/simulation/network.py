@@ -15,7 +15,7 @@ from typing import Any
 from tests.simulation.world import Process, World
 
 SPLIT_SHARE = 0.02
-"""The share of writes that arrive in two parts."""
+"""The fraction of writes that arrive in two parts."""
 SYN_RETRY_S = 1.0
 
 
@@ -91,7 +91,7 @@ class Socket(asyncio.Transport):
     """One end of a connection. Its data arrives in order, after a random latency.
 
     Attributes:
-        timeout_s: The value of `TCP_USER_TIMEOUT`, after which the kernel drops a silent connection, or 0.
+        timeout_s: The value of `TCP_USER_TIMEOUT`, after which the kernel drops a silent connection. 0 if unset.
     """
 
     peer: Socket

@@ -12,7 +12,7 @@ class Plan:
     """The configuration of one run.
 
     Attributes:
-        seconds: How long the clients start operations and faults occur.
+        seconds: The duration of the period in which clients start operations and faults occur.
         concurrency: The number of tasks that each worker runs at a time.
         rate: The number of operations per second.
         fault_interval_s: The mean time between faults.

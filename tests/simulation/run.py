@@ -25,7 +25,7 @@ from tests.simulation.world import Process
 T = TypeVar("T")
 
 SETTLE_S = 600.0
-"""The time after the last fault in which all work must finish. A limited task may be in a 256-second delay queue."""
+"""The time limit for all work to finish after the last fault. A limited task may be in a 256-second delay queue."""
 WORK_QUEUES = ("work.", "due.", "retry.", "events.", "rpc.", "results.pending")
 
 

@@ -36,7 +36,7 @@ PASSWORD = "simulated"  # noqa: S105
 CLIENTS = ("client1", "client2")
 REAPER = "reaper"
 STOP_S = 60.0
-"""The time in which a process must exit after SIGTERM: the sum of the drain timeouts for tasks, events and actors."""
+"""The time limit for a process to exit after SIGTERM: the sum of the drain timeouts for tasks, events and actors."""
 
 
 class System:

@@ -1,4 +1,4 @@
-"""The operations of the clients. Each one uses a feature through the public API, and checks its guarantees.
+"""The operations of the clients. Each one uses a feature through the public API and checks its guarantees.
 
 To add a feature, define its tasks in `app`, write an `Operation`, and list it in `FEATURES`.
 """
@@ -31,7 +31,7 @@ ACCOUNTS = ("a", "b", "c", "d")
 CANCEL_S = 5.0
 CALL_S = 5.0
 EARLY_S = 1.1
-"""The time by which a delayed task may start early: one second, plus the error in the estimate of the store's clock."""
+"""How early a delayed task may start: one second, plus the error in the estimate of the store's clock."""
 CRASHES = 4
 """The number of crashes after which a task or an actor's message fails permanently."""
 
@@ -41,7 +41,7 @@ class Client:
     """A client process.
 
     Attributes:
-        sent: The account and the job of each tell, in the order in which the client sent them.
+        sent: The account and the job of each `tell`, in the order in which the client sent them.
     """
 
     system: System
@@ -68,7 +68,7 @@ class FinalState:
 
 
 async def retry(request: Callable[[], Awaitable[T]]) -> T:
-    """Repeat a request until it succeeds. The run's deadline limits the wait."""
+    """Retry a request until it succeeds. The run's deadline limits the wait."""
     while True:
         with suppress(FogError):
             return await request()
@@ -267,7 +267,7 @@ class PacedTask(PlainTask):
 
 
 class KeyedTask(PlainTask):
-    """Two submissions with one idempotency key. Each is repeated until it is confirmed."""
+    """Two submissions with one idempotency key. Each is retried until it is confirmed."""
 
     guarantee = Guarantee.KEY
 
@@ -440,7 +440,7 @@ class PublishedEvent(Operation):
 
 
 class Call(Operation):
-    """A remote call, which is repeated until it succeeds."""
+    """A remote call, which is retried until it succeeds."""
 
     liveness = Guarantee.RECONNECTS
 
@@ -511,7 +511,7 @@ class Payment(Tell):
 
 
 class Ask(Tell):
-    """An ask with an idempotency key, which is repeated until it is answered."""
+    """An `ask` with an idempotency key. It is retried until it receives a reply."""
 
     position = 0
 
@@ -530,7 +530,7 @@ class Ask(Tell):
         await super().verify(state)
         if self.position:
             found = self.entries[self.position - 1 : self.position]
-            detail = f"the reply said that it is entry {self.position}, but the state has {found} there"
+            detail = f"the reply reported position {self.position}, but the state has {found} there"
             self.require(found == [self.job], Guarantee.ATOMIC_TURN, detail)
 
 

@@ -62,7 +62,7 @@ class World(VirtualClock):
         return super().unix_time() + (self.current.skew_s if self.current else 0.0)
 
     def run_until(self, is_done: Callable[[], object]) -> None:
-        """Run the processes in order of time. The seed determines the order of those that are ready together."""
+        """Run the processes in time order. The seed determines the order of those that are ready at the same time."""
         with self._deterministic():
             while not is_done():
                 now = max(self.elapsed_s, min([each.ready_at for each in self.processes]))
@@ -96,7 +96,7 @@ class Process(VirtualLoop):
     Attributes:
         node: The name of the process's machine. A restarted process has the same node and a new `pid`.
         skew_s: The error of that machine's wall clock.
-        ready_at: The time at which the process has something to do and is not frozen.
+        ready_at: The next time at which the process has work to do and is not frozen.
         on_exit: The functions that the OS calls when the process exits.
     """
 
@@ -172,7 +172,7 @@ def _hash_in_order_of_use(self: object) -> int:
 
 
 class _Numbered:
-    """A mixin for tasks and futures, which must not stay alive. asyncio reports their unretrieved errors when freed."""
+    """A hash that lets tasks and futures be freed, because asyncio reports their unretrieved errors only then."""
 
     number = 0
 

@@ -6,7 +6,7 @@ a delivery therefore needs no store request. If a task starts before the executo
 is interrupted.
 
 The broker keeps the commands in a stream, which an executor reads if the store does not reply. Tasks can then run
-during a store outage, and an executor that starts in that time still skips the cancelled ones.
+during a store outage, and an executor that starts during the outage still skips cancelled tasks.
 
 If the store loses data, each executor writes back the cancellations that it remembers.
 """
@@ -47,7 +47,7 @@ All executors poll during a broker outage. This ratio makes them poll less often
 """
 PREFETCH: Final = 1000
 STREAM_TIMEOUT_S: Final = 5.0
-"""The timeout for the next message of the stream, in seconds."""
+"""The timeout for receiving the next message from the stream, in seconds."""
 
 
 class Loader:
@@ -173,7 +173,7 @@ class Cancellations(Loader):
                 try:
                     return await self._read_stream(quiet_s)
                 except BusError as error:
-                    # A missing queue or permission will not recover, and must not stop all tasks during the outage.
+                    # Retrying cannot fix a missing queue or permission, so do not block all tasks during the outage.
                     waits = not isinstance(error, QueueMissing | AccessRefused)
                     if self._bus.is_open and not has_warned:
                         has_warned, config = True, self._config
@@ -207,7 +207,7 @@ class Cancellations(Loader):
                 await consumer.close()
 
     async def _publish_marker(self) -> str | None:
-        """Return the marker's ID, or `None` if the broker blocks publishers. Workers must then drain its queues."""
+        """Publish a marker and return its ID, or `None` if the broker blocks publishers until its queues drain."""
         marker = Control(id=random_hex(8), command="ping", at=utc_now())  # Roles ignore a ping on this exchange.
         try:
             await self._bus.publish(CANCELLATIONS, "", Message(encode(marker), type="control"), timeout=BUS_TIMEOUT_S)
@@ -223,7 +223,7 @@ class Cancellations(Loader):
         await delivery.ack()
         with suppress(WireError):
             control = decode(delivery.body, Control, delivery.content_type)
-            # A user who may not cancel tasks can still reach the stream through a delay queue.
+            # A user without permission to cancel tasks can still publish to the stream through a delay queue.
             if control.command == "cancel" and control.task_id and delivery.exchange == CANCELLATIONS:
                 self.add(control.task_id, control.generation)
             return control.id

@@ -238,7 +238,7 @@ class Advancer:
                 result = replace(result, state="cancelled", error=None)
             else:
                 result = replace(result, error=error_of(last))
-            if result.state == "succeeded":  # The last step may belong to a returned flow, which the head predates.
+            if result.state == "succeeded":  # The last step may be in a returned flow that is newer than the head.
                 result.result_ttl = state.head.result_ttl or last.result_ttl
             elif result.state == "cancelled":  # Use the default TTL, as `cancel` does.
                 result.result_ttl = None

@@ -34,7 +34,7 @@ from tests.tasks.process.test_pool import both_loops, dead
 pytestmark = [
     pytest.mark.system,
     pytest.mark.anyio,
-    pytest.mark.skipif(sys.platform != "linux", reason="counts as Linux does"),
+    pytest.mark.skipif(sys.platform != "linux", reason="requires Linux memory accounting"),
 ]
 
 BASE_MB = 64
