@@ -6,13 +6,15 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from datetime import datetime
 from enum import StrEnum
 from itertools import pairwise
 
 from tests.simulation.app import AT_ONCE, RATE_PER_S, TICK_S
 from tests.simulation.history import History, Run
 from tests.simulation.plan import Plan
+from tests.simulation.world import START
 
 RECOVERY_S = 8.0
 """The time that a process may need to use a server again after an outage. It covers a timeout and a reconnect."""
@@ -52,7 +54,7 @@ class Guarantee(StrEnum):
     TIMER = "Timers survive the loss of all workers."
     CANCELLED_TIMER = "A replaced or cancelled timer never runs, even if it was already due."
     DRAINS = "On SIGTERM, a worker stops taking tasks, finishes as many as it can, and requeues the rest."
-    NO_INTERNAL_ERROR = "While the broker is unavailable, the components that depend on it pause until it recovers."
+    NO_INTERNAL_ERROR = "No fault causes an internal error"
 
 
 def was_frozen(history: History, run: Run, before_s: float = 0.0) -> bool:
@@ -66,13 +68,16 @@ def could_use(history: History, run: Run, server: str, at: float | None = None) 
     return not history.outages(run.process.node, [server, "cpu"], at - RECOVERY_S, at)
 
 
-def check_history(history: History, plan: Plan, quiet_at: float) -> None:
-    """Check the invariants that span several operations. All work that was due before `quiet_at` has finished."""
+def check_history(history: History, plan: Plan, quiet_at: float, lost_ticks: Iterable[str]) -> None:
+    """Check the invariants that span several operations. All work that was due before `quiet_at` has finished.
+
+    `lost_ticks` has the IDs of the scheduled tasks that have reached the crash limit.
+    """
     _check_at_once(history)
     _check_rate(history)
     _check_capacity(history, plan.concurrency)
     if "schedules" in plan.features:
-        _check_schedule(history, quiet_at)
+        _check_schedule(history, quiet_at, lost_ticks)
 
 
 def _overlaps(runs: list[Run], limit: int) -> Iterator[list[Run]]:
@@ -112,8 +117,10 @@ def _check_capacity(history: History, concurrency: int) -> None:
             history.require(False, Guarantee.CAPACITY, group[-1].job, f"{worker} ran {len(group)} tasks at once")
 
 
-def _check_schedule(history: History, quiet_at: float) -> None:
+def _check_schedule(history: History, quiet_at: float, lost_ticks: Iterable[str]) -> None:
     tasks = defaultdict(set)
+    for task_id in lost_ticks:
+        tasks[round((datetime.fromisoformat(task_id.rpartition("/")[2]) - START).total_seconds())].add(task_id)
     for run in history.runs_of("schedule"):
         tasks[run.notes["due_s"]].add(run.task_id)
     for due, ids in tasks.items():

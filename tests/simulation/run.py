@@ -135,7 +135,7 @@ class _Run:
                 operation.require(False, operation.liveness, f"it has not finished {text}")
             history.require(history.violations, Guarantee.FINISHES, "", f"work remains {text}: {self._backlog()}")
         else:
-            check_history(history, self.plan, quiet_at)
+            check_history(history, self.plan, quiet_at, self._lost_ticks())
 
     def _unfinished(self) -> list[Operation]:
         return [operation for operation, task in self.operations.items() if not task.done()]
@@ -157,8 +157,12 @@ class _Run:
         is_behind = "schedules" in self.plan.features and not (runs and runs[-1].notes["due_s"] > quiet_at)
         return is_behind or not all(role.is_ready and role.process.is_alive for role in self.system.roles.values())
 
+    def _lost_ticks(self) -> list[str]:
+        dead_letters = DeadLetters(self.system.broker)[:]
+        return [each.task_id for each in dead_letters if (each.name, each.reason) == ("tick", "worker_lost")]
+
     async def _verify(self) -> None:
-        state = FinalState(list(DeadLetters(self.system.broker)), {})
+        state = FinalState(DeadLetters(self.system.broker)[:], {})
 
         async def verify(client: Client) -> None:
             for key in ACCOUNTS if "actors" in self.plan.features and not state.accounts else ():
@@ -169,9 +173,8 @@ class _Run:
         for process, client in self._clients.items():
             await _call(process, verify(client))
         for each in state.dead_letters:
-            is_expected = each.reason == "worker_lost" and each.name == "tick"
             detail = f"unexpected dead letter from {each.origin} ({each.reason}): {each.body[:300]!r}"
-            self.history.require(is_expected, Guarantee.FINISHES, "", detail)
+            self.history.require(each.task_id in self._lost_ticks(), Guarantee.FINISHES, "", detail)
 
 
 async def _call(process: Process, coroutine: Coroutine[Any, Any, T]) -> T:

@@ -45,6 +45,7 @@ class System:
     Attributes:
         version: The version of the application that a new worker runs.
         roles: The current process on each node that runs a worker or the reaper.
+        worker_exits: The times at which a worker has exited.
     """
 
     broker: MemoryBroker
@@ -59,6 +60,7 @@ class System:
         self.nodes = (*self.workers, REAPER, *CLIENTS)
         self.version = 1
         self.roles: dict[str, Role] = {}
+        self.worker_exits: list[float] = []
         self._rng = self.world.rng("system")
         self._skews = {node: self._rng.uniform(-plan.skew_s, plan.skew_s) for node in self.nodes}
 
@@ -111,6 +113,8 @@ class System:
         while True:
             role = self.roles[node] = Role(self, node)
             await role.wait()
+            if node != REAPER:
+                self.worker_exits.append(self.world.elapsed_s)
             await asyncio.sleep(self._rng.uniform(0.1, 6))
 
     async def _run_broker(self, process: Process) -> None:

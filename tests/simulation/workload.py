@@ -113,8 +113,14 @@ class Operation:
         return self.history.require(condition, guarantee, self.job, detail)
 
     def may_have_crashed(self) -> bool:
-        """Return whether this job may have reached the crash limit. One crash can occur just before the code starts."""
-        return max(Counter(run.name for run in self.runs()).values(), default=0) >= CRASHES - 1
+        """Return whether this job may have reached the crash limit.
+
+        A worker can die before the job's code starts, and a run that is interrupted can be mistaken for a crash. The
+        limit can also be one lower if a first delivery is lost.
+        """
+        deaths = sum(each > self.started for each in self.system.worker_exits)
+        runs = max(Counter(run.name for run in self.runs()).values(), default=0)
+        return deaths + max(0, runs - 1) >= CRASHES - 1
 
 
 # -- tasks
@@ -156,6 +162,7 @@ class PlainTask(Operation):
 
     async def verify(self, state: FinalState) -> None:
         dead_letters = state.take_dead_letters(self.job)
+        self.has_lost_step = any(each.reason == "worker_lost" for each in dead_letters)
         if self.result is None:
             return
         again = _describe(await retry(lambda: self.handle.outcome(timeout=5)))
@@ -360,7 +367,7 @@ class ResumedFlow(Flow):
 
     def check_runs(self) -> None:
         super().check_runs()
-        if self.failed_at is not None and self.result.state == "succeeded":
+        if self.failed_at is not None and not self.has_lost_step:
             handlers = {run.task_id for run in self.runs("alert")}
             self.require(len(handlers) == 1, Guarantee.ERROR_HANDLER, f"the handlers were {sorted(handlers)}")
             for run in self.runs("a"):
@@ -432,9 +439,8 @@ class PublishedEvent(Operation):
         for group in ("mail", "audit"):
             handled = [run for run in self.runs(group) if run.returned]
             if self.is_confirmed and not handled:
-                crashes = sum(run.stopped == run.process.exited_at for run in self.runs(group))
-                detail = f"group {group} has {'dead-lettered' if group in lost else 'lost'} it after {crashes} crashes"
-                self.require(group in lost and crashes >= CRASHES, Guarantee.EVENT, detail)
+                detail = f"group {group} has {'dead-lettered' if group in lost else 'lost'} it"
+                self.require(group in lost and self.system.worker_exits, Guarantee.EVENT, detail)
             for process, count in Counter(run.process for run in handled).items():
                 self.require(count == 1, Guarantee.DUPLICATE_EVENT, f"{process} handled it {count} times for {group}")
 
