@@ -1,7 +1,7 @@
 """Clocks that a test controls.
 
 - `run_virtual` runs an async function on a `VirtualLoop`, whose clock jumps to the next timer whenever all tasks are
-  blocked. An hour of retries takes milliseconds.
+  blocked.
 - `FakeClock` changes only when the test advances it. Use it for code that takes a clock as a parameter.
 - `SkewedClock` follows this machine's clock, but the test can also advance it.
 """
