@@ -17,8 +17,8 @@ from fogactors.bus.embedded.server.connection import ServerConnection
 from fogactors.config.settings import Settings, load
 from fogactors.config.topology import topology_of
 from fogactors.core import ActorExited, ChildStuck, Events, RestartFailed, SubscriberFailed
-from fogactors.errors import FogError, StoppedAtBoot, exit_code, leaves
-from fogactors.runtime.boot import EXIT_NO_BROKER, retry_start
+from fogactors.errors import FogError, StartFailed, leaves
+from fogactors.runtime.boot import retry_start
 from fogactors.runtime.program import Program
 from fogactors.service.connection import hosting
 from fogactors.service.worker import serve
@@ -165,10 +165,8 @@ class Role:
         try:
             await self._serve()
         except BaseException as error:
-            if (
-                not any(isinstance(each, StoppedAtBoot) for each in leaves(error))
-                and exit_code(error) != EXIT_NO_BROKER
-            ):
+            # An outage can make the startup fail. The orchestrator then starts another process.
+            if self.is_ready or not _is_expected(error):
                 self._system.report(error)
         if self.process.is_alive:
             history.add("process", "", "exited")
@@ -209,5 +207,11 @@ class Role:
             process.kill()
             return
         error = event.exit.error if isinstance(event, ActorExited) else event.error
-        if error is not None and not all(isinstance(each, FogError) for each in leaves(error)):
+        if error is not None and not _is_expected(error):
             self._system.report(error)
+
+
+def _is_expected(error: BaseException) -> bool:
+    """Return whether an error and its cause come from fogactors's error handling, rather than from a bug."""
+    causes = [each.__cause__ for each in leaves(error) if isinstance(each, StartFailed) and each.__cause__]
+    return all(isinstance(each, FogError) for each in leaves(error)) and all(map(_is_expected, causes))
