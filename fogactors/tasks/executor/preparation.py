@@ -58,7 +58,9 @@ class Preparer:
 
     async def prepare_isolated(self, held: HeldTask) -> Verdict | Outcome:
         """Finish preparing an isolated task, now that no other task is running."""
-        return await self._check_deadline(held) or await self._register(held) or await self._start(held)
+        # Another worker may have finished the task while it was waiting.
+        outcome = await self._finished(held) or await self._check_deadline(held) or await self._register(held)
+        return outcome or await self._start(held)
 
     async def _start(self, held: HeldTask) -> Verdict | Outcome:
         """Update the key of a unique task that has passed all other checks."""

@@ -6,10 +6,10 @@ import anyio
 import pytest
 
 from fogactors.errors import WorkerLost
-from fogactors.messages import DeadLetter, TaskMessage
-from fogactors.store import AttemptStart, Store
+from fogactors.messages import DeadLetter, TaskMessage, TaskResult
+from fogactors.store import AttemptStart, Store, local_store
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE
-from fogactors.tasks.events import ResultStoreRecovered, TaskIsolated, TaskRequeued, TaskStarted
+from fogactors.tasks.events import DuplicateResult, ResultStoreRecovered, TaskIsolated, TaskRequeued, TaskStarted
 from fogactors.tasks.executor.crashes import BACKGROUND_REQUESTS, CRASHES_ALLOWED, RECHECK_S, RECYCLE_AFTER
 from fogactors.tasks.requests import Pause, Resume
 from fogactors.tasks.tiers import Tier
@@ -292,6 +292,20 @@ async def test_suspect_task_runs_alone():
         assert await later.result(5) == "later"
         assert (await system.submitter.handle("foreign-1").outcome(5)).state == "succeeded"
         await nothing_in_hand(system)
+
+
+@virtual
+async def test_isolated_task_does_not_run_if_another_worker_has_finished_it():
+    async with fog() as system:
+        await system.submit(tasks.hold, "other")
+        await eventually(lambda: tasks.runs["other"], "the other task runs")
+        await publish(system, message(tasks.note, b'{"name": "suspect"}', crashes=2, hops=1))
+        await system.recorder.wait_for(TaskIsolated)
+        result = TaskResult(task_id="foreign-1", name=tasks.note.name, state="succeeded", finished=system.now())
+        await local_store(system.store).record(result)
+        tasks.gate("other").set()
+        await system.recorder.wait_for(DuplicateResult, task_id="foreign-1")
+        assert not tasks.runs["suspect"]
 
 
 @virtual
