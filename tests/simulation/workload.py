@@ -226,9 +226,12 @@ class TaskWithDeadline(PlainTask):
             self.require(waited_s > self.deadline_s - 0.1, Guarantee.DELAY, f"it expired after {waited_s:.3f} s")
         else:
             super().check_outcome()
-        for run in self.runs()[:1]:
-            is_late = run.started > self.confirmed + self.deadline_s + 0.5 and could_use(self.history, run, "store")
-            self.require(not is_late, Guarantee.DEADLINE, f"{run} started after the deadline of {self.deadline_s} s")
+        # A task counts as started once a worker has registered it, even if that worker dies before calling it.
+        deadline = self.confirmed + self.deadline_s + 0.5
+        if not any(self.started < each < deadline + RECOVERY_S for each in self.system.worker_exits):
+            for run in self.runs()[:1]:
+                is_late = run.started > deadline and could_use(self.history, run, "store")
+                self.require(not is_late, Guarantee.DEADLINE, f"{run} started after its {self.deadline_s} s deadline")
 
 
 class RetriedTask(PlainTask):
