@@ -3,6 +3,7 @@
 import gc
 import logging
 import secrets
+import signal
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -16,6 +17,12 @@ settings.register_profile(
     "fogactors", deadline=None, suppress_health_check=[HealthCheck.too_slow], max_examples=60, database=None
 )
 settings.load_profile("fogactors")
+
+
+def pytest_configure() -> None:
+    """Restore Ctrl-C if a shell started pytest in the background. Tests and their child processes rely on SIGINT."""
+    if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def pytest_collection_finish() -> None:
