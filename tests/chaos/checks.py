@@ -43,7 +43,7 @@ TIMER_DELAY_S = 2.0
 DELAY_TOLERANCE_S = 1.0
 RATE_WINDOW_S = 5
 
-UNCONSUMED_QUEUES = ("dlq.parked", "metrics.node", "results.failed", "results.success")
+UNCONSUMED_QUEUES = ("cancellations", "dlq.parked", "metrics.node", "results.failed", "results.success")
 PERMANENT_KEYS = ("fog:history:", "fog:dlq:", "fog:schedule:", "fog:beats", "fog:nodes", "fog:cancelled")
 
 Check = Callable[[Ledger], Iterator[str]]

@@ -48,7 +48,7 @@ bindings = ["shop.events #"]
 [policies."events.shop."]
 max_length = 3
 """
-COUNT = "22 exchanges, 36 queues, 27 bindings"
+COUNT = "23 exchanges, 37 queues, 28 bindings"
 UNCHANGED = {"mended": 0, "left": []}
 REPLACE = "PRECONDITION_FAILED"
 

@@ -20,7 +20,7 @@ from tests.support.polling import eventually
 pytestmark = pytest.mark.services
 
 REPLACE = "PRECONDITION_FAILED"
-COUNT = "21 exchanges, 33 queues, 24 bindings"
+COUNT = "22 exchanges, 34 queues, 25 bindings"
 
 
 @pytest.fixture

@@ -32,7 +32,7 @@ from fogactors.tasks.tiers import Tier, Tiers
 from fogactors.testing.store import KitKeyspace
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire import decode, fog_topology
-from fogactors.wire.topology import DLQ_STREAM, TASKS, Queue, Topology
+from fogactors.wire.topology import CANCELLATIONS, DLQ_STREAM, TASKS, Queue, Topology
 from tests.support.crash import Call, Mortal, When
 from tests.tasks import crash_tasks
 
@@ -166,7 +166,7 @@ class World:
 
     def quiet(self) -> bool:
         """Return whether nothing is left to do."""
-        feeds = ("results.success", "results.failed", "metrics.node", DLQ_STREAM)
+        feeds = ("results.success", "results.failed", "metrics.node", DLQ_STREAM, CANCELLATIONS)
         return not any(
             depth.unsettled or depth.stalled or (depth.ready and name not in feeds)
             for name, depth in self.broker.depths().items()
