@@ -85,7 +85,7 @@ SCENES = {
 
 
 TIMINGS = Timings(flow_batch_s=1e9, flow_submit_s=0.0, flow_abandoned_s=20.0)
-"""Batches are flushed by size only, because their age is measured in real time."""
+"""Batches are flushed by size only, so that every schedule has the same batches."""
 
 
 async def submit_mortally(world: World, flow) -> tuple[str, bool]:
