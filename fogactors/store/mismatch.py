@@ -46,7 +46,12 @@ def _hello(host: str, port: int, *, uses_tls: bool) -> bytes | None:
     with suppress(OSError, UnicodeError), ExitStack() as stack:  # An invalid host name raises `UnicodeError`.
         connection = stack.enter_context(socket.create_connection((host, port), TIMEOUT_S))
         if uses_tls:
-            connection = stack.enter_context(_unverified().wrap_socket(connection, server_hostname=host))
+            # Connect again, because `wrap_socket` leaks a connected socket if its peer has already reset it.
+            address, plain = connection.getpeername(), socket.socket(connection.family)
+            connection.close()
+            connection = stack.enter_context(_unverified().wrap_socket(plain, server_hostname=host))
+            connection.settimeout(TIMEOUT_S)
+            connection.connect(address)
             reply = b""  # The handshake is sufficient, because the server may require a client certificate.
         connection.sendall(b"*1\r\n$5\r\nHELLO\r\n")
         if (received := connection.recv(1024)).startswith((b"*", b"-")):
