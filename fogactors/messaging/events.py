@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import itertools
 import math
+from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
@@ -121,6 +122,8 @@ class EventBus(Connected, EventBusOptions):
         source: The publisher's name, which is included in each event and used as the connection name.
         events: The destination for all telemetry events, including `EventRetried`, `EventDeadLettered`,
             `EventGroupFull` and actor events. If it is omitted, failures are logged.
+        handled: A dictionary in which the bus remembers each group's handled events. Pass the same dictionary to a bus
+            that replaces this one, so that it drops the same duplicates.
 
     Raises:
         ConfigError: An option is invalid.
@@ -129,6 +132,7 @@ class EventBus(Connected, EventBusOptions):
     broker: str | Session = MEMORY
     source: str = field(kw_only=True)
     events: Events | None = field(default=None, kw_only=True)
+    handled: dict[str, OrderedDict[str, float]] | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         if not self.source:
@@ -273,6 +277,7 @@ class EventBus(Connected, EventBusOptions):
         _check_load(concurrency, prefetch, timeout)
         name = queue or (group_queue(group, pattern) if group is not None else "")
         id_ = name or f"{pattern} {next(self._numbers)}"
+        until = self.handled.setdefault(name, OrderedDict()) if name and self.handled is not None else None
         subscription = Subscription(
             bus=self,
             id=id_,
@@ -286,7 +291,7 @@ class EventBus(Connected, EventBusOptions):
             concurrency=concurrency,
             prefetch=prefetch,
             timeout=timeout,
-            seen=Deduplicator(f"event {name}", self.dedup_window_s, self._store if name else None),
+            seen=Deduplicator(f"event {name}", self.dedup_window_s, self._store if name else None, until=until),
         )
         try:
             await self.session.start(child(subscription), timeout=self.connect_timeout_s)

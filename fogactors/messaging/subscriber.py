@@ -102,6 +102,7 @@ class Deduplicator:
         store: The shared store, or `None` to use only memory.
         clock: A function that returns the current time in seconds.
         max_ids: The maximum number of event IDs to keep in memory.
+        until: The in-memory record, which maps event IDs to expiry times. Defaults to an empty one.
     """
 
     def __init__(
@@ -112,6 +113,7 @@ class Deduplicator:
         *,
         clock: Callable[[], float] = loop_time,
         max_ids: int = MAX_SEEN,
+        until: OrderedDict[str, float] | None = None,
     ) -> None:
         self._name = name
         self._window_s = window_s
@@ -119,7 +121,7 @@ class Deduplicator:
         self._clock = clock
         self._max_ids = max_ids
         self._me = random_hex(8)
-        self._until: OrderedDict[str, float] = OrderedDict()
+        self._until = OrderedDict[str, float]() if until is None else until
         self._holder: dict[str, str] = {}
         round_trip = store.round_trip if store else RoundTrip()
         self._breaker = CircuitBreaker(STORE_TIMEOUT_S, DEFAULT_TIMINGS.retry_s, round_trip=round_trip)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections import OrderedDict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager
 from contextvars import Context, ContextVar, copy_context
@@ -40,6 +41,8 @@ class Host:
     stack: AsyncExitStack
     loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
     pid: int = field(default_factory=lambda: current_process().pid)
+    handled_events: dict[str, OrderedDict[str, float]] = field(default_factory=dict)
+    """See `EventBus.handled`. A worker that loses the broker during startup replaces its event bus."""
 
 
 current_host: Final[RunVar[Host | None]] = RunVar("fogactors host of services", None)

@@ -14,6 +14,7 @@ from fogactors.core import ActorSystem, Backoff, ChildSpec
 from fogactors.messaging import EventBus, RPCServer, Session
 from fogactors.roles import background
 from fogactors.service.actors import serve_actors
+from fogactors.service.connection import current_host
 from fogactors.tasks.resources import Use, current_values
 
 if TYPE_CHECKING:
@@ -77,7 +78,8 @@ async def serve_messages(
     """
     async with AsyncExitStack() as stack:
         if service.event_handlers:  # A service without handlers may lack the broker permissions for events.
-            bus = EventBus(session, source=service.name, store=store, unknown_for_s=unknown_for_s)
+            handled = host.handled_events if (host := current_host.get()) else None
+            bus = EventBus(session, source=service.name, store=store, unknown_for_s=unknown_for_s, handled=handled)
             await stack.enter_async_context(bus)
             for each in service.event_handlers:
                 await bus.subscribe(each.pattern, _inject(each.handler, each.uses), group=each.group, **each.options)

@@ -11,6 +11,7 @@ import anyio
 import pytest
 
 from fogactors import Event, Service, use
+from fogactors.config.settings import load
 from fogactors.errors import (
     BusUnavailable,
     ConfigError,
@@ -21,6 +22,9 @@ from fogactors.errors import (
     StoppedAtBoot,
     WireError,
 )
+from fogactors.messaging import EventBus, Session
+from fogactors.service.connection import hosting
+from fogactors.service.worker import serve_messages
 from fogactors.tasks import resources
 from fogactors.tasks.events import TaskRequeued
 from fogactors.tasks.resources import opened
@@ -265,3 +269,23 @@ async def test_submit_many_error_reports_submitted_tasks():
         with raises(PartiallySubmitted, 3, "number") as caught:
             await shop.submit_many(double.call(number) for number in (1, 2, 3, "four", 5))  # pyright: ignore[reportArgumentType]
         assert [await handle.result(timeout=10) for handle in caught.value.handles] == [2, 4, 6]
+
+
+async def test_worker_that_repeats_its_startup_still_drops_duplicate_events():
+    mailer, handled = Service("mailer"), []
+
+    @mailer.on("order.paid")
+    async def send(event: Event) -> None:
+        handled.append(event.event_id)
+
+    async with (
+        hosting(load(None, {}, default_ok=True), [mailer], None),
+        Session.open("memory://startup", "worker") as session,
+        EventBus(session, source="shop") as bus,
+    ):
+        for last in ("first", "second"):
+            async with serve_messages(mailer, session, None, 0):
+                await bus.publish("order.paid", event_id="duplicate")
+                await bus.publish("order.paid", event_id=last)
+                await eventually(lambda last=last: last in handled, "the last event is handled")
+    assert handled == ["duplicate", "first", "second"]
