@@ -23,6 +23,7 @@ from fogactors.store import local_store
 from fogactors.tasks.deadletter import DlqConfig, DlqPolicy
 from fogactors.tasks.task import TaskDef
 from fogactors.testing import run_virtual
+from fogactors.timings import Timings
 from fogactors.wire import encode
 from fogactors.wire.topology import DLQ_STREAM, DLX, RESULTS, RESULTS_PENDING, command_exchange
 from tests.tasks import crash_tasks as tasks
@@ -153,7 +154,7 @@ async def _lose_queues(world: World, ids: list[str]) -> None:
 
 async def _await_purge(world: World, ids: list[str]) -> None:
     while not {each.id for each in (await world.parked())[1] if each.state == "purged"}.issuperset(ids):  # noqa: ASYNC110
-        await anyio.sleep(5)
+        await anyio.sleep(1)
 
 
 LATER = {"not_before": EPOCH + timedelta(seconds=6)}
@@ -204,7 +205,8 @@ class Play:
     """One run of a schedule, including its tasks and final checks."""
 
     def __init__(self, schedule: Schedule) -> None:
-        self.world = World(schedule, dlq=DLQ)
+        timings = Timings(index_sweep_s=5.0) if "purged" in schedule.scenes else Timings()
+        self.world = World(schedule, dlq=DLQ, timings=timings)
         self.scenes = [
             (SCENES[name], [f"{name}-{n}-{i}" for i in range(SCENES[name].count)])
             for n, name in enumerate(schedule.scenes)
