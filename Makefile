@@ -98,7 +98,7 @@ test: prepare-tests ## Run the checks, the fast tests and a smoke test (about 3 
 
 # Use more workers, because these tests wait in real time for servers and processes.
 test-system: WORKERS = 5
-test-system: $(DEV) ## Run the tests that need processes or servers, and build the docs (about 25 minutes)
+test-system: $(DEV) ## Run the tests that need processes or servers, and build the docs (about 30 minutes)
 	@$(STAGE) "system tests" $(call with-services) --durations=10 \
 		-m "system and not slow and not alone and not swarm" $(ARGS)
 ifeq ($(strip $(ARGS)),)
