@@ -337,7 +337,7 @@ class Service:
             retry: A retry policy, or the maximum number of retries. With a number, the delays are 1, 4 and 16 seconds,
                 and so on. Defaults to 3 retries.
             concurrency: The number of events that each worker handles concurrently. With the default of 1, a worker
-                handles events in order, except for retries.
+                handles events in order, except for retries and events that are redelivered repeatedly.
             time_limit: The time limit for each attempt, in seconds. Defaults to 60.
 
         Returns:
