@@ -44,6 +44,11 @@ def test_task_delivered_early_waits_for_remaining_delay(fields, came_from, share
     assert early_s(task(**fields), UNKNOWN, came_from) == unknown_s
 
 
+def test_task_due_at_creation_starts_although_the_local_clock_is_behind():
+    handler = TaskMessage(id="a-1", name="t", created=NOW + HOUR, not_before=NOW + HOUR)
+    assert early_s(handler, UNKNOWN) == 0
+
+
 def test_deadline_is_checked_only_against_store_clock():
     late = task(deadline=NOW - HOUR)
     assert expired_outcome(late, NOW, SHARED).reason == "expired"

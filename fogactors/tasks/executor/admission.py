@@ -176,8 +176,11 @@ def early_by(task: TaskMessage, delivery: Delivery, now: datetime, clock: Clock)
     The local clock may be wrong, so the delay is measured on the store's clock. If that clock has not been read yet,
     the elapsed time is taken from the delay queue that the task has just left.
     """
-    if task.not_before is not None and (clock.is_shared or task.wait_s is None):
+    if task.not_before is not None and clock.is_shared:
         rest_s = (task.not_before - now).total_seconds()
+    elif task.not_before is not None and task.wait_s is None:
+        # Only the local clock is available, but the task was certainly created in the past.
+        rest_s = (task.not_before - max(now, task.created)).total_seconds()
     elif task.wait_s:
         death = delivery.death
         rest_s = task.wait_s - (delayed_s(death.queue) if death is not None else 0)

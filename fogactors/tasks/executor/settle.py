@@ -77,6 +77,8 @@ from fogactors.wire.topology import DLX, REPLIES, RESULTS, RESULTS_PENDING, RETR
 
 STEP_ARGS_BYTES: Final = 128 * 1024
 """The maximum size of the arguments in a flow step's dead letter. A gather's results may not fit in a message."""
+RECHECK_DELAY_S: Final = 64.0
+"""The maximum time for which a task is delayed on the evidence of the local clock alone, in seconds."""
 
 
 class Settler:
@@ -295,11 +297,14 @@ class Settler:
             self._add_history(held, "handed_back", ErrorInfo(type="HandedBack", message=reason))
 
     async def _delay(self, held: HeldTask, rest_s: float) -> None:
+        if held.task.wait_s is None and not self._store.clock.is_shared:
+            # The delay was measured on the local clock, which may be wrong. Let the next worker measure it again.
+            return await self._requeue_copy(held, min(rest_s, RECHECK_DELAY_S), wait_s=None)
         due: dict[str, Any] = {"wait_s": min(rest_s, MAX_DELAY_S)}
         # Set an absolute start time, so that time spent waiting for space in a full queue does not extend the delay.
         if held.task.not_before is None and self._store.clock.is_shared:
             due["not_before"] = self._now() + timedelta(seconds=rest_s)
-        await self._requeue_copy(held, rest_s, **due)
+        return await self._requeue_copy(held, rest_s, **due)
 
     async def _pass_on(self, held: HeldTask, outcome: Mismatch | TooLarge) -> Outcome | None:
         """Republish a task for a worker that can run it. If the task should stop waiting, return its outcome instead.
@@ -386,7 +391,7 @@ class Settler:
             changes["deadline"] = None  # The task has met its deadline.
         if not delay_s and not self._routes.declared:  # A worker may lack permission to publish to a custom exchange.
             with suppress(QueueFull):
-                message = _copy(held, {"wait_s": None} | changes, held.delivery.priority)
+                message = _copy(held, {"wait_s": 0 if held.task.not_before else None} | changes, held.delivery.priority)
                 return await self._publish(*self._routes.to_queue(held.delivery.queue), message)
         return await self._publish_delayed(held, changes, delay_s)
 
