@@ -17,11 +17,10 @@ SKEW_WARNING_S: Final = 5.0
 
 Skew does not affect deadlines, because they use the store's clock.
 """
-SLOW_REPLY_S: Final = 1.0
-"""The round-trip time above which a clock measurement is considered unreliable, in seconds.
-
-A measurement can be off by half its round-trip time, so a slower one never replaces an earlier measurement.
-"""
+PRECISE_S: Final = 0.05
+"""The measurement error that is negligible, in seconds. A measurement can be off by half its round-trip time."""
+SAMPLES: Final = 4
+"""The number of measurements after which a larger error is attributed to the link rather than to a passing stall."""
 
 
 class Clock:
@@ -33,11 +32,13 @@ class Clock:
         is_shared: Whether the store runs in this process and therefore uses this machine's clock.
     """
 
-    __slots__ = ("_is_shared", "_offset")
+    __slots__ = ("_error_s", "_is_shared", "_offset", "_samples")
 
     def __init__(self, *, is_shared: bool = False) -> None:
         self._is_shared = is_shared
         self._offset: float | None = None
+        self._error_s = 0.0
+        self._samples = 0
 
     def now(self) -> datetime:
         """Return the current time in UTC. This is about as fast as `datetime.now(UTC)`."""
@@ -50,6 +51,16 @@ class Clock:
     def is_shared(self) -> bool:
         """Whether `now` is synchronized with the other machines."""
         return self._is_shared or self._offset is not None
+
+    @property
+    def error_s(self) -> float:
+        """The maximum difference between `now` and the store's time in seconds, or 0 if that is negligible."""
+        return self._error_s if self._error_s > PRECISE_S else 0.0
+
+    @property
+    def needs_measurement(self) -> bool:
+        """Whether the clock is imprecise, and another measurement is likely to improve it."""
+        return bool(self.error_s) and self._samples < SAMPLES
 
     @property
     def skew_s(self) -> float:
@@ -65,15 +76,20 @@ class Clock:
         return boot_time()
 
     def measured(self, store_s: float, asked: float) -> None:
-        """Update the offset from a measurement. This method is thread-safe.
+        """Adopt a measurement if it is more precise than the current one, or contradicts it.
+
+        This method is thread-safe.
 
         Args:
             store_s: The time that the store returned, as a Unix time in seconds.
             asked: The value of `steady` just before the request was sent.
         """
         now = boot_time()
-        if self._offset is None or now - asked <= SLOW_REPLY_S:
-            self._offset = store_s - (asked + now) / 2
+        offset, error_s = store_s - (asked + now) / 2, (now - asked) / 2
+        is_contradicted = self._offset is None or abs(offset - self._offset) > error_s + self._error_s + PRECISE_S
+        self._samples = 1 if is_contradicted else self._samples + 1
+        if is_contradicted or error_s <= max(self._error_s, PRECISE_S):
+            self._offset, self._error_s = offset, error_s
 
 
 @cache

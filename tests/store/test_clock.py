@@ -9,6 +9,7 @@ import pytest
 
 from fogactors.clock import time_source
 from fogactors.store import Clock
+from fogactors.store.clock import SAMPLES
 from fogactors.testing import VirtualClock
 
 HOUR_S = 3600.0
@@ -45,3 +46,25 @@ def test_clock_keeps_measurement_with_shorter_round_trip():
     clock.measured(time.time(), Clock.steady())
     clock.measured(time.time(), Clock.steady() - 10)
     assert ahead_s(clock) == pytest.approx(0, abs=0.5)
+
+
+def test_slow_measurement_is_repeated_until_a_precise_one_replaces_it():
+    clock = Clock()
+    clock.measured(time.time(), Clock.steady() - 10)
+    assert (clock.needs_measurement, clock.error_s) == (True, pytest.approx(5, abs=0.5))
+    clock.measured(time.time(), Clock.steady() - 4)
+    assert ahead_s(clock) == pytest.approx(2, abs=0.5)
+
+
+def test_measurements_on_a_slow_link_are_not_repeated_forever():
+    clock = Clock()
+    for _ in range(SAMPLES):
+        clock.measured(time.time(), Clock.steady() - 4)
+    assert not clock.needs_measurement
+
+
+def test_slow_measurement_reveals_a_step_of_the_store_clock():
+    clock = Clock()
+    clock.measured(time.time(), Clock.steady())
+    clock.measured(time.time() + HOUR_S, Clock.steady() - 4)
+    assert ahead_s(clock) == pytest.approx(HOUR_S + 2, abs=0.5)

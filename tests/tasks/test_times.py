@@ -55,6 +55,13 @@ def test_deadline_is_checked_only_against_store_clock():
     assert expired_outcome(late, NOW, UNKNOWN) is None
 
 
+def test_task_does_not_expire_within_the_error_of_the_clock():
+    clock = Clock()
+    clock.measured(NOW.timestamp(), Clock.steady() - 10)
+    assert expired_outcome(task(deadline=NOW - timedelta(seconds=4)), NOW, clock) is None
+    assert expired_outcome(task(deadline=NOW - HOUR), NOW, clock).reason == "expired"
+
+
 def test_error_for_expired_task_reports_local_clock_skew():
     clock = Clock()
     clock.measured(datetime.now(UTC).timestamp() - 3600, Clock.steady())

@@ -590,7 +590,7 @@ class Submitter:
             check_deadline(name, times["wait_s"], deadline_s)
             times["not_before"] = not_before if is_shared else None
         if deadline_s:
-            times["deadline"] = now + timedelta(seconds=deadline_s) if is_shared else None
+            times["deadline"] = now + timedelta(seconds=deadline_s + self._store.clock.error_s) if is_shared else None
         return times
 
     async def _send(self, task: TaskMessage, deadline_s: float | None = None) -> str:
@@ -645,7 +645,8 @@ class Submitter:
         Workers and other server roles read the clock on each heartbeat, but clients do not send heartbeats.
         """
         while True:
-            await anyio.sleep(self._timings.idle_s(CLOCK_S) if is_checked else self._timings.retry_s)
+            is_settled = is_checked and not self._store.clock.needs_measurement
+            await anyio.sleep(self._timings.idle_s(CLOCK_S) if is_settled else self._timings.retry_s)
             is_checked = await self._check_store()
 
     async def _check_store(self) -> bool:

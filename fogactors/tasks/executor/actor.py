@@ -339,6 +339,8 @@ class TierExecutor(Actor[Any]):
         self._flush_crashes()
         if self._guarded.is_unavailable:  # An idle executor must also detect the store's recovery.
             self._jobs.start(self._guarded.probe())
+        elif self._guarded.clock.needs_measurement:
+            self._jobs.start(self._guarded.read_clock())
         self._schedule_step()
 
     async def _follow_connection(self) -> None:

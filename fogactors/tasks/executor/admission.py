@@ -177,7 +177,7 @@ def early_by(task: TaskMessage, delivery: Delivery, now: datetime, clock: Clock)
     the elapsed time is taken from the delay queue that the task has just left.
     """
     if task.not_before is not None and clock.is_shared:
-        rest_s = (task.not_before - now).total_seconds()
+        rest_s = (task.not_before - now).total_seconds() + clock.error_s
     elif task.not_before is not None and task.wait_s is None:
         # Only the local clock is available, but the task was certainly created in the past.
         rest_s = (task.not_before - max(now, task.created)).total_seconds()
@@ -194,7 +194,9 @@ def expired_outcome(task: TaskMessage, now: datetime, clock: Clock) -> FailedPer
 
     Tasks do not expire until the store's clock has been read, because a wrong local clock could expire every task.
     """
-    if task.deadline is None or now <= task.deadline or task.attempt > 1 or not clock.is_shared:
+    if task.deadline is None or task.attempt > 1 or not clock.is_shared:
+        return None
+    if (now - task.deadline).total_seconds() <= clock.error_s:
         return None
     text = f"the task's deadline was {task.deadline.isoformat()}, but it had not started by {now.isoformat()}"
     if abs(clock.skew_s) >= SKEW_WARNING_S:
