@@ -38,6 +38,7 @@ class AttemptStart:
         mark: A value that distinguishes two publishes of the same retry.
         hops: The number of times that this copy has been republished.
         start: A unique ID for this delivery, in the form `<worker>:<random>`.
+        is_revocable: Whether releasing this start makes the task count as never started, so that its deadline applies.
     """
 
     task_id: str
@@ -46,6 +47,7 @@ class AttemptStart:
     mark: str
     hops: int
     start: str = ""
+    is_revocable: bool = False
 
 
 class Starts(NamedTuple):
@@ -95,9 +97,13 @@ return count
 """)
 
 _RELEASE: Final = LuaScript("""
--- KEYS: starts, released. ARGV: start, ttl in ms. A missing start may still be in transit on another connection, so
--- leave a marker for it. A full store may reject the marker, but then it also rejects the start.
-if redis.call('SREM', KEYS[1], ARGV[1]) == 0 then redis.pcall('SET', KEYS[2], '1', 'PX', ARGV[2]) end
+-- KEYS: starts, released, attempt. ARGV: start, ttl in ms, `is_revocable`. A missing start may still be in transit on
+-- another connection, so leave a marker for it. A full store may reject the marker, but then it also rejects the start.
+if redis.call('SREM', KEYS[1], ARGV[1]) == 0 then
+  redis.pcall('SET', KEYS[2], '1', 'PX', ARGV[2])
+elseif ARGV[3] == '1' and redis.call('SCARD', KEYS[1]) == 0 then
+  redis.call('DEL', KEYS[3])
+end
 return 0
 """)
 
@@ -129,8 +135,9 @@ class AttemptOperations(Operations):
 
         This also applies to a `start_attempt` request that reaches the store up to `LATE_START_S` seconds later.
         """
-        keys = [_starts_key(start), _released_key(start)]
-        await self.transport.run("release the start of an attempt", _RELEASE, keys, [start.start, ttl_ms(LATE_START_S)])
+        keys = [_starts_key(start), _released_key(start), attempt_key(start.generation, start.task_id)]
+        args = [start.start, ttl_ms(LATE_START_S), int(start.is_revocable)]
+        await self.transport.run("release the start of an attempt", _RELEASE, keys, args)
 
 
 def _released_key(start: AttemptStart) -> str:

@@ -155,6 +155,15 @@ async def test_repeating_a_start_or_a_release_does_not_change_the_count(store):
     assert await store.start_attempt(start("n2:b"), ttl_s=60) == 1
 
 
+@pytest.mark.parametrize("others", [0, 1])
+async def test_releasing_the_only_revocable_start_makes_the_task_unstarted(store, others):
+    revocable = replace(start("n1:a"), is_revocable=True)
+    for each in (revocable, start("n2:b"))[: 1 + others]:
+        await store.start_attempt(each, ttl_s=60)
+    await store.release_start(revocable)
+    assert await store.count_starts(COPY) == Starts(has_started=bool(others), unreleased=others)
+
+
 async def test_releasing_an_unknown_start_does_nothing(store):
     await store.release_start(start("n1:a"))
     assert await store.start_attempt(start("n2:b"), ttl_s=60) == 1

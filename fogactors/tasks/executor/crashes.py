@@ -12,6 +12,7 @@ reaches the thresholds for isolation and permanent failure one crash earlier.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final
 
 import anyio
@@ -90,7 +91,10 @@ class CrashCounter:
         Returns:
             False if the attempt must not run, because a later attempt or a newer copy of the message has started.
         """
-        start = self._registered.setdefault(held, self._start_of(held))
+        start, has_deadline = self._start_of(held), held.task.deadline is not None and held.task.attempt == 1
+        if has_deadline and not await self.has_started_before(held):
+            start = replace(start, is_revocable=True)  # The executor may still have to requeue the task unstarted.
+        start = self._registered.setdefault(held, start)
         starts = await self._store.start_attempt(start, held.limit_s)
         _update(held, starts)
         if starts is not None and starts > 1 and possible_crashes(held) > CRASHES_ALLOWED:
@@ -172,7 +176,7 @@ class CrashCounter:
     def release(self, held: HeldTask) -> None:
         """Schedule the removal of a task's registration, because the process has survived. Call `flush` afterward."""
         if (start := self._registered.pop(held, None)) is not None:
-            self._to_release[start] = None
+            self._to_release[start if held.started is None else replace(start, is_revocable=False)] = None
 
     def forget(self, held: HeldTask) -> None:
         """Leave a task's registration in the store. It counts as a crash if the same message is redelivered."""

@@ -10,13 +10,14 @@ import pytest
 from fogactors import Service, gather
 from fogactors.bus import MemoryBroker, MemoryBus
 from fogactors.core import Intensity
-from fogactors.store import Keyspace, local_store
+from fogactors.store import Keyspace, Store, local_store
 from fogactors.tasks.events import (
     DuplicateResult,
     LimitsUnavailable,
     ResultStoreUnavailable,
     TaskFinished,
     TaskIsolated,
+    TaskRequeued,
     TaskStarted,
 )
 from fogactors.tasks.executor.cancellations import POLL_BACKOFF, Cancellations
@@ -136,6 +137,25 @@ async def test_unstarted_task_redelivered_after_worker_crash_expires_at_its_dead
         tasks.gate("large").set()
         assert (await handle.outcome(5)).error.type == "TaskExpired"
         assert not tasks.runs["late"]
+
+
+@virtual
+async def test_task_requeued_between_registration_and_start_expires_at_its_deadline(monkeypatch):
+    start_attempt = Store.start_attempt
+
+    async def register_and_pause(self, start, **options):
+        monkeypatch.undo()
+        await system.executor().ask(Pause())
+        return await start_attempt(self, start, **options)
+
+    monkeypatch.setattr(Store, "start_attempt", register_and_pause)
+    async with fog() as system:
+        handle = await system.submit(tasks.note.options(deadline_s=60), "late")
+        await system.recorder.wait_for(TaskRequeued)
+        await anyio.sleep(2)
+        system.advance(120)
+        await system.executor().ask(Resume())
+        assert (await handle.outcome(5)).state == "expired"
 
 
 # -- cancellations during a broker outage
