@@ -24,7 +24,7 @@ class Timings:
     placement_poll_s: float = 60.0
     """Interval in seconds at which workers and submitters check that the store lists their size classes and labels."""
     cancel_poll_s: float = 2.0
-    """Interval in seconds at which an executor with no broker connection reloads cancellations from the store."""
+    """Interval in seconds at which an executor looks for cancellations that the broker may not have delivered."""
     store_load_s: float = 30.0
     """Timeout for loading all cancellations or paused queues. Loading 100,000 cancellations takes about 0.3 s."""
 

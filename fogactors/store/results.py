@@ -206,6 +206,14 @@ end
 return {found[1], live}
 """)
 
+_HAS_CANCELLED: Final = LuaScript("""
+-- KEYS: cancelled. ARGV: members.
+for _, member in ipairs(ARGV) do
+  if type(redis.pcall('ZSCORE', KEYS[1], member)) == 'string' then return 1 end
+end
+return 0
+""")
+
 _RESTORE_CANCELLED: Final = LuaScript("""
 -- KEYS: cancelled. ARGV: how long to keep in ms, members.
 local expires = redis.call('TIME')[1] * 1000 + ARGV[1]
@@ -359,6 +367,11 @@ class ResultOperations(Operations):
                     found[task_id] = max(int(generation), found.get(task_id, 0))
             if int(cursor) == 0:
                 return found
+
+    async def has_cancelled(self, tasks: Sequence[tuple[str, int]]) -> bool:
+        """Return whether any of these pairs of a task ID and a generation has been cancelled."""
+        members = [f"{generation}:{task_id}" for task_id, generation in tasks]
+        return bool(await self.transport.run("look for cancellations", _HAS_CANCELLED, [CANCELLED], members))
 
     async def restore_cancelled(self, cancelled: Mapping[str, int]) -> None:
         """Add the cancellations that the store has lost. The argument has the format that `cancelled` returns."""

@@ -259,6 +259,7 @@ class TierExecutor(Actor[Any]):
 
     def _start_services(self, tasks: TaskGroup) -> None:
         tasks.start_soon(self._cancelled.run)
+        tasks.start_soon(self._cancelled.watch, self._long_running)
         tasks.start_soon(self._loss.run, self._cancelled.refresh, lambda: bool(self._cancelled))
         tasks.start_soon(self._paused_queues.run)
         tasks.start_soon(self._placements.run)
@@ -322,6 +323,10 @@ class TierExecutor(Actor[Any]):
             case _:
                 pass
         return None
+
+    def _long_running(self) -> list[TaskMessage]:
+        since = self.ctx.now() - self._config.timings.executor_tick_s
+        return [held.task for held in self._state.tasks if held.stage in STARTED and held.since <= since]
 
     def _housekeeping(self) -> None:
         now = self.ctx.now()

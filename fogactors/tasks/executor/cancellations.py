@@ -14,7 +14,7 @@ If the store loses data, each executor writes back the cancellations that it rem
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import Final
 
@@ -28,6 +28,7 @@ from fogactors.entropy import random_hex
 from fogactors.errors import AccessRefused, BusError, BusUnavailable, QueueMissing, StoreError, WireError
 from fogactors.messages import Control, TaskMessage
 from fogactors.store import Store
+from fogactors.store.breaker import within
 from fogactors.store.flows import FLOW
 from fogactors.store.loss import DataLoss
 from fogactors.tasks.commands import BUS_TIMEOUT_S
@@ -128,6 +129,21 @@ class Cancellations(Loader):
         while True:
             await anyio.sleep(max(self._timings.cancel_poll_s, self._load_s * POLL_BACKOFF))
             await self.reload()
+
+    async def watch(self, running: Callable[[], Iterable[TaskMessage]]) -> None:
+        """Periodically look up the tasks that `running` returns, until cancelled.
+
+        A broker connection can stall for a long time before it counts as lost, and no command arrives meanwhile.
+        """
+        while True:
+            await anyio.sleep(self._timings.idle_s(self._timings.cancel_poll_s))
+            tasks = [task for task in running() if not self.should_stop(task)]
+            wanted = [(task.id, task.generation) for task in tasks]
+            wanted += {(flow_id, task.flow_generation): None for task in tasks if (flow_id := flow_of(task))}
+            with suppress(StoreError):
+                timeout_s = self._store.round_trip.extend(self._timings.store_timeout_s)
+                if wanted and await within(timeout_s, self._store.has_cancelled(wanted)):
+                    self.refresh()
 
     async def _load(self) -> None:
         began = loop_time()

@@ -276,3 +276,11 @@ async def test_missing_stream_is_reported_and_does_not_stop_tasks():
         await restart_without_store(system)
         await system.recorder.wait_for(CancellationsUnknown, waits=False)
         await system.recorder.wait_for(TaskFinished, task_id=handle.id, state="succeeded")
+
+
+async def test_running_task_is_cancelled_although_no_command_arrives():
+    async with fog() as system:
+        handle = await system.submit(tasks.hold, "a")
+        await eventually(lambda: tasks.runs["a"], "the task runs")
+        await cancel(system, handle.id)
+        await system.recorder.wait_for(TaskFinished, task_id=handle.id, state="cancelled", timeout=5)
