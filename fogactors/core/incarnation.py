@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 KILLED_CLEANUP_S = 1.0
 """The time limit in seconds for running `on_stop` after the actor has been cancelled."""
+GRACE_STEPS = 16
 
 
 class Incarnation:
@@ -102,8 +103,11 @@ class Incarnation:
                 await self.done.wait()
         if not self.done.is_set():
             self.kill()
-            with anyio.move_on_after(CANCEL_GRACE_S):
-                await self.done.wait()
+            # Wait in steps, so that a blocked event loop or a suspended process uses up only one of them.
+            for _ in range(GRACE_STEPS):
+                with anyio.move_on_after(CANCEL_GRACE_S / GRACE_STEPS):
+                    await self.done.wait()
+                    break
         return self.done.is_set()
 
     async def _run_actor(self, started: Callable[[], None]) -> Exit:

@@ -24,6 +24,22 @@ async def test_child_that_ignores_cancellation_is_reported_as_stuck_and_not_repl
     assert script.ids("started") == ["a", "b"]
 
 
+async def test_child_is_not_reported_as_stuck_because_the_event_loop_was_blocked(tree):
+    class Blocking(Actor):
+        async def run(self):
+            await anyio.sleep_forever()
+
+        async def on_stop(self, exit):  # noqa: A002
+            asyncio.get_running_loop().wait(3)
+            with anyio.CancelScope(shield=True):
+                await anyio.sleep(0.1)
+
+    async with tree:
+        await tree.grow(ChildSpec(id="a", factory=Blocking, shutdown_s=1))
+        await tree.root.ask(StopChild("a"))
+        assert await tree.states() == {"a": "stopped"}
+
+
 async def test_child_that_ignores_cancellation_during_start_is_reported_as_stuck(tree):
     starts = []
 
