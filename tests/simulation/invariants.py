@@ -11,6 +11,7 @@ from datetime import datetime
 from enum import StrEnum
 from itertools import pairwise
 
+from fogactors.store.limits import CATCH_UP_S
 from tests.simulation.app import AT_ONCE, RATE_PER_S, TICK_S
 from tests.simulation.history import History, Run
 from tests.simulation.plan import Plan
@@ -74,7 +75,7 @@ def check_history(history: History, plan: Plan, quiet_at: float, lost_ticks: Ite
     `lost_ticks` has the IDs of the scheduled tasks that have reached the crash limit.
     """
     _check_at_once(history)
-    _check_rate(history)
+    _check_rate(history, plan.latency_s)
     _check_capacity(history, plan.concurrency)
     if "schedules" in plan.features:
         _check_schedule(history, quiet_at, lost_ticks)
@@ -99,12 +100,13 @@ def _check_at_once(history: History) -> None:
             history.require(False, Guarantee.AT_ONCE, group[-1].job, f"concurrent runs: {', '.join(map(str, group))}")
 
 
-def _check_rate(history: History) -> None:
-    # If a permit reaches a worker late, its task can start at the same time as the next one.
+def _check_rate(history: History, latency_s: float) -> None:
+    # The limiter compensates for a late start, and a permit can take longer to reach its worker than the next one.
+    shortest_s = (RATE_PER_S + 1) / RATE_PER_S - CATCH_UP_S - 5 * latency_s
     starts = [run for run in history.runs if run.name == "paced" and could_use(history, run, "store")]
     for first, last in zip(starts, starts[RATE_PER_S + 1 :], strict=False):
         detail = f"{RATE_PER_S + 2} tasks started within {last.started - first.started:.3f} s"
-        history.require(last.started - first.started >= 1, Guarantee.RATE, last.job, detail)
+        history.require(last.started - first.started >= shortest_s, Guarantee.RATE, last.job, detail)
 
 
 def _check_capacity(history: History, concurrency: int) -> None:
