@@ -32,7 +32,6 @@ from fogactors.bus.amqp import AmqpBus
 from fogactors.errors import MailboxFull
 from fogactors.messages import StoreMemory
 from fogactors.store.connect import close_store, create_store
-from fogactors.wire import fog_topology
 
 sys.path.append(str(compare.ROOT))
 from tests.services.state import records
@@ -205,7 +204,7 @@ async def measure(options: argparse.Namespace) -> dict[str, list[Figures]]:
         for name, value in REDIS_CONFIG.items():
             run.redis.config_set(name, value)
         assert run.redis.config_get(*REDIS_CONFIG) == REDIS_CONFIG, "Redis did not apply the configuration"
-        await run.bus.declare(fog_topology())
+        compare.apply_topology()
         for _ in range(rounds):  # The systems alternate, because the speed of a shared machine varies over time.
             await run.tasks()
             await run.actors()

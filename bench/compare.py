@@ -31,7 +31,6 @@ import redis
 import report
 
 from fogactors.bus.amqp import AmqpBus
-from fogactors.wire import fog_topology
 from fogactors.wire.topology import Queue, Topology
 
 HERE = Path(__file__).parent
@@ -140,10 +139,20 @@ def environment() -> dict[str, str]:
     }
 
 
+def apply_topology() -> None:
+    """Run `fogactors topology apply`, as the documentation tells users to. It also sets the limits of the queues."""
+    urls = {
+        "FOGACTORS_BUS__URL": os.environ["FOGACTORS_TEST_AMQP_URL"],
+        "FOGACTORS_BUS__MANAGEMENT_URL": os.environ["FOGACTORS_TEST_MANAGEMENT_URL"],
+    }
+    command = [sys.executable, "-m", "fogactors", "topology", "apply"]
+    subprocess.run(command, env=os.environ | urls, check=True, stdout=subprocess.DEVNULL)
+
+
 async def compare(rivals: list[Rival], rounds: int) -> dict[str, list[Figure]]:
     bus = AmqpBus(os.environ["FOGACTORS_TEST_AMQP_URL"], name="bench")
     await bus.open()
-    await bus.declare(fog_topology())
+    apply_topology()
     await bus.declare(Topology(queues=(Queue("bench-repid"),)))  # Repid's AMQP 1.0 client cannot declare a queue.
     figures: dict[str, list[Figure]] = {rival.package: [] for rival in rivals}
     try:

@@ -17,11 +17,10 @@ import time
 from contextlib import ExitStack
 
 import redis
-from compare import HERE, RIVALS, waiting, worker
+from compare import HERE, RIVALS, apply_topology, waiting, worker
 from compare import environment as make_environment
 
 from fogactors.bus.amqp import AmqpBus
-from fogactors.wire import fog_topology
 
 OURS = RIVALS[0]
 MEASURED = 20_000
@@ -48,7 +47,7 @@ async def main(most_queued: int, most_workers: int) -> None:
     environment = make_environment()
     bus = AmqpBus(environment["BENCH_AMQP"], name="bench")
     await bus.open()
-    await bus.declare(fog_topology())
+    apply_topology()
     cases = [(MEASURED, workers) for workers in (1, 2, 4) if workers <= most_workers]
     # Measure the long queues last, because purging one may keep the broker busy during the next measurement.
     cases += [(queued, 1) for queued in (100_000, 1_000_000) if queued <= most_queued]

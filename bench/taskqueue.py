@@ -35,11 +35,10 @@ from functools import partial
 
 import aio_pika
 import anyio
+from compare import apply_topology
 
 from fogactors import QueueTask, TaskQueue
-from fogactors.bus.amqp import AmqpBus
 from fogactors.runtime.boot import GC_AFTER
-from fogactors.wire import fog_topology
 from fogactors.wire.work import work_topology
 
 CONCURRENCY = 100
@@ -176,10 +175,7 @@ async def at_once(rival: Rival, tasks: int) -> Figure:
 
 
 async def bench(url: str, store: str | None, rounds: int, tasks: int) -> dict[str, dict[str, float]]:
-    bus = AmqpBus(url, name="bench")
-    await bus.open()
-    await bus.declare(fog_topology())
-    await bus.close()
+    apply_topology()
     makers = {PLAIN: partial(plain, url), OURS: partial(ours, url, None)}
     if store:
         makers[STORED] = partial(ours, url, store)

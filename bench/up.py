@@ -36,7 +36,7 @@ WAYS = {
     "--sync full": ("--data", "{data}"),
 }
 IN_MEMORY = 9_000
-"""The number of tasks to use in memory mode. Without a journal, a queue holds at most 10,000 tasks."""
+"""The number of tasks to use in memory mode. Without a journal, a tier's queue holds at most 10,000 tasks."""
 CALLS = 200
 AT_ONCE = 20_000
 

@@ -7,7 +7,6 @@ that it reads from standard input, so the other systems do not have to be instal
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import signal
@@ -22,8 +21,7 @@ from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from fogactors.bus.amqp import AmqpBus
-from fogactors.wire import fog_topology
+from compare import apply_topology
 
 from .workloads import Job, Node, Run, Workload
 
@@ -78,7 +76,7 @@ class Fleet:
             "C_FORCE_ROOT": "1",
         }
         if system == "fogactors":
-            asyncio.run(_declare_topology())
+            apply_topology()
         elif system == "dask":
             address = f"--host 127.0.0.1 --port {port} --dashboard-address 127.0.0.1:0"
             self._start(f"-m distributed.cli.dask_scheduler {address} --no-dashboard")
@@ -122,15 +120,6 @@ class Fleet:
             for key, *run in map(json.loads, self._log.readlines()):
                 self._runs.setdefault(key, Run(*run))
         return [self._runs[key] for key in keys]
-
-
-async def _declare_topology() -> None:
-    bus = AmqpBus(os.environ["FOGACTORS_TEST_AMQP_URL"], name="bench")
-    await bus.open()
-    try:
-        await bus.declare(fog_topology())
-    finally:
-        await bus.close()
 
 
 @contextmanager
