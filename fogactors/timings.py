@@ -77,7 +77,7 @@ class Timings:
     flow_window: int = 2000
     """The maximum number of flow steps in one queue, across all flows. The same number may be in delay queues.
 
-    The remaining steps wait in the store. This keeps flows from filling the queue, which holds 10,000 tasks.
+    The remaining steps wait in the store. This keeps flows from filling the queue.
     """
     flow_cache_s: float = 0.1
     """Time for which an executor caches a flow's completion status, in seconds.

@@ -26,7 +26,14 @@ from fogactors.tasks.placement import LABEL
 from fogactors.tasks.process import RECYCLE_AFTER, START_TIMEOUT_S
 from fogactors.tasks.tiers import DEFAULT_TIERS, MAX_SLOTS, Tier
 from fogactors.tasks.times import SETTLE_MARGIN_S, longest_s
-from fogactors.wire.topology import CONSUMER_TIMEOUT_S, EVENTS_MAX_LENGTH, ExchangeType, QueueType
+from fogactors.wire.topology import (
+    CONSUMER_TIMEOUT_S,
+    EVENTS_MAX_LENGTH,
+    WORK_MAX_LENGTH,
+    WORK_MAX_MB,
+    ExchangeType,
+    QueueType,
+)
 from fogactors.wire.url import MEMORY
 
 CONSOLE_PORT: Final = 8460
@@ -129,6 +136,8 @@ class TasksSettings:
     modules: tuple[str, ...] = ()
     service: str = ""
     time_limit_s: Seconds = _EXECUTOR.time_limit_s
+    max_queued: Count = WORK_MAX_LENGTH
+    max_queued_mb: Count = WORK_MAX_MB
     recycle_after: Count = RECYCLE_AFTER
     process_start_timeout_s: Seconds = START_TIMEOUT_S
     unknown_for_s: Delay = _EXECUTOR.unknown_for_s

@@ -23,7 +23,7 @@ from fogactors.wire.topology import (
     LIVE_PREFIX,
     RPC_PREFIX,
     TASK_QUEUES,
-    WORK_MAX_LENGTH,
+    TIER_MAX_LENGTH,
     WORK_PREFIX,
     Binding,
     Exchange,
@@ -54,27 +54,46 @@ _DEFAULTS: Final[dict[str, Any]] = {
 }
 
 
-def topology_of(settings: Tables, *, tasks_max_length: int = WORK_MAX_LENGTH) -> Topology:
+def topology_of(settings: Tables, *, tier_max_length: int = TIER_MAX_LENGTH) -> Topology:
     """Return the combined system and application topology."""
-    timeout_s = settings.bus.consumer_timeout_s
+    system, timeout_s = _system(settings, tier_max_length), settings.bus.consumer_timeout_s
     queues = [_queue_topology(_with_policy(each, settings.policies), timeout_s) for each in settings.queues]
     declared = Topology(
         exchanges=tuple(Exchange(each.name, each.type) for each in settings.exchanges),
         queues=tuple(queue for part in queues for queue in part.queues),
         bindings=tuple(binding for part in queues for binding in part.bindings),
-        families=tuple(QueueFamily(each.name, _policy(each)) for each in settings.policies),
+        families=tuple(_family(each, system) for each in settings.policies),
     )
-    return _system(settings, tasks_max_length) + declared
+    return system + declared
 
 
-def _system(settings: Tables, tasks_max_length: int = WORK_MAX_LENGTH) -> Topology:
+def _system(settings: Tables, tier_max_length: int = TIER_MAX_LENGTH) -> Topology:
     return fog_topology(
         tuple(tier.name for tier in settings.tiers),
         retention_s=settings.dlq.retention_s,
         events_max_length=settings.events.max_length,
-        tasks_max_length=tasks_max_length,
+        work_max_length=settings.tasks.max_queued,
+        work_max_mb=settings.tasks.max_queued_mb,
+        tier_max_length=tier_max_length,
         consumer_timeout_s=settings.bus.consumer_timeout_s,
     )
+
+
+def _family(row: PolicySettings, system: Topology) -> QueueFamily:
+    """Return a policy's queue family.
+
+    RabbitMQ applies only one policy to a queue, so a policy for lossless queues must repeat the one that it overrides.
+    """
+    if (base := _lossless_policy(row.name, system)) is None:
+        return QueueFamily(row.name, _policy(row))
+    return QueueFamily(row.name, replace(base, max_length=row.max_length or base.max_length))
+
+
+def _lossless_policy(prefix: str, system: Topology) -> Policy | None:
+    """Return the system's policy for the queues with this prefix, if they must never drop a message."""
+    families = [each for each in system.families if prefix.startswith(each.prefix)]
+    policy = max(families, key=lambda each: len(each.prefix)).policy if families else None
+    return policy if policy and policy.overflow == "reject-publish" else None
 
 
 def _queue_topology(queue: QueueSettings, consumer_timeout_s: float = CONSUMER_TIMEOUT_S) -> Topology:
@@ -172,6 +191,9 @@ def _reserved_names(settings: Tables) -> Iterator[Conflict]:
         if each.name in prefixes:
             text = "the system already has a policy for this prefix; use a longer prefix"
             yield (dotted("policies", each.name),), text
+        elif covered := _covered_queue(each.name, system):
+            text = f"this prefix matches the system queue {covered}, whose limits cannot be changed"
+            yield (dotted("policies", each.name),), text
         elif len(around) >= MAX_NESTED:
             text = f"this prefix is nested under {len(around)} other policies; the limit is {MAX_NESTED - 1}"
             yield (dotted("policies", each.name),), text
@@ -180,6 +202,13 @@ def _reserved_names(settings: Tables) -> Iterator[Conflict]:
         variables = Counter(map(env_name, keys))
         if key := next((key for key in keys if variables[env_name(key)] > 1), None):
             yield (key,), f"another name maps to the same environment variables, {env_name(key)}__...; rename one"
+
+
+def _covered_queue(prefix: str, system: Topology) -> str | None:
+    """Return a system queue that a policy with this prefix would change, or is evidently meant to change."""
+    is_reserved = prefix.startswith(("tasks.", "due."))
+    names = (each.name for each in system.queues if is_reserved or each.policy == Policy())
+    return next((name for name in names if name.startswith(prefix)), None)
 
 
 def _unknown_users(settings: Tables) -> Iterator[Conflict]:
@@ -193,10 +222,12 @@ def _unknown_users(settings: Tables) -> Iterator[Conflict]:
 
 
 def _invalid_limits(settings: Tables) -> Iterator[Conflict]:
-    kinds: dict[str, str] = {each.name: each.type for each in _system(settings).exchanges}
+    system = _system(settings)
+    kinds: dict[str, str] = {each.name: each.type for each in system.exchanges}
     kinds |= {each.name: each.type for each in settings.exchanges}
     for policy in settings.policies:
-        for key, text in _policy_problems(policy, kinds):
+        base = _lossless_policy(policy.name, system)
+        for key, text in _policy_problems(policy, kinds) if base is None else _lossless_problems(policy, base):
             yield (dotted("policies", policy.name, key),), text
     for queue in settings.queues:
         effective = _with_policy(queue, settings.policies)
@@ -208,6 +239,17 @@ def _invalid_limits(settings: Tables) -> Iterator[Conflict]:
         for each in problems:
             for key, text in each:
                 yield (dotted("queues", queue.name, key),), text
+
+
+def _lossless_problems(row: PolicySettings, base: Policy) -> Iterator[tuple[str, str]]:
+    """Validate a policy that overrides `base`, the system's policy for task, delay or call queues."""
+    for key, default in _DEFAULTS.items():
+        if getattr(row, key) == default or (key, row.overflow) == ("overflow", base.overflow):
+            continue
+        if base.max_length is None:
+            yield key, "the limits of delay queues cannot be changed; remove this policy"
+        elif key != "max_length":
+            yield key, "task and call queues must not drop messages; set only max_length"
 
 
 def _policy_problems(row: PolicySettings, kinds: Mapping[str, str]) -> Iterator[tuple[str, str]]:

@@ -29,7 +29,7 @@ from fogactors.tasks.placement import Placement
 from fogactors.tasks.routes import placement_of
 from fogactors.tasks.tiers import Amount
 from fogactors.wire.access import control_queue
-from fogactors.wire.topology import DLQ, RESULTS_PENDING
+from fogactors.wire.topology import DLQ, RESULTS_PENDING, WORK_PREFIX
 from fogactors.wire.work import actor_service
 
 NEAR: Final = 0.8
@@ -466,18 +466,28 @@ def _check_queues(snapshot: SystemStatus) -> Iterator[Problem]:
             )
 
     for queue in _application_queues(snapshot):
-        limit = queue.max_length
-        if limit is None or queue.ready < NEAR * limit:
+        if queue.has_tasks and queue.drops_oldest:
+            yield Problem(
+                "queue_drops_tasks",
+                f"{queue.name} drops its oldest tasks when it is full",
+                "Another RabbitMQ policy has replaced the one that makes this queue reject new tasks instead.",
+                "fogactors topology diff",
+            )
+        usages = [(queue.ready, queue.max_length, 1, "messages"), (queue.ready_bytes, queue.max_bytes, 2**20, "MiB")]
+        fills = [(used / limit, f"{used // n:,} of {limit // n:,} {unit}") for used, limit, n, unit in usages if limit]
+        share, fill = max(fills, default=(0, ""))
+        if share < NEAR:
             continue
-        is_full = queue.ready >= limit
+        is_full = share >= 1
         if queue.drops_oldest:
             impact = "Its oldest messages are dropped." if is_full else "Once full, it will drop its oldest messages."
         else:
             impact = "It rejects new messages." if is_full else "Once full, it will reject new messages."
+        option = ", or raise [tasks] max_queued and max_queued_mb" if queue.name.startswith(WORK_PREFIX) else ""
         yield Problem(
             "queue_full" if is_full else "queue_nearly_full",
-            f"{queue.name} is {'full' if is_full else 'nearly full'}: {queue.ready:,} of {limit:,} messages",
-            f"{impact} Add more workers.",
+            f"{queue.name} is {'full' if is_full else 'nearly full'}: {fill}",
+            f"{impact} Add more workers{option}.",
             _worker_command(queue, snapshot.tiers),
         )
 

@@ -77,6 +77,8 @@ class QueueState(Struct, frozen=True, kw_only=True):
         oldest_s: Seconds that the next message has waited. For RabbitMQ, this is an estimate; see `oldest_s_of`.
         consumed_by: The connection names of the consumers.
         max_length: The maximum queue length.
+        ready_bytes: The size of the messages that are waiting for a consumer.
+        max_bytes: The maximum value of `ready_bytes`.
         drops_oldest: Whether the queue drops its oldest message when it is full, instead of rejecting the new one.
         is_system: Whether the queue belongs to fogactors rather than to an application.
         has_tasks: Whether this is a task queue. Only task queues can be paused.
@@ -91,6 +93,8 @@ class QueueState(Struct, frozen=True, kw_only=True):
     in_per_s: float | None = None
     out_per_s: float | None = None
     max_length: int | None = None
+    ready_bytes: int = 0
+    max_bytes: int | None = None
     drops_oldest: bool = False
     is_system: bool = False
     oldest_s: float | None = None
@@ -313,6 +317,8 @@ def state_of_row(row: Mapping[str, Any]) -> QueueState:
         in_per_s=_rate(row, "publish"),
         out_per_s=_rate(row, "ack") + _rate(row, "deliver_no_ack") + _rate(row, "get_no_ack"),
         max_length=min(lengths, default=None),
+        ready_bytes=row.get("message_bytes_ready", 0),
+        max_bytes=policy.get("max-length-bytes"),
         drops_oldest=bool(lengths) and overflow != "reject-publish",
     )
 
@@ -388,6 +394,8 @@ def _measured(before: QueueDepth | None, after: QueueDepth, passed_s: float) -> 
         in_per_s=came / passed_s,
         out_per_s=max(0, left) / passed_s,
         max_length=after.max_length,
+        ready_bytes=after.ready_bytes,
+        max_bytes=after.max_bytes,
         drops_oldest=after.drops_oldest and after.max_length is not None,
     )
 

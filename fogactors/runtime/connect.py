@@ -46,7 +46,7 @@ from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.tiers import Tiers
 from fogactors.timings import Timings
-from fogactors.wire.topology import WORK_MAX_LENGTH, WORK_MAX_ON_DISK, Topology
+from fogactors.wire.topology import TIER_MAX_LENGTH, WORK_MAX_LENGTH, Topology
 from fogactors.wire.url import is_redis_url, parse_redis_url
 
 _BOOT_BACKOFF: Final = Backoff(first_s=0.2, max_s=2.0, jitter=0.2)
@@ -192,7 +192,10 @@ async def embedded_servers(
     settings: Settings, journal: Journal | None = None
 ) -> AsyncGenerator[tuple[MemoryBroker, Keyspace]]:
     """Run an embedded broker and store for the configured `memory://` URLs. With a journal, their data persists."""
-    topology = topology_of(settings, tasks_max_length=WORK_MAX_LENGTH if journal is None else WORK_MAX_ON_DISK)
+    if settings.uplink.url:  # A site's backlog has a separate budget and overflow policy, which must apply first.
+        size_mb = settings.tasks.max_queued_mb + math.ceil(settings.uplink.budget_mb)
+        settings = replace(settings, tasks=replace(settings.tasks, max_queued_mb=size_mb))
+    topology = topology_of(settings, tier_max_length=TIER_MAX_LENGTH if journal is None else WORK_MAX_LENGTH)
     broker, keyspace = embedded_broker(settings.bus.url, topology), embedded_store(settings.store.url)
     # Declare the topology explicitly, because the broker may have been created earlier without it.
     broker.declare(topology)

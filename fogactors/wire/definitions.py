@@ -16,6 +16,7 @@ from fogactors.wire.topology import Policy, Queue, QueueFamily, Topology
 
 _KEYS: Final = (
     ("max_length", "max-length"),
+    ("max_bytes", "max-length-bytes"),
     ("overflow", "overflow"),
     ("message_ttl_ms", "message-ttl"),
     ("expires_ms", "expires"),
@@ -37,8 +38,8 @@ _IGNORED: Final = {
     "x-stream-max-segment-size-bytes",
     "x-max-priority",
 }
-# `x-consumer-timeout` is excluded, because the embedded broker does not implement consumer timeouts.
-_ARGUMENTS: Final = {f"x-{theirs}": ours for ours, theirs in _KEYS if theirs != "consumer-timeout"}
+# The embedded broker implements no consumer timeouts, and no size limits that drop messages.
+_ARGUMENTS: Final = {f"x-{theirs}": ours for ours, theirs in _KEYS if ours not in ("consumer_timeout_ms", "max_bytes")}
 
 
 def policy_name(queue: str) -> str:
@@ -55,8 +56,9 @@ def policy_definition(queue: Queue) -> dict[str, Any]:
         del found["delivery-limit"]
     if policy.max_age_s is not None:
         found["max-age"] = f"{policy.max_age_s}s"
-    if policy.max_bytes is not None:  # RabbitMQ removes only whole segments, whose default size is 500 MB.
-        found |= {"max-length-bytes": policy.max_bytes, "stream-max-segment-size-bytes": policy.max_bytes // 8}
+    if queue.type == "stream" and policy.max_bytes:
+        # RabbitMQ removes only whole segments, whose default size is 500 MB.
+        found["stream-max-segment-size-bytes"] = policy.max_bytes // 8
     return found
 
 

@@ -97,10 +97,12 @@ WORK_PREFIX: Final = "work."
 """The name prefix for the broker queues that back a task queue: `work.<name>`. See `fogactors.wire.work`."""
 ACTORS_PREFIX: Final = f"{WORK_PREFIX}_actors."
 """The name prefix for the queues that hold messages for durable actors during a store outage."""
-WORK_MAX_LENGTH: Final = 10_000
-"""The default length limit of a task queue. A full queue rejects new tasks."""
-WORK_MAX_ON_DISK: Final = 1_000_000
-"""The default length limit of a task queue when the embedded broker has a journal."""
+WORK_MAX_LENGTH: Final = 1_000_000
+"""The default length limit of a service's queue. A full queue rejects new tasks."""
+WORK_MAX_MB: Final = 1024
+"""The default size limit of a service's queue, in MiB."""
+TIER_MAX_LENGTH: Final = 10_000
+"""The length limit of a tier's queue, `tasks.<priority>`, unless the broker has a journal."""
 
 ExchangeType = Literal["direct", "topic", "fanout"]
 QueueType = Literal["quorum", "stream"]
@@ -137,7 +139,7 @@ class Policy:
         dead_letter_strategy: The delivery guarantee for dead letters. With `at-most-once`, they may be lost.
         expires_ms: Milliseconds after which a queue without consumers is deleted, along with its messages.
         max_age_s: Seconds that a stream keeps its messages.
-        max_bytes: The approximate size at which a stream removes its oldest messages.
+        max_bytes: The approximate size at which a queue is full, or at which a stream removes its oldest messages.
         consumer_timeout_ms: Milliseconds that a consumer may hold an unsettled message before it is redelivered.
     """
 
@@ -276,7 +278,9 @@ def fog_topology(
     *,
     retention_s: int = DLQ_RETENTION_S,
     events_max_length: int = EVENTS_MAX_LENGTH,
-    tasks_max_length: int = WORK_MAX_LENGTH,
+    work_max_length: int = WORK_MAX_LENGTH,
+    work_max_mb: int = WORK_MAX_MB,
+    tier_max_length: int = TIER_MAX_LENGTH,
     consumer_timeout_s: float = CONSUMER_TIMEOUT_S,
 ) -> Topology:
     """Return the complete fogactors topology.
@@ -285,7 +289,9 @@ def fog_topology(
         tiers: The tier names, from lightest to heaviest.
         retention_s: Seconds that `dlq.parked` keeps dead letters and their history.
         events_max_length: The maximum number of events in each group's queue.
-        tasks_max_length: The maximum number of tasks in each queue.
+        work_max_length: The maximum number of tasks in each queue of a service.
+        work_max_mb: The maximum total size of the tasks in each queue of a service, in MiB.
+        tier_max_length: The maximum number of tasks in each queue of a tier.
         consumer_timeout_s: Seconds that an executor may hold a task.
 
     Raises:
@@ -327,7 +333,8 @@ def fog_topology(
         Binding(DLQ_STREAM, "", DLQ_STREAM),
         Binding(CANCELLATIONS, "", CANCELLATIONS),
     )
-    work = work_policy(tasks_max_length, consumer_timeout_s)
+    tier = work_policy(tier_max_length, consumer_timeout_s)
+    work = replace(tier, max_length=work_max_length, max_bytes=work_max_mb << 20)
     families = (
         QueueFamily(EVENTS_PREFIX, Policy(max_length=events_max_length, overflow="drop-head")),
         QueueFamily(WORK_PREFIX, work),
@@ -337,8 +344,8 @@ def fog_topology(
         # The queue expires a minute after its last server disconnects, so calls to an abandoned service fail fast.
         QueueFamily(RPC_PREFIX, Policy(max_length=10_000, overflow="reject-publish", expires_ms=60_000)),
     )
-    keys = {task_queue(p, tier, tiers[0]): task_key(p, tier, tiers[0]) for tier in tiers for p in PRIORITIES}
-    return task_topology(TASKS, keys, work) + Topology(exchanges, queues, bindings, families) + _retry_part()
+    keys = {task_queue(p, name, tiers[0]): task_key(p, name, tiers[0]) for name in tiers for p in PRIORITIES}
+    return task_topology(TASKS, keys, tier) + Topology(exchanges, queues, bindings, families) + _retry_part()
 
 
 def task_topology(exchange: str, keys: Mapping[str, str], policy: Policy) -> Topology:
@@ -359,7 +366,7 @@ def _retry_part() -> Topology:
     )
 
 
-def work_policy(max_length: int | None = WORK_MAX_LENGTH, consumer_timeout_s: float = CONSUMER_TIMEOUT_S) -> Policy:
+def work_policy(max_length: int | None, consumer_timeout_s: float = CONSUMER_TIMEOUT_S) -> Policy:
     """Return the policy for a task queue.
 
     With this policy, a full queue rejects new tasks, and tasks that repeatedly crash workers are dead-lettered.

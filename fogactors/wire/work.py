@@ -20,7 +20,7 @@ from fogactors.wire.topology import (
     ACTORS_PREFIX,
     CONSUMER_TIMEOUT_S,
     TASK_QUEUES,
-    WORK_MAX_LENGTH,
+    TIER_MAX_LENGTH,
     WORK_PREFIX,
     Binding,
     Queue,
@@ -82,7 +82,7 @@ def declared_work(
     name: str,
     exchange: str = TASK_QUEUES,
     *,
-    max_length: int | None = WORK_MAX_LENGTH,
+    max_length: int | None = TIER_MAX_LENGTH,
     levels: bool = False,
     consumer_timeout_s: float = CONSUMER_TIMEOUT_S,
 ) -> Topology:

@@ -196,6 +196,15 @@ async def test_publishing_to_full_queue_raises_error_containing_unsent_message(o
         await eventually(takes_again)
 
 
+async def test_queue_rejects_messages_above_its_size_limit(open_world: OpenWorld, n: Names):
+    async with open_world() as world:
+        bus = await world.client()
+        await bus.declare(work(n, Policy(max_length=1000, max_bytes=50_000, overflow="reject-publish")))
+        with pytest.raises(QueueFull):
+            await send(bus, n, *[b"x" * 10_000] * 50)
+        assert 5 <= (await bus.inspect(n("q"))).ready == bus.stats.published < 10
+
+
 async def test_drop_head_keeps_newest_messages(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus, inbox = await world.client(), Inbox()

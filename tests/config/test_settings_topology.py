@@ -395,3 +395,45 @@ def test_retry_cycle_without_delivery_limit_is_allowed():
         f"{Q}bindings = ['shop.events #']\ndead_letter_exchange = 'dlx'\n"
         "[queues.'retry.q']\nbindings = ['dlx #']\nmessage_ttl_s = 5\nretry_to = 'q'"
     )
+
+
+# -- the limits of task queues
+
+
+def applied(text: str, prefix: str) -> dict:
+    """Return the RabbitMQ policy for the queues with a prefix."""
+    policies = definitions(topology_of(read(text)), "/")["policies"]
+    return next(each["definition"] for each in policies if each["name"] == f"fog.{prefix}*")
+
+
+def test_service_queues_hold_a_million_tasks_or_a_gibibyte():
+    assert applied("", "work.").items() >= {"max-length": 1_000_000, "max-length-bytes": 2**30}.items()
+
+
+def test_task_queue_limits_apply_to_services_but_not_to_tiers():
+    text = "[tasks]\nmax_queued = 7\nmax_queued_mb = 2"
+    assert applied(text, "work.") == applied("", "work.") | {"max-length": 7, "max-length-bytes": 2 * 2**20}
+    assert queue_in(topology_of(read(text)), "tasks.normal").policy.max_length == 10_000
+
+
+@pytest.mark.parametrize("family", ["work.", "work._actors.", "rpc."])
+def test_policy_for_task_queues_changes_only_the_length_limit(family):
+    text = f'[policies."{family}shop"]\nmax_length = 50'
+    assert applied(text, f"{family}shop") == applied("", family) | {"max-length": 50}
+
+
+@pytest.mark.parametrize(
+    ("prefix", "line", "expected"),
+    [
+        ("work.shop", 'overflow = "drop-head"', ("overflow", "only max_length")),
+        ("work.shop", "message_ttl_s = 5", ("message_ttl_s", "only max_length")),
+        ("work.shop", "expires_s = 5", ("expires_s", "only max_length")),
+        ("work.shop", 'dead_letter_exchange = "events.topic"', ("dead_letter_exchange", "only max_length")),
+        ("due.work.shop", "max_length = 5", ("delay queues",)),
+        ("dl", "max_length = 5", ("system queue dlq",)),
+        ("results.", "max_length = 5", ("system queue results.pending",)),
+        ("tasks.", "max_length = 5", ("system queue tasks.",)),
+    ],
+)
+def test_policy_that_could_lose_tasks_is_rejected(prefix, line, expected):
+    assert error(f'[policies."{prefix}"]\n{line}') == Mentions(prefix, *expected)

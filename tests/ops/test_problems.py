@@ -266,6 +266,17 @@ def test_nearly_full_queue_reports_overflow_behavior():
     assert line == Mentions("queue_nearly_full", "work.shop", "8,000", "10,000", "fogactors worker MODULE:shop")
 
 
+def test_queue_at_its_size_limit_is_reported_with_the_setting():
+    queue = QueueState(name="work.shop", ready=5, consumers=1, max_length=10_000, ready_bytes=2**30, max_bytes=2**30)
+    [problem] = problems_of(replace(WELL, queues=Queues(queues=(REAPED, queue))))
+    assert (problem.code, problem.impact) == ("queue_full", Mentions("max_queued_mb"))
+
+
+def test_task_queue_with_a_policy_that_drops_tasks_is_reported():
+    [line] = with_queue("work.shop", 0, 1, max_length=10_000, drops_oldest=True, has_tasks=True)
+    assert line == Mentions("queue_drops_tasks", "work.shop", "topology diff")
+
+
 def test_lost_events_are_reported():
     queue = QueueState(name="events.mail.order.paid", ready=10, consumers=1, max_length=10, drops_oldest=True)
     [problem] = problems_of(replace(WELL, queues=Queues(queues=(REAPED, queue))))

@@ -132,8 +132,9 @@ def test_call_queues_expire_without_servers_and_reject_messages_when_full():
 
 def test_task_queue_policies_reject_messages_when_full_and_lose_none():
     _, queues, actors, rooms, _ = fog_topology().families
-    assert (queues.prefix, queues.policy) == ("work.", TASK_POLICY)
-    assert (actors.prefix, actors.policy) == ("work._actors.", replace(TASK_POLICY, delivery_limit=-1))
+    policy = replace(TASK_POLICY, max_length=1_000_000, max_bytes=2**30)
+    assert (queues.prefix, queues.policy) == ("work.", policy)
+    assert (actors.prefix, actors.policy) == ("work._actors.", replace(policy, delivery_limit=-1))
     assert rooms.prefix == "due.work."
     # A shared policy cannot name a queue, so expired messages go to `taskqueues.topic` with their original routing key.
     assert rooms.policy == Policy(

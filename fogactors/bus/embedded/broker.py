@@ -78,7 +78,7 @@ class MemoryBroker:
         self._retry_s = dead_letter_retry_s
         self._exchanges: dict[str, Router] = {}
         self._queues: dict[str, MemoryQueue | MemoryStream] = {}
-        self._families: list[QueueFamily] = []
+        self._families: dict[str, QueueFamily] = {}
         self._idle = IdleSkipper(self._queues, self._pump, self._timers, skip)
         self._connections: dict[MemoryConnection, None] = {}
         self._ids = count(1)
@@ -123,7 +123,7 @@ class MemoryBroker:
             return existing is None or existing.type == each.type  # If the type has changed, the new declaration wins.
 
         exchanges, queues = filter(is_ours, topology.exchanges), filter(is_ours, topology.queues)
-        self.declare(Topology(tuple(exchanges), tuple(queues), families=topology.families))
+        self.declare(Topology(tuple(exchanges), tuple(queues)))
         for binding in topology.bindings:
             if binding.exchange in self._exchanges and self._has_target(binding):  # Source and target must both exist.
                 self._exchanges[binding.exchange].bind(binding)
@@ -190,9 +190,7 @@ class MemoryBroker:
             elif existing.type != exchange.type:
                 raise TopologyMismatch(f"exchange {exchange.name!r} has type {existing.type}, not {exchange.type}")
         for family in topology.families:
-            if family not in self._families:
-                self._families.append(family)
-                save(family)
+            self._families[family.prefix] = family
         for queue in topology.queues:
             found = self._queues.get(queue.name)
             if found is None:
@@ -489,7 +487,7 @@ class MemoryBroker:
     def _policy(self, queue: Queue) -> Policy:
         if queue.policy != Policy():
             return queue.policy
-        fitting = [each for each in self._families if queue.name.startswith(each.prefix)]
+        fitting = [each for each in self._families.values() if queue.name.startswith(each.prefix)]
         return max(fitting, key=lambda each: len(each.prefix)).policy if fitting else queue.policy
 
     def _route(self, exchange: str, key: str, message: Message) -> Sequence[str] | None:

@@ -58,7 +58,7 @@ class StoredMessage:
         self.deaths = deaths
         self.id = 0
         self.size = 0
-        """The size of the message in the journal, in bytes."""
+        """The size of the message in the journal, or of its body if it is not saved, in bytes."""
         self.seq = 0
         self.expires = inf
         self.returns = 0

@@ -13,12 +13,12 @@ from fogactors.bus.base import Death
 from fogactors.bus.embedded.channel import StoredMessage, WireMessage
 from fogactors.clock import unix_time
 from fogactors.journal import DEFAULT_PRIORITY, Journal, SavedMessage
-from fogactors.wire.topology import Binding, Exchange, Queue, QueueFamily, Topology
+from fogactors.wire.topology import Binding, Exchange, Queue, Topology
 
 T = TypeVar("T")
-Part = Exchange | Queue | Binding | QueueFamily
+Part = Exchange | Queue | Binding
 
-_KINDS: Final[dict[type, str]] = {Exchange: "exchange", Queue: "queue", Binding: "binding", QueueFamily: "family"}
+_KINDS: Final[dict[type, str]] = {Exchange: "exchange", Queue: "queue", Binding: "binding"}
 """The name of the journal entry type for each topology class. These names are part of the file format."""
 
 
@@ -90,7 +90,7 @@ class QueueLog:
         def read(kind: type[T]) -> tuple[T, ...]:
             return tuple(msgspec.json.decode(value, type=kind) for _, value in saved.pop(_KINDS[kind], {}).values())
 
-        return Topology(read(Exchange), read(Queue), read(Binding), read(QueueFamily))
+        return Topology(read(Exchange), read(Queue), read(Binding))
 
     def decode(self, saved: SavedMessage) -> StoredMessage:
         record = _decoder.decode(saved.record)
@@ -105,4 +105,4 @@ def _key(part: Part) -> str:
     if isinstance(part, Binding):
         key = (part.exchange, part.key, part.queue)
         return msgspec.json.encode((*key, "exchange") if part.to_exchange else key).decode()
-    return part.prefix if isinstance(part, QueueFamily) else part.name
+    return part.name

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
+from math import inf
 from typing import TYPE_CHECKING, Literal
 
 import anyio
@@ -54,6 +55,8 @@ class QueueDepth(QueueInfo):
         taken: The total number of messages that the queue has received.
         max_length: The queue's length limit, or `None` if it has no limit.
         drops_oldest: Whether the queue drops its oldest message when it is full, instead of rejecting new ones.
+        ready_bytes: The size of the messages that no consumer holds.
+        max_bytes: The queue's size limit, or `None` if it has no limit.
     """
 
     unsettled: int
@@ -61,6 +64,8 @@ class QueueDepth(QueueInfo):
     taken: int = 0
     max_length: int | None = None
     drops_oldest: bool = False
+    ready_bytes: int = 0
+    max_bytes: int | None = None
 
 
 class Pump:
@@ -396,7 +401,7 @@ class MemoryQueue(MessageSource):
         self.auto_delete = auto_delete
         self.is_transient = auto_delete or exclusive_to is not None
         self.size = 0
-        """The size of the queue's messages in the journal, in bytes, including those that consumers hold."""
+        """The size of the queue's messages in bytes, including those that consumers hold."""
         self._unsettled_size = 0
         self._faults = faults
         self._ready = ReadyList()
@@ -411,7 +416,7 @@ class MemoryQueue(MessageSource):
         self._orphaned = False
         self._expiry_timer: float | None = None
         self._unused = unused
-        self._unused_at = float("inf")
+        self._unused_at = inf
         self.used()
 
     # -- publishers
@@ -434,7 +439,9 @@ class MemoryQueue(MessageSource):
         priority = self._priority(message)
         if self.log is not None:
             self.log.added(self.name, stored, priority)
-            self.size += stored.size
+        else:
+            stored.size = len(message.body)
+        self.size += stored.size
         if self._ready.has_capacity(priority) or not self.is_on_disk:
             self._ready.push(stored, priority)
         else:
@@ -466,7 +473,7 @@ class MemoryQueue(MessageSource):
         """Restore a message from the journal after a restart."""
         stored.seq = self.taken
         self.taken += 1
-        self._expiring |= stored.expires != float("inf")
+        self._expiring |= stored.expires != inf
         if stored.returns:
             self._ready.push_returned(stored)
         else:
@@ -563,9 +570,9 @@ class MemoryQueue(MessageSource):
                 continue
             ready.pop()
             self.unsettled += 1
+            self._unsettled_size += stored.size
             if self.log is not None:
                 self.log.delivered(stored)
-                self._unsettled_size += stored.size
             delivery = subscription.assign(stored)
             if subscription.has_capacity:
                 ring.add(subscription)
@@ -585,7 +592,7 @@ class MemoryQueue(MessageSource):
 
     def _take_read(self, ready: ReadyList, priority: int, last: int, found: dict[int, StoredMessage]) -> None:
         ready.push_read(priority, last, found)
-        self._expiring |= any(each.expires != float("inf") for each in found.values())
+        self._expiring |= any(each.expires != inf for each in found.values())
         self._pump.wake(self)
 
     def _check_length(self) -> None:
@@ -596,9 +603,9 @@ class MemoryQueue(MessageSource):
         if self._policy.overflow == "reject-publish":
             # Like a RabbitMQ quorum queue, accept one message over the limit, then reject publishes until the length
             # falls to the low-water mark. Only classic queues enforce the limit exactly.
-            self._full = length + self.is_transient > limit or (
-                self._full and not self.is_transient and length > int(limit * _LOW_WATER)
-            )
+            share = _LOW_WATER if self._full and not self.is_transient else 1
+            is_too_large = self.size - self._unsettled_size > (self._policy.max_bytes or inf) * share
+            self._full = is_too_large or length + self.is_transient > int(limit * share)
             return
         while self._ready and len(self._ready) + self.stalled > limit:
             self._discard(self._ready.pop_oldest(), "maxlen")
@@ -606,7 +613,7 @@ class MemoryQueue(MessageSource):
     def _set_expiry_timer(self) -> None:
         # As in RabbitMQ, messages expire only at the head of the queue. Later ones wait even if their TTL has passed.
         head = self._ready.peek()
-        if head is None or head.expires == float("inf"):
+        if head is None or head.expires == inf:
             return
         if self._expiry_timer is None or head.expires < self._expiry_timer:
             self._expiry_timer = head.expires
@@ -689,8 +696,10 @@ class MemoryQueue(MessageSource):
         return QueueInfo(self.name, len(self._ready), len(self._consumers) + leaving)
 
     def depth(self) -> QueueDepth:
-        info, limit, drops = self.info(), self._policy.max_length, self._policy.overflow != "reject-publish"
-        return QueueDepth(self.name, info.ready, info.consumers, self.unsettled, self.stalled, self.taken, limit, drops)
+        info, policy = self.info(), self._policy
+        counts = (info.ready, info.consumers, self.unsettled, self.stalled, self.taken)
+        drops, size = policy.overflow != "reject-publish", self.size - self._unsettled_size
+        return QueueDepth(self.name, *counts, policy.max_length, drops, size, policy.max_bytes)
 
     def purge(self) -> int:
         purged, self._ready = self._ready, ReadyList()
