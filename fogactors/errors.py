@@ -20,6 +20,7 @@ ErrorCode = Literal[
     "expired",  # The dead letter is older than the stream's retention period.
     "in_use",  # The data directory is in use by another process.
     "invalid_name",  # The name, type or pattern is malformed.
+    "mismatch",  # The arguments of a call do not match the server's version of the function.
     "no_consumer",  # The service has a queue, but no server is running.
     "no_queue",  # The service has no queue.
     "replaced",  # The dead-letter stream was deleted and recreated.
@@ -126,10 +127,11 @@ class RemoteError(FogError):
         type: The class name of the original exception.
         detail: The message of the original exception.
         traceback: The formatted remote traceback, or `None` if it is not available.
+        code: `mismatch` if the server rejected a call's arguments, so that the function did not run.
     """
 
-    def __init__(self, type: str, detail: str, *, traceback: str | None = None) -> None:  # noqa: A002
-        super().__init__(f"{type}: {detail}" if detail else type)
+    def __init__(self, type: str, detail: str, *, traceback: str | None = None, code: ErrorCode | None = None) -> None:  # noqa: A002
+        super().__init__(f"{type}: {detail}" if detail else type, code=code)
         self.type = type
         self.detail = detail
         self.traceback = traceback

@@ -35,7 +35,7 @@ except ImportError:  # Windows
     fcntl = None
 
 NAME: Final = "fogactors.db"
-VERSION: Final = 3
+VERSION: Final = 4
 """The version of the data format. Increase it whenever the tables, the saved messages or the store's keys change
 incompatibly. A journal with any other version is rejected."""
 RETRY_S: Final = 1.0

@@ -77,6 +77,19 @@ Reason = Literal[
 ]
 
 
+if TYPE_CHECKING:
+    ResultCode = Literal[
+        "duplicate",  # Another task has the same idempotency key. `see` is the ID of that task.
+        "returned_flow",  # The task returned a flow, which has its result. `see` is the ID of that flow.
+        "gathered",  # The flow ends with a gather, whose results are stored with the flow.
+        "flow_cancelled",  # The step was cancelled along with its flow.
+        "flow_failed",  # The step did not start, because its flow had failed.
+    ]
+    """The kind of a result that needs special handling. Programs match this code, and never the note."""
+else:
+    ResultCode = Text  # A later version may add codes.
+
+
 def _schema(name: str) -> Any:
     # Use a factory because msgspec omits fields that equal a plain default, and `schema` must always be encoded.
     return field(default_factory=lambda: name)
@@ -92,11 +105,17 @@ else:
 
 
 class ErrorInfo(Struct, kw_only=True, omit_defaults=True, frozen=True):
-    """A serialized exception. `traceback` is included only when requested."""
+    """A serialized exception.
+
+    Attributes:
+        traceback: The formatted traceback, which is included only when requested.
+        code: `mismatch` if a server rejected a call's arguments without running its handler.
+    """
 
     type: Text
     message: Annotated[str, Meta(max_length=20_000)] = ""
     traceback: Annotated[str, Meta(max_length=80_000)] | None = None
+    code: Text | None = None
 
 
 class TaskMessage(Struct, kw_only=True, omit_defaults=True):
@@ -179,6 +198,8 @@ class TaskResult(Struct, kw_only=True, omit_defaults=True):
         skipped: Whether the task raised `Skip`.
         value: The task's return value, if it succeeded.
         note: An explanation of why a successful task has no stored return value, or of why a task was cancelled.
+        code: The kind of result, if it needs special handling.
+        see: The ID of the task or flow that `code` refers to.
         error: The error, if the task did not succeed.
         attempts: The number of times the task ran.
         result_ttl: How long the result is kept, in seconds, if the task specified it.
@@ -192,6 +213,8 @@ class TaskResult(Struct, kw_only=True, omit_defaults=True):
     skipped: bool = False  # `store.flows` expects `state`, `generation` and `skipped` in this order.
     value: MaybeRaw = None
     note: str | None = None
+    code: ResultCode | None = None
+    see: Text | None = None
     error: ErrorInfo | None = None
     attempts: Count = 0
     worker: Text | None = None

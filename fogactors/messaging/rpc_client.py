@@ -285,7 +285,8 @@ def _no_server_error(service: str, code: ErrorCode) -> NoSuchService:
 def _value(service: str, delivery: Delivery, returns: type[T] | None) -> T | Any:
     reply = decode(delivery.body, RpcReply, delivery.content_type)
     if reply.error is not None:
-        raise RemoteError(reply.error.type, reply.error.message, traceback=reply.error.traceback)
+        code = "mismatch" if reply.error.code == "mismatch" else None
+        raise RemoteError(reply.error.type, reply.error.message, traceback=reply.error.traceback, code=code)
     if reply.value is None:
         raise WireError(f"call to {service}: the reply has neither a value nor an error")
     try:

@@ -52,11 +52,6 @@ from fogactors.wire.topology import REPLIES, RPC, RPC_PREFIX, Binding, Queue, To
 
 BAD_REQUEST: Final = "BadRequest"
 """The `RemoteError` type for a request that does not match the handler's signature."""
-MISMATCH: Final = "the request does not fit"
-"""The prefix of `BAD_REQUEST` error messages.
-
-It distinguishes these errors from a handler's own exception that is also named `BadRequest`.
-"""
 BAD_REPLY: Final = "BadAnswer"
 """The `RemoteError` type for a request that was handled but whose reply cannot be sent."""
 TICK_S: Final = 0.25
@@ -304,7 +299,7 @@ class RequestHandler:
             given, named = self._takes.decode(args)
             return partial(self._fn, *given, **named)
         except BAD_VALUE as error:
-            raise WireError(f"{MISMATCH} {self.name}: {reason(error)}") from error
+            raise WireError(f"the request does not match {self.name}: {reason(error)}") from error
 
 
 class _Received(Struct, frozen=True):
@@ -416,7 +411,7 @@ class _ServerActor(ConcurrentConsumer):
         try:
             call = handler.decode(request.args)
         except WireError as error:
-            await self._reply(request, ErrorInfo(type=BAD_REQUEST, message=str(error)), left)
+            await self._reply(request, ErrorInfo(type=BAD_REQUEST, message=str(error), code="mismatch"), left)
             return True
         slot: ThreadSlot | None = None
         if not handler.is_async:

@@ -12,7 +12,6 @@ from msgspec import Raw
 from fogactors.calls import Arguments, Decoder, Function
 from fogactors.clock import loop_time
 from fogactors.errors import RemoteError, WireError
-from fogactors.messaging.rpc_server import BAD_REQUEST, MISMATCH
 from fogactors.tasks.context import step_decoder
 from fogactors.tasks.resources import Use
 
@@ -117,7 +116,7 @@ class RemoteFunction(Generic[P, R, C]):
                 return await self._calls(self.name, request, timeout=self._timeout - waited_s, returns=returns)
             except RemoteError as error:
                 # Do not retry other errors, because the function may already have run.
-                if error.type != BAD_REQUEST or not error.detail.startswith(MISMATCH):
+                if error.code != "mismatch":
                     raise
                 await anyio.sleep(max(RETRY_S, waited_s / 4))
                 waited_s = loop_time() - started

@@ -14,6 +14,8 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Final, Literal
 
+from msgspec.structs import replace
+
 from fogactors.errors import MessageTooLarge
 from fogactors.messages import TaskMessage, TaskResult
 from fogactors.store.budget import BUDGET, CANCELLATION_BYTES, EVICTION, Backpressure, FlowBackpressure
@@ -34,7 +36,6 @@ The lifetime is long because a task can be delayed for days.
 RESULT_PREFIX: Final = "fog:result:"
 DJANGO_STATE: Final = ".django"
 """The suffix of the ID under which the Django backend stores a task's state."""
-_DUPLICATE_OF: Final = "it has the same idempotency key as "
 CANCELLED: Final = "fog:cancelled"
 CANCELLED_BATCH: Final = 2000
 """The number of cancellations to read per request, so that no request blocks the store for long."""
@@ -72,7 +73,7 @@ if type(known) == 'string' then -- Anything that is not a result is replaced.
   local readable, old = pcall(cjson.decode, known)
   local generation = readable and type(old) == 'table' and (tonumber(old['generation']) or 0)
   -- A task that was published twice may have been mistaken for a duplicate, so its outcome replaces the redirect.
-  local is_redirect = generation and string.find(tostring(old['note']), '^{_DUPLICATE_OF}')
+  local is_redirect = generation and old['code'] == 'duplicate'
   if known == ARGV[1] or (generation and generation >= tonumber(ARGV[2]) and not is_redirect) then
     local rest = redis.call('PTTL', KEYS[1])
     if rest > 0 then redis.call('PEXPIRE', KEYS[2], rest) end
@@ -408,13 +409,10 @@ def duplicate_result(task: TaskMessage, holder: str, now: datetime) -> TaskResul
 
     Edge sites and actors need this redirect because they return a task's ID before they can claim its key.
     """
-    note = _DUPLICATE_OF + holder
-    return TaskResult(
-        task_id=task.id, name=task.name, state="succeeded", generation=task.generation, note=note, finished=now
-    )
+    result = TaskResult(task_id=task.id, name=task.name, state="succeeded", generation=task.generation, finished=now)
+    return replace(result, code="duplicate", see=holder, note=f"it has the same idempotency key as {holder}")
 
 
 def holder_of(result: TaskResult | None) -> str | None:
     """Return the ID of the task that holds the idempotency key, if the result belongs to a duplicate."""
-    note = (result and result.note) or ""
-    return note.removeprefix(_DUPLICATE_OF) if note.startswith(_DUPLICATE_OF) else None
+    return result.see if result is not None and result.code == "duplicate" else None

@@ -12,7 +12,6 @@ from fogactors.messages import TaskResult
 from fogactors.store import Keyspace, Store, local_store
 from fogactors.store.flows import (
     END,
-    FLOW_FAILED,
     PAGE,
     START,
     FlowHead,
@@ -266,7 +265,7 @@ async def test_outcomes_from_before_a_resume_are_ignored(store):
 
 async def test_step_reruns_if_cancelled_just_after_resume(store):
     await resumed(store)
-    await store.record(result(2, "cancelled", note=FLOW_FAILED))
+    await store.record(result(2, "cancelled", code="flow_failed"))
     assert [(each.number, each.generation) for each in (await store.flows.take(ID, 10, 60)).steps] == [(1, 1), (2, 1)]
 
 

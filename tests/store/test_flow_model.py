@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from fogactors import Service, chain, gather
 from fogactors.messages import ErrorInfo, TaskMessage, TaskResult
 from fogactors.store import Store
-from fogactors.store.flows import FLOW_FAILED, FlowNode, ReadyStep
+from fogactors.store.flows import FlowNode, ReadyStep
 from fogactors.tasks.flows.define import Plan
 from fogactors.tasks.flows.results import read_value
 from fogactors.tasks.flows.returned import Replacer, outline
@@ -148,7 +148,7 @@ class Run:
             assert await self.read(task.after) == self.inputs[part.label]
         assert part.label in self.inputs
         if state.end is not None and self.rng.random() < 0.3:
-            result = replace(result, state="cancelled", note=FLOW_FAILED)
+            result = replace(result, state="cancelled", code="flow_failed")
         elif part.kind == "fail" or (not task.is_optional and self.has_fault(0.2)):
             result = replace(result, state="failed", error=ERROR)
         elif part.kind == "replace":

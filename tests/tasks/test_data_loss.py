@@ -12,7 +12,7 @@ from fogactors.errors import ResultTimeout, TaskCancelled, TaskFailed
 from fogactors.messages import TaskMessage, TaskResult
 from fogactors.store import local_store
 from fogactors.store.connect import create_store
-from fogactors.store.flows import END, FLOW_CANCELLED, FlowHead, FlowNode
+from fogactors.store.flows import END, FlowHead, FlowNode
 from fogactors.store.loss import marked_flow_id
 from fogactors.tasks.client import submitter
 from fogactors.tasks.client.submitter import Submitter
@@ -73,19 +73,19 @@ async def test_step_of_erased_flow_fails_the_flow(is_running):
 
 @pytest.mark.real_time
 @pytest.mark.parametrize(
-    ("state", "note", "expected"),
+    ("state", "code", "expected"),
     [
         ("succeeded", None, "failed"),
         ("failed", None, "failed"),
         ("cancelled", None, "failed"),
-        ("cancelled", FLOW_CANCELLED, "cancelled"),
+        ("cancelled", "flow_cancelled", "cancelled"),
     ],
 )
-async def test_pending_result_finishes_its_erased_flow(state, note, expected):
+async def test_pending_result_finishes_its_erased_flow(state, code, expected):
     async with shop.testing(roles=("dlq-reaper",), timings=FAST) as fog:
         handle = await chain(times.call(1), times).submit()
         fog.store.delete("*")
-        result = TaskResult(task_id=f"{handle}.1", name="times", state=state, note=note, finished=fog.now())
+        result = TaskResult(task_id=f"{handle}.1", name="times", state=state, code=code, finished=fog.now())
         await fog.bus.publish(RESULTS, RESULTS_PENDING, Message(encode(result), type="result"))
         await eventually(lambda: fog.store.result(handle.id), "the flow's outcome", 30)
         assert fog.store.result(handle.id).state == expected

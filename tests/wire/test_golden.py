@@ -77,6 +77,7 @@ MESSAGES = {
     "task-in-a-window": TaskMessage(id="a-1.flow.3", name="scan", created=AT, sequence=7, binary=("pages.*",)),
     "task-of-a-flow": TaskMessage(id="a-1.flow.3", name="total", created=AT, after=-1, parameter="sizes"),
     "result-minimal": TaskResult(task_id="a-1", name="files.digest", state="succeeded", finished=AT),
+    "result-duplicate": TaskResult(task_id="b", name="t", state="succeeded", code="duplicate", see="a", finished=AT),
     "result-full": TaskResult(
         task_id="a-1",
         name="files.digest",
@@ -319,6 +320,10 @@ GOLDEN_JSON = {
         b'{"schema":"result/1","task_id":"a-1","name":"files.digest","state":"succeeded",'
         b'"finished":"2026-01-02T03:04:05Z"}'
     ),
+    "result-duplicate": (
+        b'{"schema":"result/1","task_id":"b","name":"t","state":"succeeded","code":"duplicate","see":"a",'
+        b'"finished":"2026-01-02T03:04:05Z"}'
+    ),
     "result-full": (
         b'{"schema":"result/1","task_id":"a-1","name":"files.digest","state":"failed","generation":1,'
         b'"value":{"size":3},"error":{"type":"ValueError","message":"no","traceback":"tb"},'
@@ -496,6 +501,10 @@ GOLDEN_MSGPACK = {
     "result-minimal": (
         "de0005a6736368656d61a8726573756c742f31a77461736b5f6964a3612d31a46e616d65ac66696c65732e646967657374a5"
         "7374617465a9737563636565646564a866696e6973686564d6ff695735a5"
+    ),
+    "result-duplicate": (
+        "de0007a6736368656d61a8726573756c742f31a77461736b5f6964a162a46e616d65a174a57374617465a973756363656564"
+        "6564a4636f6465a96475706c6963617465a3736565a161a866696e6973686564d6ff695735a5"
     ),
     "result-full": (
         "de000ea6736368656d61a8726573756c742f31a77461736b5f6964a3612d31a46e616d65ac66696c65732e646967657374a5"

@@ -49,7 +49,7 @@ from fogactors.roles.dlq.indexer import DLQIndexer
 from fogactors.store import Recorded
 from fogactors.store.breaker import CircuitBreaker
 from fogactors.store.budget import Backpressure, FlowBackpressure
-from fogactors.store.flows import FLOW_CANCELLED, node_of
+from fogactors.store.flows import node_of
 from fogactors.tasks.data_loss import finish_if_lost
 from fogactors.tasks.deadletter import (
     DEAD_LETTER_TYPE,
@@ -409,7 +409,7 @@ class DLQReaper(ConsumerActor):
         """
         if (node := node_of(result.task_id)) is None:
             return True
-        finish = partial(finish_if_lost, is_cancelled=result.note == FLOW_CANCELLED, has_step=True)
+        finish = partial(finish_if_lost, is_cancelled=result.code == "flow_cancelled", has_step=True)
         try:
             await self._breaker.call(
                 finish, self._store, node[0], self._now(), self._result_ttl_s, self._worker, self.ctx.emit

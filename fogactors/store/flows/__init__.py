@@ -20,7 +20,7 @@ and advance the flow in the same atomic operation that stores the result, regard
 - A gather succeeds when its set of open slots is empty. A set is used because a counter would count a redelivered step
   twice. An empty gather has no members that could wait for the previous node, so it waits for that node itself.
 - A result recorded under the ID of the flow itself, such as a cancellation, fills `END`. A step whose result has the
-  note `FLOW_CANCELLED` also fills `END`. This is needed because only the executors, and not the store, learn of a
+  code `flow_cancelled` also fills `END`. This is needed because only the executors, and not the store, learn of a
   cancellation during a store outage.
 
 Ready steps form a transactional outbox: a client calls `take`, publishes the steps, and calls `confirm`. The flow keeps
@@ -85,8 +85,6 @@ Times are in milliseconds and use the store's clock.
 from fogactors.store.flows.model import (
     END,
     FLOW,
-    FLOW_CANCELLED,
-    FLOW_FAILED,
     PAGE,
     PAGE_BYTES,
     START,
@@ -113,8 +111,6 @@ __all__ = [
     "END",
     "FLOW",
     "FLOW_BACKPRESSURE",
-    "FLOW_CANCELLED",
-    "FLOW_FAILED",
     "ON_RECORDED",
     "PAGE",
     "PAGE_BYTES",

@@ -14,10 +14,6 @@ FLOW: Final = ".flow"
 START: Final = 0
 """The number of the node that represents the start of a flow. Steps that depend on this node are ready immediately."""
 END: Final = "0:0"
-FLOW_CANCELLED: Final = "its flow was cancelled"
-"""The note in the result of a step that was cancelled along with its flow."""
-FLOW_FAILED: Final = "its flow had failed"
-"""The note in the result of a step that did not start because its flow had failed."""
 
 PAGE: Final = 500
 PAGE_BYTES: Final = 256 * 1024

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from fogactors.store.budget import BUDGET, FLOW_SHARE
-from fogactors.store.flows.model import END, FLOW_CANCELLED, FLOW_FAILED, PAGE, PAGE_BYTES
+from fogactors.store.flows.model import END, PAGE, PAGE_BYTES
 from fogactors.store.holds import RETAIN
 from fogactors.store.transport import LuaScript
 
@@ -51,8 +51,8 @@ local function state_of(result)
   return state, tonumber(generation) or 0, string.match(result, '^,"skipped":true', after or at) ~= nil
 end
 
-local function was_cancelled(result, note)
-  return state_of(result) == 'cancelled' and string.find(result, '"note":"' .. note .. '"', 1, true) ~= nil
+local function was_cancelled(result, code)
+  return state_of(result) == 'cancelled' and string.find(result, '"code":"' .. code .. '"', 1, true) ~= nil
 end
 
 local function is_replaced(flow, number)
@@ -66,7 +66,7 @@ local function is_part(flow, node) return node and (not node.parent or is_replac
 local function slot_of(node, result)
   local state, _, is_skipped = state_of(result)
   if state == 'succeeded' then return is_skipped and node.skip_slot or node.slot end
-  return was_cancelled(result, '{FLOW_CANCELLED}') and END or node.error_slot or END
+  return was_cancelled(result, 'flow_cancelled') and END or node.error_slot or END
 end
 
 local function has_failed(flow)
@@ -76,7 +76,7 @@ local function has_failed(flow)
   if own then return state_of(own) == 'failed' end
   if last == 0 then return true end
   local result = redis.call('HGET', flow, 'result:' .. last) or ''
-  return state_of(result) ~= 'succeeded' and not was_cancelled(result, '{FLOW_CANCELLED}')
+  return state_of(result) ~= 'succeeded' and not was_cancelled(result, 'flow_cancelled')
 end
 
 local function is_resumable(flow, id)
@@ -250,7 +250,7 @@ local function on_step_result(flow, id, node, result)
   local number, state, generation = node.number, state_of(result)
   if generation < number_at(flow, 'generation:' .. number) then return end
   local is_running, slot = not has(flow, END), slot_of(node, result)
-  if is_running and was_cancelled(result, '{FLOW_FAILED}') then -- The flow was resumed in the meantime.
+  if is_running and was_cancelled(result, 'flow_failed') then -- The flow was resumed in the meantime.
     return restart(flow, number, generation + 1)
   end
   local function halt(kept)
@@ -269,7 +269,7 @@ local function on_step_result(flow, id, node, result)
   local is_halted = slot == END and state ~= 'succeeded'
   local growth = growth_of(flow, number, result, is_halted)
   local reason = growth > 0 and size_error(size_of(flow) + growth, measure().flow_memory)
-  if state ~= 'succeeded' and not was_cancelled(result, '{FLOW_CANCELLED}') then fire(flow, node.handler, result) end
+  if state ~= 'succeeded' and not was_cancelled(result, 'flow_cancelled') then fire(flow, node.handler, result) end
   if reason then
     halt(stub(state))
     if not is_running then return end

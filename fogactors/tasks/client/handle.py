@@ -31,8 +31,7 @@ if TYPE_CHECKING:
 
 POLL_S: Final = 1.0
 """The interval at which `progress` reads the status, in seconds."""
-IN_FLOW: Final = "it is the result of the flow "
-"""The note in the result of a task that has returned a flow, but is not a step. The flow's ID follows."""
+
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -161,10 +160,10 @@ class Handle(str, Generic[R]):
         began = loop_time()
         if (outcome := await self.outcome(timeout)).skipped:
             return None
-        if outcome.note and outcome.note.startswith(IN_FLOW) and (flow := getattr(self._submitter, "flow", None)):
+        if outcome.code == "returned_flow" and (flow := getattr(self._submitter, "flow", None)):
             rest_s = max(0, began + timeout - loop_time())
             returns = returns or (self._task.returns if self._task else self._returns)
-            return await flow(outcome.note.removeprefix(IN_FLOW)).result(rest_s, returns=returns)
+            return await flow(outcome.see).result(rest_s, returns=returns)
         value = await self._value_of(outcome)
         if self._task is not None and returns is None:
             return self._task.decode_result(value)

@@ -24,7 +24,6 @@ from fogactors.latency import REMOTE_S
 from fogactors.messages import TaskMessage
 from fogactors.store.flows import ResultPage, Turn, node_of
 from fogactors.tasks import slot
-from fogactors.tasks.client.handle import IN_FLOW
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.jobs import Jobs
 from fogactors.tasks.executor.outcomes import (
@@ -131,7 +130,8 @@ class FlowSteps:
         For any other task, submit the flow. An error is then raised as if the task had called `Flow.submit` itself.
         """
         if (node := node_of(task.id)) is None or node[0] != task.causation_id or is_replay(task):
-            return Succeeded(Raw(b"null"), IN_FLOW + await self._replacer.submit(task, returned, self._advancer))
+            flow_id = await self._replacer.submit(task, returned, self._advancer)
+            return Succeeded(Raw(b"null"), f"it is the result of the flow {flow_id}", flow_id=flow_id)
         try:
             reply = await self._replacer.replace(*node, task, returned)
         except FogError as error:  # A retry would return the same flow.

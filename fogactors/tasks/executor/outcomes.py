@@ -10,11 +10,15 @@ from fogactors.messages import ErrorInfo, Reason
 
 
 class Succeeded(Struct, frozen=True):
-    """The attempt succeeded. If its return value cannot be stored, `note` explains why."""
+    """The attempt succeeded.
+
+    If its return value cannot be stored, `note` explains why. If it returned a flow, `flow_id` identifies that flow.
+    """
 
     value: Raw
     note: str | None = None
     skipped: bool = False
+    flow_id: str | None = None
 
 
 class RetryLater(Struct, frozen=True):

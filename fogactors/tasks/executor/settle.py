@@ -31,7 +31,6 @@ from fogactors.clock import loop_time
 from fogactors.errors import BusError, ChildCrashed, QueueFull, TaskArgumentError
 from fogactors.messages import DeadLetter, ErrorInfo, Reason, TaskMessage, TaskResult, TaskState
 from fogactors.store import Recorded as RecordReply
-from fogactors.store.flows import FLOW_CANCELLED, FLOW_FAILED
 from fogactors.tasks.deadletter import from_task, publish_dead_letter, result_of, unhandled
 from fogactors.tasks.events import (
     DuplicateResult,
@@ -229,7 +228,10 @@ class Settler:
 
     async def _cancel(self, held: HeldTask, outcome: Cancelled) -> None:
         result = self._result(held, "cancelled")
-        result.note = FLOW_CANCELLED if outcome.with_flow else FLOW_FAILED if outcome.may_resume else None
+        if outcome.with_flow:
+            result.code, result.note = "flow_cancelled", "its flow was cancelled"
+        elif outcome.may_resume:
+            result.code, result.note = "flow_failed", "its flow had failed"
         if await self._write(result) == "duplicate" and await self._store.earlier_outcome(held.task) != Cancelled():
             self._emit(DuplicateResult(**self._event_fields(held)))
         else:  # The caller of `cancel` may have stored the result, but it has not been published.
@@ -418,6 +420,8 @@ class Settler:
             skipped=done is not None and done.skipped,
             value=None if done is None or done.note else done.value,
             note=done and done.note,
+            code="returned_flow" if done and done.flow_id else None,
+            see=done and done.flow_id,
             attempts=held.attempts,
             worker=self._worker,
             created=task.created,

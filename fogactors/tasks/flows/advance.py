@@ -29,7 +29,7 @@ from fogactors.errors import BusError, FlowNotResumable, FogError, MessageTooLar
 from fogactors.messages import ErrorInfo, TaskMessage, TaskResult
 from fogactors.store import Store
 from fogactors.store.breaker import is_corrupt
-from fogactors.store.flows import FLOW_CANCELLED, START, FlowHead, FlowWork, HandlerRun, ReadyStep, Resumption, Turn
+from fogactors.store.flows import START, FlowHead, FlowWork, HandlerRun, ReadyStep, Resumption, Turn
 from fogactors.tasks.data_loss import LOST, finish_if_lost
 from fogactors.tasks.events import FlowDelayed, FlowLost
 from fogactors.tasks.flows.results import FlowFailure, error_of
@@ -39,12 +39,6 @@ from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import DLQ_RETENTION_S, TASK_QUEUES, TASKS, WORK_PREFIX
 
 PUBLISH_S: Final = 5.0
-
-GATHERED: Final = "the results of a gather are kept with its flow; read them with service.flow(id).result()"
-"""The note that is stored in place of a flow's result when the flow's last step is a `gather`.
-
-The list of results is not stored as one value, because it could exceed the size limit.
-"""
 _ABANDONED: Final = ErrorInfo(
     type="PartiallySubmitted", message="the submitter stopped before the flow was complete; submit it again"
 )
@@ -229,12 +223,13 @@ class Advancer:
         last = page.items[0] if page is not None else None
         result = replace(failure_of(state.head, _ABANDONED, self.now()), generation=state.generation)
         if state.end < START:
-            result = replace(result, state="succeeded", error=None, note=GATHERED)
+            note = "the results of a gather are kept with its flow; read them with service.flow(id).result()"
+            result = replace(result, state="succeeded", error=None, code="gathered", note=note)
         elif isinstance(last, TaskResult):
             if state.end == START or last.state == "succeeded":
                 result = replace(result, state=last.state, error=last.error, value=last.value, note=last.note)
-                result.skipped = last.skipped
-            elif last.note == FLOW_CANCELLED:
+                result.skipped, result.code, result.see = last.skipped, last.code, last.see
+            elif last.code == "flow_cancelled":
                 result = replace(result, state="cancelled", error=None)
             else:
                 result = replace(result, error=error_of(last))

@@ -15,7 +15,6 @@ from fogactors.messages import TaskResult
 from fogactors.store.flows import FLOW, START, FlowStore, ResultPage, StepStatus
 from fogactors.tasks.client.handle import Handle, TaskClient
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus
-from fogactors.tasks.flows.advance import GATHERED
 from fogactors.tasks.flows.results import read_value
 
 R = TypeVar("R")
@@ -133,7 +132,7 @@ class FlowHandle(Handle[R]):
             state = await self._service.read_flows(lambda flows: flows.state(self.id))
             if state is not None and state.end is not None and state.end < START:
                 return Raw(await read_value(self._read_page, state.end))
-            if state is None and result.note == GATHERED:
+            if state is None and result.code == "gathered":
                 raise TaskResultError(f"flow {self.id} succeeded, but the results of its members have expired")
         return await super()._value_of(result)
 
