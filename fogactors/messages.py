@@ -122,7 +122,7 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
     """A request to run a task.
 
     Attributes:
-        id: The task ID. `fogactors.Submitter` uses `<submitter>-<n>`, and third-party clients choose their own.
+        id: The task ID. See `fogactors.wire.ids`.
         level: The numeric priority, from 0 to 10, in a user-defined queue.
         tier: The tier or size class, followed by `@<label>` if the task has a label.
         cpu: The number of CPU cores to reserve for each attempt. Defaults to the tier's per-task share.

@@ -180,7 +180,8 @@ async def _request(operation: ServiceOperation, returns: Any) -> Any:
 def _relayed(call: TaskCall[Any]) -> RelayedCall:
     settings = call.task.settings
     options = {
-        "task_id": call.reserved_id,
+        "task_id": call.reserved_id or settings.id,
+        "hops": int(settings.id is not None),
         "idempotency_key": call.task.key_for(call.args),
         "unique_s": settings.unique_s,
         "unique_until": settings.held_until,

@@ -189,8 +189,8 @@ class Schedules:
                 f"task {task.name} does not belong to service {self._service.name}; "
                 "add the schedule to the service that defines the task"
             )
-        if settings.delay_s or settings.not_before or settings.idempotency_key:
-            raise ScheduleError("a scheduled task cannot set delay_s, not_before or idempotency_key; remove the option")
+        if settings.delay_s or settings.not_before or settings.id or settings.idempotency_key:
+            raise ScheduleError("a scheduled task cannot set delay_s, not_before, id or idempotency_key; remove it")
         if len(call.args) > ARGS_LIMIT:
             raise ScheduleError(
                 f"the task's arguments are {len(call.args)} bytes, over the limit of {ARGS_LIMIT}; "

@@ -1,7 +1,8 @@
 """A compact record of finished tasks, used to distinguish a task whose result has expired from a queued task.
 
-Task IDs and step IDs end with a counter, so the IDs that differ only in their last two characters share a *chunk*,
-which is a bitmap with one bit per ID. Any other ID, such as that of a flow or a scheduled run, needs a whole chunk.
+Generated task IDs contain a counter (see `fogactors.wire.ids`), and step IDs end with one. The IDs that differ only in
+the counter's last two digits share a *chunk*, which is a bitmap with one bit per ID. Any other ID, such as that of a
+flow or a scheduled run, usually needs a whole chunk.
 
 The record may use `SHARE` of the memory limit, and consists of two halves. Bits are set in the current half. When that
 half is full, the other half is cleared and becomes the current half. A set bit therefore proves that a task has
@@ -20,6 +21,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from fogactors.wire.ids import UUID_LENGTH, is_generated
+
 SHARE: Final = 0.04
 CHUNK_BYTES: Final = 140
 """The approximate memory that a chunk needs, in addition to its name."""
@@ -37,8 +40,10 @@ def chunks_of(tasks: Iterable[tuple[str, int]]) -> list[str | bytes]:
     """Convert pairs of a task ID and a generation to script arguments: the name and the bitmap of each chunk."""
     chunks: dict[tuple[str, int], int] = {}
     for task_id, generation in tasks:
-        bit = _BITS.get(task_id[-2:])
-        chunk = task_id[:-2] if bit else task_id, generation
+        # Ignore the random part of a generated ID, because the rest is already unique.
+        counted = task_id[:17] if len(task_id) == UUID_LENGTH and is_generated(task_id) else task_id
+        bit = _BITS.get(counted[-2:])
+        chunk = counted[:-2] if bit else counted, generation
         chunks[chunk] = chunks.get(chunk, 0) | (bit or 1)
     return [
         argument
@@ -70,6 +75,18 @@ local function has_finished(name, bitmap)
   for half = 0, 1 do
     local stored = redis.pcall('HGET', 'fog:finished:' .. half, name)
     if union(stored, bitmap) == stored then return true end
+  end
+end
+
+-- Clears the only bit that is set in `bitmap`.
+local function remove_finished(name, bitmap)
+  for half = 0, 1 do
+    local key, at = 'fog:finished:' .. half, string.find(bitmap, '%Z')
+    local stored = redis.pcall('HGET', key, name)
+    if union(stored, bitmap) == stored then
+      local cleared = string.char(string.byte(stored, at) - string.byte(bitmap, at))
+      redis.call('HSET', key, name, string.sub(stored, 1, at - 1) .. cleared .. string.sub(stored, at + 1))
+    end
   end
 end
 

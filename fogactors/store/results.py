@@ -25,6 +25,7 @@ from fogactors.store.holds import RETAIN
 from fogactors.store.transport import LuaScript, Operations, ttl_ms
 from fogactors.store.unique import UNIQUE
 from fogactors.wire.codec import decode, encode
+from fogactors.wire.ids import notification_of
 
 RESULT_TTL_S: Final = 900.0
 """The default result TTL in seconds. Duplicate results for a task are ignored during this time."""
@@ -36,6 +37,8 @@ The lifetime is long because a task can be delayed for days.
 RESULT_PREFIX: Final = "fog:result:"
 DJANGO_STATE: Final = ".django"
 """The suffix of the ID under which the Django backend stores a task's state."""
+DONE: Final = "fog:done:"
+"""The prefix of the channels on which results are announced. See `notification_of`."""
 CANCELLED: Final = "fog:cancelled"
 CANCELLED_BATCH: Final = 2000
 """The number of cancellations to read per request, so that no request blocks the store for long."""
@@ -47,6 +50,9 @@ Recorded = Literal["recorded", "duplicate"]
 _BACKPRESSURE: Final = -1
 _FLOW_MUST_WAIT: Final = -2
 _STORING: Final = f"""{BUDGET}{RETAIN}{ON_RECORDED}{FINISHED}
+-- `notification` is a channel and a token, separated by a space.
+local function announce(notification) redis.call('PUBLISH', string.match(notification, '^(%S+) (.*)')) end
+
 -- Returns the keys that expire, and are evicted, together with a result.
 local function keys_of(result, attempt)
   local keys = {{result}}
@@ -65,7 +71,8 @@ end
 """
 
 _RECORD: Final = LuaScript(f"""{_RECORDING}{FLOW_BACKPRESSURE}{UNIQUE}
--- KEYS: result, attempt, starts. ARGV: body, generation, ttl in ms, channel, id, `can_wait`, `is_provisional`, chunk.
+-- KEYS: result, attempt, starts. ARGV: body, generation, ttl in ms, notification, id, `can_wait`, `is_provisional`,
+-- and a chunk.
 -- Returns 1 (recorded) or 0 (duplicate). The attempt record expires with the result. If it were kept for longer, a
 -- resubmission of the same task would be treated as a duplicate.
 local known = redis.pcall('GET', KEYS[1])
@@ -98,13 +105,13 @@ redis.call('UNLINK', KEYS[3])
 if ARGV[7] == '0' then retain(ARGV[5], keys_of(KEYS[1], KEYS[2]), #ARGV[1], ARGV[3]) end
 flow_on_recorded(KEYS[1], ARGV[1])
 unique_on_recorded(ARGV[5], ARGV[1])
-redis.call('PUBLISH', ARGV[4], ARGV[5])
+announce(ARGV[4])
 return 1
 """)
 
 _RECORD_NEW: Final = LuaScript(f"""{_RECORDING}
 -- KEYS: results, and then pairs of an attempt and its starts, as in RECORD. ARGV: ttl in ms, the number of results,
--- their bodies, the number of channels, pairs of a channel and the ids to publish there, and then the chunks.
+-- their bodies, the number of channels, pairs of a channel and the tokens to publish there, and then the chunks.
 -- The bodies share one argument, because redis-py is slow per argument. Each ends with a NUL byte, which JSON escapes.
 -- Writes each result where there is none. Returns the positions of the others, which need RECORD.
 local refused = refusal('1')
@@ -144,7 +151,7 @@ return others
 """)
 
 _CANCEL: Final = LuaScript(f"""{_STORING}{UNIQUE}
--- KEYS: result, cancelled, attempt. ARGV: body, generation, ttl in ms, channel, task id, how long to keep in ms, chunk.
+-- KEYS: result, cancelled, attempt. ARGV: body, generation, ttl in ms, notification, task id, ms to keep, chunk.
 -- Returns the stored result, or nil if it has expired. The attempt expires with it, as in RECORD. Cancellations expire
 -- on the server's clock, because a client with a skewed clock could otherwise delete other clients' cancellations.
 -- The task is not recorded as finished, because it may stay in the broker and need to be cancelled again.
@@ -171,7 +178,7 @@ if not keep then
   stored = ARGV[1]
   redis.call('SET', KEYS[1], stored, 'PX', ARGV[3])
   retain(ARGV[5], keys_of(KEYS[1], KEYS[3]), #stored, ARGV[3])
-  redis.call('PUBLISH', ARGV[4], ARGV[5])
+  announce(ARGV[4])
 end
 flow_on_recorded(KEYS[1], stored)
 unique_on_recorded(ARGV[5], stored)
@@ -192,6 +199,11 @@ for i, key in ipairs(KEYS) do
   if has_finished(ARGV[2 * i - 1], ARGV[2 * i]) and redis.call('PTTL', key) == -2 then expired[#expired + 1] = i end
 end
 return expired
+""")
+
+_REUSE: Final = LuaScript(f"""{BUDGET}{FINISHED}
+-- KEYS: result. ARGV: its chunk.
+if redis.call('PTTL', KEYS[1]) == -2 then remove_finished(ARGV[1], ARGV[2]) end
 """)
 
 _CANCELLED: Final = LuaScript("""
@@ -255,7 +267,7 @@ class ResultOperations(Operations):
             encode(result),
             result.generation,
             ttl,
-            done_channel(task_id),
+            _notification(task_id),
             task_id,
             int(can_wait),
             int(is_provisional),
@@ -273,7 +285,7 @@ class ResultOperations(Operations):
     ) -> list[int]:
         """Store several results in one request.
 
-        Each channel receives a single notification that lists the IDs of its finished tasks, separated by spaces.
+        Each channel receives a single notification that lists the tokens of its finished tasks, separated by spaces.
         To stay cheap, this method does not release the keys of unique tasks. Use `record` for those.
 
         Args:
@@ -287,11 +299,11 @@ class ResultOperations(Operations):
         Raises:
             Backpressure: The store is low on memory. Nothing was stored.
         """
-        # This is the hot path, so `done_channel` and `result_key` are not called for each result.
         finished: defaultdict[str, list[str]] = defaultdict(list)
         for each in results:
-            finished[each.task_id.rpartition("-")[0] or each.task_id].append(each.task_id)
-        notifications = [text for ids in finished.values() for text in (done_channel(ids[0]), " ".join(ids))]
+            channel, token = notification_of(each.task_id)
+            finished[channel].append(token)
+        notifications = [text for channel, tokens in finished.items() for text in (DONE + channel, " ".join(tokens))]
         keys = [RESULT_PREFIX + each.task_id for each in results]
         keys += (key for each in registered for key in _attempt_keys(each))
         ttl = ttl_ms((results[0].result_ttl if results else None) or ttl_s)
@@ -336,6 +348,10 @@ class ResultOperations(Operations):
             found += (batch[int(at) - 1] for at in found_at)
         return found
 
+    async def reuse_id(self, task_id: str) -> None:
+        """Forget an earlier task with this ID if its result has expired, so that a new one counts as unfinished."""
+        await self.transport.run("reuse an ID", _REUSE, [result_key(task_id)], chunks_of([(task_id, 0)]))
+
     async def cancel(
         self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S, keep_s: float = CANCEL_KEEP_S
     ) -> TaskResult | None:
@@ -346,12 +362,12 @@ class ResultOperations(Operations):
             earlier result, or `None` if that result has expired.
         """
         task_id = result.task_id
-        chunk = chunks_of([(task_id, result.generation)])
+        chunk, notification = chunks_of([(task_id, result.generation)]), _notification(task_id)
         stored = await self.transport.run(
             "cancel a task",
             _CANCEL,
             [result_key(task_id), CANCELLED, attempt_key(result.generation, task_id)],
-            [encode(result), result.generation, ttl_ms(ttl_s), done_channel(task_id), task_id, ttl_ms(keep_s), *chunk],
+            [encode(result), result.generation, ttl_ms(ttl_s), notification, task_id, ttl_ms(keep_s), *chunk],
         )
         return None if stored is None else decode(stored, TaskResult)
 
@@ -384,8 +400,12 @@ class ResultOperations(Operations):
 
 
 def done_channel(task_id: str) -> str:
-    """Return the channel on which the task's submitter listens. The channel name is the task ID up to the last dash."""
-    return f"fog:done:{task_id.rpartition('-')[0] or task_id}"
+    """Return the channel on which a task's result is announced."""
+    return DONE + notification_of(task_id)[0]
+
+
+def _notification(task_id: str) -> str:
+    return DONE + " ".join(notification_of(task_id))
 
 
 def result_key(task_id: str) -> str:

@@ -100,6 +100,7 @@ class Schedule(Struct, kw_only=True, omit_defaults=True):
     Attributes:
         id: The schedule ID, in the form `<service>/<name>`.
         revision: A random string that changes with each write.
+        salt: A random string from which the IDs of the runs are derived.
         wake: When a worker must next process the schedule.
         declared: When a worker last confirmed that its code or settings contain this definition, or `None` if the
             schedule was added at run time.
@@ -122,6 +123,7 @@ class Schedule(Struct, kw_only=True, omit_defaults=True):
 
     id: str
     revision: str = ""
+    salt: str = ""
     wake: UTC
     definition: Definition
     declared: UTC | None = None

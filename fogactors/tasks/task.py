@@ -59,6 +59,7 @@ from fogactors.tasks.placement import Placement, check_label
 from fogactors.tasks.process.relay import RelayTarget
 from fogactors.tasks.resources import Resource, Use, with_resources
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
+from fogactors.wire.ids import check_custom
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable
@@ -180,6 +181,7 @@ class SubmitOptions(_CommonOptions, total=False):
     cpu: float | None
     delay_s: float | None
     not_before: datetime | None
+    id: str | None
     idempotency_key: str | None
 
 
@@ -200,6 +202,7 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
     deadline_s: float | None = None
     delay_s: float | None = None
     not_before: datetime | None = None
+    id: str | None = None
     idempotency_key: str | None = None
     unique: Literal["args"] | None = None
     unique_s: float | None = None
@@ -211,6 +214,8 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
             raise TaskDefinitionError(f"priority must be one of {', '.join(PRIORITIES)}, not {self.priority!r}")
         if self.on is not None:
             check_label(self.on)
+        if self.id is not None:
+            check_custom(self.id)
         # Check the types before submission. Workers reject a message that has a field of the wrong type, so the
         # submitter would never receive a result.
         for field, types, expected in (
@@ -387,8 +392,8 @@ class TaskDef(Generic[P, R]):
 
     def for_node(self, node: str) -> Self:
         """Return a copy that runs on one node, and has separate keys. `submit_each` uses this method internally."""
-        key = self.settings.idempotency_key
-        derived = self.options(on=node, idempotency_key=key and f"{key}@{node}")
+        key, id_ = self.settings.idempotency_key, self.settings.id
+        derived = self.options(on=node, id=id_ and f"{id_}:{node}", idempotency_key=key and f"{key}@{node}")
         derived._key_suffix = f"@{node}"
         return derived
 
@@ -540,6 +545,9 @@ class TaskDef(Generic[P, R]):
             delay_s: The number of seconds between submission and the start of the task, up to one year. The task may
                 start up to one second early.
             not_before: The start time, as a timezone-aware `datetime`. It cannot be combined with `delay_s`.
+            id: The task's ID, instead of a generated one. It has up to 200 letters, digits and `_ . : -`. Tasks with
+                the same ID share one outcome for as long as its result is kept. Anyone who can guess the ID can read
+                the result, so prefer a random UUID.
             idempotency_key: A string of up to 200 characters that prevents duplicates. Submitting the same task with
                 the same key again returns the handle of the first submission instead of creating a new task.
             unique: Set to `"args"` to prevent duplicates with equal arguments. An explicit `idempotency_key` takes

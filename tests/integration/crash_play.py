@@ -29,6 +29,7 @@ from fogactors.wire import decode, fog_topology
 from fogactors.wire.topology import DLQ_STREAM, TASKS, Queue, Topology
 from tests.integration.crash_process import ZERO_BEFORE, Book, Order
 from tests.integration.fog import Services, connected, open_store
+from tests.support.notifications import token
 from tests.support.polling import eventually
 from tests.tasks.crash_points import ROLE_NAMES
 from tests.tasks.crash_scenes import GIVEN_UP, SCENES
@@ -130,7 +131,7 @@ class Stage:
             record = await self.store.result(id_)
             runs, attempt = book.runs(id_), book.attempt(id_)
             if record is not None:
-                lines += self._faults(scene, id_, record, written[id_], most)
+                lines += self._faults(scene, id_, record, written[token(id_)], most)
             if runs > scene.most + most + scene.setbacks:
                 lines.append(f"{id_} ran {runs} times, with {most} crashes")
             if attempt > scene.most:

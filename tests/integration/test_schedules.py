@@ -78,7 +78,8 @@ async def test_each_scheduled_run_is_submitted_once_while_workers_are_killed(fog
         await eventually(lambda: len({each.split("/")[1] for each in starts(fog)}) == schedules, "all schedules")
         first = (await client.now()).replace(microsecond=0) + timedelta(seconds=1)
         dues = [first + timedelta(seconds=second) for second in range(seconds)]
-        expected = {run_id(f"{name}/s{number}", due): due for number in range(schedules) for due in dues}
+        stored = [await store.schedules.get(f"{name}/s{number}") for number in range(schedules)]
+        expected = {run_id(schedule, due): due for schedule in stored for due in dues}
         victims = rng.sample(workers, 3)
         for victim, due in zip(victims, sorted(rng.sample(dues[:-3], 3)), strict=True):
             # Right after a due time, when the workers claim and publish.

@@ -305,6 +305,18 @@ class UniqueTask(KeyedTask):
         return self.app.unique.submit(self.job)
 
 
+class RepeatedId(PlainTask):
+    """Two submissions with one custom ID. The second follows the first one's outcome, which it must not change."""
+
+    async def run(self) -> None:
+        await self.confirm(retry(self.submit))
+        await self.wait()
+        await retry(self.submit)
+
+    def submit(self) -> Awaitable[Handle[Any]]:
+        return self.app.plain.options(id=self.job.replace("/", "-")).submit(self.job, self.seconds)
+
+
 class ChangedTask(PlainTask):
     """A task that only version 2 of the application accepts, once the deploy has started."""
 
@@ -575,7 +587,7 @@ FEATURES: dict[str, tuple[type[Operation], ...]] = {
     "steps": (TaskWithStep,),
     "flows": (Flow, ResumedFlow),
     "limits": (LimitedTask, LimitedTask, PacedTask),
-    "keys": (KeyedTask, UniqueTask),
+    "keys": (KeyedTask, UniqueTask, RepeatedId),
     "schedules": (PlainTask,),  # The workers submit the scheduled runs, which compete with these tasks.
     "cancellation": (CancelledTask, CancelledTask, CancelledFlow),
     "events": (PublishedEvent,),

@@ -12,7 +12,9 @@ from msgspec import Raw
 from fogactors.errors import LeaseLost, StoreUnavailable
 from fogactors.messages import ErrorInfo, Heartbeat, TaskResult
 from fogactors.store import Store, done_channel
+from fogactors.wire.ids import TaskIds
 from tests.store.heartbeats import write_beat
+from tests.support.notifications import token
 
 pytestmark = pytest.mark.asyncio
 
@@ -145,16 +147,16 @@ async def test_recording_a_result_notifies_its_submitter_once(store, other):
     async with other.listen(done_channel("me-1")) as notices:
         await store.record(result("me-1"))
         await store.record(result("me-1"))  # A duplicate sends no notification.
-        await store.record(result("you-1"))  # another submitter
+        await store.record(result(TaskIds().new()))  # another channel
         await store.record(result("me-2"))
-        assert await take(notices, 2) == ["me-1", "me-2"]
+        assert await take(notices, 2) == [token("me-1"), token("me-2")]
 
 
 async def test_batch_record_stores_new_results_and_reports_existing_ones(store, other):
     await store.record(result("me-2", worker="first"))
     async with other.listen(done_channel("me-1")) as notices:
         assert await store.record_new([result(f"me-{n}") for n in range(1, 4)]) == [1]
-        assert {"me-1", "me-3"} <= set((await anext(notices)).split())
+        assert {token("me-1"), token("me-3")} <= set((await anext(notices)).split())
     assert [(await other.result(f"me-{n}")).worker for n in range(1, 4)] == ["w1", "first", "w1"]
 
 

@@ -47,6 +47,7 @@ class Mixed:
     async def run(self) -> None:
         name = self._folder.name
         await mixed.schedules.add(name, tick.call(name), seconds=DUE_EVERY_S, overlap="allow", missed="all")
+        self._schedule = await self._store.schedules.get(f"{mixed.name}/{name}")
         due = math.ceil(time.time() / DUE_EVERY_S + 1) * DUE_EVERY_S
         # Operations start on time even while earlier ones hang, so a timeout does not inflate the measured pause.
         async with anyio.create_task_group() as operations:
@@ -80,7 +81,7 @@ class Mixed:
 
     async def _scheduled_run(self, due: int) -> None:
         """Record the first outcome that a client sees for a due time."""
-        task_id = run_id(f"{mixed.name}/{self._folder.name}", datetime.fromtimestamp(due, UTC))
+        task_id = run_id(self._schedule, datetime.fromtimestamp(due, UTC))
         self._runs[due] = {"due": due, "id": task_id, "first": None}
         with suppress(FogError):
             self._runs[due]["first"] = str((await mixed.wait(task_id, SETTLE_S)).finished)

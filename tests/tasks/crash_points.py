@@ -34,6 +34,7 @@ from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire import decode, fog_topology
 from fogactors.wire.topology import CANCELLATIONS, DLQ_STREAM, TASKS, Queue, Topology
 from tests.support.crash import Call, Mortal, When
+from tests.support.notifications import token
 from tests.tasks import crash_tasks
 
 ROLE_NAMES = ("tier-executor", "dlq-reaper")
@@ -93,11 +94,14 @@ class RecordingKeyspace(KitKeyspace):
 
     def __init__(self) -> None:
         super().__init__(anyio.current_time)
-        self.written: Counter[str] = Counter()
+        self.tokens: Counter[str] = Counter()
+
+    def written(self, task_id: str) -> int:
+        return self.tokens[token(task_id)]
 
     def publish(self, channel: str, payload: str) -> None:
         if channel.startswith("fog:done:"):
-            self.written.update(payload.split())
+            self.tokens.update(payload.split())
         super().publish(channel, payload)
 
 

@@ -275,7 +275,7 @@ class Play:
         if record is None:
             return []
         lines = []
-        written, runs, attempt = world.store.written[id_], world.runs[id_], world.attempts.get(id_, 0)
+        written, runs, attempt = world.store.written(id_), world.runs[id_], world.attempts.get(id_, 0)
         if record.state not in scene.ends and not (
             record.state == "worker_lost" and world.crashes + world.setbacks > 3
         ):

@@ -104,6 +104,10 @@ class CentralStore(Store):
             return local if holder_of(local) else await super().result(task_id) or local
         return local
 
+    async def reuse_id(self, task_id: str) -> None:
+        await self.local.reuse_id(task_id)
+        await super().reuse_id(task_id)
+
     async def finished(self, task_ids: Sequence[str]) -> list[str]:
         found = await self.local.finished(task_ids)
         try:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -21,7 +20,6 @@ from fogactors.bus.base import PUBLISH_TIMEOUT_S, Bus, Message
 from fogactors.calls import from_json
 from fogactors.clock import loop_time
 from fogactors.core.owner import OwnedTaskGroup
-from fogactors.entropy import random_hex
 from fogactors.errors import (
     MessageTooLarge,
     PartiallySubmitted,
@@ -36,14 +34,16 @@ from fogactors.errors import (
     WireError,
 )
 from fogactors.messages import Priority, TaskMessage, TaskResult
-from fogactors.store import RESULT_TTL_S, Store, done_channel
+from fogactors.store import RESULT_TTL_S, Store
+from fogactors.store.breaker import within
 from fogactors.store.flows import FLOW, FlowStore
 from fogactors.store.loss import marked_flow_id
-from fogactors.store.results import duplicate_result, holder_of
+from fogactors.store.results import DONE, duplicate_result, holder_of
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S, IdempotencyKeys, check_key
 from fogactors.tasks.client.placements import PlacementClient
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker, has_expired
+from fogactors.tasks.client.waiters import Waiter, Waiters
 from fogactors.tasks.context import step_decoder
 from fogactors.tasks.event_log import log_event
 from fogactors.tasks.flows.advance import Advancer
@@ -62,6 +62,7 @@ from fogactors.tasks.times import check_deadline, delay_error, longest_s, time_l
 from fogactors.tasks.tracing import causation_id, correlation_id
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.codec import decode, encode
+from fogactors.wire.ids import CUSTOM_CHANNEL, TaskIds, is_custom, is_generated
 from fogactors.wire.topology import RETRY_STEPS_S, retry_exchange
 
 P = ParamSpec("P")
@@ -77,6 +78,10 @@ CLOCK_WAIT_S: Final = 1.0
 """The timeout in seconds for the initial read of the store's clock, which happens before any task is submitted."""
 MEMORY_S: Final = 10.0
 """The interval in seconds between checks for a full store while callers are waiting for results."""
+MAX_READS: Final = 100
+"""The maximum number of concurrent result lookups. More could exceed the store client's limit on pending requests."""
+POLL_SIZE: Final = 1000
+"""The number of awaited results that one poll looks for."""
 FULL: Final = "the store is low on memory, which delays results; run `fogactors status` for the memory usage"
 
 
@@ -88,8 +93,6 @@ class Submitter:
         async with Submitter(bus, store, tiers) as submitter:
             handle = await submitter.submit(shrink, path)
             thumbnail = await handle.result(timeout=30)
-
-    Each task ID is prefixed with the submitter's ID, so the store knows which submitter to notify of the result.
 
     Args:
         bus: The broker connection.
@@ -123,7 +126,7 @@ class Submitter:
         history: bool = False,
         timings: Timings = DEFAULT_TIMINGS,
     ) -> None:
-        self.id = random_hex(8)
+        self._ids = TaskIds()
         self._bus = bus
         self._store = store
         self._outcomes = store
@@ -142,11 +145,9 @@ class Submitter:
         self._keys = IdempotencyKeys(store, idempotency_ttl_s, self._routes.name, timings)
         self._tracker = Tracker(bus, store, result_ttl_s=result_ttl_s, now=self._now)
         self._advancer = Advancer(bus, store, self._now, result_ttl_s, "submitter", log_event, self._history, timings)
-        self._ids = (f"{self.id}-{number:x}" for number in itertools.count(1))
-        self._waiting: dict[str, dict[asyncio.Event, anyio.CancelScope]] = {}
-        """The callers that are waiting for results, keyed by task ID. Each has a wakeup event and a cancel scope."""
-        self._unchecked: set[str] = set()
-        """The awaited tasks that `_poll` has not yet checked for an expired result."""
+        self._waiters = Waiters()
+        self._reads = asyncio.Semaphore(MAX_READS)
+        self._has_custom_ids = asyncio.Event()
         self._is_store_full = False
         self._has_flow_backpressure = False
         self._store_error = ""
@@ -162,21 +163,22 @@ class Submitter:
         self._require_supported()
         self._group = OwnedTaskGroup("submitter")
         tasks = await self._group.__aenter__()
-        tasks.start_soon(self._listen, name=f"results of {self.id}")
-        tasks.start_soon(self._poll, name=f"result poll of {self.id}")
-        tasks.start_soon(self._read_clock, is_checked, name=f"clock of {self.id}")
-        tasks.start_soon(self._keys.retry_confirms, name=f"idempotency keys of {self.id}")
+        name = self._ids.channel
+        tasks.start_soon(self._listen, name, name=f"results of {name}")
+        tasks.start_soon(self._listen, CUSTOM_CHANNEL, name=f"results of {name} with custom IDs")
+        tasks.start_soon(self._poll, name=f"result poll of {name}")
+        tasks.start_soon(self._read_clock, is_checked, name=f"clock of {name}")
+        tasks.start_soon(self._keys.retry_confirms, name=f"idempotency keys of {name}")
         if self._history is not None:
-            tasks.start_soon(self._history.run, name=f"history of {self.id}")
+            tasks.start_soon(self._history.run, name=f"history of {name}")
         return self
 
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
     ) -> bool | None:
         self._is_closed = True
-        for waits in self._waiting.values():  # Cancel the waits, so that callers do not block until they time out.
-            for scope in waits.values():
-                scope.cancel()
+        for waiter in self._waiters:  # Cancel the waits, so that callers do not block until they time out.
+            waiter.scope.cancel()
         with anyio.move_on_after(CLOSE_S, shield=True):
             await self._tracker.close()
             await self._placements.close()
@@ -303,7 +305,8 @@ class Submitter:
         task, settings = call.task, call.task.settings
         self._check_name(task.name)
         return TaskMessage(
-            id=call.reserved_id or next(self._ids),
+            id=call.reserved_id or settings.id or self._ids.new(),
+            hops=int(settings.id is not None),  # This makes the executor check for an existing result first.
             name=task.name,
             args=call.args,
             binary=task.binary,
@@ -350,7 +353,7 @@ class Submitter:
         Raises:
             FogError: Any error that `submit` raises, except those that require the task's definition.
         """
-        id_ = fields.pop("task_id", None) or next(self._ids)
+        id_ = fields.pop("task_id", None) or self._ids.new()
         times = self._times(name, not_before, delay_s, deadline_s)
         message = TaskMessage(id=id_, name=name, args=args, tier=tier or "", **times, **fields)
         return Handle(await self._send(_correlate(message), deadline_s), None, self, name=name)
@@ -361,7 +364,7 @@ class Submitter:
         Returns:
             An unused ID, which you can pass to `submit_raw` as `task_id`.
         """
-        return next(self._ids)
+        return self._ids.new()
 
     def _prepare(self, task: TaskMessage) -> TaskMessage:
         """Check that a task can run, and fill in its tier and queue."""
@@ -406,7 +409,7 @@ class Submitter:
         Raises:
             StoreUnavailable: The store is unavailable.
         """
-        id_ = marked_flow_id(next(self._ids), await self._outcomes.loss.mark())
+        id_ = marked_flow_id(self._ids.new(), await self._outcomes.loss.mark())
         return Submission(flow, id_, self._route_step, self._prepare_step_queues, self._advancer)
 
     @property
@@ -540,15 +543,14 @@ class Submitter:
             raise type(error)(f"{task_id} has the same idempotency key as {holder}: {error}") from None
 
     async def _wait(self, task_id: str, timeout: float) -> TaskResult:
-        event, unreadable, is_woken = asyncio.Event(), "", False
-        self._unchecked.add(task_id)
-        waits = self._waiting.setdefault(task_id, {})
-        scope = waits[event] = anyio.move_on_after(0 if self._is_closed else timeout)
-        try:
-            with scope:
-                while True:
-                    self._require_supported()
-                    try:
+        if not is_generated(task_id):
+            self._has_custom_ids.set()
+        scope, unreadable, is_woken = anyio.move_on_after(0 if self._is_closed else timeout), "", False
+        with self._waiters.add(task_id, scope) as waiter, scope:
+            while True:
+                self._require_supported()
+                try:
+                    async with self._reads:
                         if (result := await self._tracker.result(task_id)) is not None:
                             return result
                         if is_woken and await has_expired(self._outcomes, task_id):
@@ -556,26 +558,21 @@ class Submitter:
                                 f"{task_id} has finished, but its result has expired or was evicted; read it sooner, "
                                 "increase the task's result_ttl, or run `fogactors status` to check the store's memory"
                             )
-                        self._store_error = unreadable = ""
-                    except StoreError as error:
-                        self._store_error = _explain(error)
-                    except WireError as error:
-                        unreadable = f"; its record cannot be read: {error}"
-                    is_woken = await event.wait()
-                    event.clear()  # The notification may arrive before a replica of the store has the result.
-            if self._is_closed:
-                text = "the task is unaffected and can be looked up by ID from another client"
-                raise SubmitterClosed(f"no result for {task_id}: the client was closed; {text}")
-            why = f"; {self._store_error}" if self._store_error else unreadable
-            if not why and (self._is_store_full or (self._has_flow_backpressure and FLOW in task_id)):
-                why = f"; {FULL}"
-            text = "it may still run, or its result may have expired"
-            raise ResultTimeout(f"no result for {task_id} within {timeout:g} s; {text}{why}")
-        finally:
-            del waits[event]
-            if not waits:
-                del self._waiting[task_id]
-                self._unchecked.discard(task_id)
+                    self._store_error = unreadable = ""
+                except StoreError as error:
+                    self._store_error = _explain(error)
+                except WireError as error:
+                    unreadable = f"; its record cannot be read: {error}"
+                await self._waiters.sleep(waiter)
+                is_woken = True
+        if self._is_closed:
+            text = "the task is unaffected and can be looked up by ID from another client"
+            raise SubmitterClosed(f"no result for {task_id}: the client was closed; {text}")
+        why = f"; {self._store_error}" if self._store_error else unreadable
+        if not why and (self._is_store_full or (self._has_flow_backpressure and FLOW in task_id)):
+            why = f"; {FULL}"
+        text = "it may still run, or its result may have expired"
+        raise ResultTimeout(f"no result for {task_id} within {timeout:g} s; {text}{why}")
 
     def _times(
         self, name: str, not_before: datetime | None, delay_s: float | None, deadline_s: float | None
@@ -596,6 +593,9 @@ class Submitter:
     async def _send(self, task: TaskMessage, deadline_s: float | None = None) -> str:
         """Publish a task and return its ID. If another task has the same idempotency key, return that task's ID."""
         self._prepare(task)
+        if task.hops and is_custom(task.id):
+            with suppress(StoreError):  # Like any plain task, this one can be submitted during a store outage.
+                await within(self._store.round_trip.extend(CLOCK_WAIT_S), self._outcomes.reuse_id(task.id))
         async with sending(task, task.origin or "") as outgoing:
             if not self._routes.is_fixed(task.tier):
                 await self._placements.prepare(task.tier)
@@ -655,7 +655,7 @@ class Submitter:
             await self._store.check()
         except StoreUnsupported as error:
             self._unsupported = error
-            self._wake(self._waiting)
+            self._waiters.wake(self._waiters)
             return False
         except StoreError:
             return False
@@ -666,50 +666,62 @@ class Submitter:
         if (error := self._unsupported) is not None:
             raise StoreUnsupported(str(error), code=error.code)
 
-    async def _listen(self) -> None:
+    async def _listen(self, channel: str) -> None:
+        if channel == CUSTOM_CHANNEL:  # All submitters share this channel, so subscribe only if necessary.
+            await self._has_custom_ids.wait()
         while True:
             try:
-                async with self._outcomes.listen(done_channel(f"{self.id}-")) as notifications:
-                    async for task_ids in notifications:
-                        self._wake(task_ids.split(" "))
+                async with self._outcomes.listen(DONE + channel) as notifications:
+                    async for tokens in notifications:
+                        self._waiters.notify(tokens.split(" "))
             except StoreError:
                 pass  # The store is unavailable or denied permission. `_poll` still finds the results.
             await anyio.sleep(self._timings.retry_s)
 
     async def _poll(self) -> None:
-        """Poll for all awaited results together, in case a notification was lost or went to another submitter.
+        """Poll for awaited results, in case a notification was lost or went to another submitter.
 
-        Expired results are also detected here, so that a short wait needs no additional request.
+        Each poll covers a limited number of waiters. The next one follows immediately only if this one found results,
+        so the cost depends on the number of results rather than on the number of waiters.
         """
-        known, measured = None, -math.inf
+        known, measured, is_productive = None, -math.inf, False
         while True:
-            await anyio.sleep(self._timings.result_poll_s)
-            task_ids = list(self._waiting)
+            await anyio.sleep(0 if is_productive else self._timings.result_poll_s)
+            waiters, is_productive = self._waiters.next_to_poll(POLL_SIZE), False
             try:
-                self._wake(await self._outcomes.finished(task_ids))
-                unchecked = list(self._unchecked)
-                self._wake(await self._outcomes.expired(unchecked))
-                self._unchecked.difference_update(unchecked)
+                found = await self._wake_finished(waiters)
                 if loop_time() >= measured + MEMORY_S:
                     self._is_store_full = self._has_flow_backpressure = False
-                    if task_ids:
+                    if waiters:
                         measured, memory = loop_time(), await self._outcomes.budget.usage()
                         self._is_store_full = memory.has_backpressure or memory.used >= memory.limit
                         self._has_flow_backpressure = memory.has_flow_backpressure
-                flow_ids = [each for each in task_ids if each.endswith(FLOW)]
-                if flow_ids and (loss := await self._outcomes.loss.check()) != known:
+                has_flows = any(each.task_id.endswith(FLOW) for each in waiters)
+                if has_flows and (loss := await self._outcomes.loss.check()) != known:
                     known = loss
-                    self._wake(flow_ids)
+                    self._waiters.wake(each for each in self._waiters if each.task_id.endswith(FLOW))
                 self._store_error = ""
+                # A waiter that is found repeatedly has an unreadable result, and must not cause a busy loop.
+                is_productive = len(waiters) == POLL_SIZE and any(each.finds == 1 for each in found)
             except StoreUnavailable as error:
                 self._store_error = _explain(error)
             except StoreError:  # Let each waiter read its own result, so that it receives any error.
-                self._wake(task_ids)
+                self._waiters.wake(waiters)
 
-    def _wake(self, task_ids: Iterable[str]) -> None:
-        for task_id in task_ids:
-            for event in self._waiting.get(task_id, ()):
-                event.set()
+    async def _wake_finished(self, waiters: list[Waiter]) -> list[Waiter]:
+        """Wake the waiters whose tasks have finished, and return those that have a result.
+
+        Expired results are also detected here, so that a short wait needs no additional request.
+        """
+        finished = set(await self._outcomes.finished([each.task_id for each in waiters]))
+        self._waiters.wake(found := [each for each in waiters if each.task_id in finished])
+        unchecked = [each for each in waiters if not each.is_checked and each.task_id not in finished]
+        expired = set(await self._outcomes.expired([each.task_id for each in unchecked]))
+        self._waiters.wake(each for each in unchecked if each.task_id in expired)
+        for waiter in waiters:
+            waiter.is_checked = True
+            waiter.finds += waiter.task_id in finished
+        return found
 
 
 def _explain(error: StoreError) -> str:

@@ -405,6 +405,8 @@ class Plan:
         task, first = call.task, self._flow.first or call.task
         if task.service is not first.service:
             raise FlowDefinitionError(f"a flow cannot mix tasks from different services: {first.name}, {task.name}")
+        if task.settings.id is not None:
+            raise FlowDefinitionError(f"step {task.name} cannot use the id option, because it gets its flow's ID")
         if task.settings.unique or task.settings.idempotency_key is not None:
             raise FlowDefinitionError(
                 f"step {task.name} cannot use an idempotency key or the unique option; "

@@ -35,6 +35,7 @@ from fogactors.tasks.interception import relayed
 from fogactors.tasks.task import Outline, TaskDef, Work
 from fogactors.timings import Timings
 from fogactors.wire.codec import decode, encode
+from fogactors.wire.ids import TaskIds
 
 
 def outline(definition: TaskDef[..., Any], work: Work[Any]) -> object:
@@ -80,7 +81,7 @@ class Replacer:
     async def submit(self, task: TaskMessage, returned: Outline, advancer: Advancer) -> str:
         """Submit the flow that an ordinary task has returned, and return its ID. Raises the errors of `Flow.submit`."""
         flow = Outlined(f"chain({task.name})", [decode(each, FlowNode) for each in returned.nodes])
-        flow_id = marked_flow_id(random_hex(8), await advancer.store.loss.mark())
+        flow_id = marked_flow_id(TaskIds().new(), await advancer.store.loss.mark())
         with relayed((task.headers, task.traceparent)):
             submission = Submission(flow, flow_id, self.route, self.prepare, advancer)
         await submission.run()

@@ -143,7 +143,8 @@ class ScheduleClient:
             if schedule.last is None or schedule.last.due != due:
                 schedule.requested = schedule.requested or due
 
-        return run_id(schedule_id, (await self._edit(schedule_id, request)).requested or due)
+        schedule = await self._edit(schedule_id, request)
+        return run_id(schedule, schedule.requested or due)
 
     async def pause(self, schedule_id: str) -> ScheduleStatus:
         """Stop submitting runs until `resume` is called. A run that was already submitted continues.

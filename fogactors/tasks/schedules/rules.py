@@ -13,11 +13,13 @@ from __future__ import annotations
 import math
 from collections.abc import Collection
 from datetime import datetime, timedelta
+from hashlib import blake2s
 from typing import Final, Literal
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from fogactors.entropy import random_hex
 from fogactors.messages import TaskState
 from fogactors.store.schedules import Definition, Schedule, ScheduleRun
 from fogactors.tasks.schedules.timing import describe, due_since, next_due
@@ -115,12 +117,14 @@ class ScheduleFailed(ScheduleEvent, frozen=True, kw_only=True):
 # -- Rules
 
 
-def run_id(schedule_id: str, due: datetime) -> str:
-    """Return the task ID for a scheduled run, such as `shop/report/20270328T010000Z`.
+def run_id(schedule: Schedule, due: datetime) -> str:
+    """Return the task ID for a scheduled run, such as `shop/report/20270328T010000Z-6b1f0c93d2a7e45f81`.
 
-    The timestamp includes fractional seconds only if the run was requested manually.
+    The timestamp includes fractional seconds only if the run was requested manually. The last part makes the ID
+    unguessable, and is the same on all workers.
     """
-    return f"{schedule_id}/{due:%Y%m%dT%H%M%S.%f}".removesuffix(".000000") + "Z"
+    start = f"{schedule.id}/{due:%Y%m%dT%H%M%S.%f}".removesuffix(".000000") + "Z"
+    return f"{start}-{blake2s(start.encode(), key=schedule.salt.encode()[:32], digest_size=9).hexdigest()}"
 
 
 def unfinished(schedule: Schedule) -> ScheduleRun | None:
@@ -137,7 +141,8 @@ def define(
     claimed.
     """
     if schedule is None:
-        return Schedule(id=schedule_id, definition=definition, next_due=next_due(definition.timing, now), wake=now)
+        due = next_due(definition.timing, now)
+        return Schedule(id=schedule_id, salt=random_hex(16), definition=definition, next_due=due, wake=now)
     if describe(definition.timing) != describe(schedule.definition.timing):
         claimed = (*schedule.waiting, *([schedule.last.due] if schedule.last else []))
         upcoming = next_due(definition.timing, max([since or now, *claimed]))
@@ -232,7 +237,7 @@ def advance(schedule: Schedule, now: datetime, events: list[ScheduleEvent]) -> b
         schedule.outbox = starting
         schedule.waiting = tuple(due for due in schedule.waiting if due not in starting)
         schedule.requested = None
-        schedule.last = ScheduleRun(task_id=run_id(schedule.id, starting[-1]), due=starting[-1], submitted=now)
+        schedule.last = ScheduleRun(task_id=run_id(schedule, starting[-1]), due=starting[-1], submitted=now)
     if skipped and schedule.last is not None:
         schedule.skipped += skipped
         events.append(RunsSkipped(schedule=schedule.id, dropped=skipped, task_id=schedule.last.task_id))

@@ -389,7 +389,7 @@ class Scheduler:
 
     async def _fail_request(self, schedule: Schedule, due: datetime, mismatch: str, now: datetime) -> None:
         """Fail a requested extra run, so that its caller does not wait an hour for a worker with matching code."""
-        task_id, name = rules.run_id(schedule.id, due), schedule.definition.task.name
+        task_id, name = rules.run_id(schedule, due), schedule.definition.task.name
         error = ErrorInfo(type=ScheduleError.__name__, message=f"schedule {schedule.id}: {mismatch}")
         result = TaskResult(task_id=task_id, name=name, state="failed", error=error, finished=now)
         await self.store.record(result, ttl_s=self.result_ttl_s)
@@ -453,7 +453,7 @@ class Scheduler:
             for due in claimed.outbox:
                 # If a run is published twice, executors tell the copies apart by `not_before` and start only one of
                 # them. See `AttemptStart`.
-                task_id, now = rules.run_id(claimed.id, due), await self.client.now()
+                task_id, now = rules.run_id(claimed, due), await self.client.now()
                 await self.submitter.submit_raw(**asdict(task), task_id=task_id, due=due, not_before=now)
                 published.add(due)
                 self.emit(RunSubmitted(schedule=claimed.id, task_id=task_id, due=due.isoformat()))

@@ -6,7 +6,7 @@ import pytest
 from fogactors.bus import MemoryBroker, MemoryBus
 from fogactors.errors import BusUnavailable, QueueFull, StoreUnavailable, TaskDefinitionError
 from fogactors.messages import TaskMessage
-from fogactors.store import Keyspace, local_store
+from fogactors.store import Keyspace, done_channel, local_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.events import DuplicateResult, TaskFinished
 from fogactors.tasks.retry import RetryPolicy
@@ -110,7 +110,7 @@ async def test_submit_reuses_id_after_crash_before_publish():
         handle = await (await shops.shop()).submit(ORDER_7, "a")
         [task] = await shops.published()
         assert task.id == handle.id
-        assert handle.id.startswith(dying.id)
+        assert done_channel(handle.id) == done_channel(dying.new_id())
         assert task.hops == 1  # The first submit may have published it, so the worker checks for a result.
 
 
@@ -124,7 +124,7 @@ async def test_crash_before_key_confirmation_may_rerun_task_but_records_one_resu
             group.cancel_scope.cancel()
         await eventually(lambda: tasks.runs["a"] == 1, "the first runs")
         handle = await system.submit(tasks.hold.options(idempotency_key="order-7"), "a")
-        assert handle.id.startswith(dying.id)
+        assert done_channel(handle.id) == done_channel(dying.new_id())
         tasks.gate("a").set()
         assert await handle.result(5) == "a"
         await system.recorder.wait_for(DuplicateResult)  # The second copy may still be in a delay queue.

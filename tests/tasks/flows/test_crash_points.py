@@ -16,6 +16,7 @@ from fogactors.store import local_store
 from fogactors.testing import run_virtual
 from fogactors.timings import Timings
 from tests.support.crash import Mortal
+from tests.support.notifications import token
 from tests.tasks import crash_tasks
 from tests.tasks.crash_points import ROLE_NAMES, TIERS, Schedule, World
 from tests.tasks.crash_tasks import dies, fails, flaky, works
@@ -149,7 +150,8 @@ def play(schedule: Schedule) -> World:
                     entry = await local_store(world.store).dlq.get(f"{flow_id}.2")
                     assert entry.state == "replayed", str(schedule)
             resumed = {flow_id, f"{flow_id}.2"} if schedule.scenes == ("resumed",) else set()
-            assert all(count <= 1 + (id_ in resumed) for id_, count in world.store.written.items()), str(schedule)
+            twice = set(map(token, resumed))
+            assert all(count <= 1 + (each in twice) for each, count in world.store.tokens.items()), str(schedule)
 
     joining.clear()
     repaired.clear()

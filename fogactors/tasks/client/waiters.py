@@ -1,0 +1,84 @@
+"""The callers that are waiting for results."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from itertools import islice
+
+import anyio
+
+from fogactors.wire.ids import notification_of
+
+
+@dataclass(eq=False, slots=True)
+class Waiter:
+    """A caller that is waiting for the result of a task.
+
+    Attributes:
+        scope: The scope that enforces the caller's timeout.
+        is_checked: Whether a poll has checked that the result has not already expired.
+        finds: The number of polls that have found the result.
+    """
+
+    task_id: str
+    scope: anyio.CancelScope
+    is_checked: bool = False
+    finds: int = 0
+    woken: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class Waiters:
+    """A collection of waiters, in which waking and polling cost the same regardless of its size."""
+
+    def __init__(self) -> None:
+        self._by_token: dict[str, dict[Waiter, None]] = {}
+        self._asleep: OrderedDict[Waiter, None] = OrderedDict()
+        """The waiters that are not reading their results, starting with the least recently polled."""
+
+    def __iter__(self) -> Iterator[Waiter]:
+        return (waiter for waiters in self._by_token.values() for waiter in waiters)
+
+    def __bool__(self) -> bool:
+        return bool(self._by_token)
+
+    @contextmanager
+    def add(self, task_id: str, scope: anyio.CancelScope) -> Generator[Waiter]:
+        """Register a waiter for the duration of the `with` block."""
+        waiter, (_, token) = Waiter(task_id, scope), notification_of(task_id)
+        waiters = self._by_token.setdefault(token, {})
+        waiters[waiter] = None
+        try:
+            yield waiter
+        finally:
+            self._asleep.pop(waiter, None)
+            del waiters[waiter]
+            if not waiters:
+                del self._by_token[token]
+
+    async def sleep(self, waiter: Waiter) -> None:
+        """Wait until a waiter should read its result again."""
+        if not waiter.woken.is_set():
+            self._asleep[waiter] = None
+            await waiter.woken.wait()
+        waiter.woken.clear()
+
+    def wake(self, waiters: Iterable[Waiter]) -> None:
+        for waiter in waiters:
+            self._asleep.pop(waiter, None)
+            waiter.woken.set()
+
+    def notify(self, tokens: Iterable[str]) -> None:
+        """Wake the waiters for the tokens in a notification."""
+        for token in tokens:
+            self.wake(self._by_token.get(token, ()))
+
+    def next_to_poll(self, most: int) -> list[Waiter]:
+        """Return up to `most` sleeping waiters. Successive calls take turns through all of them."""
+        waiters = list(islice(self._asleep, most))
+        for waiter in waiters:
+            self._asleep.move_to_end(waiter)
+        return waiters
