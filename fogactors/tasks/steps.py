@@ -36,6 +36,7 @@ from fogactors.tasks.process.channel import channel
 from fogactors.tasks.process.frames import MAX_FRAME, GetStep, PutStep
 from fogactors.tasks.threads import ThreadCall, ThreadScope
 from fogactors.timings import Timings
+from fogactors.wire.ids import GENERATED
 
 if TYPE_CHECKING:  # Importing the store would slow down the first step in each worker process.
     from fogactors.store import Store
@@ -46,7 +47,7 @@ NAME_LIMIT: Final = 200
 """The maximum length of a step name, in characters."""
 RETRY_S: Final = 0.5
 
-_TASK_ID: Final = re.compile(r'"([0-9a-f]{16}-[0-9a-f]{1,16}(?:(?:_[0-9a-f]+)?\.flow)?)"')
+_TASK_ID: Final = re.compile(rf'"({GENERATED}(?:(?:_[0-9a-f]+)?\.flow)?)"')
 """The JSON of the ID that `Submitter` gives to a task or a flow."""
 
 current_store: Final[ContextVar[StepClient | None]] = ContextVar("fogactors steps", default=None)
@@ -77,13 +78,29 @@ class StepClient:
         self.max_bytes = max_bytes
         self.users: set[str] = set()
         self._is_writable = True
+        self._writes: set[asyncio.Task[str]] = set()
 
     async def get(self, task_id: str, name: str) -> str | None:
         self.users.add(task_id)
         return await _with_retry(name, self._timings, partial(self._get, task_id, name))
 
     async def put(self, task_id: str, name: str, value: str) -> str:
-        return await _with_retry(name, self._timings, partial(self._put, task_id, name, value))
+        """Store a step's result. The step has had its effects, so the write continues if the caller is cancelled."""
+        write = asyncio.create_task(_with_retry(name, self._timings, partial(self._put, task_id, name, value)))
+        self._writes.add(write)
+        write.add_done_callback(self._finish_write)
+        return await asyncio.shield(write)
+
+    def _finish_write(self, write: asyncio.Task[str]) -> None:
+        self._writes.remove(write)
+        if not write.cancelled():
+            write.exception()  # If the caller has been cancelled, the next attempt repeats the step.
+
+    async def close(self) -> None:
+        """Wait briefly for the remaining writes, and then cancel them."""
+        if self._writes:
+            for write in (await asyncio.wait(self._writes, timeout=self._timings.store_timeout_s))[1]:
+                write.cancel()
 
     async def _get(self, task_id: str, name: str) -> str | None:
         try:
@@ -193,14 +210,21 @@ class Step:
         with self._named():
             value = self._store and await self._store.get(self._task_id, self._name)
             if value is None:
-                returned = self._call() if self._function.is_async else await self._call_in_thread()
-                value = self._encode(await returned if inspect.isawaitable(returned) else returned)
+                value = self._call() if self._function.is_async else await self._call_in_thread()
+            if not isinstance(value, str):
+                value = self._encode(await value)
                 if self._store is not None:
                     value = await self._store.put(self._task_id, self._name, value)
             return self._decode(value)
 
-    async def _call_in_thread(self) -> Any:
-        scope, thread = ThreadScope(), ThreadCall(self._call)
+    async def _call_in_thread(self) -> str | Awaitable[Any]:
+        """Call the function, and return either its stored result or the awaitable that it returned."""
+
+        def call() -> str | Awaitable[Any]:
+            # The thread stores the result itself, because it may outlive the attempt.
+            return returned if inspect.isawaitable(returned := self._call()) else self._save_blocking(returned)
+
+        scope, thread = ThreadScope(), ThreadCall(call)
         try:
             await scope.run_sync(thread.run, anyio.to_thread.current_default_thread_limiter())
         except asyncio.CancelledError:
@@ -217,11 +241,11 @@ class Step:
             raise self._function.definition_error("blocking_step is for synchronous code; use `await ctx.step(...)`")
         with self._named():
             value = store and store.from_thread(store.get, self._task_id, self._name)
-            if value is None:
-                value = self._encode(self._call())
-                if store is not None:
-                    value = store.from_thread(store.put, self._task_id, self._name, value)
-            return self._decode(value)
+            return self._decode(self._save_blocking(self._call()) if value is None else value)
+
+    def _save_blocking(self, returned: object) -> str:
+        store, value = self._store, self._encode(returned)
+        return value if store is None else store.from_thread(store.put, self._task_id, self._name, value)
 
     @contextmanager
     def _named(self) -> Generator[None]:

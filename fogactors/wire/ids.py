@@ -25,8 +25,10 @@ from fogactors.errors import TaskDefinitionError
 CUSTOM_CHANNEL: Final = "custom"
 """The channel for all IDs that a submitter did not generate."""
 UUID_LENGTH: Final = 36
+GENERATED: Final = r"[0-9a-f]{8}-[0-9a-f]{4}-8[0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}"
+"""The regular expression for a generated UUID."""
 
-_GENERATED: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-8[0-9a-f]{3}-.{4}-.{12}")
+_GENERATED: Final = re.compile(GENERATED)
 _CUSTOM: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,199}")
 _RESERVED: Final = re.compile(r"\.flow|\.django\Z|\A[0-9a-f]{8}-[0-9a-f]{4}-8")
 _VARIANTS: Final = dict(zip("0123456789abcdef", "89ab" * 4, strict=True))

@@ -10,7 +10,7 @@ import anyio.to_thread
 import pytest
 
 from fogactors import Context, Handle, Service, gather
-from fogactors.tasks.events import TaskDeadLettered, TaskFinished
+from fogactors.tasks.events import TaskDeadLettered, TaskFinished, TaskRetried
 from fogactors.testing import eventually
 from tests.support.errors import Mentions
 from tests.support.timings import fast
@@ -167,6 +167,43 @@ async def test_step_result_is_stored_even_if_thread_finishes_after_time_limit():
     async with service.testing() as fog:
         assert (await (await slow.submit()).outcome(10)).state == "failed"
         go.set()
+        await eventually(lambda: fog.store.keys("fog:steps:*"), "the stored step")
+
+
+async def test_synchronous_step_of_an_async_task_runs_once_although_it_exceeds_the_time_limit():
+    service, go = Service("other"), threading.Event()
+
+    def slow_charge() -> int:
+        charged.append(1)
+        return int(go.wait(30))
+
+    @service.task(time_limit=0.5, retry=1, at_once=1)
+    async def fulfil(ctx: Context = Context()) -> int:
+        return await ctx.step("charge", slow_charge)
+
+    async with service.testing(skip_delays=False) as fog:
+        handle = await fulfil.submit()
+        await fog.recorder.wait_for(TaskRetried)
+        go.set()
+        assert (await handle.result(20), charged) == (1, [1])
+
+
+@pytest.mark.virtual_time
+async def test_step_is_saved_if_the_time_limit_expires_during_the_write():
+    service = Service("other")
+
+    async def charge_and_cut() -> None:
+        charged.append(1)
+        fog.store.unavailable = True
+
+    @service.task(time_limit=2)
+    async def fulfil(ctx: Context = Context()) -> None:
+        await ctx.step("charge", charge_and_cut)
+
+    async with service.testing() as fog:
+        await fulfil.submit()
+        await anyio.sleep(5)
+        fog.store.unavailable = False
         await eventually(lambda: fog.store.keys("fog:steps:*"), "the stored step")
 
 

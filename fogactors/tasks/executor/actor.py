@@ -253,6 +253,7 @@ class TierExecutor(Actor[Any]):
                     self._timer.cancel()
                 with anyio.CancelScope(shield=True):
                     await self._jobs.close(KILL_S)
+                    await self._steps.close()
             tasks.cancel_scope.cancel()
         if end is not None:
             raise end
