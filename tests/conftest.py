@@ -39,6 +39,7 @@ def folders(tmp_path_factory):
         patch.setenv("XDG_DATA_HOME", str(tmp_path_factory.mktemp("data")))
         patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
         patch.delenv("FOGACTORS_URL", raising=False)
+        patch.setenv("FOGACTORS_TEST_LIVE", "1")  # These tests connect to the servers that they have started.
         yield
 
 

@@ -274,10 +274,7 @@ def executor_configs(
     settings: Settings, store: Store, service: str = "", *, is_alone: bool = False
 ) -> Callable[[str], ExecutorConfig]:
     """Return a function that builds a tier's executor configuration, for a service or for `@task` functions."""
-    # Settings are copied to the `ExecutorConfig` fields of the same name, except `feed`, which is converted below.
-    names = {each.name for each in fields(ExecutorConfig)} - {"feed"}
-    tables = (settings.bus, settings.store, settings.tasks, settings.executor)
-    values = {key: value for table in tables for key, value in asdict(table).items() if key in names}
+    values = executor_settings(settings)
     return lambda tier: ExecutorConfig(
         node=settings.node.name,
         tier=tier,
@@ -291,3 +288,10 @@ def executor_configs(
         timings=settings.timings,
         **values,
     )
+
+
+def executor_settings(settings: Settings) -> dict[str, Any]:
+    """Return the settings that have the same name and meaning as a field of `ExecutorConfig`."""
+    names = {each.name for each in fields(ExecutorConfig)} - {"feed"}
+    tables = (settings.bus, settings.store, settings.tasks, settings.executor)
+    return {key: value for table in tables for key, value in asdict(table).items() if key in names}

@@ -35,6 +35,7 @@ from fogactors.runtime.program import Program
 from fogactors.service.actors import serve_actors
 from fogactors.service.connection import current_host, remote_hosts
 from fogactors.service.in_process import Fallback, report_unfinished
+from fogactors.service.isolation import check_isolation, is_isolated
 from fogactors.service.nodes import Node, live_nodes
 from fogactors.service.worker import open_session, serve, serve_messages
 from fogactors.store import Store, placements_key
@@ -133,9 +134,11 @@ async def discover(service: Service, settings: Settings) -> Settings:
 
     Raises:
         BusUnavailable: The instance did not start within `[bus] boot_wait_s`.
-        ConfigError: The instance belongs to another user.
+        ConfigError: The instance belongs to another user, or a test would use the servers in `actors.toml`.
     """
-    if not settings.is_unconfigured:
+    if is_isolated():
+        check_isolation(service.name, settings)
+    elif not settings.is_unconfigured:
         remember(service.name, settings.bus.url)
     elif path := find(service.name, service.origin):
         instance = await attach(path, service.name, settings.bus.boot_wait_s, service.origin)
@@ -241,7 +244,7 @@ async def _open_in_process(service: Service, settings: Settings) -> AsyncGenerat
             await report_unfinished(program.clients, service.name, subscriptions)
 
         link.drain, link.nodes = drain, _only(Node(settings.node.name, settings.node.labels))
-        if settings.is_unconfigured:
+        if settings.is_unconfigured and not is_isolated():
             link.check = Fallback(service.name, service.origin).check
         _log.warning("service %s runs in memory and is not durable; use `fogactors up` to keep its work", service.name)
         with service.connection.pinned():

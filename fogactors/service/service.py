@@ -596,8 +596,8 @@ class Service:
     async def testing(self, *, background: bool = True, **options: Any) -> AsyncGenerator[Fog]:
         """Run the service's tasks, event handlers, remote functions and actors on an in-memory broker during a test.
 
-        The service is connected to the test system for the duration of the block, regardless of its settings. By
-        default, delays such as the wait before a retry are skipped::
+        The service is connected to the test system for the duration of the block, regardless of its URLs. The
+        limits in `actors.toml` still apply. By default, delays such as the wait before a retry are skipped::
 
             async with shop.testing() as fog:
                 handle = await charge.submit("order-7", 1250)
@@ -615,12 +615,12 @@ class Service:
         """
         from fogactors.service.link import open_test_link
         from fogactors.service.worker import start_background
-        from fogactors.testing.kit import BACKOFF, TIERS, fog
+        from fogactors.testing.kit import BACKOFF, fog
 
         if self.connection.is_open:
             raise ConfigError(f"service {self.name} is already connected; use testing() outside its `async with` block")
         schedules = self.schedules.declared()
-        options = {"registry": self.registry, "serve": tuple(tier.name for tier in TIERS), **options}
+        options = {"registry": self.registry, **options}
         async with opened(self.resources), fog(service=self.name, schedules=schedules, **options) as system:
             await self.connection.acquire(open_test_link(self, system, options.get("unknown_for_s", 0.0)))
             try:

@@ -24,6 +24,7 @@ limits, task idempotency keys and actor timers follow the system's clock.
 from __future__ import annotations
 
 import math
+import os
 import random
 import sys
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
@@ -40,8 +41,8 @@ import anyio.lowlevel
 from fogactors.bus import Bus, Delivery, MemoryBroker, MemoryBus
 from fogactors.bus.embedded.idle import stays_idle
 from fogactors.bus.embedded.registry import register_broker
-from fogactors.config.settings import Settings
-from fogactors.config.tables import BusSettings, StoreSettings
+from fogactors.config.settings import Settings, load
+from fogactors.config.topology import topology_of
 from fogactors.core import ActorSystem, Backoff, Events, Intensity, Ref
 from fogactors.core.owner import OwnedTaskGroup
 from fogactors.errors import ActorDead, ActorError
@@ -50,6 +51,7 @@ from fogactors.role_config import HeartbeatConfig, MetricsConfig
 from fogactors.roles import ROLES, RoleContext, background, up_tree
 from fogactors.roles.metrics.reports import MetricsServer, Reports
 from fogactors.runtime.connect import connect, create_submitter
+from fogactors.runtime.program import executor_settings
 from fogactors.store import Store
 from fogactors.store.connect import register_keyspace
 from fogactors.store.schedules import Definition
@@ -66,21 +68,19 @@ from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.tasks.schedules.rules import RunSubmitted
 from fogactors.tasks.schedules.scheduler import Scheduler
 from fogactors.tasks.task import Registry, TaskDef, default_registry
-from fogactors.tasks.tiers import DEFAULT_TIERS, Tier, Tiers
+from fogactors.tasks.tiers import Tier, Tiers
 from fogactors.testing.clock import SkewedClock
 from fogactors.testing.dlq import DeadLetters
 from fogactors.testing.failing import FailingPool, FailingRegistry, Failures
 from fogactors.testing.recorder import EventRecorder
 from fogactors.testing.store import KitKeyspace
 from fogactors.timings import DEFAULT_TIMINGS, Timings
-from fogactors.wire import fog_topology
-from fogactors.wire.topology import DLQ_STREAM
+from fogactors.wire.topology import DLQ_STREAM, TIER_MAX_LENGTH
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
 NODE: Final = "node"
-TIERS: Final = DEFAULT_TIERS
 BACKOFF: Final = Backoff(first_s=0.05, max_s=0.2)
 
 _RATE_POLL_S = 0.02
@@ -381,8 +381,9 @@ class Fog:
 @asynccontextmanager
 async def fog(
     *,
-    tiers: tuple[Tier, ...] = TIERS,
-    serve: tuple[str, ...] = ("light",),
+    settings: Settings | None = None,
+    tiers: tuple[Tier, ...] | None = None,
+    serve: tuple[str, ...] | None = None,
     roles: tuple[str, ...] = ("dlq-reaper", "tier-executor"),
     registry: Registry = default_registry,
     wrap_bus: Callable[[str, Bus], Bus] = lambda name, bus: bus,
@@ -392,7 +393,7 @@ async def fog(
     dlq: DlqConfig = DlqConfig(),  # noqa: B008
     metrics: MetricsConfig | None = None,
     intensity: Intensity = Intensity(max_restarts=20),  # noqa: B008
-    max_body: int = 4 * 1024 * 1024,
+    max_body: int | None = None,
     skip_delays: bool = True,
     seed: int = 0,
     start: datetime | None = None,
@@ -406,8 +407,11 @@ async def fog(
     Supervisors allow more restarts and use shorter pauses than in production.
 
     Args:
-        tiers: The tiers to declare.
-        serve: The names of the tiers to start an executor for. Defaults to `light` only.
+        settings: The source of the tiers and of the limits on sizes, times and queues. Its URLs are ignored. Defaults
+            to the project's settings, from `actors.toml` and the environment.
+        tiers: The tiers to declare, instead of those in `settings`.
+        serve: The names of the tiers to start an executor for. Defaults to all tiers if `service` is set, and otherwise
+            to the lightest one.
         roles: The roles to start. Defaults to `dlq-reaper` and `tier-executor`.
         registry: The task registry. Defaults to the global registry.
         wrap_bus: A function that receives a role's name and bus, and returns the bus that the role should use.
@@ -417,7 +421,8 @@ async def fog(
         dlq: The dead-letter policies for each failure reason.
         metrics: The reporting interval and the address of `metrics-sink`. By default, metrics are disabled.
         intensity: The restart limit of the roles. Defaults to 20 restarts in 5 seconds.
-        max_body: The maximum size in bytes of a message body published by a role. Defaults to 4 MiB.
+        max_body: The maximum size in bytes of a message body published by a role. Defaults to four times
+            `[bus] max_body_bytes`.
         skip_delays: Whether the clock skips delays automatically, which is the default. If false, delays elapse in
             real time unless the test calls `Fog.advance`.
         seed: The random seed for restart jitter.
@@ -432,6 +437,7 @@ async def fog(
 
     Raises:
         ValueError: A role is unknown.
+        ConfigError: The project's settings are invalid.
         AssertionError: A failure injected with `Fog.fail_next` is still unused when the block exits.
     """
     unknown = [role for role in roles if role not in ROLES]
@@ -439,20 +445,29 @@ async def fog(
         raise ValueError(f"unknown role {unknown[0]!r}; the roles are: {', '.join(ROLES)}")
     events = Events()
     Log().attach(events)
+    project = settings or load(None, os.environ, default_ok=True)
+    tiers, max_body = tiers or project.tiers, max_body or 4 * project.bus.max_body_bytes
+    serve = tuple(tier.name for tier in (tiers if service else tiers[:1])) if serve is None else serve
     # Fail unknown tasks immediately, because there is no other worker that could run them.
-    executor = {"drain_s": 2.0, "unknown_for_s": 0.0} | executor
+    executor = executor_settings(project) | {"drain_s": 2.0, "unknown_for_s": 0.0} | executor
     clock, failures = SkewedClock(start), Failures()
     registry = FailingRegistry(registry, failures)
     broker = MemoryBroker(clock=clock.monotonic, skip=clock.advance if skip_delays else None)
     url = register_broker(broker)
     settings = Settings(
-        bus=BusSettings(url=url, publish_timeout_s=1.0),
-        store=StoreSettings(url=url),
+        bus=replace(project.bus, url=url, publish_timeout_s=1.0),
+        store=replace(project.store, url=url),
         tiers=tiers,
+        tasks=project.tasks,
+        events=project.events,
+        exchanges=project.exchanges,
+        queues=project.queues,
+        policies=project.policies,
         history=HistoryConfig(retention_s=0.0),
     )
     async with broker.running(), connect(settings, "roles") as role_clients, connect(settings, "submitter") as clients:
-        broker.declare(fog_topology(tuple(tier.name for tier in tiers)))
+        # The kit runs a service's tasks on the tier queues, so they need the limit of a service's queues.
+        broker.declare(topology_of(settings, tier_max_length=settings.tasks.max_queued if service else TIER_MAX_LENGTH))
 
         def skip_for_rate(seconds: float) -> bool:
             # Skip short waits for a rate limit immediately. `_skip_rate_waits` skips longer waits when no task can run.
@@ -463,6 +478,7 @@ async def fog(
             return True
 
         keyspace = KitKeyspace(skipped_s=lambda: clock.skew_s, skip=skip_for_rate, defers_steps=False)
+        keyspace.max_memory = settings.store.memory_mb << 20
         register_keyspace(url, keyspace)
 
         def create_bus(name: str) -> Bus:

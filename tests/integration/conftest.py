@@ -74,7 +74,7 @@ def command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capt
     monkeypatch.setattr(state, "debug", False)
     monkeypatch.setenv("COLUMNS", "80")
     for name in list(os.environ):
-        if name.startswith("FOGACTORS_") and name not in VARIABLES:
+        if name.startswith("FOGACTORS_") and name not in (*VARIABLES, "FOGACTORS_TEST_LIVE"):
             monkeypatch.delenv(name)
 
     def run(*words: str, services: Services, **env: str) -> Done:

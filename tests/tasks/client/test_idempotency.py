@@ -10,9 +10,9 @@ from fogactors.store import Keyspace, done_channel, local_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.events import DuplicateResult, TaskFinished
 from fogactors.tasks.retry import RetryPolicy
+from fogactors.tasks.tiers import DEFAULT_TIERS as TIERS
 from fogactors.tasks.tiers import Tiers
 from fogactors.testing import eventually
-from fogactors.testing.kit import TIERS
 from fogactors.timings import Timings
 from fogactors.wire import decode, fog_topology
 from tests.support.errors import raises

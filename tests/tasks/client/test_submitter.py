@@ -27,8 +27,9 @@ from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus
 from fogactors.tasks.task import Registry, task
+from fogactors.tasks.tiers import DEFAULT_TIERS as TIERS
 from fogactors.tasks.tiers import Tiers
-from fogactors.testing.kit import TIERS, eventually
+from fogactors.testing.kit import eventually
 from fogactors.timings import Timings
 from fogactors.wire import decode, encode, fog_topology
 from tests.support.errors import Mentions, raises

@@ -1,0 +1,38 @@
+"""Keep an application's tests from reaching a real system by accident."""
+
+from __future__ import annotations
+
+import os
+import sys
+import warnings
+from typing import Final
+
+from fogactors.config.load import masked
+from fogactors.config.settings import Settings
+from fogactors.errors import ConfigError
+
+LIVE: Final = "FOGACTORS_TEST_LIVE"
+"""The environment variable that lets tests connect like any other program."""
+
+
+def is_isolated() -> bool:
+    """Return whether pytest, unittest or Django is running tests in this process, and `LIVE` is not set."""
+    # Child processes inherit pytest's variables, but do not import it.
+    is_pytest = "pytest" in sys.modules and ("PYTEST_VERSION" in os.environ or "PYTEST_CURRENT_TEST" in os.environ)
+    is_django = "django.test.runner" in sys.modules and sys.argv[1:2] == ["test"]
+    is_unittest = getattr(getattr(sys.modules.get("__main__"), "__spec__", None), "name", "") == "unittest.__main__"
+    return (is_pytest or is_django or is_unittest) and os.environ.get(LIVE) != "1"
+
+
+def check_isolation(service: str, settings: Settings) -> None:
+    """Raise `ConfigError` if a test would use the servers in the project's configuration file.
+
+    A URL from the environment or from code may have been set for the tests, so it causes only a warning.
+    """
+    for key, url in (("bus.url", settings.bus.url), ("store.url", settings.store.url)):
+        if not url.startswith("memory:"):
+            text = f"a test connects service {service} to {masked(url)}; use its testing() method, or set {LIVE}=1"
+            if not settings.source(key).startswith("FOGACTORS_"):
+                raise ConfigError(f"{settings.source(key)}: {text}")
+            warnings.warn(text, RuntimeWarning, stacklevel=1)
+            return

@@ -1,0 +1,90 @@
+"""An application's tests use its limits, but not its servers."""
+
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from fogactors import Service
+from fogactors.errors import ConfigError, QueueFull
+from fogactors.service import link
+from fogactors.service.isolation import LIVE, is_isolated
+from tests.support.errors import raises
+
+pytestmark = pytest.mark.asyncio
+
+shop = Service("shop")
+
+
+@shop.task
+async def render(size: int = 1) -> str:
+    return "x" * size
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv(LIVE)
+
+
+def configure(text: str) -> None:
+    Path("actors.toml").write_text(text)
+
+
+async def test_test_does_not_look_for_a_running_instance(monkeypatch):
+    monkeypatch.setattr(link, "find", lambda *_: pytest.fail("the test looked for `fogactors up`"))
+    async with shop:
+        assert await (await render.submit()).result(5) == "x"
+
+
+async def test_broker_in_the_configuration_file_is_rejected():
+    configure('[bus]\nurl = "amqp://shop:secret@broker.invalid"\n[store]\nurl = "redis://store.invalid"')
+    with raises(ConfigError, "actors.toml", "broker.invalid", "testing()", LIVE) as caught:
+        await shop.settings()
+    assert "secret" not in str(caught.value)
+
+
+async def test_broker_in_the_environment_causes_a_warning(monkeypatch):
+    monkeypatch.setenv("FOGACTORS_URL", "amqp://broker.invalid")
+    with pytest.warns(RuntimeWarning, match="broker.invalid"):
+        assert not (await shop.settings()).bus.is_embedded
+
+
+@pytest.mark.parametrize(
+    ("argv", "module", "main", "expected"),
+    [
+        (["manage.py", "test"], "django.test.runner", None, True),
+        (["manage.py", "runserver"], "django.test.runner", None, False),
+        (["python -m unittest"], "unittest", "unittest.__main__", True),
+        (["app.py"], "unittest", None, False),
+    ],
+)
+async def test_other_test_runners_are_recognized(monkeypatch, argv, module, main, expected):
+    with monkeypatch.context() as patch:
+        patch.delitem(sys.modules, "pytest")
+        patch.setitem(sys.modules, module, SimpleNamespace())
+        patch.setitem(sys.modules, "__main__", SimpleNamespace(__spec__=main and SimpleNamespace(name=main)))
+        patch.setattr(sys, "argv", argv)
+        found = is_isolated()
+    assert found == expected
+
+
+async def test_kit_uses_the_size_and_time_limits_of_the_project():
+    configure("[store]\nresult_inline_bytes = 300_000\n[bus]\nconsumer_timeout_s = 7260.0")
+    async with shop.testing():
+        assert len(await (await render.options(time_limit=3600).submit(200_000)).result(5)) == 200_000
+
+
+async def test_kit_uses_the_tiers_and_queue_limits_of_the_project():
+    configure("[tiers.gpu]\ncpu = 8.0\nmemory_mb = 9000\nslots = 1\n[tasks]\nmax_queued = 2")
+    async with shop.testing(roles=()):
+        with pytest.raises(QueueFull):  # noqa: PT012
+            for _ in range(10):
+                await render.options(tier="gpu").submit()
+
+
+async def test_kit_ignores_the_urls_of_the_project():
+    configure('[bus]\nurl = "amqp://broker.invalid"\n[store]\nurl = "redis://store.invalid"')
+    async with shop.testing():
+        assert await (await render.submit()).result(5) == "x"
