@@ -64,6 +64,14 @@ def check_unchanged(name: str, sent: Any, received: Any, annotation: Any = None)
             raise ValueError(f"{name}{''.join(f'[{step!r:.60}]' for step in path)}: {text}")
 
 
+def is_equal(sent: Any, received: Any) -> bool:
+    """Return whether two values compare equal. Return false if they cannot be compared, as arrays cannot."""
+    try:
+        return (sent == received) is True
+    except (ValueError, AttributeError):
+        return False
+
+
 def has_untyped_parts(annotation: Any) -> bool:
     """Return whether any part of a type is decoded as `Any`, such as the items of a plain `list`."""
     pending: list[Any] = [_type_info(annotation)]

@@ -41,7 +41,7 @@ from fogactors.errors import (
     WorkerLost,
 )
 from fogactors.messages import ActorBatch, ActorMessage, ActorReply, DeadLetter, Reason
-from fogactors.roundtrip import check_unchanged
+from fogactors.roundtrip import check_unchanged, is_equal
 from fogactors.store.actors import ALONE_CRASHES, DELETE, MAX_CRASHES, Claim, is_outbox, record_bytes, timer_name
 from fogactors.tasks.interception import NO_RETRIES, Interceptor, intercept, reason_of
 from fogactors.tasks.middleware import installed
@@ -276,8 +276,10 @@ class Activation:
             state = to_json(actor)
             # Encoding does not check types, and a field of the wrong type would block the actor once it was stored.
             self._actor = self._kind.state.decode(state)
-            for name, annotation in self._kind.untyped.items():
-                check_unchanged(name, getattr(actor, name), getattr(self._actor, name), annotation)
+            for name, annotation, is_untyped in self._kind.fields:
+                sent, received = getattr(actor, name), getattr(self._actor, name)
+                if is_untyped or not is_equal(sent, received):  # Equality is much faster than the full check.
+                    check_unchanged(name, sent, received, annotation)
         except BAD_VALUE as error:
             raise WireError(f"the turn left the state of {self._kind.name} invalid: {reason(error)}") from None
         return Raw(state)
@@ -288,7 +290,8 @@ class Activation:
         """Add a successful turn to the next commit, or raise an exception if it exceeds a limit."""
         timers = {} if turn.forgets else self._timers_after(message, turn)
         record = Record(self._kind.version, state, timers)
-        is_default = not self._stored and not timers and bytes(state) == self._kind.initial
+        # Reading a new actor stores nothing. An assigned value is stored even if it is the default, which may change.
+        is_default = not (self._stored or timers or turn.has_assigned) and bytes(state) == self._kind.initial
         stored = b"" if turn.forgets or is_default else json.encode(record)
         if len(stored) > len(self._stored):
             check_size(f"the state of {self._kind.name}", len(stored), MAX_STATE_BYTES)

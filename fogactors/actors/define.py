@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Raw, Struct, StructMeta
 from msgspec.structs import fields
 
-from fogactors.actors.turn import Timer, Turn, current_turn
+from fogactors.actors.turn import Timer, Turn, current_turn, running
 from fogactors.calls import BAD_VALUE, Arguments, Decoder, Function, read_signature, reason, to_json
 from fogactors.entropy import random_hex
 from fogactors.errors import ConfigError, RemoteError, TaskArgumentError, WireError
@@ -74,6 +74,13 @@ class Durable(Struct, metaclass=_DurableMeta, forbid_unknown_fields=True):
     The state is stored as JSON, and may be up to 64 KiB including the timers' arguments. The model is that of Orleans'
     virtual actors.
     """
+
+    if not TYPE_CHECKING:  # A type checker would accept every attribute if it saw this method.
+
+        def __setattr__(self, name, value):
+            super().__setattr__(name, value)
+            if (turn := running.get()) is not None:
+                turn.has_assigned = True
 
     @classmethod
     def ref(cls, key: str) -> ActorRef[Self]:
@@ -223,7 +230,7 @@ class ActorType:
     Attributes:
         send: Sends a message. If the message has a timeout, it returns the reply.
         run_blocking: Runs a coroutine function in the service's event loop, from a thread.
-        untyped: The annotation of each field whose value could change in a JSON round trip. Available after `ready`.
+        fields: The name and annotation of each field, and whether a part of it is untyped. Available after `ready`.
     """
 
     cls: type[Durable]
@@ -269,7 +276,7 @@ class ActorType:
             raise ConfigError(
                 f"actor {self.name}: a default does not match its field's type: {reason(error)}"
             ) from error
-        self.untyped = {each.name: each.type for each in fields(self.cls) if has_untyped_parts(each.type)}
+        self.fields = [(each.name, each.type, has_untyped_parts(each.type)) for each in fields(self.cls)]
         annotated = {name for base in self.cls.__mro__ for name in inspect.get_annotations(base)}
         for name in dir(self.cls):
             value, is_field = inspect.getattr_static(self.cls, name), name in self.cls.__struct_fields__
@@ -294,6 +301,8 @@ class ActorType:
             raise ConfigError(f"{subject}: define upgrade with @classmethod and `def`")
         if hasattr(cls, "__post_init__"):
             raise ConfigError(f"{subject}: remove __post_init__, which would run on every load; use field defaults")
+        if cls.__struct_config__.omit_defaults:
+            raise ConfigError(f"{subject}: remove omit_defaults, because a new default would change the stored states")
         if any(isinstance(default, Field) for default in cls.__struct_defaults__):
             raise ConfigError(f"{subject}: dataclasses.field is not supported as a default; use msgspec.field instead")
         if type(self.version) is not int or self.version < 1:

@@ -53,6 +53,7 @@ from fogactors.store.actors import (
     wake_channel,
 )
 from fogactors.store.transport import ttl_ms
+from fogactors.tasks.data_loss import LossWatcher
 from fogactors.tasks.event_log import REPEAT_S
 from fogactors.timings import Timings
 
@@ -174,6 +175,7 @@ class Host(Actor[Any]):
     # -- lifecycle
 
     async def on_start(self) -> None:
+        self._loss = LossWatcher(self.config.store, self.config.node, self.ctx.emit, self.config.timings)
         threading.Thread(target=self._keep_lease, name="fogactors actor lease", daemon=True).start()
 
     async def run(self) -> None:
@@ -186,7 +188,7 @@ class Host(Actor[Any]):
                 await anyio.sleep(self.config.timings.event_drain_s if self._running else 0)
                 self._interrupt()
 
-            async with background(self._listen, self._notify, watch_stop):
+            async with background(self._listen, self._notify, self._watch_loss, watch_stop):
                 while not (self.is_interrupted or (self.ctx.stop_requested and not self._running)):
                     await self._idle((await self._step()).wait_ms / 1000)
                 draining.deadline = loop_time() + RELEASE_S
@@ -252,6 +254,8 @@ class Host(Actor[Any]):
             self._committed_replies += replies
             self._has_replies.set()
         config.former, config.pardoned = [], []
+        if reports:
+            self._loss.touch()
         if self.handoff.requeue(step.wanted[stepped.checked :]) and slots > len(stepped.claims):
             self._wake.set()
         self._token, self._renewed_at = stepped.token, monotonic()
@@ -343,6 +347,10 @@ class Host(Actor[Any]):
                         if not offers or self.handoff.receive(offers):
                             self._wake.set()
             await anyio.sleep(self.config.timings.retry_s)
+
+    async def _watch_loss(self) -> None:
+        await self._loss.wait_touched()  # A host that has committed nothing has nothing to lose.
+        await self._loss.run(self._wake.set, lambda: False)
 
     async def _notify(self) -> None:
         while await self._has_replies.wait():

@@ -79,6 +79,7 @@ class Turn(Struct):
         timers: The timers to set with their delays in milliseconds, or `None` to cancel, by method name.
         tells: The address and the body of each message to send.
         size: The total size of `tells` in bytes.
+        has_assigned: Whether the method has assigned to a field.
     """
 
     address: str
@@ -87,6 +88,7 @@ class Turn(Struct):
     tells: list[tuple[str, str]] = []
     size: int = 0
     forgets: bool = False
+    has_assigned: bool = False
     is_over: bool = False
 
     def tell(self, address: str, body: bytes) -> None:

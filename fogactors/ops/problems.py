@@ -288,8 +288,9 @@ def _check_data_loss(snapshot: SystemStatus) -> Iterator[Problem]:
             "store_data_lost",
             loss.summary,
             "Cancellations and idempotency keys may be lost, so cancelled tasks may run and submissions may be "
-            "duplicated. Restored flows repeat steps, erased flows fail with FlowLost, and schedules skip their "
-            f"earlier due times. This warning expires at {loss.detected + WARN_FOR:%Y-%m-%d %H:%M} UTC.",
+            "duplicated. Actors have lost their latest turns and messages. Restored flows repeat steps, erased flows "
+            "fail with FlowLost, and schedules skip their earlier due times. "
+            f"This warning expires at {loss.detected + WARN_FOR:%Y-%m-%d %H:%M} UTC.",
             "repeat recent cancellations and pauses, check `fogactors schedule list`, and search the logs for FlowLost",
         )
 

@@ -48,6 +48,9 @@ class LossWatcher:
         """Ask `run` to write a mark soon, because the store has changed."""
         self._touched.set()
 
+    async def wait_touched(self) -> None:
+        await self._touched.wait()
+
     async def check(self, *, must_mark: bool = False) -> DataLoss | None:
         """Return the most recent loss. Raises `StoreError`."""
         detector, now = self._store.loss, loop_time()
@@ -58,7 +61,7 @@ class LossWatcher:
             await detector.check()
         loss, at = detector.latest, self._store.clock.now()
         if loss is not None and loss != self._known and at - loss.detected < WARN_FOR:
-            error = f"{loss.summary}; results, flows, cancellations and idempotency keys may be lost"
+            error = f"{loss.summary}; results, flows, actors, cancellations and idempotency keys may be affected"
             self._emit(StoreDataLost(at=at, worker=self._worker, error=error))
         self._known = loss
         return loss

@@ -51,6 +51,7 @@ from fogactors.errors import (
 )
 from fogactors.messages import ActorMessage
 from fogactors.store import local_store
+from fogactors.tasks.events import StoreDataLost
 from fogactors.testing import eventually
 from fogactors.wire.codec import encode
 
@@ -277,6 +278,61 @@ async def test_arguments_state_and_replies_keep_their_types(shop):
         assert await Path.ref("a").ask(Path.add, point=Point(2)) == [Point(1), Point(2)]
 
 
+@dataclass
+class Command:
+    name: str
+
+
+@dataclass
+class SetSpeed(Command):
+    rpm: int
+
+
+@asynchronous
+async def test_value_that_would_lose_the_fields_of_its_subclass_is_rejected(shop):
+    @shop.actor
+    class Pump(Durable):
+        pending: list[Command] = []
+
+        async def add(self, rpm: int | None) -> int:
+            self.pending.append(Command("stop") if rpm is None else SetSpeed("speed", rpm))
+            return len(self.pending)
+
+    async with shop.testing():
+        with pytest.raises(RemoteError, match=r"pending\[0\]\['rpm'\]: this field would be lost"):
+            await Pump.ref("a").ask(Pump.add, 1200)
+        assert await Pump.ref("a").ask(Pump.add, None) == 1
+
+
+@asynchronous
+async def test_assigned_default_is_stored_but_a_read_stores_nothing(shop):
+    @shop.actor
+    class Privacy(Durable):
+        shares: bool = False
+
+        async def choose(self, shares: bool) -> None:
+            self.shares = shares
+
+        async def read(self) -> bool:
+            return self.shares
+
+    async with shop.testing() as fog:
+        await Privacy.ref("reader").ask(Privacy.read)
+        await Privacy.ref("writer").ask(Privacy.choose, False)
+        stored = fog.store.execute("HGETALL", f"fog:actor:state:{shop.name}/Privacy")
+        assert (stored[::2], b'"shares":false' in stored[1]) == ([b"writer"], True)
+
+
+@asynchronous
+async def test_loss_of_committed_turns_is_detected_without_any_tasks(shop):
+    Counter = shop.actor(type("Counter", (Valid,), {}))
+    async with shop.testing(roles=()) as fog:
+        await Counter.ref("a").ask(Counter.add)
+        await eventually(lambda: fog.store.keys("fog:loss:marks"), "the worker's mark")
+        fog.store.delete("*")
+        await fog.recorder.wait_for(StoreDataLost)
+
+
 @asynchronous
 async def test_value_that_an_untyped_field_would_change_is_rejected(shop):
     @shop.actor
@@ -403,9 +459,7 @@ async def test_forget_frees_everything_that_the_actor_used(shop):
 
 
 @asynchronous
-async def test_only_an_actor_that_differs_from_its_defaults_is_stored(shop):
-    Box, _ = define_box(shop)
-
+async def test_value_of_a_default_factory_is_stored_by_the_first_turn(shop):
     @shop.actor
     class Token(Durable):
         value: str = msgspec.field(default_factory=lambda: uuid4().hex)
@@ -414,7 +468,6 @@ async def test_only_an_actor_that_differs_from_its_defaults_is_stored(shop):
             return self.value
 
     async with shop.testing() as fog:
-        await Box.ref("a").ask(Box.put, "")
         first, again, other = [await Token.ref(key).ask(Token.read) for key in "aab"]
         assert first == again != other
         assert fog.store.keys("fog:actor:state:*") == [f"fog:actor:state:{shop.name}/Token"]

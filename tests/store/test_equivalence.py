@@ -183,6 +183,7 @@ FEATURES = [
         call("expired", st.lists(task, max_size=2), one(0, 1)),
         call("cancel", results(task, "cancelled"), ttl_s=seconds, keep_s=seconds),
         call("cancelled"),
+        call("reuse_id", task),
         call("has_cancelled", st.lists(st.tuples(task, small), max_size=3)),
         call("restore_cancelled", st.dictionaries(task, small)),
         call("start_attempt", start, ttl_s=seconds),
