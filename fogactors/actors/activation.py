@@ -31,6 +31,7 @@ from fogactors.errors import (
     ActorError,
     MessageTooLarge,
     StartFailed,
+    StoreError,
     StoreFull,
     StrayCancellation,
     TaskArgumentError,
@@ -42,7 +43,16 @@ from fogactors.errors import (
 )
 from fogactors.messages import ActorBatch, ActorMessage, ActorReply, DeadLetter, Reason
 from fogactors.roundtrip import check_unchanged, is_equal
-from fogactors.store.actors import ALONE_CRASHES, DELETE, MAX_CRASHES, Claim, is_outbox, record_bytes, timer_name
+from fogactors.store.actors import (
+    ALONE_CRASHES,
+    DELETE,
+    MAX_CRASHES,
+    MAYBE_LOST,
+    Claim,
+    is_outbox,
+    record_bytes,
+    timer_name,
+)
 from fogactors.tasks.interception import NO_RETRIES, Interceptor, intercept, reason_of
 from fogactors.tasks.middleware import installed
 from fogactors.tasks.resources import current_values
@@ -112,12 +122,12 @@ class Activation:
         self._host, self._kind, self._claim, self.address = host, kind, claim, address
         self.is_outbox = is_outbox(address)
         self.is_alone, self.has_started = claim.crashes >= ALONE_CRASHES, False
-        self._problem = json.decode(claim.problem, type=Problem) if claim.problem else None
+        self._problem = _read_problem(claim.problem)
         self._unknown_s = self._problem.unknown_s if self._problem else 0.0
         """The time in seconds that the actor has waited for a compatible worker."""
         self._expired: Problem | None = None
         """The problem recorded when an earlier message timed out waiting for a compatible worker."""
-        self._stored = claim.record
+        self._stored = b"" if self.is_outbox else claim.record
         self._record = Record(kind.version, Raw(kind.initial))
         self._actor: Durable | None = None
         """An instance that has the record's state, if one is available."""
@@ -149,9 +159,11 @@ class Activation:
 
     async def _handle(self, body: bytes) -> None:
         try:
+            if not self.is_outbox:  # A sender can bypass the limit, and the dead letter must still fit in a turn.
+                check_size("the message", len(body), 4 * MAX_MESSAGE_BYTES)
             message = _decode_message(body)
-        except BAD_VALUE as error:
-            message = ActorMessage(id=random_hex(12), method="", args=Raw(to_json(body)))
+        except (MessageTooLarge, *BAD_VALUE) as error:
+            message = ActorMessage(id=random_hex(12), method="", args=Raw(to_json(body[:MAX_MESSAGE_BYTES])))
             return await self._fail(body, message, WireError(f"the message is malformed: {reason(error)}"), "malformed")
         message.address = self.address
         join(message.correlation_id or message.id, message.id, message.traceparent)
@@ -177,6 +189,8 @@ class Activation:
     def _load(self) -> Exception | None:
         """Decode and upgrade the stored state. If that fails, return the error, and leave the state as it is."""
         kind, subject = self._kind, f"the state of {self._kind.name}"
+        if self._stored == MAYBE_LOST.encode():
+            return StoreError(f"{subject} may have been lost to damage; run `fogactors damage` to decide what to do")
         try:
             if not self._stored:
                 self._record.state = Raw(to_json(kind.cls()))  # Each actor gets fresh values from default factories.
@@ -501,3 +515,10 @@ def _without_cancellation(error: BaseException) -> BaseException:
     while task is not None and task.cancelling():
         task.uncancel()
     return StrayCancellation().with_traceback(error.__traceback__)
+
+
+def _read_problem(stored: bytes) -> Problem | None:
+    try:
+        return json.decode(stored, type=Problem) if stored else None
+    except BAD_VALUE:
+        return Problem()

@@ -23,7 +23,7 @@ _PANELS: Final = {
     "Monitor": ("status:status", "queues:queues", "nodes:nodes", "control:ping", "probe:probe", "check:tree"),
     "Control workers": ("control:pause", "control:resume", "control:drain"),
     "Configure": ("check:check", "doctor:doctor", "topology:topology", "access:access"),
-    "Maintain data": ("serve:backup", "migrate:migrate", "listen:forget", "cluster:cluster"),
+    "Maintain data": ("serve:backup", "damage:damage", "migrate:migrate", "listen:forget", "cluster:cluster"),
 }
 """The commands in each help panel, in display order.
 

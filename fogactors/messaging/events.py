@@ -291,7 +291,7 @@ class EventBus(Connected, EventBusOptions):
             concurrency=concurrency,
             prefetch=prefetch,
             timeout=timeout,
-            seen=Deduplicator(f"event {name}", self.dedup_window_s, self._store if name else None, until=until),
+            seen=Deduplicator(f"@event:{name}", self.dedup_window_s, self._store if name else None, until=until),
         )
         try:
             await self.session.start(child(subscription), timeout=self.connect_timeout_s)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import shlex
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import timedelta
 from difflib import get_close_matches
 from typing import Final
@@ -24,6 +24,7 @@ from fogactors.ops.status import UP, StoreStatus, SystemStatus
 from fogactors.store.actors import is_outbox
 from fogactors.store.budget import HEADROOM, MIN_RETENTION_S
 from fogactors.store.clock import SKEW_WARNING_S
+from fogactors.store.damage import ALL_CLASSES
 from fogactors.store.loss import WARN_FOR
 from fogactors.tasks.placement import Placement
 from fogactors.tasks.routes import placement_of
@@ -89,6 +90,7 @@ def problems_of(snapshot: SystemStatus) -> list[Problem]:
         _check_replication,
         _check_store_memory,
         _check_data_loss,
+        _check_damage,
         _check_nodes,
         _check_uplinks,
         _check_workers,
@@ -279,6 +281,25 @@ def _check_replication(snapshot: SystemStatus) -> Iterator[Problem]:
             "If an omitted Sentinel leads a failover, confirmed writes can be lost.",
             "list every Sentinel in [store] url, on every machine",
         )
+
+
+def _check_damage(snapshot: SystemStatus) -> Iterator[Problem]:
+    if not (damage := snapshot.store.damage):
+        return
+    first = "".join(f": {each.subject}: {each.detail:.200}" for each in damage.reports[:1])
+    others = f" (and {count_of(len(damage.reports) - 1, 'other report')})" if len(damage.reports) > 1 else ""
+    yield Problem(
+        "data_damaged",
+        f"data was damaged{first}{others}",
+        damaged_classes_text(damage.classes) if damage.classes else "All other data is intact, and work continues.",
+        "fogactors damage    (then restore a backup, or run `fogactors damage acknowledge`)",
+    )
+
+
+def damaged_classes_text(classes: Sequence[str]) -> str:
+    """Describe the actors that are waiting for an operator to acknowledge damage."""
+    names = "all classes" if ALL_CLASSES in classes else ", ".join(classes)
+    return f"Actors of {names} may have lost their states. Those without a state wait until the damage is acknowledged."
 
 
 def _check_data_loss(snapshot: SystemStatus) -> Iterator[Problem]:

@@ -27,6 +27,7 @@ from fogactors.ops.queues import Queues, read_queues, with_current_reaper
 from fogactors.ops.topology import open_management
 from fogactors.runtime.connect import Clients, connect
 from fogactors.store import Store
+from fogactors.store.damage import Damage
 from fogactors.store.dlq import DeadLetterEntry
 from fogactors.store.loss import DataLoss
 from fogactors.store.replication import Replication
@@ -86,6 +87,7 @@ class StoreStatus(Struct, kw_only=True):
         append_only: The Redis `appendonly` setting, which determines whether data is written to disk.
         sync: The Redis `appendfsync` setting.
         data_loss: The most recent data loss, regardless of its age.
+        damage: The damage that no operator has acknowledged.
     """
 
     address: str = field(name="place")
@@ -101,6 +103,7 @@ class StoreStatus(Struct, kw_only=True):
     append_only: bool | None = field(default=None, name="keeps")
     sync: str | None = None
     data_loss: DataLoss | None = None
+    damage: Damage | None = None
 
 
 class DeadLetterSummary(Struct, frozen=True, kw_only=True):
@@ -235,6 +238,8 @@ async def _read_store(clients: Clients, status: SystemStatus, known: DeadLetterS
         status.store.memory = await store.budget.usage()
     with suppress(StoreUnavailable):
         status.store.data_loss = await store.loss.check()
+    with suppress(StoreError):  # The same applies to damage reports.
+        status.store.damage = await store.damage.read()
     with suppress(StoreError):  # The same applies to schedules.
         status.schedule_errors = {each.id: each.error for each in await ScheduleClient(store).failing()}
     with suppress(StoreError):  # The same applies to actors.

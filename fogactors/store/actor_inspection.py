@@ -18,7 +18,8 @@ local call, P = redis.call, '{PREFIX}'
 local function scan(key, limit)
   local cursor, found, count = '0', {{}}, 0
   repeat
-    local page = call('HSCAN', key, cursor, 'COUNT', math.min(limit, 1000))
+    local page = redis.pcall('HSCAN', key, cursor, 'COUNT', math.min(limit, 1000))
+    if page.err then break end -- A worker will replace the corrupt key.
     for i = 1, #page[2], 2 do
       if count < limit and not found[page[2][i]] then found[page[2][i]], count = page[2][i + 1], count + 1 end
     end
@@ -44,8 +45,8 @@ end
 _SUMMARY: Final = LuaScript(f"""{_COMMON}
 local rows, services, listed = {{}}, {{}}, {{}}
 for _, name in ipairs(call('SMEMBERS', P .. 'types')) do
-  local ready = call('LLEN', P .. 'ready:' .. name) + call('LLEN', P .. 'suspects:' .. name)
-  rows[name] = {{name, call('HLEN', P .. 'state:' .. name), ready, 0, 0, 0}}
+  local function size(command, kind) return tonumber(redis.pcall(command, P .. kind .. name)) or 0 end
+  rows[name] = {{name, size('HLEN', 'state:'), size('LLEN', 'ready:') + size('LLEN', 'suspects:'), 0, 0, 0}}
   services[string.match(name, '^[^/]*')] = true
 end
 for service in pairs(services) do

@@ -12,13 +12,14 @@ its mailbox until its turn commits. Senders append with `post`, and workers do e
 | `suspects:<type>` | list | The addresses that were held in two crashes. A worker claims only one at a time |
 | `types` | set | The types that have ever received a message |
 | `timers:<service>` | sorted set | The timers, named `<address>\\n<method>\\n<id>` and scored by due time |
-| `wakeups:<service>` | sorted set | When to resume `paused <address>`, check `worker <id>` or release `sender <id>` |
+| `wakeups:<service>` | sorted set | When to resume `paused <address>`, check `worker <id>` or release batches |
 | `problems:<service>` | hash | The reason why each address was last paused |
 | `crashes:<service>` | hash | The crash count of each address, and the turns left in its `probation <address>` |
 | `fence:<service>` | hash | The fencing token of each worker that holds actors |
+| `holders:<service>` | hash | The worker that holds each address |
 | `held:<worker>` | sorted set | The addresses that a worker holds, scored by the step that claimed them |
 | `lease:<worker>` | string | A key that expires if the worker stops renewing it |
-| `sender:<id>` | hash | The number of a sender's `last` batch, and any numbers that were skipped |
+| `sender:<id>` | hash | The number of a sender's `last` batch, and any `skipped` numbers |
 | `early:<id>` | sorted set | A sender's batches that have overtaken an earlier one in the broker |
 | `replies:<id>` | hash | The replies that a sender has not acknowledged, with one field for each step |
 | `reply:<id>` | string | The reply to a message that has an idempotency key. It is empty until the turn commits |
@@ -36,6 +37,7 @@ from msgspec import Struct, json
 
 from fogactors.errors import LeaseLost
 from fogactors.store.budget import BUDGET, KEY_BYTES
+from fogactors.store.damage import ALL_CLASSES, CLASSES
 from fogactors.store.transport import BlockingTransport, LuaScript, Operations, transient
 
 PREFIX: Final = "fog:actor:"
@@ -61,6 +63,10 @@ SENDER_S: Final = 7 * 86_400
 """The store's retention period for the number of a sender's last batch, in seconds."""
 GAP_S: Final = 600
 """The timeout in seconds for a sender's previous batch to arrive. It may have been purged from the broker."""
+EARLY_BATCHES: Final = 100
+"""The maximum number of batches that one request appends after their predecessor has arrived."""
+MAX_SKIPPED_BYTES: Final = 16_000
+"""The size limit for a sender's skipped numbers, which fits about a thousand ranges. The oldest ones are forgotten."""
 OVERDRAFT: Final = 0.1
 """The share of the available memory by which messages between actors may exceed the budget to let a backlog drain."""
 RECORD_BYTES: Final = 60
@@ -72,6 +78,8 @@ They are mailboxes like any other, so they commit with the turn. This is the tra
 """
 DELETE: Final = "-"
 """The value of `Report.record` or `Report.problem` that deletes the stored value."""
+MAYBE_LOST: Final = "?"
+"""The value of `Claim.record` if the actor has no record, but may have lost it. See `fogactors.store.damage`."""
 BLOCKED: Final = '"waited_s":'
 """A substring that occurs in an encoded `Problem` only if the actor is blocked, rather than waiting for a retry."""
 NOT_KEPT: Final = "-"
@@ -83,11 +91,26 @@ Removing the handled message from the mailbox frees about as much memory as such
 """
 
 MAILBOXES: Final = f"""{BUDGET}
-local call, P = redis.call, '{PREFIX}'
+local call, P = checked, '{PREFIX}'
 local added, woken = 0, {{}} -- The change in the size of all mailboxes, and the lists whose workers must be notified.
 local key_bytes = 0 -- The size of the new idempotency keys and their replies.
 
 local function type_of(address) return string.match(address, '^[^/]*/[^/]*') end
+
+local UTF8 = {{
+  '[\\194-\\223]_', '\\224[\\160-\\191]_', '[\\225-\\236\\238\\239]__', '\\237[\\128-\\159]_',
+  '\\240[\\144-\\191]__', '[\\241-\\243]___', '\\244[\\128-\\143]__',
+}}
+
+-- Returns whether text is a well-formed address, in valid UTF-8.
+local function is_address(text)
+  if type(text) ~= 'string' or #text > 2000 or not string.find(text, '^[^/%c]+/[^/%c]+/%C+$') then return false end
+  for _, sequence in ipairs(UTF8) do
+    if not string.find(text, '[\\128-\\255]') then return true end
+    text = string.gsub(text, string.gsub(sequence, '_', '[\\128-\\191]'), 'x')
+  end
+  return not string.find(text, '[\\128-\\255]')
+end
 
 -- Each `redis.call` has a high fixed cost, so writes to the same key are collected and sent as one command.
 local deferred, deferred_keys = {{}}, {{}}
@@ -130,12 +153,35 @@ local function push(address, body)
   offer(address, 'ready:')
 end
 
+local function last_of(sender) return integer(call('HGET', P .. 'sender:' .. sender, 'last')) or 0 end
+
+-- A sender's `skipped` field lists the ranges of numbers that have not arrived, each as `<first>-<last>`.
+local function range(first, last) return first <= last and string.format('%.0f-%.0f ', first, last) or '' end
+
+local function set_skipped(key, ranges)
+  if ranges == '' then return call('HDEL', key, 'skipped') end
+  if #ranges > {MAX_SKIPPED_BYTES} then ranges = string.match(ranges, ' (.*)', -{MAX_SKIPPED_BYTES}) or '' end
+  call('HSET', key, 'skipped', ranges)
+end
+
+-- Removes a number from the skipped ones, and returns whether it was among them.
+local function take_skipped(key, number)
+  local was_skipped = false
+  local ranges = string.gsub(call('HGET', key, 'skipped') or '', '(%d+)%-(%d+) ', function(first, last)
+    if number < tonumber(first) or number > tonumber(last) then return end
+    was_skipped = true
+    return range(tonumber(first), number - 1) .. range(number + 1, tonumber(last))
+  end)
+  if was_skipped then set_skipped(key, ranges) end
+  return was_skipped
+end
+
 -- Appends a batch, unless it has been appended before. Returns how many of its idempotency keys were already in use.
 local function append(sender, number, items)
   local key, duplicates = P .. 'sender:' .. sender, 0
-  if number > (tonumber(call('HGET', key, 'last')) or 0) then
+  if number > last_of(sender) then
     call('HSET', key, 'last', number)
-  elseif call('HDEL', key, number) == 0 then
+  elseif not take_skipped(key, number) then
     return 0
   end
   call('PEXPIRE', key, {SENDER_S * 1000})
@@ -151,25 +197,48 @@ local function append(sender, number, items)
   return duplicates
 end
 
-local function last_of(sender) return tonumber(call('HGET', P .. 'sender:' .. sender, 'last')) or 0 end
+local function is_item(item)
+  return type(item) == 'table' and is_address(item[1]) and type(item[2]) == 'string' and type(item[3]) == 'string'
+end
+
+-- Returns the number, the predecessor and the items of a stored batch, or nothing if it is corrupt.
+local function decode_batch(text)
+  local is_json, batch = pcall(cjson.decode, text)
+  if not is_json or type(batch) ~= 'table' then return end
+  local _, number, after, items = unpack(batch, 1, 4)
+  if type(number) ~= 'number' or type(after) ~= 'number' or type(items) ~= 'table' then return end
+  for _, item in ipairs(items) do
+    if not is_item(item) then return end
+  end
+  return number, after, items
+end
 
 -- Appends a sender's early batches whose predecessors have arrived. With `force`, it skips over missing batches.
+-- A request appends a limited number of these batches, and leaves the rest to a wakeup.
+local early_left = {EARLY_BATCHES}
 local function append_early(service, sender, force)
   local key, wakeups = P .. 'early:' .. sender, P .. 'wakeups:' .. service
-  while true do
+  while early_left > 0 do
     local batch = call('ZRANGE', key, 0, 0)[1]
     if not batch then return call('ZREM', wakeups, 'sender ' .. sender) end
-    local _, number, after, items = unpack(cjson.decode(batch))
-    local last = last_of(sender)
-    if after > last and not force then
+    local last, number, after, items = last_of(sender), decode_batch(batch)
+    if not number then
+      set_aside(key, batch)
+    elseif after <= last then
+      append(sender, number, items)
+    elseif force then
+      -- Remember the skipped numbers, so that these batches are not mistaken for duplicates if they do arrive.
+      local sender_key = P .. 'sender:' .. sender
+      set_skipped(sender_key, (call('HGET', sender_key, 'skipped') or '') .. range(last + 1, after))
+      append(sender, number, items)
+    else
       return call('ZADD', wakeups, 'NX', now_ms() + {GAP_S * 1000}, 'sender ' .. sender)
     end
-    -- Remember the skipped numbers, so that these batches are not mistaken for duplicates if they do arrive.
-    for missing = math.max(last + 1, after - 10000), after do call('HSET', P .. 'sender:' .. sender, missing, '') end
-    append(sender, number, items)
     call('ZREM', key, batch)
-    added = added - #batch
+    added, early_left = added - #batch, early_left - 1
   end
+  call('ZADD', wakeups, 0, (force and 'sender ' or 'early ') .. sender)
+  woken[wakeups] = service
 end
 
 local function finish()
@@ -177,7 +246,7 @@ local function finish()
   if added ~= 0 then charge('actor_messages', added) end
   if key_bytes > 0 then charge('idempotency_keys', key_bytes, {IDEMPOTENCY_S * 1000}) end
   for key, service in pairs(woken) do
-    if call('LLEN', key) > 0 then call('PUBLISH', P .. 'wake:' .. service, '') end
+    if key == P .. 'wakeups:' .. service or call('LLEN', key) > 0 then call('PUBLISH', P .. 'wake:' .. service, '') end
   end
 end
 """
@@ -238,16 +307,21 @@ local service, me, token, number, reports, types, slots, takes_suspect, former, 
   unpack(cjson.decode(ARGV[1]))
 local FENCE, CRASHES, PROBLEMS = P .. 'fence:' .. service, P .. 'crashes:' .. service, P .. 'problems:' .. service
 local TIMERS, WAKEUPS, HELD = P .. 'timers:' .. service, P .. 'wakeups:' .. service, P .. 'held:' .. me
+local HOLDERS = P .. 'holders:' .. service
 local fence = tonumber(call('HGET', FENCE, me)) or 0
 if fence ~= token and fence ~= number then return false end
 measure() -- This lets the script write to a full store, which could otherwise never drain.
 local now, claims, claimed_bytes, grown, gaps, checked = now_ms(), {{}}, 0, 0, 0, 0
 local has_crashes, has_problems = call('EXISTS', CRASHES) == 1, call('EXISTS', PROBLEMS) == 1 -- These save lookups.
+local has_damage = call('EXISTS', '{CLASSES}') == 1
 local fires_timers = not budget.is_full and budget.spare > 0
 
-local function crashes_of(address) return has_crashes and tonumber(call('HGET', CRASHES, address)) or 0 end
+local function crashes_of(address) return has_crashes and integer(call('HGET', CRASHES, address)) or 0 end
 
-local function release(address) offer(address, crashes_of(address) >= 2 and 'suspects:' or 'ready:') end
+local function release(address)
+  if not is_address(address) then return set_aside(WAKEUPS, address) end
+  offer(address, crashes_of(address) >= 2 and 'suspects:' or 'ready:')
+end
 
 local function set_field(key, field, value)
   if value == '{DELETE}' then call('HDEL', key, field) elseif value ~= '' then defer('HSET', key, field, value) end
@@ -282,6 +356,7 @@ local function commit(address, done, done_bytes, record, growth, _, timers, repl
   added, grown = added - done_bytes, grown + growth
   if not is_released then return end
   defer('ZREM', HELD, address)
+  defer('HDEL', HOLDERS, address)
   if done > 0 and crashes_of(address) > 0 then -- Any message of the lost claim may have caused the crash.
     if has_more and call('HINCRBY', CRASHES, 'probation ' .. address, -1) > 0 then
       call('HSET', CRASHES, address, 1)
@@ -307,6 +382,7 @@ end
 
 local function evict(worker, has_crashed)
   for _, address in ipairs(call('ZRANGE', P .. 'held:' .. worker, 0, -1)) do
+    call('HDEL', HOLDERS, address)
     if has_crashed then
       has_crashes = true
       call('HINCRBY', CRASHES, address, 1)
@@ -329,7 +405,11 @@ local function fire_timers()
   local due = pop_due(TIMERS)
   for i = 1, #due, 2 do
     local address, method, id = string.match(due[i], '^(.-)\\n(.-)\\n(.*)$')
-    push(address, string.format('{{"id":"%s","method":"%s","due_ms":%.0f}}', id, method, due[i + 1]))
+    if is_address(address) then
+      push(address, string.format('{{"id":"%s","method":"%s","due_ms":%.0f}}', id, method, due[i + 1]))
+    else
+      set_aside(TIMERS, due[i])
+    end
   end
 end
 
@@ -339,9 +419,11 @@ local function wake_up()
     local kind, name = string.match(due[i], '^(%S+) (.*)$')
     if kind == 'paused' then
       release(name)
-    elseif kind == 'sender' then
-      append_early(service, name, true)
-      gaps = gaps + 1
+    elseif kind == 'sender' or kind == 'early' then
+      append_early(service, name, kind == 'sender')
+      gaps = gaps + (kind == 'sender' and 1 or 0)
+    elseif kind ~= 'worker' then
+      set_aside(WAKEUPS, due[i])
     elseif name ~= me then
       local ttl = call('PTTL', P .. 'lease:' .. name)
       if ttl > 0 then call('ZADD', WAKEUPS, now + ttl, due[i]) else evict(name, true) end
@@ -349,15 +431,41 @@ local function wake_up()
   end
 end
 
+local function read_record(address, name)
+  local key = P .. 'state:' .. name
+  local record = redis.pcall('HGET', key, string.sub(address, #name + 2))
+  if type(record) == 'table' then -- The key has the wrong type, so the states are lost.
+    call('SADD', '{CLASSES}', name)
+    record, has_damage = call('HGET', key, ''), true
+  end
+  local function is_listed(member) return redis.pcall('SISMEMBER', '{CLASSES}', member) ~= 0 end
+  return record or has_damage and (is_listed(name) or is_listed('{ALL_CLASSES}')) and '{MAYBE_LOST}' or ''
+end
+
+-- Adds an actor to the reply, and returns true unless its mailbox is empty.
 local function read_claim(address, name)
   local crashes = crashes_of(address)
-  local record = call('HGET', P .. 'state:' .. name, string.sub(address, #name + 2)) or ''
   local bodies = call('LRANGE', P .. 'box:' .. address, '0', crashes > 0 and '0' or '{CLAIM_MESSAGES - 1}')
+  if #bodies == 0 then return false end
+  local record = read_record(address, name)
   claimed_bytes = claimed_bytes + #record
   for i = 1, #bodies do
     if i > 1 and claimed_bytes > {STEP_BYTES} then bodies[i] = nil else claimed_bytes = claimed_bytes + #bodies[i] end
   end
   claims[#claims + 1] = {{address, record, has_problems and call('HGET', PROBLEMS, address) or '', crashes, bodies}}
+  return true
+end
+
+-- Claims an actor unless it is already held or has no messages. Senders can list an address any number of times.
+local is_claimed = {{}}
+local function take(address, name)
+  local holder = call('HGET', HOLDERS, address)
+  local is_held = is_claimed[address] or holder and call('ZSCORE', P .. 'held:' .. holder, address)
+  if is_held or not read_claim(address, name) then return false end
+  is_claimed[address] = true
+  defer('ZADD', HELD, number, address)
+  defer('HSET', HOLDERS, address, me)
+  return true
 end
 
 local function runs_alone() return #claims > 0 and claims[1][4] >= {ALONE_CRASHES} end
@@ -368,10 +476,10 @@ local function claim_blocked(address)
   if not due or not string.find(call('HGET', PROBLEMS, address) or '', '{BLOCKED}', 1, true) then return end
   if crashes_of(address) >= 2 and (#claims > 0 or not takes_suspect) then return end
   call('ZREM', WAKEUPS, 'paused ' .. address)
-  defer('ZADD', HELD, number, address)
-  read_claim(address, type_of(address))
-  claims[#claims][6] = math.max(0, due - now)
+  if take(address, type_of(address)) then claims[#claims][6] = math.min(math.max(0, due - now), 2 ^ 31) end
 end
+
+local has_more = false -- Whether the next step should follow immediately.
 
 -- Takes one actor of each type in turn, so that a busy type cannot starve the others. Stops at `limit` claims.
 local function claim(list, limit)
@@ -382,19 +490,25 @@ local function claim(list, limit)
     waiting[name] = waiting[name] or call('LRANGE', P .. list .. name, 0, limit - 1)
     local position = (taken[name] or 0) + 1
     local address = waiting[name][position]
-    if address then
-      taken[name] = position
-      defer('ZADD', HELD, number, address)
-      read_claim(address, name)
-    else
+    if not address then
+      has_more = has_more or position > limit -- The page had entries that could not be claimed.
       table.remove(open, i)
+    elseif is_address(address) and type_of(address) == name then
+      taken[name] = position
+      take(address, name)
+    else
+      taken[name] = position
+      set_aside(P .. list .. name, address)
+      if is_address(address) then offer(address, 'ready:') end
     end
   end
   for name, count in pairs(taken) do call('LTRIM', P .. list .. name, count, -1) end
 end
 
 if fence == number then -- The reply to this step was lost, so repeat the reply without changing anything.
-  for _, address in ipairs(call('ZRANGE', HELD, number, number, 'BYSCORE')) do read_claim(address, type_of(address)) end
+  for _, address in ipairs(call('ZRANGE', HELD, number, number, 'BYSCORE')) do
+    if is_address(address) then read_claim(address, type_of(address)) end
+  end
 else
   call('HDEL', FENCE, me) -- Scripts have no rollback. If this one fails, the worker must not repeat its commit.
   -- Push before trimming. Otherwise, a message to an actor that is still held could make it ready.
@@ -424,7 +538,7 @@ else
   wake_up()
   flush()
 end
-local wait = claimed_bytes > {STEP_BYTES} and 0 or 2 ^ 31
+local wait = (has_more or claimed_bytes > {STEP_BYTES}) and 0 or 2 ^ 31
 for _, key in ipairs({{WAKEUPS, fires_timers and TIMERS or nil}}) do
   wait = math.min(wait, (tonumber(call('ZRANGE', key, 0, 0, 'WITHSCORES')[2]) or math.huge) - now)
 end

@@ -42,6 +42,7 @@ from __future__ import annotations
 from typing import Final
 
 from fogactors.messages import LIVE_KINDS, MemoryKind, StoreMemory
+from fogactors.store.damage import CHECKED
 from fogactors.store.transport import LuaScript, Operations
 
 MIN_RETENTION_S: Final = 30.0
@@ -60,6 +61,12 @@ KEY_BYTES: Final = 120
 """The approximate memory that Redis needs for a key with an expiry time, in addition to its name and value."""
 LEDGER_PAGE: Final = 500
 """The number of ledger entries that the reaper checks per request. If any are stale, the next page follows at once."""
+MAX_BUCKETS: Final = 5000
+"""The number of buckets that the reaper recounts. Each kind normally has about a hundred for each time to live."""
+MAX_OVERCOUNT: Final = 3
+"""The factor by which the counted bytes, which are estimates, may exceed the memory that is in use."""
+DISK_RATIO: Final = 10
+"""The embedded store's size limit for values that are stored only on disk, as a multiple of its memory limit."""
 ASSUMED_LIMIT: Final = 512 << 20
 """The memory limit in bytes that is assumed if the server denies the `INFO` command."""
 
@@ -99,7 +106,7 @@ local function rest_of_share(share, bytes)
 end
 """
 
-BUDGET: Final = f"""{MEMORY}
+BUDGET: Final = f"""{MEMORY}{CHECKED}
 local USAGE, BUCKETS, LEDGER = 'fog:budget:usage', 'fog:budget:buckets', 'fog:budget:ledger'
 local RECENT, EVICTABLE = 'fog:budget:recent', 'fog:budget:evictable'
 local TOLERANCE = 1000 -- The maximum difference between a key's expiry time and that in its index entry.
@@ -116,20 +123,20 @@ local function ignore_memory_limit() redis.call('HDEL', USAGE, '') end
 
 -- Adds `bytes`, which may be negative, to the usage of a kind. If `ttl` is given, the change is undone after that time.
 local function charge(kind, bytes, ttl)
-  redis.call('HINCRBY', USAGE, kind, bytes)
+  checked('HINCRBY', USAGE, kind, bytes)
   if not ttl then return end
   local width = 1000
   while width * 128 < tonumber(ttl) do width = width * 2 end
   local due = math.ceil((now_ms() + ttl) / width) * width
   local bucket = kind .. ' ' .. due
-  redis.call('HINCRBY', USAGE, bucket, bytes)
+  checked('HINCRBY', USAGE, bucket, bytes)
   redis.call('ZADD', BUCKETS, due, bucket)
 end
 
 -- Sets the counted size of a key that has no expiry time. A size of 0 removes the key from the ledger.
 local function set_size(kind, key, bytes)
   local entry = kind .. ' ' .. key
-  local change = bytes - (tonumber(redis.call('ZSCORE', LEDGER, entry)) or 0)
+  local change = bytes - (integer(redis.call('ZSCORE', LEDGER, entry)) or 0)
   if bytes == 0 then redis.call('ZREM', LEDGER, entry) else redis.call('ZADD', LEDGER, bytes, entry) end
   if change ~= 0 then charge(kind, change) end
 end
@@ -143,16 +150,16 @@ local function measure()
   budget = {{is_full = probe and probe.err and string.find(probe.err, 'OOM', 1, true) ~= nil}}
   if budget.is_full then ignore_memory_limit() end
   for _, bucket in ipairs(redis.call('ZRANGE', BUCKETS, '-inf', now_ms(), 'BYSCORE', 'LIMIT', 0, 1000)) do
-    charge(string.match(bucket, '^%S*'), 0 - (tonumber(redis.call('HGET', USAGE, bucket)) or 0))
+    charge(string.match(bucket, '^%S*'), 0 - (integer(redis.call('HGET', USAGE, bucket)) or 0))
     redis.call('HDEL', USAGE, bucket)
     redis.call('ZREM', BUCKETS, bucket)
   end
   local counted = 0
   for i, bytes in ipairs(redis.call('HMGET', USAGE, unpack(KINDS))) do
-    budget[KINDS[i]] = math.max(0, tonumber(bytes) or 0)
+    budget[KINDS[i]] = math.max(0, integer(bytes) or 0)
     counted = counted + budget[KINDS[i]]
   end
-  budget.history = tonumber(redis.pcall('HGET', 'fog:history:index:state', 'bytes')) or 0
+  budget.history = math.max(0, integer(redis.pcall('HGET', 'fog:history:index:state', 'bytes')) or 0)
   local own = counted + budget.history
   local used, limit = server_memory()
   if not used then used, limit = own, budget.is_full and own or {ASSUMED_LIMIT} end
@@ -195,7 +202,7 @@ local function ttl_class(ttl) return math.floor(8 * math.log(math.max(1, tonumbe
 
 local function charge_results(class, bytes)
   charge('results', bytes)
-  if redis.call('HINCRBY', USAGE, 'class ' .. class, bytes) <= 0 then redis.call('HDEL', USAGE, 'class ' .. class) end
+  if checked('HINCRBY', USAGE, 'class ' .. class, bytes) <= 0 then redis.call('HDEL', USAGE, 'class ' .. class) end
 end
 
 -- Indexes keys that expire in `ttl`, so that they can be evicted earlier.
@@ -214,7 +221,7 @@ local CLASS_WIDTH = 1e13 -- An entry's score is its TTL class times this number,
 
 local function parse(entry)
   local created, expires, bytes = string.match(entry, '^(%d+) (%d+) (%d+)\\n')
-  return tonumber(created) or 0, tonumber(expires) or 0, tonumber(bytes) or 0
+  return integer(created) or 0, integer(expires) or 0, integer(bytes) or 0
 end
 
 -- Moves entries that are old enough to EVICTABLE. Returns the age of the oldest entry that remains, if any.
@@ -245,9 +252,10 @@ local function next_entry(now)
     local from = (class + 1) * CLASS_WIDTH
     local oldest = redis.call('ZRANGE', EVICTABLE, from, '+inf', 'BYSCORE', 'LIMIT', 0, 1, 'WITHSCORES')
     if not oldest[1] then break end
+    if count > 500 or not integer(oldest[2]) then return oldest[1], 0, count end -- The entry is corrupt.
     class, count = math.max(class + 1, math.floor(oldest[2] / CLASS_WIDTH)), count + 1
     if select(2, parse(oldest[1])) <= now then return oldest[1], class, count end
-    local size = is_low and (tonumber(redis.call('HGET', USAGE, 'class ' .. class)) or 0)
+    local size = is_low and (integer(redis.call('HGET', USAGE, 'class ' .. class)) or 0)
     if size and size > chosen_size then chosen, chosen_class, chosen_size = oldest[1], class, size end
     total = total + (size or 0)
   end
@@ -259,8 +267,8 @@ end
 -- Records the lowest eviction age for the current and the previous minute, because the age differs between classes.
 local function report_eviction(now, age)
   local last = redis.call('HMGET', USAGE, 'evicted_at', 'evicted_age')
-  local minutes = tonumber(last[1]) and math.floor(now / 60000) - math.floor(last[1] / 60000)
-  local last_age = tonumber(last[2]) or age
+  local minutes = integer(last[1]) and math.floor(now / 60000) - math.floor(last[1] / 60000)
+  local last_age = integer(last[2]) or age
   if minutes ~= 0 then redis.call('HSET', USAGE, 'earlier_age', minutes == 1 and last_age or age) end
   redis.call('HSET', USAGE, 'evicted_at', now, 'evicted_age', minutes == 0 and math.min(age, last_age) or age)
 end
@@ -325,8 +333,8 @@ budget.spare, budget.dead_letters = budget.spare + budget.dead_letters - dead_le
 local now, last = now_ms(), redis.call('HMGET', USAGE, 'evicted_at', 'waited_at', 'unheld_at', 'flow_waited_at')
 local ages = redis.call('HMGET', USAGE, 'evicted_age', 'earlier_age')
 local is_short = budget.free < 2 * {HEADROOM} * budget.available -- The limit may have been raised in the meantime.
-local function is_recent(time) return now - (tonumber(time) or -60000) < 60000 end
-local age = is_short and is_recent(last[1]) and math.min(tonumber(ages[1]) or 0, tonumber(ages[2]) or math.huge) or 0
+local function is_recent(time) return now - (integer(time) or -60000) < 60000 end
+local age = is_short and is_recent(last[1]) and math.min(integer(ages[1]) or 0, integer(ages[2]) or math.huge) or 0
 local has_waited, has_unheld = is_short and is_recent(last[2]) and 1 or 0, is_recent(last[3]) and 1 or 0
 local flow_waited = is_recent(last[4]) and 1 or 0
 local reply = {{budget.used, budget.limit, budget.available, age, has_waited, has_unheld, flow_waited, budget.history}}
@@ -346,7 +354,7 @@ for kind, bytes in pairs({{cancellations = cancellations, dead_letters = count_d
   if bytes ~= budget[kind] then redis.call('HSET', USAGE, kind, bytes) end
 end
 -- Check one page of the ledger. An entry that moves to an earlier page in the meantime is checked in the next pass.
-local start, stale = tonumber(redis.call('HGET', USAGE, 'ledger_rank')) or 0, 0
+local start, stale = math.max(0, integer(redis.call('HGET', USAGE, 'ledger_rank')) or 0), 0
 local page = redis.call('ZRANGE', LEDGER, start, start + {LEDGER_PAGE - 1})
 for _, entry in ipairs(page) do
   local kind, key = string.match(entry, '^(%S+) (.+)$')
@@ -361,10 +369,10 @@ if start == 0 and #page < {LEDGER_PAGE} then
   local entries = redis.call('ZRANGE', LEDGER, 0, -1, 'WITHSCORES')
   for i = 1, #entries, 2 do
     local kind = string.match(entries[i], '^%S*')
-    if sums[kind] then sums[kind] = sums[kind] + entries[i + 1] end
+    if sums[kind] then sums[kind] = sums[kind] + (integer(entries[i + 1]) or 0) end
   end
   for kind, bytes in pairs(sums) do
-    if bytes ~= (tonumber(redis.call('HGET', USAGE, kind)) or 0) then redis.call('HSET', USAGE, kind, bytes) end
+    if bytes ~= (integer(redis.call('HGET', USAGE, kind)) or 0) then redis.call('HSET', USAGE, kind, bytes) end
   end
 end
 local rank = #page == {LEDGER_PAGE} and start + #page - stale or 0
@@ -376,6 +384,49 @@ for _, key in ipairs({{USAGE, BUCKETS, LEDGER, RECENT, EVICTABLE}}) do
 end
 promote(now)
 return (evict(now) or #expired == 1000 or stale > 0) and 1 or 0
+""")
+
+
+_RECOUNT: Final = LuaScript(f"""{BUDGET}
+-- Every role that adds data can write the counters, so none of them can be trusted.
+local stored, counts, buckets, total = redis.call('HMGET', USAGE, unpack(KINDS)), {{}}, {{}}, 0
+for i, kind in ipairs(KINDS) do counts[kind] = math.max(0, integer(stored[i]) or 0) end
+
+-- Data that expires is the sum of its buckets.
+local names = redis.call('ZRANGE', BUCKETS, 0, {MAX_BUCKETS - 1})
+local sums = {{idempotency_keys = 0, steps = 0, held_results = 0}}
+for i, bytes in ipairs(#names > 0 and redis.call('HMGET', USAGE, unpack(names)) or {{}}) do
+  local kind = string.match(names[i], '^(%S+) %d+$')
+  if sums[kind] then
+    sums[kind], buckets[names[i]] = sums[kind] + (integer(bytes) or 0), kind
+  else
+    redis.call('ZREM', BUCKETS, names[i])
+    set_aside(BUCKETS, names[i])
+  end
+end
+for kind, bytes in pairs(#names < {MAX_BUCKETS} and sums or {{}}) do counts[kind] = math.max(0, bytes) end
+if redis.call('PTTL', RECENT) == -2 and redis.call('PTTL', EVICTABLE) == -2 then counts.results = 0 end
+
+-- Reset the largest counters until their total could fit in the memory that is in use. Uncounted data is safe,
+-- because it reduces the available memory like any other overhead.
+for _, bytes in pairs(counts) do total = total + bytes end
+local used = server_memory() or {ASSUMED_LIMIT}
+while total > used * (redis.REDIS_VERSION and {MAX_OVERCOUNT} or {MAX_OVERCOUNT * DISK_RATIO}) + 2^20 do
+  local largest = KINDS[1]
+  for _, kind in ipairs(KINDS) do largest = counts[kind] > counts[largest] and kind or largest end
+  ignore_memory_limit()
+  set_aside(USAGE, string.format('the counter %s, which was %.0f', largest, counts[largest]))
+  for name, kind in pairs(buckets) do
+    if kind == largest then redis.call('HDEL', USAGE, name) end
+  end
+  total, counts[largest] = total - counts[largest], 0
+end
+for i, kind in ipairs(KINDS) do
+  if counts[kind] ~= integer(stored[i] or '0') then
+    ignore_memory_limit()
+    redis.call('HSET', USAGE, kind, counts[kind])
+  end
+end
 """)
 
 
@@ -400,9 +451,10 @@ class BudgetStore(Operations):
         )
 
     async def trim(self) -> None:
-        """Remove stale bookkeeping and cancellations, and evict results if memory is low.
+        """Recount the usage, remove stale bookkeeping and cancellations, and evict results if memory is low.
 
         Executors also evict whenever they record results. This method is needed while no tasks are finishing.
         """
         while await self.transport.run("free memory", _TRIM, [], [], durable=False):
             pass
+        await self.transport.run("recount the memory usage", _RECOUNT, [], [], durable=False)

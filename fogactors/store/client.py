@@ -13,6 +13,7 @@ from fogactors.store.attempts import AttemptOperations
 from fogactors.store.breaker import within
 from fogactors.store.budget import BudgetStore
 from fogactors.store.clock import Clock
+from fogactors.store.damage import DamageStore
 from fogactors.store.dlq import DeadLetterIndex
 from fogactors.store.flows import FlowStore
 from fogactors.store.groups import GroupOperations
@@ -53,6 +54,7 @@ class Store(
         self.actors = ActorStore(transport)
         self.actor_inspection = ActorInspection(transport)
         self.budget = BudgetStore(transport)
+        self.damage = DamageStore(transport)
         self.holds = HoldStore(transport)
         self.flows = FlowStore(transport)
         self.quarantine = QuarantineStore(transport)

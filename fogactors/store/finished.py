@@ -106,7 +106,7 @@ local function add_finished(first, last)
   redis.call('HSET', key, unpack(fields))
   if bytes == 0 then return end
   redis.call('PEXPIRE', key, '{KEEP_MS}')
-  local size, limit = redis.call('HINCRBY', USAGE, 'finished_bytes', bytes), measure().limit
+  local size, limit = checked('HINCRBY', USAGE, 'finished_bytes', bytes), measure().limit
   if size >= {SHARE / 2} * limit and is_attainable(limit) then
     redis.call('UNLINK', 'fog:finished:' .. (1 - half))
     redis.call('HSET', USAGE, 'finished_half', 1 - half, 'finished_bytes', 0)

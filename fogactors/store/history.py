@@ -18,6 +18,7 @@ from typing import Final
 from msgspec import Struct
 
 from fogactors.store.budget import HEADROOM, MEMORY
+from fogactors.store.damage import CHECKED
 from fogactors.store.transport import LuaScript, Operations
 
 KEEP_S: Final = 7 * 24 * 3600.0
@@ -44,7 +45,7 @@ class Page(Struct, frozen=True):
 
 
 # The keys are not passed in KEYS, because Redis would then require both read and write permission for each of them.
-_COMMON: Final = f"""{MEMORY}
+_COMMON: Final = f"""{MEMORY}{CHECKED}
 local log, limits = 'fog:history:log', 'fog:history:limits'
 local sizes, state = 'fog:history:index:sizes', 'fog:history:index:state'
 local time = redis.call('TIME')
@@ -52,7 +53,7 @@ local now = time[1] * 1000000 + time[2]
 
 -- Deletes at most 10,000 chunks, so that other clients do not wait. The next call continues.
 local function trim(keep_s, max_bytes)
-  local bytes = tonumber(redis.call('HGET', state, 'bytes')) or 0
+  local bytes = integer(redis.call('HGET', state, 'bytes')) or 0
   local used, limit = server_memory()
   if used and is_attainable(limit) then
     -- The history shrinks before results are evicted, because their headroom is based on the smaller available memory.
@@ -63,11 +64,11 @@ local function trim(keep_s, max_bytes)
     local entry = redis.call('LINDEX', sizes, 0)
     if not entry then return bytes ~= 0 and redis.call('HDEL', state, 'bytes') end
     local position, size = string.match(entry, '^(%d+) (%d+)$')
-    if not position then position, size = '0', '0' end -- A corrupt entry must not block the trimming of later chunks.
+    if not (integer(position) and integer(size)) then position, size = '0', '0' end -- Skip a corrupt entry.
     if bytes <= tonumber(max_bytes) and tonumber(position) > now - keep_s * 1000000 then return end
     redis.call('LPOP', sizes)
     redis.call('XTRIM', log, 'MINID', position .. '-1')
-    bytes = redis.call('HINCRBY', state, 'bytes', 0 - size)
+    bytes = checked('HINCRBY', state, 'bytes', 0 - size)
   end
 end
 """
@@ -75,14 +76,14 @@ end
 _APPEND: Final = LuaScript(
     f"""{_COMMON}
 local set = redis.call('HMGET', limits, 'keep_s', 'max_bytes')
-local keep_s, max_bytes = set[1] or {KEEP_S}, set[2] or {MAX_MB << 20}
+local keep_s, max_bytes = tonumber(set[1]) or {KEEP_S}, integer(set[2]) or {MAX_MB << 20}
 trim(keep_s, max_bytes) -- Trim first, because a full Redis rejects a script whose first write needs memory.
-local position = string.format('%.0f', math.max(now, (tonumber(redis.call('HGET', state, 'last')) or 0) + 1))
+local position = string.format('%.0f', math.max(now, (integer(redis.call('HGET', state, 'last')) or 0) + 1))
 local size = #ARGV[1] + {OVERHEAD_BYTES}
 redis.call('XADD', log, position .. '-0', 'chunk', ARGV[1])
 redis.call('RPUSH', sizes, position .. ' ' .. size)
 redis.call('HSET', state, 'last', position)
-redis.call('HINCRBY', state, 'bytes', size)
+checked('HINCRBY', state, 'bytes', size)
 trim(keep_s, max_bytes)
 """,
     wall_clock=True,

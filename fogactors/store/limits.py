@@ -491,7 +491,7 @@ local function time_to_start(key, count, at_once, interval)
 end
 
 local reply = {{}}
-for _, name in ipairs(redis.call('ZRANGE', NAMES, now, '+inf', 'BYSCORE')) do
+local function add_row(name)
   select_limit(name)
   local count = redis.call('ZCOUNT', tickets, now, '+inf')
   local known = redis.call('HMGET', rule, 'at_once', 'interval', 'partial_until')
@@ -510,6 +510,8 @@ for _, name in ipairs(redis.call('ZRANGE', NAMES, now, '+inf', 'BYSCORE')) do
     reply[#reply + 1] = {{name, count, is_partial, at_once, tostring(interval), tostring(longest)}}
   end
 end
+-- A corrupt limit must not hide the others.
+for _, name in ipairs(redis.call('ZRANGE', NAMES, now, '+inf', 'BYSCORE', 'LIMIT', 0, 1000)) do pcall(add_row, name) end
 return reply
 """)
 

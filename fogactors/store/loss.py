@@ -99,6 +99,8 @@ for key, kind in pairs(kinds) do
   local found = redis.call('TYPE', key).ok
   if found ~= kind and found ~= 'none' then redis.call('DEL', key) end
 end
+local corrupt = redis.call('ZCOUNT', MARKS, 2^52, '+inf') -- Such a mark would overflow the later ones.
+if corrupt > 0 then redis.call('ZREMRANGEBYRANK', MARKS, 0 - corrupt, -1) end
 local client, last, time = ARGV[1], tonumber(ARGV[2]), redis.call('TIME')
 local now = time[1] * 1000000 + time[2]
 

@@ -191,11 +191,11 @@ ignore_memory_limit() -- Existing schedules keep running while the store is full
 set_size('schedules', KEYS[1], size)
 if ARGV[3] == '' then
   redis.call('DEL', KEYS[1])
-  redis.call('ZREM', KEYS[2], ARGV[1])
+  checked('ZREM', KEYS[2], ARGV[1])
   redis.call('ZREM', KEYS[3], ARGV[1])
 else
   redis.call('HSET', KEYS[1], 'revision', ARGV[3], 'body', ARGV[4])
-  redis.call('ZADD', KEYS[2], ARGV[5], ARGV[1])
+  checked('ZADD', KEYS[2], ARGV[5], ARGV[1])
   redis.call('ZADD', KEYS[3], 0, ARGV[1])
 end
 if ARGV[6] == '1' then redis.call('ZADD', KEYS[4], 0, ARGV[1]) else redis.call('ZREM', KEYS[4], ARGV[1]) end

@@ -126,6 +126,7 @@ _HEARTBEATS: Final = (
     "~fog:nodes +hget +hdel +hset",
     "+multi +exec",
 )
+_REPORT_DAMAGE: Final = "~fog:damage:reports +hlen +hset"
 _READ_NODES: Final = "~fog:nodes +hgetall"
 _BUDGET: Final = (
     "+info",
@@ -215,7 +216,9 @@ _RUN_ACTORS: Final = (
     "~fog:actor:* +exists +mget +pexpire +pttl +set +unlink +hdel +hget +hincrby +hset +sadd",
     "~fog:actor:* +llen +lrange +ltrim +rpush +zadd +zrange +zrem +zremrangebyrank",
     "~fog:actor:replies:* +hgetall",
-    "~fog:actor:wakeups:* +zscore",
+    "~fog:actor:wakeups:* ~fog:actor:held:* +zscore",
+    "~fog:damage:classes +exists +sadd +sismember",
+    _REPORT_DAMAGE,
     "&fog:actor:* +publish +subscribe",
 )
 _COUNT_ACTORS: Final = (
@@ -280,6 +283,11 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
             "~fog:flow:resumed +zrange",
             "~fog:loss:survivors +sadd",
             "~fog:history:limits +hset",
+            # The reaper replaces the shared keys that have the wrong type. See `fogactors.store.damage`.
+            "~fog:budget:* ~fog:history:* ~fog:flow:due ~fog:flow:resumed ~fog:limit:keyed ~fog:limit:names "
+            "~fog:schedule:failing ~fog:schedule:ids ~fog:actor:types ~fog:beats ~fog:nodes ~fog:paused "
+            "~fog:damage:reports +type +unlink",
+            _REPORT_DAMAGE,
             *_COUNT_ACTORS,
             _READ_LIMITS,
             _READ_NODES,
@@ -343,7 +351,10 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
     ),
     "event-publisher": Grant(write=(EVENTS,)),
     "event-subscriber": Grant(
-        write=(DLX, *_RETRY), read=(EVENTS,), declares=(EVENTS_PREFIX, LIVE_PREFIX), redis=(_SCRIPTS, _CLAIM, *_BUDGET)
+        write=(DLX, *_RETRY),
+        read=(EVENTS,),
+        declares=(EVENTS_PREFIX, LIVE_PREFIX),
+        redis=(_SCRIPTS, "~fog:once:@event:* +get +type +set", *_BUDGET),
     ),
     "rpc-caller": Grant(write=(RPC,), read=(REPLIES,), inspects=(RPC_PREFIX,), control=True),
     "rpc-server": Grant(write=(REPLIES,), read=(RPC,), declares=(RPC_PREFIX,)),
@@ -372,6 +383,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
             _PLACEMENTS,
             "~fog:paused +smembers +sadd +srem",
             "~fog:history:log +xrange",
+            "~fog:damage:* +hgetall +smembers +del",
             "~fog:budget:ledger +zrange",  # `fogactors flow list` finds the largest flows in the ledger.
             _READ_LIMITS,
             _READ_NODES,

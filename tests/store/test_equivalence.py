@@ -25,6 +25,7 @@ from fogactors.store import CLUSTER_MEMBERS, AttemptStart, DeadLetterEntry, Leas
 from fogactors.store.actor_export import copy_actor
 from fogactors.store.actors import Batch, Replies, Report, Step, reply_channel
 from fogactors.store.budget import Backpressure
+from fogactors.store.damage import DamageReport
 from fogactors.store.embedded import keyspace
 from fogactors.store.embedded.commands import COMMANDS
 from fogactors.store.flows import END, FlowHead, FlowNode, ResumedStep, Turn
@@ -272,6 +273,10 @@ FEATURES = [
     ],
     [
         call("loss.check"),
+        call("damage.scrub"),
+        call("damage.report", st.builds(DamageReport, name, date, name), st.lists(name, max_size=2)),
+        call("damage.read"),
+        call("damage.acknowledge"),
         call("loss.mark"),
         call("loss.recorded"),
         call("loss.erased", marked_flow, has_step=one(False, True)),

@@ -55,7 +55,7 @@ RUNS = ENDS | {
     *("write_status", "read_status"),
     *("acquire_permit", "renew_permit", "release_permit", "listen_limits", "announce_limits", "renew_tickets"),
 }
-SUBMITS = ENDS | {"cancel", "listen_done", "finished", "read_status", "get", "claim", "confirm"}
+SUBMITS = ENDS | {"cancel", "listen_done", "finished", "read_status", "get", "claim", "claim_event", "confirm"}
 LOOKS = {"holder", "holder_stopping"}
 OPERATES = SUBMITS | LETTERS | LOOKS | {"cancelled", "paused", "pause", "listen_events"}
 CLUSTER = LOOKS | {
@@ -73,7 +73,7 @@ MAY = {
     "task-submitter": SUBMITS | {"beats"},
     "task-worker": BEATS | RUNS | {"cancel", "listen_done", "finished"},
     "event-publisher": set(),
-    "event-subscriber": {"claim", "confirm"},
+    "event-subscriber": {"claim_event"},
     "rpc-caller": set(),
     "rpc-server": set(),
     "site": BEATS | RUNS | SUBMITS,
@@ -135,6 +135,7 @@ def operations(store: Store) -> dict[str, Callable[[], Awaitable[object]]]:
         "start_attempt": lambda: store.start_attempt(AttemptStart("me-3", 0, 1, "m", 0), ttl_s=60),
         "claim": lambda: store.claim("k", "me-1", ttl_s=60),
         "confirm": lambda: store.confirm("k", "me-1", ttl_s=60),
+        "claim_event": lambda: store.claim("@event:k", "me-1", ttl_s=60),
         "notify_done": lambda: store.notify(done_channel("me-1"), "me-1"),
         "listen_done": lambda: listen(done_channel("me-1")),
         "notify_events": lambda: store.notify(EVENTS, "{}"),

@@ -58,11 +58,12 @@ ALLOWED = {
     "fog:budget:evictable": {EVICTORS: "zadd zrange zrem", "dlq-reaper": "pexpire pttl"},
     "fog:hold:on:a": {RECORDERS: "pttl sadd", EXECUTORS: f"{RELEASE} pexpire rpush", PURGERS: RELEASE},
     "fog:hold:by:a": {EXECUTORS: f"{RELEASE} pexpire rpush", PURGERS: RELEASE},
-    "fog:once:a": {f"{SUBMITTERS} event-subscriber": "get set type"},
+    "fog:once:a": {SUBMITTERS: "get set type"},
+    "fog:once:@event:a": {f"{SUBMITTERS} event-subscriber": "get set type"},
     "fog:once:a args:b": {
         RECORDERS: "del get pttl",
         EXECUTORS: "set",
-        f"{SUBMITTERS} event-subscriber": "get set type",
+        SUBMITTERS: "get set type",
     },
     "fog:unique:lock:a": {RECORDERS: "del get pttl", f"{EXECUTORS} {SUBMITTERS}": "set"},
     "fog:flow:a.flow": {RECORDERS: FLOW, EVICTORS: "pttl unlink", PURGERS: "pttl"},
@@ -105,6 +106,9 @@ ALLOWED = {
     "fog:actor:wakeups:a": {"task-worker": f"{RUN_ACTORS['task-worker']} zscore", "operator": "zadd zcount zscore"},
     "fog:actor:state:a/B": {**RUN_ACTORS, COUNTERS: "hlen", "operator": "hget hscan"},
     "fog:actor:timers:a": {**RUN_ACTORS, "operator": "zcount zscore"},
+    "fog:actor:held:a": {"task-worker": f"{RUN_ACTORS['task-worker']} zscore"},
+    "fog:damage:reports": {"task-worker dlq-reaper": "hlen hset", "operator": "del hgetall smembers"},
+    "fog:damage:classes": {"task-worker": "exists sadd sismember", "operator": "del hgetall smembers"},
     "fog:actor:early:a": {**RUN_ACTORS},
     "fog:actor:types": {**RUN_ACTORS, SENDERS: "sadd", COUNTERS: "smembers"},
     "fog:actor:sender:a": {"task-worker": f"{RUN_ACTORS['task-worker']} hsetnx", SENDERS: "hget hset pexpire"},
@@ -139,6 +143,10 @@ ALLOWED = {
     "__keyspace@0__:fog:beats": {},
     "other": {},
 }
+SHARED = ("budget:", "history:", "flow:due", "flow:resumed", "schedule:ids", "actor:types", "beats", "nodes", "paused")
+for shared in [key for key in ALLOWED if key.removeprefix("fog:").startswith((*SHARED, "damage:reports"))]:
+    # The reaper replaces a shared key that has the wrong type.
+    ALLOWED[shared]["dlq-reaper"] = f"{ALLOWED[shared].get('dlq-reaper', '')} type unlink"
 ALLOWED_EVERYWHERE = {
     " ".join(ACCESS_ROLES): "client|setname ping select time wait",
     PROCESSES: "exec multi",

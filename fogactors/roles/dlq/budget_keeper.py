@@ -103,6 +103,7 @@ class BudgetKeeper(Actor[None]):
         async with move_on_when(self.ctx.wait_stop):
             # Ignore store outages here, because the heartbeat already reports them.
             with anyio.move_on_after(self._interval_s), suppress(StoreError):
+                await self._store.damage.scrub()
                 await self._budget.trim()
                 self._report(await self._budget.usage())
                 self.ctx.emit(LimitsMeasured(await self._limits.backlogs()))

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from fogactors.clock import monotonic, unix_time
 from fogactors.errors import StoreError, StoreFull, StoreRejected, StoreUnavailable
+from fogactors.store.budget import DISK_RATIO
 from fogactors.store.embedded.commands import COMMANDS
 from fogactors.store.embedded.data import Database, ReplyError
 from fogactors.store.embedded.lua import LuaSandbox
@@ -19,8 +20,6 @@ if TYPE_CHECKING:
 
 MEMORY_MB: Final = 160
 """The default memory limit in MiB."""
-DISK_RATIO: Final = 10
-"""The size limit for values that are stored only on disk, as a multiple of the memory limit."""
 
 Subscriber = Callable[[str, str], None]
 """A callback that receives the channel and the payload of a notification."""
