@@ -315,6 +315,7 @@ class UplinkReport(Struct, kw_only=True, omit_defaults=True, frozen=True):
         rejected: The number of new messages rejected because the backlog was full, since the site started.
         dropped: The number of old messages dropped because the backlog was full, since the site started.
         error: The reason why forwarding is paused, or an empty string.
+        damage: The number of damage reports that no operator has acknowledged at the site.
         overflowed_at: The time of the last heartbeat at which `rejected` or `dropped` had increased.
     """
 
@@ -326,6 +327,7 @@ class UplinkReport(Struct, kw_only=True, omit_defaults=True, frozen=True):
     rejected: Count = 0
     dropped: Count = 0
     error: Text = ""
+    damage: Count = 0
     overflowed_at: UTC | None = None
 
 

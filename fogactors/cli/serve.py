@@ -48,11 +48,12 @@ from fogactors.messaging.session import Session
 from fogactors.observe.log import Log, log_to_stderr
 from fogactors.observe.probe import probing
 from fogactors.roles import CONSOLE, ROLES, UP, Health, tier_executor
-from fogactors.runtime.boot import Stopping, notify_ready, retry_start, with_exit_deadline
+from fogactors.runtime.boot import RESTART, Stopping, notify_ready, restart_command, retry_start, with_exit_deadline
 from fogactors.runtime.connect import wait_for_store
 from fogactors.runtime.discovery import data_directory, memory_directory, with_instance
 from fogactors.runtime.instance import INSTANCE_FILE, running_instance
 from fogactors.runtime.program import Program, runs_scripts
+from fogactors.runtime.recovery import describe
 from fogactors.runtime.workers import stop_with
 from fogactors.service.connection import hosting
 from fogactors.service.service import Service
@@ -211,6 +212,7 @@ def up(
             "a unit file must not contain the password in --uplink; set FOGACTORS_UPLINK__URL_FILE instead"
         )
     options = {"uplink.url": uplink, "node.name": name}
+    restart = restart_command()
     scratch = run_with_reloader([*(services or ()), *(imports or ())], data) if reload else None
     try:
         found = [find_service(each) for each in dict.fromkeys(services or ())]
@@ -261,7 +263,8 @@ def up(
             if journal is not None and is_loaded and not settings.uplink.url:
                 _warn_about_backlog(journal, found)
             endpoint = Endpoint(directory / INSTANCE_FILE, address, settings.up.password)
-            return await _serve(settings, roles, size, "up", others=found, journal=journal, at=endpoint, hint=hint)
+            code = await _serve(settings, roles, size, "up", others=found, journal=journal, at=endpoint, hint=hint)
+        return restart() if code == RESTART else code
 
     run_main(lambda: with_exit_deadline(main()))
 
@@ -339,8 +342,8 @@ async def _with_data(
             journal = await stack.enter_async_context(Journal.open(folder, sync=sync))
         except ConfigError as error:
             raise ConfigError(f"{error}; use --data DIR, or --memory to disable persistence") from error
-        if journal.set_aside is not None:
-            print_stderr(f"the journal was damaged and has been moved to {journal.set_aside}; starting a new one")
+        for loss in journal.losses:
+            print_stderr(f"the data file was damaged, and is kept as {folder / loss.file}: {describe(loss)}")
         print_stderr(f"data is in {folder}{' (new, empty)' if is_new else ''}")
         yield folder, journal
 
@@ -468,6 +471,7 @@ async def _serve(
                 _uplink(program, journal, others) as site,
                 _share_servers(program, at, others, hint) if at else nullcontext(settings) as client_settings,
                 background(partial(_check_store, program, roles, stopping)),
+                background(partial(_restart_if_damaged, journal, stopping)) if journal else nullcontext(),
                 _console(program, client_settings, name) if name in ("up", CONSOLE) else nullcontext(),
                 anyio.create_task_group() as workers,
             ):
@@ -492,6 +496,12 @@ async def _check_store(program: Program, roles: tuple[str, ...], stopping: Stopp
     with suppress(StoreError):
         if runs_scripts(roles) and (await store.transport.describe()).get("aof_enabled") == 0:
             print_stderr("Redis has appendonly no, so a restart loses results, flows and schedules; set appendonly yes")
+
+
+async def _restart_if_damaged(journal: Journal, stopping: Stopping) -> None:
+    await journal.damaged.wait()
+    print_stderr(f"{journal.path} is damaged; draining, and then restarting to salvage the intact records")
+    stopping.request(RESTART)
 
 
 def _explain_stuck_threads(event: object) -> None:

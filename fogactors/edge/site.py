@@ -38,6 +38,7 @@ from fogactors.roles import ROOT, heartbeat, tier_executor
 from fogactors.runtime.connect import Clients, connect, routes_of
 from fogactors.runtime.program import START_S, Program, executor_configs, role_context
 from fogactors.store.connect import embedded_store
+from fogactors.store.damage import REPORTS
 from fogactors.store.embedded.protocol import UPLINK
 from fogactors.store.outage import monitor_of
 from fogactors.tasks.executor.config import ExecutorConfig
@@ -240,7 +241,8 @@ class UplinkMonitor(Actor[Any]):
         site, problems = self._site, dict(self._site.problems())
         site.backlog.shovels()  # Attach to new queues even while offline, so that they do not appear to be abandoned.
         error, is_connected = "; ".join(problems.values())[:1000], site.center.bus.is_open
-        report = structs.replace(site.backlog.report(), is_connected=is_connected, error=error)
+        damage = embedded_store(site.program.settings.store.url).execute("HLEN", REPORTS)
+        report = structs.replace(site.backlog.report(), is_connected=is_connected, error=error, damage=damage)
         site.program.context.uplink.report = report
         if disk_error := site.backlog.journal.last_error:
             problems["disk"] = f"new messages are rejected, because {disk_error}"

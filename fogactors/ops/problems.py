@@ -344,6 +344,13 @@ def _check_uplinks(snapshot: SystemStatus) -> Iterator[Problem]:
                 f"The affected messages stay queued (backlog: {backlog_text(uplink)}).",
                 f"if this persists, check the log on {node.name}; forwarding resumes automatically",
             )
+        if uplink.damage:
+            yield Problem(
+                "data_damaged",
+                f"data was damaged at the site {node.name}",
+                "Messages that were waiting to be forwarded may have been lost.",
+                f"fogactors damage    (on {node.name})",
+            )
         fix = f"submit fewer messages while offline, or raise [uplink] budget_mb on {node.name}"
         if uplink.limit and uplink.size >= NEAR * uplink.limit:
             yield Problem(

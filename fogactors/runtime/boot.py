@@ -24,7 +24,8 @@ import traceback
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from importlib.util import find_spec
-from typing import Any, Final, TypeVar
+from pathlib import Path
+from typing import Any, Final, NoReturn, TypeVar
 
 import anyio
 
@@ -40,6 +41,8 @@ T = TypeVar("T")
 EXIT_NO_BROKER: Final = 3
 EXIT_STUCK: Final = 5
 EXIT_PIPE: Final = 141
+RESTART: Final = -1
+"""A pseudo exit code that requests a restart of the process. See `restart_command`."""
 GC_AFTER: Final = 20_000
 """The number of new objects that triggers a garbage collection."""
 START_RETRY_S: Final = 0.5
@@ -67,7 +70,9 @@ class Stopping:
         """
         with receiving_signals() as signals:
             async for number in signals:
-                if self.event.is_set():
+                if self.code == RESTART:  # The process is already draining, and must now exit instead.
+                    self.code, self._requested_at = 0, loop_time()
+                elif self.event.is_set():
                     if loop_time() - self._requested_at < REPEAT_S:
                         continue
                     _exit_now(128 + number, "stopped by a second signal; unfinished tasks will be redelivered")
@@ -100,6 +105,21 @@ class Stopping:
     def _on_stuck(self, _: object) -> None:
         # An actor that ignores cancellation can be replaced only by restarting the process.
         self.request(EXIT_STUCK)
+
+
+def restart_command() -> Callable[[], NoReturn]:
+    """Return a function that replaces this process with a new run of its command, keeping the process ID.
+
+    The command gets the current environment and working directory, even if the application changes them later.
+    """
+    environment, directory = dict(os.environ), Path.cwd()
+
+    def restart() -> NoReturn:
+        sys.stdout.flush()
+        os.chdir(directory)
+        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)  # noqa: S606
+
+    return restart
 
 
 async def with_exit_deadline(main: Awaitable[int]) -> int:

@@ -203,6 +203,10 @@ async def embedded_servers(
     if journal is not None:
         keyspace.keep(journal)
         broker.keep(journal)
+        if journal.losses:
+            from fogactors.runtime.recovery import recover  # Clients do not need this module.
+
+            await recover(keyspace, journal)
     async with broker.running():
         yield broker, keyspace
 

@@ -18,7 +18,7 @@ import msgspec
 from msgspec import Struct
 
 from fogactors.errors import ConfigError
-from fogactors.journal import lock
+from fogactors.journal import lock, replace_durably
 
 INSTANCE_FILE: Final = "up.json"
 
@@ -110,14 +110,3 @@ def running_instance(path: Path) -> Instance | None:
 def draft_of(path: Path) -> Path:
     """Return a temporary path in the same directory as `path`, for use with `replace_durably`."""
     return path.with_name(f".{path.name}.{secrets.token_hex(4)}")
-
-
-def replace_durably(draft: Path, path: Path) -> None:
-    """Rename `draft` to `path` so that the change survives a power failure."""
-    draft.replace(path)
-    directory = os.open(path.parent, os.O_RDONLY)
-    try:
-        with suppress(OSError):  # Some network file systems cannot sync a directory.
-            os.fsync(directory)
-    finally:
-        os.close(directory)

@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 import time
 from pathlib import Path
 from types import SimpleNamespace
@@ -249,9 +250,13 @@ def start(*words: str) -> subprocess.Popen[str]:
 
 def wait_line(process: subprocess.Popen[str], text: str) -> None:
     assert process.stderr is not None
-    for line in process.stderr:
-        if text in line:
+    deadline = threading.Timer(60, process.kill)
+    deadline.start()
+    try:
+        if any(text in line for line in process.stderr):
             return
+    finally:
+        deadline.cancel()
     raise AssertionError(f"{text!r} never came; exit code {process.wait()}")
 
 

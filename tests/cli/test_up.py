@@ -334,3 +334,21 @@ def test_ping_suggests_restart_or_forget_after_up_is_killed(up: subprocess.Popen
     up.kill()
     up.wait()
     assert fog("ping") == Mentions("fogactors up", "fogactors forget")
+
+
+def test_damage_at_run_time_causes_a_restart_and_is_reported(here: Path):
+    (here / "texts.py").write_text("from fogactors import task\n@task\nasync def text() -> str: return '1007' * 500\n")
+    words, path = ("up", "-i", "texts", "--data", "data"), here / "data" / NAME
+    with running(*words, until="up is up"):
+        task_id = fog("submit", "texts.text", "-i", "texts", "--no-wait").strip()
+        eventually_sync(lambda: "succeeded" in fog("where", task_id), "the result")
+    with running(*words, until="up is up") as process:
+        damaged = path.read_bytes().replace(b"10071007", b"90071007")
+        with path.open("r+b") as file:
+            file.write(damaged)
+        assert "9007" not in fog("where", task_id)
+        wait_line(process, "the data file was damaged")
+        wait_line(process, "up is up")
+        assert fog("status") == Mentions("data was damaged", "store entries")
+        assert "acknowledged 1 report" in fog("damage", "acknowledge")
+        assert "no damage found" in fog("damage")

@@ -165,12 +165,14 @@ async def test_messages_survive_removal_of_queue_from_topology(tmp_path):
         assert one.body == b"one"
 
 
-async def test_queue_family_policy_survives_restart(tmp_path):
-    family = QueueFamily("audit.", Policy(max_length=7))
-    async with Life(tmp_path) as life:
-        await life.bus.declare(Topology(queues=(Queue("audit.all"),), families=(family,)))
-    async with Life(tmp_path) as life:
-        assert life.broker.depths()["audit.all"].max_length == 7
+async def test_restored_queue_gets_the_current_policy_of_its_family(tmp_path):
+    def limited(length: int) -> Topology:
+        return Topology(families=(QueueFamily("audit.", Policy(max_length=length)),))
+
+    async with Life(tmp_path, limited(7)) as life:
+        await life.bus.declare(Topology(queues=(Queue("audit.all"),)))
+    async with Life(tmp_path, limited(9)) as life:
+        assert life.broker.depths()["audit.all"].max_length == 9
 
 
 async def test_stream_offsets_survive_restart(tmp_path):
@@ -250,14 +252,6 @@ async def test_backup_of_open_journal_contains_all_messages(tmp_path):
             copy(tmp_path / "data", tmp_path / "copy")
     async with Life(tmp_path / "copy") as life:
         assert [each.body for each in await life.take("q", 1)] == [b"one"]
-
-
-async def test_corrupt_file_is_moved_aside(tmp_path):
-    (tmp_path / NAME).write_bytes(b"this is no database" * 100)
-    async with Life(tmp_path) as life:
-        assert life.journal.set_aside is not None
-        assert life.journal.set_aside.read_bytes().startswith(b"this is no")
-        await life.bus.publish("x", "k", Message(b"new"))
 
 
 async def test_locked_journal_is_rejected(tmp_path):

@@ -1,4 +1,4 @@
-"""The SQLite database in which `fogactors up` persists messages, results, idempotency claims and history.
+"""Read and write the journal while `fogactors up` runs.
 
 The database uses WAL mode and has a single writer thread. All changes from one event loop iteration are committed in
 one transaction. Changes that arrive during a commit are batched into the next transaction (group commit), so writing
@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import os
 import sqlite3
 import threading
 import time
@@ -21,23 +20,18 @@ from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import IO, Any, Final, Literal
+from typing import Any, Final, Literal
 
 import anyio
 import anyio.to_thread
+import msgspec
 
 from fogactors.clock import unix_time
-from fogactors.errors import ConfigError
+from fogactors.errors import StoreUnavailable
+from fogactors.journal.files import LOSS, NAME, lock_directory, mark_damaged, open_database
+from fogactors.journal.records import DELIVERED, ENTRIES, HISTORY, MESSAGES, DamageError, Row, Table, is_damage
+from fogactors.journal.salvage import Loss
 
-try:
-    import fcntl
-except ImportError:  # Windows
-    fcntl = None
-
-NAME: Final = "fogactors.db"
-VERSION: Final = 4
-"""The version of the data format. Increase it whenever the tables, the saved messages or the store's keys change
-incompatibly. A journal with any other version is rejected."""
 RETRY_S: Final = 1.0
 """Seconds to wait before retrying a failed transaction."""
 CLOSE_S: Final = 10.0
@@ -49,26 +43,6 @@ READ_BYTES: Final = 4 * 1024 * 1024
 
 DEFAULT_PRIORITY: Final = 4
 """The priority used for messages that do not specify one."""
-
-_SCHEMA: Final = f"""
-PRAGMA auto_vacuum = INCREMENTAL;
-BEGIN;
-PRAGMA user_version = {VERSION};
-CREATE TABLE messages (
-    id INTEGER PRIMARY KEY, queue TEXT NOT NULL, seq INTEGER NOT NULL, expires REAL, record BLOB NOT NULL,
-    priority INTEGER NOT NULL DEFAULT {DEFAULT_PRIORITY}
-);
-CREATE TABLE delivered (id INTEGER PRIMARY KEY, returns INTEGER NOT NULL);
-CREATE TABLE entries (
-    kind TEXT NOT NULL, key TEXT NOT NULL, expires REAL, value BLOB NOT NULL, PRIMARY KEY (kind, key)
-) WITHOUT ROWID;
--- History has a separate table, because its large values would slow down the `entries` table.
-CREATE TABLE history (position INTEGER PRIMARY KEY, chunk BLOB NOT NULL);
-COMMIT;
-"""
-_MESSAGE: Final = (
-    "SELECT id, queue, seq, expires, record, priority, returns FROM messages LEFT JOIN delivered USING (id)"
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,7 +104,8 @@ class Journal:
             expiration time as a Unix timestamp and the value.
         large_strings: The expiration time and the size of each `string` entry that has at least `LARGE_BYTES` bytes.
             They are omitted from `entries` and must be read with `read_string`.
-        set_aside: The new path of a corrupt database that was renamed at startup, if any.
+        losses: The results of salvaging the database. Each is kept across restarts until `forget_loss` is called.
+        damaged: An event that is set if damage is found while the journal is open. Reopen the journal to salvage it.
         last_error: The error message from the last transaction, or an empty string if it succeeded. A failed
             transaction is retried until it succeeds.
     """
@@ -152,13 +127,14 @@ class Journal:
         self.last_id = 0
         self.entries: dict[str, dict[str, tuple[float | None, bytes]]] = {}
         self.large_strings: dict[str, tuple[float | None, int]] = {}
-        self.set_aside: Path | None = None
+        self.losses: list[Loss] = []
+        self.damaged = asyncio.Event()
         self.last_error = ""
 
     @classmethod
     @asynccontextmanager
     async def open(cls, folder: Path, *, sync: Literal["full", "normal"] = "full") -> AsyncGenerator[Journal]:
-        """Open the journal in a data directory. The journal is created if it does not exist.
+        """Open the journal in a data directory. It is created if it is missing, and salvaged if it is damaged.
 
         Args:
             folder: The data directory, which is created if it does not exist. Only one process can use it at a time.
@@ -169,10 +145,9 @@ class Journal:
             ConfigError: The directory is in use, is not writable, or has a different data format.
         """
         path = folder / NAME
-        with closing(_lock(folder)):
-            connection, set_aside = await anyio.to_thread.run_sync(_open, path, sync)
+        with closing(lock_directory(folder)):
+            connection = await anyio.to_thread.run_sync(open_database, path, sync)
             journal = cls(connection, path)
-            journal.set_aside = set_aside
             await anyio.to_thread.run_sync(journal._read)
             thread = threading.Thread(target=journal._work, name="fogactors journal", daemon=True)
             thread.start()
@@ -190,22 +165,42 @@ class Journal:
         now = unix_time()
         self._connection.execute("DELETE FROM entries WHERE expires <= ?", (now,))
         self._connection.execute("DELETE FROM delivered WHERE id NOT IN (SELECT id FROM messages)")
-        self.returned = [SavedMessage(*row) for row in self._connection.execute(f"{_MESSAGE} WHERE returns NOT NULL")]
-        others = "SELECT id, queue, priority FROM messages WHERE id NOT IN (SELECT id FROM delivered) ORDER BY id"
-        for id_, queue, priority in self._connection.execute(others):
-            ids = self.waiting.get((queue, priority))
-            if ids is None:
-                ids = self.waiting[queue, priority] = deque()
-            ids.append(id_)
-        # GROUP BY would sort the messages in memory.
-        for queue, size in self._connection.execute("SELECT queue, length(record) FROM messages"):
-            self.sizes[queue] = self.sizes.get(queue, 0) + size
-        self.last_id = self._connection.execute("SELECT coalesce(max(id), 0) FROM messages").fetchone()[0]
+        # `open_database` has just verified the checksums.
+        delivered = {id_ for (id_,) in self._connection.execute("SELECT id FROM delivered")}
+        self.returned = self.read_now(sorted(delivered))
+        messages = self._connection.execute("SELECT id, queue, priority, length(record) FROM messages ORDER BY id")
+        for id_, queue, priority, size in messages:
+            self.last_id, self.sizes[queue] = id_, self.sizes.get(queue, 0) + size
+            if id_ not in delivered:
+                ids = self.waiting.get((queue, priority))
+                if ids is None:
+                    ids = self.waiting[queue, priority] = deque()
+                ids.append(id_)
         for kind, key, expires, value in self._connection.execute("SELECT kind, key, expires, value FROM entries"):
             if kind == "string" and len(value) >= self.LARGE_BYTES:
                 self.large_strings[key] = (expires, len(value))
             else:
                 self.entries.setdefault(kind, {})[key] = (expires, value)
+        self.losses = [msgspec.json.decode(value, type=Loss) for _, value in self.entries.pop(LOSS, {}).values()]
+
+    # -- damage
+
+    def forget_loss(self, loss: Loss) -> None:
+        """Delete one of the `losses`, after it has been reported."""
+        self.losses.remove(loss)
+        self.drop(LOSS, loss.file)
+
+    def chunk_positions(self) -> set[int]:
+        """Return the positions of the saved history chunks. This blocks, so use it only at startup."""
+        return {position for (position,) in self._reader.execute("SELECT position FROM history")}
+
+    def _describe(self, error: Exception, action: str) -> str:
+        """Return the message for an error, and set `damaged` if necessary. Any thread may call this method."""
+        if is_damage(error):
+            mark_damaged(self.path)
+            with suppress(RuntimeError):  # The loop is closed.
+                self._loop.call_soon_threadsafe(self.damaged.set)
+        return f"the journal cannot be {action}: {error}"
 
     # -- changes
 
@@ -275,15 +270,18 @@ class Journal:
 
     def read_now(self, ids: Sequence[int]) -> list[SavedMessage]:
         """Read messages synchronously. This blocks, so use it only at startup."""
-        rows = (self._connection.execute(f"{_MESSAGE} WHERE id = ?", (id_,)).fetchone() for id_ in ids)
-        return [SavedMessage(*row) for row in rows]
+        return [message for id_ in ids if (message := self._read_message(id_))]
+
+    def _read_message(self, id_: int) -> SavedMessage | None:
+        for row in list(MESSAGES.select(self._connection, "id = ?", id_)):
+            return SavedMessage(*row, *[returns for _, returns in DELIVERED.select(self._connection, "id = ?", id_)])
+        return None
 
     # -- large strings and the task history, which are not kept in memory
 
     def read_string(self, key: str) -> bytes:
         """Return a saved `string` entry. Like `read_chunk`, this method blocks for a single indexed lookup."""
-        query = "SELECT value FROM entries WHERE kind = 'string' AND key = ?"
-        return self._reader.execute(query, (key,)).fetchall()[0][0]
+        return self._read_value(ENTRIES, "kind = 'string' AND key = ?", key)
 
     def put_chunk(self, position: int, chunk: bytes | None) -> None:
         """Save a chunk of the task history, or delete it if `chunk` is `None`."""
@@ -293,8 +291,17 @@ class Journal:
         """Return a saved history chunk.
 
         This method blocks while it performs a single indexed lookup. It does not wait for a commit in progress.
+
+        Raises:
+            StoreUnavailable: The chunk is unreadable.
         """
-        return self._reader.execute("SELECT chunk FROM history WHERE position = ?", (position,)).fetchall()[0][0]
+        return self._read_value(HISTORY, "position = ?", position)
+
+    def _read_value(self, table: Table, where: str, key: object) -> bytes:
+        try:
+            return _only(list(table.select(self._reader, where, key)))[-1]
+        except (sqlite3.Error, DamageError) as error:
+            raise StoreUnavailable(self._describe(error, "read")) from error
 
     # -- the writer thread
 
@@ -318,15 +325,15 @@ class Journal:
             try:
                 self._commit(changes)
             except Exception as failed:  # Report every error, not only disk errors, and keep the thread alive.
-                error = f"the journal cannot be written: {failed}"
+                error = self._describe(failed, "written")
             self._notify(changes, error)
             if not error:
                 changes = []
             try:  # Serve reads even if writes fail, so that existing messages can still be delivered.
                 self._serve_reads(reads, {row[0]: SavedMessage(*row) for each in changes for row in each.added})
             except Exception as failed:
-                self._notify([], f"the journal cannot be read: {failed}")
-            if deadline < math.inf and not changes:
+                self._notify([], self._describe(failed, "read"))
+            if deadline < math.inf and (not changes or self.damaged.is_set()):
                 return
             if not changes and not reads:
                 self._vacuum()
@@ -359,8 +366,7 @@ class Journal:
         while reads:
             read, found, size, last = reads[0], list[SavedMessage](), 0, 0
             for last in read.ids:
-                row = self._connection.execute(f"{_MESSAGE} WHERE id = ?", (last,)).fetchone()
-                message = SavedMessage(*row) if row is not None else unsaved.get(last)
+                message = self._read_message(last) or unsaved.get(last)
                 if message is not None:  # The message may have been removed since the read was requested.
                     found.append(message)
                     size += len(message.record)
@@ -381,22 +387,22 @@ class Journal:
         run = self._connection.executemany
         with self._connection:
             self._connection.execute("BEGIN")
-            run("INSERT OR REPLACE INTO messages VALUES (?, ?, ?, ?, ?, ?)", added)
+            MESSAGES.insert(self._connection, added)
             marks = [(id_, returns) for id_, returns in delivered.items() if id_ not in removed]
-            run("INSERT OR REPLACE INTO delivered VALUES (?, ?)", marks)
+            DELIVERED.insert(self._connection, marks)
             gone = [(id_,) for id_ in removed]
             run("DELETE FROM messages WHERE id = ?", gone)
             run("DELETE FROM delivered WHERE id = ?", gone)
             run("DELETE FROM messages WHERE queue = ? AND id <= ?", [each for it in all_changes for each in it.emptied])
             kept = [(*key, *entry) for key, entry in entries.items() if entry is not None]
-            run("INSERT OR REPLACE INTO entries VALUES (?, ?, ?, ?)", kept)
+            ENTRIES.insert(self._connection, kept)
             dropped = [key for key, entry in entries.items() if entry is None]
             run("DELETE FROM entries WHERE kind = ? AND key = ?", dropped)
             for position, chunk in (each for changes in all_changes for each in changes.chunks.items()):
                 if chunk is None:
                     self._connection.execute("DELETE FROM history WHERE position = ?", (position,))
                 else:
-                    self._connection.execute("INSERT OR REPLACE INTO history VALUES (?, ?)", (position, chunk))
+                    HISTORY.insert(self._connection, [(position, chunk)])
 
     def _notify(self, all_changes: list[_Changes], error: str) -> None:
         def notify() -> None:
@@ -409,101 +415,7 @@ class Journal:
             self._loop.call_soon_threadsafe(notify)
 
 
-def copy(folder: Path, target: Path) -> int:
-    """Copy the journal to another directory and return the copy's size in bytes. The journal may be in use.
-
-    Raises:
-        ConfigError: The source has no journal, or the target already has one or is not writable.
-    """
-    source, copied = folder / NAME, target / NAME
-    if not source.is_file():
-        raise ConfigError(f"{folder} has no journal; specify a directory used by `fogactors up --data`")
-    if copied.exists():
-        raise ConfigError(f"{target} already contains a journal; specify a new directory", code="duplicate")
-    try:
-        target.mkdir(mode=0o700, parents=True, exist_ok=True)
-        os.close(os.open(copied, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600))
-        with closing(sqlite3.connect(source)) as old, closing(sqlite3.connect(copied)) as new:
-            old.backup(new)
-    except (OSError, sqlite3.Error) as error:
-        copied.unlink(missing_ok=True)
-        raise ConfigError(f"cannot copy {folder} to {target}: {error}") from error
-    return copied.stat().st_size
-
-
-def lock(file: IO[Any], *, shared: bool = False) -> bool:
-    """Acquire a file lock that is held until the file is closed. Return `False` if the file is already locked.
-
-    Raises:
-        ConfigError: The platform does not support file locks.
-    """
-    if fcntl is None:
-        raise ConfigError("file locking is required but not supported on this platform; use Linux or macOS")
-    try:
-        fcntl.flock(file, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
-
-
-def _lock(folder: Path) -> Any:
-    """Lock the data directory."""
-    try:
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        file = os.fdopen(os.open(folder / "lock", os.O_RDWR | os.O_CREAT, 0o600), "r+")
-    except OSError as error:
-        raise ConfigError(f"{folder} cannot be used as a data directory: {error.strerror}") from error
-    if not lock(file):
-        owner = file.read() or "(unknown)"
-        file.close()
-        raise ConfigError(f"{folder} is in use by process {owner}; stop it or use another directory", code="in_use")
-    file.truncate(0)
-    file.write(str(os.getpid()))
-    file.flush()
-    return file
-
-
-def _open(path: Path, sync: str) -> tuple[sqlite3.Connection, Path | None]:
-    """Open or create the database.
-
-    If the file is corrupt, it is renamed and a new database is created.
-
-    Returns:
-        The connection, and the new path of the corrupt file or `None` if the file was not corrupt.
-    """
-    try:
-        return _connect(path, sync), None
-    except sqlite3.DatabaseError as error:
-        # This exception indicates a disk error rather than a corrupt file.
-        if isinstance(error, sqlite3.OperationalError):
-            raise ConfigError(f"cannot open {path}: {error}") from error
-    aside = path.with_name(f"{path.name}.damaged-{time.strftime('%Y%m%dT%H%M%S')}")
-    for end in ("", "-wal", "-shm"):
-        with suppress(FileNotFoundError):
-            path.with_name(path.name + end).rename(aside.with_name(aside.name + end))
-    return _connect(path, sync), aside
-
-
-def _connect(path: Path, sync: str) -> sqlite3.Connection:
-    os.close(os.open(path, os.O_RDWR | os.O_CREAT, 0o600))  # Task arguments and results may be sensitive.
-    connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
-    try:
-        version = connection.execute("PRAGMA user_version").fetchone()[0]
-        if version == 0:
-            connection.executescript(_SCHEMA)
-        elif version != VERSION:
-            raise ConfigError(
-                f"{path} has data format {version}, but this version of fogactors requires format {VERSION}; "
-                f"open it with the {'older' if version < VERSION else 'newer'} version of fogactors that wrote it, "
-                "or use another directory"
-            )
-        connection.execute("PRAGMA journal_mode = WAL")
-        connection.execute("PRAGMA temp_store = MEMORY")  # A read-only container has no temporary directory.
-        connection.execute(f"PRAGMA synchronous = {sync}")
-        broken = connection.execute("PRAGMA quick_check(1)").fetchone()[0]
-        if broken != "ok":
-            raise sqlite3.DatabaseError(broken)
-    except BaseException:
-        connection.close()
-        raise
-    return connection
+def _only(rows: list[Row]) -> Row:
+    if not rows:
+        raise DamageError("a record is missing")
+    return rows[0]

@@ -1,0 +1,16 @@
+"""The SQLite database in which `fogactors up` persists messages, results, idempotency claims and history.
+
+| Module | Purpose |
+|---|---|
+| `journal` | Reading and writing while `up` runs |
+| `records` | The tables, and the checksum of each record |
+| `files` | Locking, opening, verifying and copying the database |
+| `salvage` | Reading the intact records of a damaged database |
+"""
+
+from fogactors.journal.files import NAME, copy, lock, replace_durably
+from fogactors.journal.journal import DEFAULT_PRIORITY, Journal, SavedMessage
+from fogactors.journal.records import VERSION
+from fogactors.journal.salvage import Loss
+
+__all__ = ["DEFAULT_PRIORITY", "NAME", "VERSION", "Journal", "Loss", "SavedMessage", "copy", "lock", "replace_durably"]

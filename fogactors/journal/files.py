@@ -1,0 +1,209 @@
+"""Lock, open, verify and copy the journal's database.
+
+A new database is written under a temporary name and then renamed. An existing file is therefore never empty or
+incomplete unless it is damaged. A damaged database is replaced in the same way, with the records that can be salvaged.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import time
+from collections import deque
+from contextlib import closing, suppress
+from itertools import count
+from pathlib import Path
+from typing import IO, Any, Final
+
+import msgspec
+
+from fogactors.errors import ConfigError
+from fogactors.journal.records import ENTRIES, PAGE_BYTES, TABLES, VERSION, DamageError, is_damage
+from fogactors.journal.salvage import WriteAheadLog, salvage
+
+try:
+    import fcntl
+except ImportError:  # Windows
+    fcntl = None
+
+NAME: Final = "fogactors.db"
+LOSS: Final = "loss"
+"""The kind of the entries that hold a `Loss`, until the store has turned it into a damage report."""
+
+
+def open_database(path: Path, sync: str) -> sqlite3.Connection:
+    """Open and verify a database. Create it if it is missing, and salvage it if it is damaged. Raises `ConfigError`."""
+    try:
+        _finish_replacement(path)
+        if not path.exists():
+            _replace(path)
+        try:
+            return _connect(path, sync)
+        except Exception as error:
+            if not is_damage(error):
+                raise
+        _replace(path)
+        return _connect(path, sync)
+    except (OSError, sqlite3.Error, DamageError) as error:
+        raise ConfigError(f"cannot open {path}: {error}") from error
+
+
+def mark_damaged(path: Path) -> None:
+    """Make the next `open_database` salvage the database, even if it cannot reproduce the error."""
+    with suppress(OSError):
+        _sibling(path, "suspect").touch()
+
+
+def _sibling(path: Path, suffix: str) -> Path:
+    return path.with_name(f"{path.name}.{suffix}")
+
+
+def _connect(path: Path, sync: str) -> sqlite3.Connection:
+    # SQLite would accept a truncated file as a new database.
+    if _sibling(path, "suspect").exists() or path.stat().st_size < PAGE_BYTES:
+        raise DamageError("the database is damaged")
+    # If commits are not synced, a power failure can leave gaps in an undamaged log.
+    if sync == "full" and WriteAheadLog.of(path).is_damaged:
+        raise DamageError("the write-ahead log is damaged")
+    connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
+    try:
+        _check_version(connection, path)
+        connection.execute("PRAGMA journal_mode = WAL")
+        connection.execute("PRAGMA temp_store = MEMORY")  # A read-only container has no temporary directory.
+        connection.execute("PRAGMA secure_delete = ON")  # See `salvage`.
+        connection.execute(f"PRAGMA synchronous = {sync}")
+        connection.execute("PRAGMA fullfsync = ON")  # On macOS, `fsync` leaves the data in the drive's cache.
+        schema = connection.execute("SELECT sql, rootpage FROM sqlite_master ORDER BY rootpage").fetchall()
+        if schema != [(table.definition, table.root) for table in TABLES]:
+            raise DamageError("the database has an unexpected schema")
+        if (problem := connection.execute("PRAGMA quick_check(1)").fetchone()[0]) != "ok":
+            raise DamageError(problem)
+        for table in TABLES:
+            deque(table.select(connection), maxlen=0)
+        with suppress(sqlite3.OperationalError):  # The disk may be full.
+            connection.execute("PRAGMA wal_checkpoint(RESTART)")  # Invalidate the frames of an interrupted commit.
+    except BaseException:
+        connection.close()
+        raise
+    return connection
+
+
+def _check_version(connection: sqlite3.Connection, path: Path) -> None:
+    version = connection.execute("PRAGMA user_version").fetchone()[0]
+    if version == VERSION:
+        return
+    is_ours = version == 0
+    with suppress(sqlite3.Error, DamageError):  # A checksum proves the version, even if the header is damaged.
+        is_ours = is_ours or any(next(table.select(connection), None) for table in TABLES)
+    if is_ours:
+        raise DamageError("the database header is damaged")
+    raise ConfigError(
+        f"{path} has data format {version}, but this version of fogactors requires format {VERSION}; "
+        f"open it with the {'older' if version < VERSION else 'newer'} version of fogactors that wrote it, "
+        "or use another directory"
+    )
+
+
+def _replace(path: Path) -> None:
+    """Write a new database with the intact records of the old one, if there is one."""
+    draft = _sibling(path, "draft")
+    draft.unlink(missing_ok=True)
+    draft.touch(mode=0o600)  # Task arguments and results may be sensitive.
+    try:
+        with closing(sqlite3.connect(draft, isolation_level=None)) as connection:
+            connection.executescript(
+                f"PRAGMA page_size = {PAGE_BYTES}; PRAGMA auto_vacuum = INCREMENTAL; PRAGMA journal_mode = OFF; "
+                "PRAGMA secure_delete = ON; PRAGMA fullfsync = ON; PRAGMA temp_store = MEMORY; "
+                f"BEGIN; PRAGMA user_version = {VERSION}; {'; '.join(table.definition for table in TABLES)}"
+            )
+            kept_as = _unused_name(path)
+            if path.exists():
+                loss = salvage(path, connection, kept_as.name)
+                ENTRIES.insert(connection, [(LOSS, loss.file, None, msgspec.json.encode(loss))])
+            connection.execute("COMMIT")
+    except BaseException:
+        draft.unlink(missing_ok=True)
+        raise
+    replace_durably(draft, _sibling(path, f"replaces{kept_as.suffix}"))
+    _finish_replacement(path)
+
+
+def _unused_name(path: Path) -> Path:
+    stamp = time.strftime("%Y%m%dT%H%M%S")
+    names = (_sibling(path, f"damaged-{stamp}{f'-{number}' if number else ''}") for number in count())
+    return next(name for name in names if not name.exists())
+
+
+def _finish_replacement(path: Path) -> None:
+    """Rename the old database, and move its replacement into place. This also completes an interrupted replacement."""
+    for replacement in path.parent.glob(f"{path.name}.replaces.*"):
+        for ending in ("-wal", "-shm", ""):
+            with suppress(FileNotFoundError):
+                replace_durably(Path(f"{path}{ending}"), Path(f"{path}{replacement.suffix}{ending}"))
+        _sibling(path, "suspect").unlink(missing_ok=True)
+        replace_durably(replacement, path)
+
+
+def replace_durably(draft: Path, path: Path) -> None:
+    """Rename `draft` to `path` so that the change survives a power failure."""
+    draft.replace(path)
+    directory = os.open(path.parent, os.O_RDONLY)
+    try:
+        with suppress(OSError):  # Some network file systems cannot sync a directory.
+            os.fsync(directory)
+    finally:
+        os.close(directory)
+
+
+def copy(folder: Path, target: Path) -> int:
+    """Copy the journal to another directory and return the copy's size in bytes. The journal may be in use.
+
+    Raises:
+        ConfigError: The source has no journal, or the target already has one or is not writable.
+    """
+    source, copied = folder / NAME, target / NAME
+    if not source.is_file():
+        raise ConfigError(f"{folder} has no journal; specify a directory used by `fogactors up --data`")
+    if copied.exists():
+        raise ConfigError(f"{target} already contains a journal; specify a new directory", code="duplicate")
+    try:
+        target.mkdir(mode=0o700, parents=True, exist_ok=True)
+        os.close(os.open(copied, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600))
+        with closing(sqlite3.connect(source)) as old, closing(sqlite3.connect(copied)) as new:
+            old.backup(new)
+    except (OSError, sqlite3.Error) as error:
+        copied.unlink(missing_ok=True)
+        raise ConfigError(f"cannot copy {folder} to {target}: {error}") from error
+    return copied.stat().st_size
+
+
+def lock(file: IO[Any], *, shared: bool = False) -> bool:
+    """Acquire a file lock that is held until the file is closed. Return `False` if the file is already locked.
+
+    Raises:
+        ConfigError: The platform does not support file locks.
+    """
+    if fcntl is None:
+        raise ConfigError("file locking is required but not supported on this platform; use Linux or macOS")
+    try:
+        fcntl.flock(file, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def lock_directory(folder: Path) -> Any:
+    """Lock the data directory until the returned file is closed. Raises `ConfigError`."""
+    try:
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        file = os.fdopen(os.open(folder / "lock", os.O_RDWR | os.O_CREAT, 0o600), "r+")
+    except OSError as error:
+        raise ConfigError(f"{folder} cannot be used as a data directory: {error.strerror}") from error
+    if not lock(file):
+        owner = file.read() or "(unknown)"
+        file.close()
+        raise ConfigError(f"{folder} is in use by process {owner}; stop it or use another directory", code="in_use")
+    file.truncate(0)
+    file.write(str(os.getpid()))
+    file.flush()
+    return file
