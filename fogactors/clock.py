@@ -10,8 +10,9 @@ import sys
 import time
 from asyncio import Future, get_running_loop
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Any, Protocol
 
 
@@ -21,6 +22,8 @@ class TimeSource(Protocol):
     def monotonic(self) -> float: ...
 
     def unix_time(self) -> float: ...
+
+    def boot_id(self) -> str: ...
 
     def expect_thread(self, done: Future[Any]) -> None: ...
 
@@ -45,7 +48,18 @@ def boot_time() -> float:
     """Return the time in seconds on a monotonic clock that also runs while the machine is suspended."""
     if sys.platform == "linux" and _source is None:
         return time.clock_gettime(time.CLOCK_BOOTTIME)
+    if sys.platform == "darwin" and _source is None:
+        return time.clock_gettime(time.CLOCK_MONOTONIC)
     return monotonic()
+
+
+def boot_id() -> str:
+    """Return an ID that changes whenever `boot_time` restarts, or an empty string if the system has none."""
+    if _source is not None:
+        return _source.boot_id()
+    with suppress(OSError):
+        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    return ""
 
 
 def unix_time() -> float:

@@ -137,6 +137,8 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
         wait_s: The delay in seconds from publishing to the earliest start time. Consumers use it if they cannot read
             the store's clock.
         deadline: The latest start time, according to the store's clock.
+        clock_offset: The offset that the clock of `fogactors up` had when `not_before` and `deadline` were set. It lets
+            a delay or a deadline keep its length if that clock is stepped. See `fogactors.timeline`.
         due: The due time, if a schedule submitted the task.
         time_limit: The time limit for one attempt, in seconds.
         unique_s: How long the task's idempotency key stays reserved, in seconds. Defaults to the submitter's setting.
@@ -171,6 +173,7 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
     not_before: UTC | None = None
     wait_s: Seconds | None = None
     deadline: UTC | None = None
+    clock_offset: Annotated[float, Meta(ge=-1e10, le=1e10)] | None = None
     due: UTC | None = None
     time_limit: Seconds | None = None
     idempotency_key: Text | None = None

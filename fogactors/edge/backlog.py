@@ -7,9 +7,7 @@ queues` and `fogactors dlq replay` need no special cases.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
-from contextlib import suppress
-from datetime import timedelta
+from collections.abc import Collection
 from functools import lru_cache, partial
 from typing import Final
 
@@ -17,24 +15,16 @@ import msgspec
 
 from fogactors.bus.base import Message
 from fogactors.bus.embedded import MemoryBroker
-from fogactors.bus.embedded.channel import StoredMessage
 from fogactors.bus.embedded.queue import MemoryQueue
 from fogactors.bus.embedded.shovel import Batch, Shovel
-from fogactors.clock import unix_time, utc_now
 from fogactors.config.tables import UplinkSettings
-from fogactors.errors import WireError
 from fogactors.journal import Journal
 from fogactors.messages import EventMessage, TaskMessage, UplinkReport
-from fogactors.store.clock import Clock
 from fogactors.wire.codec import decode
 from fogactors.wire.topology import ACTORS_PREFIX, EVENTS, WORK_PREFIX, Binding, Queue, Topology
 
 EVENT_QUEUE: Final = "uplink.events"
-CLOCK_TOLERANCE_S: Final = 0.5
-"""The smallest clock offset or clock step that is corrected, in seconds."""
 DROP_BATCH: Final = 100
-MAX_STEPS: Final = 1000
-"""The number of recent clock steps to remember."""
 
 
 class Backlog:
@@ -52,7 +42,6 @@ class Backlog:
     ) -> None:
         self.broker = broker
         self.journal = journal
-        self.steps = ClockSteps(journal)
         self.rejected = self.dropped = 0
         self._settings = settings
         self._limit = int(settings.budget_mb * 2**20)
@@ -116,7 +105,6 @@ class Backlog:
     def _admit(self, queue: str, message: Message) -> str:
         if not self.is_forwarded(queue):
             return ""
-        self.steps.check()
         kept = self.size if self._settings.overflow == "reject" else 0
         if kept + len(message.body) > self._limit:
             self.rejected += 1
@@ -124,13 +112,8 @@ class Backlog:
         return ""
 
     def _age_s(self, queue: MemoryQueue) -> float:
-        if (stored := queue.peek()) is not None:
-            with suppress(WireError):
-                content = read(queue.name, stored.message)
-                created = content.created if isinstance(content, TaskMessage) else content.timestamp
-                age = utc_now() - created - timedelta(seconds=self.steps.since(stored))
-                return min(max(0.0, age.total_seconds()), 1e9)
-        return 0.0
+        timeline, stored = self.journal.timeline, queue.peek()
+        return timeline.now() - stored.saved_at + timeline.epochs.downtime_since(stored.saved_at) if stored else 0.0
 
 
 def _is_forwarded(local: Collection[str], queue: str) -> bool:
@@ -161,43 +144,3 @@ def read(queue: str, message: Message) -> TaskMessage | EventMessage:
     """Decode a message from one of the backlog's queues. Raises `WireError`."""
     kind = EventMessage if queue == EVENT_QUEUE else TaskMessage
     return decode(message.body, kind, message.content_type)
-
-
-class ClockSteps:
-    """A durable record of clock steps (jumps in the system time), and of which messages precede each step.
-
-    A machine without a real-time clock often has the wrong time until its uplink recovers and NTP corrects it. By the
-    time the backlog is forwarded, the clock is correct, but the timestamps in the messages are not.
-
-    Args:
-        journal: The journal that holds the messages and the record.
-        wall_clock: A function that returns the system time in seconds.
-    """
-
-    def __init__(self, journal: Journal, wall_clock: Callable[[], float] = unix_time) -> None:
-        self._journal = journal
-        self._wall_clock = wall_clock
-        self._boot_time = wall_clock() - Clock.steady()
-        _, saved = journal.entries.pop("uplink", {}).get("clock steps", (None, b"[]"))
-        # After a restart, the journal reuses any IDs that are higher than the ID of its newest message.
-        steps = msgspec.json.decode(saved, type=list[tuple[int, float]])
-        self._steps = [(min(last_id, journal.last_id), step_s) for last_id, step_s in steps]
-        """The ID of the last message before each step, and the size of the step in seconds."""
-        self._save()
-
-    def check(self) -> None:
-        """Record a step if the clock has been set since the last call."""
-        step_s = self._wall_clock() - Clock.steady() - self._boot_time
-        if abs(step_s) >= CLOCK_TOLERANCE_S:
-            self._boot_time += step_s
-            self._steps = [*self._steps, (self._journal.last_id, step_s)][-MAX_STEPS:]
-            self._save()
-
-    def since(self, stored: StoredMessage) -> float:
-        """Return the number of seconds by which the clock has been set forward since a message was published."""
-        self.check()
-        return sum(step_s for last_id, step_s in self._steps if stored.id <= last_id)
-
-    def _save(self) -> None:
-        if self._steps:
-            self._journal.put("uplink", "clock steps", msgspec.json.encode(self._steps))

@@ -18,7 +18,7 @@ from fogactors.bus.embedded.channel import MemoryDelivery
 from fogactors.bus.embedded.shovel import Batch, Errors, attempt_all, message_of
 from fogactors.clock import utc_now
 from fogactors.core import Events
-from fogactors.edge.backlog import CLOCK_TOLERANCE_S, Backlog, read
+from fogactors.edge.backlog import Backlog, read
 from fogactors.edge.center import Center
 from fogactors.errors import FogError, MessageTooLarge, StoreFull, StoreUnavailable, WireError
 from fogactors.messages import ErrorInfo, EventMessage, TaskMessage, TaskResult
@@ -30,6 +30,7 @@ from fogactors.tasks.client.idempotency import IdempotencyKeys
 from fogactors.tasks.deadletter import publish_dead_letter, result_of, try_decode_task, unhandled
 from fogactors.tasks.executor.settle import dead_lettered
 from fogactors.tasks.unique import scoped_key
+from fogactors.timeline import STEP_S
 from fogactors.wire.codec import amend
 from fogactors.wire.topology import DLX, EVENTS, TASK_QUEUES, WORK_PREFIX
 
@@ -81,6 +82,7 @@ class Sender:
         if not self.center.store.clock.is_shared:
             await self.center.store.check()
         await self.center.prepare(batch[0].queue)
+        self.backlog.journal.timeline.verify(self.center.store.clock.now().timestamp())
         outgoing = list(map(self._read, batch))
         await self._skip_cancelled(outgoing)
         await self._skip_finished([each for each in outgoing if each.delivery.redelivered])
@@ -118,11 +120,18 @@ class Sender:
 
     def _correct_times(self, outbound: Outbound) -> None:
         content, clock = outbound.content, self.center.store.clock
-        offset_s = self.backlog.steps.since(outbound.delivery.stored) - clock.skew_s
-        if abs(offset_s) >= CLOCK_TOLERANCE_S:
+        epochs, is_task = self.backlog.journal.timeline.epochs, isinstance(content, TaskMessage)
+        epoch = epochs.at(outbound.delivery.stored.saved_at)
+        written = content.clock_offset if isinstance(content, TaskMessage) else None
+        correct = epoch.true_offset
+        if correct is None:  # The boot's error is unknown. A task keeps its durations, and an event its timestamp.
+            correct = (epochs.items[-1].true_offset or 0.0) if is_task else epoch.offset
+        if abs(error_s := correct - (epoch.offset if written is None else written)) >= STEP_S:
             for name in ("created", "not_before", "deadline", "timestamp"):
                 if (at := getattr(content, name, None)) is not None:
-                    outbound.change(name, at + timedelta(seconds=offset_s))
+                    outbound.change(name, at + timedelta(seconds=error_s))
+        if is_task and written != clock.offset:
+            outbound.change("clock_offset", clock.offset)
         if isinstance(content, TaskMessage) and content.wait_s:  # Time spent in the backlog counts toward the delay.
             due = content.not_before or content.created + timedelta(seconds=content.wait_s)
             outbound.change("wait_s", min(content.wait_s, max(0.0, (due - clock.now()).total_seconds())))

@@ -26,11 +26,11 @@ import anyio
 import anyio.to_thread
 import msgspec
 
-from fogactors.clock import unix_time
 from fogactors.errors import StoreUnavailable
 from fogactors.journal.files import LOSS, NAME, lock_directory, mark_damaged, open_database
 from fogactors.journal.records import DELIVERED, ENTRIES, HISTORY, MESSAGES, DamageError, Row, Table, is_damage
 from fogactors.journal.salvage import Loss
+from fogactors.timeline import SavedTimeline, Timeline
 
 RETRY_S: Final = 1.0
 """Seconds to wait before retrying a failed transaction."""
@@ -41,6 +41,11 @@ FREED_PAGES: Final = 200
 READ_BYTES: Final = 4 * 1024 * 1024
 """The maximum number of bytes to load per read request. The last message can push the total over this limit."""
 
+SAVE_TIME_S: Final = 1.0
+"""The minimum interval in seconds at which commits also save the steady time."""
+_TIMELINE_KINDS: Final = ("clock", "~clock")
+"""The kinds of the timeline's entries. The second is a spare copy on a distant page, and has an older steady time."""
+
 DEFAULT_PRIORITY: Final = 4
 """The priority used for messages that do not specify one."""
 
@@ -50,7 +55,7 @@ class SavedMessage:
     """A message in the journal.
 
     Attributes:
-        expires: The expiration time as a Unix timestamp, or `None` if the message does not expire.
+        expires: The expiration time in steady time, or `None` if the message does not expire.
         returns: The number of times the message was requeued, or `None` if it was never delivered.
     """
 
@@ -101,9 +106,10 @@ class Journal:
         sizes: The total size in bytes of the messages found at startup, keyed by queue.
         last_id: The highest message ID.
         entries: The key-value entries found at startup, keyed by kind and key. Each one is a pair containing the
-            expiration time as a Unix timestamp and the value.
+            expiration time in steady time and the value.
         large_strings: The expiration time and the size of each `string` entry that has at least `LARGE_BYTES` bytes.
             They are omitted from `entries` and must be read with `read_string`.
+        timeline: The steady time, in which all saved expiration times are given.
         losses: The results of salvaging the database. Each is kept across restarts until `forget_loss` is called.
         damaged: An event that is set if damage is found while the journal is open. Reopen the journal to salvage it.
         last_error: The error message from the last transaction, or an empty string if it succeeded. A failed
@@ -127,6 +133,8 @@ class Journal:
         self.last_id = 0
         self.entries: dict[str, dict[str, tuple[float | None, bytes]]] = {}
         self.large_strings: dict[str, tuple[float | None, int]] = {}
+        self.timeline = _load_timeline(connection)
+        self._saved_timeline: SavedTimeline | None = None
         self.losses: list[Loss] = []
         self.damaged = asyncio.Event()
         self.last_error = ""
@@ -151,9 +159,11 @@ class Journal:
             await anyio.to_thread.run_sync(journal._read)
             thread = threading.Thread(target=journal._work, name="fogactors journal", daemon=True)
             thread.start()
+            journal.save_time()
             try:
                 yield journal
             finally:
+                journal.save_time()
                 journal._submit_changes()
                 journal._inbox.put(None)
                 with anyio.CancelScope(shield=True):
@@ -162,8 +172,7 @@ class Journal:
                 connection.close()
 
     def _read(self) -> None:
-        now = unix_time()
-        self._connection.execute("DELETE FROM entries WHERE expires <= ?", (now,))
+        self._connection.execute("DELETE FROM entries WHERE expires <= ?", (self.timeline.now(),))
         self._connection.execute("DELETE FROM delivered WHERE id NOT IN (SELECT id FROM messages)")
         # `open_database` has just verified the checksums.
         delivered = {id_ for (id_,) in self._connection.execute("SELECT id FROM delivered")}
@@ -210,7 +219,18 @@ class Journal:
             self._loop.call_soon(self._submit_changes)
         return self._changes
 
+    def save_time(self) -> None:
+        """Save the timeline. Commits do this automatically."""
+        previous, saved = self._saved_timeline, self.timeline.save()
+        self._saved_timeline = saved
+        for kind in _TIMELINE_KINDS[: 1 if previous and previous.epochs is saved.epochs else 2]:
+            self.put(kind, "", msgspec.json.encode(saved))
+
     def _submit_changes(self) -> None:
+        saved, timeline = self._saved_timeline, self.timeline
+        is_outdated = not saved or saved.epochs is not timeline.epochs or timeline.now() > saved.now + SAVE_TIME_S
+        if self._changes is not None and is_outdated:
+            self.save_time()
         changes, self._changes = self._changes, None
         if changes is not None:
             self._last = changes.saved
@@ -233,7 +253,7 @@ class Journal:
         self._now().emptied.append((queue, last))
 
     def put(self, kind: str, key: str, value: bytes, expires: float | None = None) -> None:
-        """Save an entry, replacing any entry with the same key. `expires` is a Unix timestamp.
+        """Save an entry, replacing any entry with the same key. `expires` is in steady time.
 
         Raises:
             UnicodeEncodeError: The key contains a lone surrogate, which SQLite cannot store. This can happen if the key
@@ -419,3 +439,8 @@ def _only(rows: list[Row]) -> Row:
     if not rows:
         raise DamageError("a record is missing")
     return rows[0]
+
+
+def _load_timeline(connection: sqlite3.Connection) -> Timeline:
+    rows = list(ENTRIES.select(connection, "kind IN (?, ?) ORDER BY kind", *_TIMELINE_KINDS))
+    return Timeline(msgspec.json.decode(rows[0][-1], type=SavedTimeline) if rows else None)

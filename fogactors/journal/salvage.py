@@ -137,7 +137,7 @@ def salvage(source: Path, target: sqlite3.Connection, kept_as: str) -> Loss:
             if reader.gaps:
                 gaps[table.name] = len(reader.gaps)
             if table is ENTRIES:
-                ranges = [(after or FIRST_KEY, before or LAST_KEY) for after, before in reader.gaps]
+                ranges += [(after or FIRST_KEY, before or LAST_KEY) for after, before in reader.gaps]
     return Loss(kept_as, kept, gaps, ranges, log.is_damaged)
 
 
@@ -262,6 +262,6 @@ def _values(record: bytes) -> Iterator[object]:
         if serial >= 12:
             yield data.decode() if serial % 2 else data
         elif serial == 7:
-            yield cast("float", struct.unpack(">d", data)[0])
+            yield struct.unpack(">d", data)[0]
         else:
             yield int.from_bytes(data, signed=True) if size else {0: None, 8: 0, 9: 1}[serial]

@@ -103,7 +103,7 @@ async def report(store: Store, address: str, limit: int) -> ActorReport | None:
     record, timers = _decode(stored.record, Record), list[Call]()
     for method, timer in record.timers.items() if record else ():
         due_ms = await store.actor_inspection.due_ms(timer_name(address, method, timer.id))
-        due = None if due_ms is None else due_ms / 1000
+        due = None if due_ms is None else due_ms / 1000 + (store.clock.offset or 0.0)
         timers.append(Call(method=method, args=_text(bytes(timer.args)), due=due, period_s=timer.period_ms / 1000))
     return ActorReport(
         address=address,

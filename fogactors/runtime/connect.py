@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import AsyncGenerator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from itertools import count
@@ -40,11 +40,13 @@ from fogactors.errors import (
 )
 from fogactors.journal import Journal
 from fogactors.latency import TIMEOUT_ROUND_TRIPS
+from fogactors.runtime.timekeeping import following_clock
 from fogactors.store import Keyspace, Store
 from fogactors.store.connect import close_store, create_store, embedded_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.tiers import Tiers
+from fogactors.timeline import Timeline
 from fogactors.timings import Timings
 from fogactors.wire.topology import TIER_MAX_LENGTH, WORK_MAX_LENGTH, Topology
 from fogactors.wire.url import is_redis_url, parse_redis_url
@@ -189,9 +191,12 @@ def create_submitter(
 
 @asynccontextmanager
 async def embedded_servers(
-    settings: Settings, journal: Journal | None = None
+    settings: Settings, journal: Journal | None = None, *, is_shared: bool = False
 ) -> AsyncGenerator[tuple[MemoryBroker, Keyspace]]:
-    """Run an embedded broker and store for the configured `memory://` URLs. With a journal, their data persists."""
+    """Run an embedded broker and store for the configured `memory://` URLs.
+
+    With a journal, their data persists. Pass `is_shared=True` if other processes use them.
+    """
     if settings.uplink.url:  # A site's backlog has a separate budget and overflow policy, which must apply first.
         size_mb = settings.tasks.max_queued_mb + math.ceil(settings.uplink.budget_mb)
         settings = replace(settings, tasks=replace(settings.tasks, max_queued_mb=size_mb))
@@ -207,7 +212,9 @@ async def embedded_servers(
             from fogactors.runtime.recovery import recover  # Clients do not need this module.
 
             await recover(keyspace, journal)
-    async with broker.running():
+    elif is_shared:
+        keyspace.follow(Timeline())
+    async with broker.running(), following_clock(broker, keyspace) if journal or is_shared else nullcontext():
         yield broker, keyspace
 
 

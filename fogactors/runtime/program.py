@@ -120,7 +120,7 @@ class Program:
         needs_broker = CONSOLE not in roles and not any(ROLES[role].runs_broker for role in roles)
         async with AsyncExitStack() as stack:
             if settings.bus.is_embedded:
-                await stack.enter_async_context(embedded_servers(settings, journal))
+                await stack.enter_async_context(embedded_servers(settings, journal, is_shared=is_shared))
             clients = await stack.enter_async_context(connect(settings, "roles"))
             if must_wait := needs_broker and not settings.bus.is_embedded:
                 required = _required_topology(settings, needs or roles, tier)

@@ -79,7 +79,7 @@ class ActorSource:
                 )
             words = [each.decode() for each in read("ZRANGE", f"{PREFIX}timers:{service}", 0, -1, "WITHSCORES")]
             for name, due_ms in zip(words[::2], words[1::2], strict=True):
-                self._timers[name.partition("\n")[0]].append((name, due_ms))
+                self._timers[name.partition("\n")[0]].append((name, f"{float(due_ms) + source.offset_s * 1000:.0f}"))
 
     async def copy(self, target: Transport, address: str) -> bool:
         """Copy one actor. See `copy_actor`."""

@@ -2,15 +2,20 @@
 
 The clock of an edge node may be wrong by minutes or even years. A deadline that is set on one machine and checked on
 another must not depend on either machine's clock.
+
+The clock of `fogactors up` can itself be stepped. A stored time therefore comes with the clock's `offset` at that
+moment, and is compared with `now_for` that offset. See `fogactors.timeline`.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import cache
 from typing import Final
 
 from fogactors.clock import boot_time, unix_time, utc_now
+from fogactors.timeline import Epochs, Timeline
 
 SKEW_WARNING_S: Final = 5.0
 """The clock skew in seconds at which a warning is shown.
@@ -30,27 +35,57 @@ class Clock:
 
     Args:
         is_shared: Whether the store runs in this process and therefore uses this machine's clock.
+        timeline: A function that returns the timeline of a store in this process, if it has one.
     """
 
-    __slots__ = ("_error_s", "_is_shared", "_offset", "_samples")
+    __slots__ = ("_ahead_s", "_epochs", "_error_s", "_is_shared", "_samples", "_timeline")
 
-    def __init__(self, *, is_shared: bool = False) -> None:
+    def __init__(self, *, is_shared: bool = False, timeline: Callable[[], Timeline | None] = lambda: None) -> None:
         self._is_shared = is_shared
-        self._offset: float | None = None
+        self._timeline = timeline
+        self._ahead_s: float | None = None
+        """The store's steady time minus this machine's boot clock. The steady time of Redis is its wall-clock time."""
+        self._epochs: Epochs | None = None
         self._error_s = 0.0
         self._samples = 0
 
     def now(self) -> datetime:
         """Return the current time in UTC. This is about as fast as `datetime.now(UTC)`."""
-        offset = self._offset
-        if offset is None:
+        ahead_s, epochs = self._ahead_s, self._epochs
+        if ahead_s is None:
             return utc_now()
-        return datetime.fromtimestamp(boot_time() + offset, UTC)
+        return datetime.fromtimestamp(boot_time() + ahead_s + (epochs.offset if epochs else 0.0), UTC)
+
+    @property
+    def epochs(self) -> Epochs | None:
+        """The history of the store's clock, or `None` if the store keeps none."""
+        timeline = self._timeline()
+        return self._epochs if timeline is None else timeline.check()
+
+    @property
+    def offset(self) -> float | None:
+        """The current offset of the store's clock from its steady time, or `None` if the store has no steady time."""
+        return None if (epochs := self.epochs) is None else epochs.offset
+
+    def now_for(self, offset: float | None, now: datetime, since: datetime | None = None) -> datetime:
+        """Return the time that the store's clock would show if it had not been stepped since it had the given offset.
+
+        Args:
+            offset: The earlier offset, or `None` if it is unknown.
+            now: The result if the offset is unknown, or if the store has no steady time.
+            since: A time with that offset. If given, the result includes any later downtime that became known late.
+        """
+        if offset is None or (epochs := self.epochs) is None:
+            return now
+        timeline = self._timeline()
+        steady = boot_time() + (self._ahead_s or 0.0) if timeline is None else timeline.now()
+        downtime_s = 0.0 if since is None else epochs.downtime_since(since.timestamp() - offset)
+        return datetime.fromtimestamp(steady + downtime_s + offset, UTC)
 
     @property
     def is_shared(self) -> bool:
         """Whether `now` is synchronized with the other machines."""
-        return self._is_shared or self._offset is not None
+        return self._is_shared or self._ahead_s is not None
 
     @property
     def error_s(self) -> float:
@@ -68,14 +103,14 @@ class Clock:
 
         The value is positive if this machine is ahead, negative if it is behind, and 0 if the offset is unknown.
         """
-        return 0.0 if self._offset is None else unix_time() - boot_time() - self._offset
+        return 0.0 if self._ahead_s is None else unix_time() - boot_time() - self._ahead_s - (self.offset or 0.0)
 
     @staticmethod
     def steady() -> float:
         """Return the monotonic time in seconds. Call this just before requesting the time from the store."""
         return boot_time()
 
-    def measured(self, store_s: float, asked: float) -> None:
+    def measured(self, store_s: float, asked: float, epochs: Epochs | None = None) -> None:
         """Adopt a measurement if it is more precise than the current one, or contradicts it.
 
         This method is thread-safe.
@@ -83,13 +118,14 @@ class Clock:
         Args:
             store_s: The time that the store returned, as a Unix time in seconds.
             asked: The value of `steady` just before the request was sent.
+            epochs: The history of the store's clock, if it keeps one.
         """
         now = boot_time()
-        offset, error_s = store_s - (asked + now) / 2, (now - asked) / 2
-        is_contradicted = self._offset is None or abs(offset - self._offset) > error_s + self._error_s + PRECISE_S
-        self._samples = 1 if is_contradicted else self._samples + 1
+        ahead_s, error_s = store_s - (epochs.offset if epochs else 0.0) - (asked + now) / 2, (now - asked) / 2
+        is_contradicted = self._ahead_s is None or abs(ahead_s - self._ahead_s) > error_s + self._error_s + PRECISE_S
+        self._samples, self._epochs = 1 if is_contradicted else self._samples + 1, epochs
         if is_contradicted or error_s <= max(self._error_s, PRECISE_S):
-            self._offset, self._error_s = offset, error_s
+            self._ahead_s, self._error_s = ahead_s, error_s
 
 
 @cache

@@ -40,7 +40,7 @@ def register_keyspace(url: str, keyspace: Keyspace) -> None:
 
 def local_store(keyspace: Keyspace, clock: Clock | None = None) -> Store:
     """Return a client for an in-process keyspace. The client uses the system clock by default."""
-    return Store(LocalTransport(keyspace, clock or Clock(is_shared=True)))
+    return Store(LocalTransport(keyspace, clock or Clock(is_shared=True, timeline=lambda: keyspace.timeline)))
 
 
 @overload

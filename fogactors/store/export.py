@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final
 
 from msgspec import json
+from msgspec.structs import replace
 
 from fogactors.messages import TaskResult
 from fogactors.store.actor_export import ActorSource
@@ -56,7 +57,7 @@ def copy_plan(
 
     async def copy_cancellation(member: bytes) -> None:
         if expires := read("ZSCORE", CANCELLED, member):
-            await write("ZADD", CANCELLED, "NX", expires, member)
+            await write("ZADD", CANCELLED, "NX", float(expires) + source.offset_s * 1000, member)
 
     async def copy_result(key: bytes) -> None:
         """Copy a result with `record`, which replaces results of earlier generations and notifies waiting clients."""
@@ -70,7 +71,7 @@ def copy_plan(
     async def copy_schedule(key: bytes) -> None:
         """Copy a schedule with `swap`, because the schedule and its two indexes must change together."""
         if body := read("HGET", key, "body"):
-            schedule = decode(body, Schedule)
+            schedule = replace(decode(body, Schedule), clock_offset=0.0)
             await target.schedules.swap(schedule.id, "", schedule)
 
     async def copy_set(key: bytes) -> None:

@@ -49,7 +49,7 @@ _COMMON: Final = f"""{MEMORY}{CHECKED}
 local log, limits = 'fog:history:log', 'fog:history:limits'
 local sizes, state = 'fog:history:index:sizes', 'fog:history:index:state'
 local time = redis.call('TIME')
-local now = time[1] * 1000000 + time[2]
+local now, skipped_s = time[1] * 1000000 + time[2], time[3] or 0 -- Only the embedded store reports clock steps.
 
 -- Deletes at most 10,000 chunks, so that other clients do not wait. The next call continues.
 local function trim(keep_s, max_bytes)
@@ -65,7 +65,7 @@ local function trim(keep_s, max_bytes)
     if not entry then return bytes ~= 0 and redis.call('HDEL', state, 'bytes') end
     local position, size = string.match(entry, '^(%d+) (%d+)$')
     if not (integer(position) and integer(size)) then position, size = '0', '0' end -- Skip a corrupt entry.
-    if bytes <= tonumber(max_bytes) and tonumber(position) > now - keep_s * 1000000 then return end
+    if bytes <= tonumber(max_bytes) and tonumber(position) > now - (keep_s + skipped_s) * 1000000 then return end
     redis.call('LPOP', sizes)
     redis.call('XTRIM', log, 'MINID', position .. '-1')
     bytes = checked('HINCRBY', state, 'bytes', 0 - size)

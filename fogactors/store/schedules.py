@@ -6,7 +6,7 @@ schedule in the meantime (compare-and-swap). The scheduling rules are in `fogact
 | Key | Type | Content |
 |---|---|---|
 | `fog:schedule:state:<service>/<name>` | hash | `revision`, and the JSON of a `Schedule` in `body` |
-| `fog:schedule:wake:<service>` | sorted set | The IDs of the service's schedules, scored by `Schedule.wake` |
+| `fog:schedule:wake:<service>` | sorted set | The service's schedule IDs, scored by `wake` in steady time |
 | `fog:schedule:ids` | sorted set | All schedule IDs, in alphabetical order |
 | `fog:schedule:failing` | sorted set | The IDs of the schedules for which `Schedule.is_failing` is true |
 | `fog:attempt:threads:<task id>` | set | The stuck threads of a run, which keep it unfinished even if it has a result |
@@ -101,6 +101,7 @@ class Schedule(Struct, kw_only=True, omit_defaults=True):
         id: The schedule ID, in the form `<service>/<name>`.
         revision: A random string that changes with each write.
         salt: A random string from which the IDs of the runs are derived.
+        clock_offset: The offset that the store's clock had when the times were set. See `fogactors.timeline`.
         wake: When a worker must next process the schedule.
         declared: When a worker last confirmed that its code or settings contain this definition, or `None` if the
             schedule was added at run time.
@@ -124,6 +125,7 @@ class Schedule(Struct, kw_only=True, omit_defaults=True):
     id: str
     revision: str = ""
     salt: str = ""
+    clock_offset: float = 0.0
     wake: UTC
     definition: Definition
     declared: UTC | None = None
@@ -228,7 +230,8 @@ class ScheduleStore(Operations):
             StoreFull: The schedule is new, and schedules have reached their share of the memory.
         """
         keys = [_STATE + schedule_id, _WAKE + service_of(schedule_id), _IDS, _FAILING]
-        content = [new.revision, encode(new), new.wake.timestamp(), int(new.is_failing), int(notify)] if new else [""]
+        wake = new.wake.timestamp() - new.clock_offset if new else 0.0
+        content = [new.revision, encode(new), wake, int(new.is_failing), int(notify)] if new else [""]
         return bool(await self.transport.run("write a schedule", _SWAP, keys, [schedule_id, revision, *content]))
 
     def listen(self, service: str) -> AbstractAsyncContextManager[Notifications]:
@@ -237,10 +240,11 @@ class ScheduleStore(Operations):
 
     async def upcoming(self, service: str, until: float, limit: int) -> list[tuple[float, str]]:
         """Return `(wake, id)` for each schedule in a service that is due by the Unix time `until`, earliest first."""
+        offset = self.transport.clock.offset or 0.0
         found = await self.transport.run(
-            "read the due schedules", _UPCOMING, [_WAKE + service], [until, limit], durable=False
+            "read the due schedules", _UPCOMING, [_WAKE + service], [until - offset, limit], durable=False
         )
-        return [(float(wake), _text(each)) for each, wake in zip(found[::2], found[1::2], strict=True)]
+        return [(float(wake) + offset, _text(each)) for each, wake in zip(found[::2], found[1::2], strict=True)]
 
     async def ids(self, after: str, limit: int) -> list[str]:
         """Return up to `limit` schedule IDs that follow `after`, in alphabetical order."""

@@ -7,12 +7,15 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, cast
+
+from msgspec import json
 
 from fogactors.errors import StoreUnavailable
 from fogactors.latency import RoundTrip
 from fogactors.store.clock import Clock
 from fogactors.store.replication import Replication
+from fogactors.timeline import Epochs
 
 Argument = bytes | str | int | float
 
@@ -156,7 +159,8 @@ class Transport(ABC):
     def adjust_clock(self, reply: Sequence[bytes | int], asked: float) -> None:
         """Adjust the clock using a reply to `TIME`. `asked` is the value of `Clock.steady` just before the request."""
         if not self.is_local:
-            self.clock.measured(int(reply[0]) + int(reply[1]) / 1e6, asked)
+            epochs = json.decode(cast("bytes", reply[3]), type=Epochs) if len(reply) > 3 else None
+            self.clock.measured(int(reply[0]) + int(reply[1]) / 1e6, asked, epochs)
 
 
 class Operations:

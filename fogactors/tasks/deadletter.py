@@ -331,6 +331,7 @@ def replay_of(dead_letter: DeadLetter, *, not_before: datetime | None = None, no
             "hops": task.hops + 1,  # A nonzero hop count makes the executor check for an existing result.
             "deadline": None,
             "not_before": not_before,
+            "clock_offset": None,
             "wait_s": rest_s or None,
         }
         body = amend(body, changes, dead_letter.content_type)

@@ -23,8 +23,8 @@ def lock_s(task: TaskMessage, busy_s: float) -> float:
 
 
 def deadline_of(task: TaskMessage) -> float:
-    """Return the Unix time by which a waiting task must start, or 0 if it cannot expire."""
-    return task.deadline.timestamp() if task.deadline is not None and task.attempt == 1 else 0.0
+    """Return the store's steady time by which a waiting task must start, or 0 if it cannot expire."""
+    return task.deadline.timestamp() - (task.clock_offset or 0.0) if task.deadline and task.attempt == 1 else 0.0
 
 
 def window_s(task: TaskMessage, now: datetime) -> float:

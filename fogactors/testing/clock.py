@@ -54,6 +54,10 @@ class VirtualClock:
         """Return the virtual time in seconds since the epoch."""
         return self._start + self.elapsed_s
 
+    def boot_id(self) -> str:
+        """Return an ID that is unique to this clock."""
+        return f"{self._start} {id(self)}"
+
     def expect_thread(self, done: asyncio.Future[Any]) -> None:
         """Let the clock run at real speed until a thread has completed a future.
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -10,14 +9,14 @@ import pytest
 from fogactors import Service
 from fogactors.bus.base import Message
 from fogactors.bus.embedded.queue import IN_MEMORY
-from fogactors.edge.backlog import ClockSteps, count_stranded
+from fogactors.clock import time_source
+from fogactors.edge.backlog import count_stranded
 from fogactors.edge.forwarder import MIN_WINDOW, TARGET_DELAY_S, Window
 from fogactors.edge.site import UplinkProblem
 from fogactors.errors import QueueFull, TaskExpired, TaskFailed
 from fogactors.journal import Journal
 from fogactors.messages import DeadLetter, TaskMessage
 from fogactors.runtime.connect import create_submitter, routes_of
-from fogactors.store.clock import Clock, clock_of
 from fogactors.store.connect import embedded_store
 from fogactors.store.results import result_key
 from fogactors.tasks.deadletter import replay_of
@@ -25,6 +24,7 @@ from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import DLQ_STREAM, EVENTS, TASK_QUEUES, Binding, Queue, Topology, work_policy
 from tests.edge.network import Network
 from tests.support.errors import Mentions, raises
+from tests.support.machine import Machine
 from tests.support.polling import TIMEOUT_S, eventually
 
 pytestmark = [pytest.mark.system, pytest.mark.asyncio]
@@ -292,26 +292,55 @@ async def test_delayed_task_waits_at_center(tmp_path):
         await eventually(lambda: net.queued("retry.4096"))
 
 
-async def test_client_with_outdated_clock_keeps_deadline(tmp_path):
-    async with Network.open(tmp_path) as net, net.running_site():
-        clock_of(net.hub.store).measured(time.time() - 86_400, Clock.steady())
-        await net.echo.options(deadline_s=600).submit(1)
-        await net.drain()
-        assert net.queued()[0].deadline > datetime.now(UTC)
+@pytest.fixture
+def machine():
+    with time_source(machine := Machine()):
+        yield machine
 
 
-async def test_clock_step_corrects_only_earlier_tasks_after_restart(tmp_path):
+async def drain_with_correct_clock(net: Network, machine: Machine) -> None:
+    machine.error_s = 0
+    await net.drain()
+
+
+def assert_near(actual: datetime, expected_s: float) -> None:
+    assert actual.timestamp() == pytest.approx(expected_s, abs=60)
+
+
+async def test_clock_step_corrects_only_earlier_tasks_after_restart(tmp_path, machine):
     async with Network.open(tmp_path, online=False) as net:
-        async with net.running_site() as site:
-            error_s = -86_400
-            site.backlog.steps = ClockSteps(site.backlog.journal, lambda: time.time() + error_s)
+        machine.error_s = -86_400
+        async with net.running_site():
             await net.echo.options(deadline_s=600).submit("before")
-            error_s = 0
+            machine.error_s = 0  # The client does not notice this step.
             await net.echo.options(deadline_s=600).submit("after")
         async with net.running_site():
             await net.drain()
         before, after = net.queued()
-        assert abs(before.deadline - after.deadline - timedelta(days=1)) < timedelta(minutes=1)
+        assert_near(before.deadline, machine.unix_time() + 600)
+        assert_near(after.deadline, machine.unix_time() + 600)
+
+
+async def test_correction_after_a_reboot_does_not_shift_the_times_of_the_previous_boot(tmp_path, machine):
+    async with Network.open(tmp_path, online=False) as net:
+        async with net.running_site():
+            await net.echo.options(deadline_s=600).submit(1)
+        submitted = machine.unix_time()
+        machine.reboot(downtime_s=3600, error_s=-6 * 3600)
+        async with net.running_site():
+            await drain_with_correct_clock(net, machine)
+        assert_near(net.queued()[0].deadline, submitted + 600)
+
+
+async def test_task_from_a_boot_whose_error_is_unknown_keeps_its_deadline(tmp_path, machine):
+    async with Network.open(tmp_path, online=False) as net:
+        machine.error_s = -machine.unix_time() + 86_400
+        async with net.running_site():
+            await net.echo.options(deadline_s=600).submit(1)
+        machine.reboot(downtime_s=0)
+        async with net.running_site():
+            await net.drain()
+        assert_near(net.queued()[0].deadline, machine.unix_time() + 600)
 
 
 # -- window

@@ -8,25 +8,22 @@ import os
 import random
 import shutil
 import sqlite3
-from collections.abc import AsyncGenerator, Iterable
-from contextlib import asynccontextmanager, closing
+from collections.abc import Iterable
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
-from uuid import uuid4
 
 import anyio
 import pytest
 
 from fogactors import Durable, Service, gather
-from fogactors.config.settings import load, with_urls
 from fogactors.errors import FogError, StoreUnavailable
 from fogactors.journal import NAME, Journal, SavedMessage, files
 from fogactors.journal.records import PAGE_BYTES, TABLES, Row
 from fogactors.runtime.connect import embedded_servers
-from fogactors.runtime.program import Program
-from fogactors.service.worker import serve
-from fogactors.store import Store, local_store
+from fogactors.store import local_store
 from tests.support.errors import Mentions, raises
+from tests.support.up import embedded_settings, running_up
 
 LEAF_TYPES, TABLE_INTERIOR = (10, 13), 5
 
@@ -52,25 +49,8 @@ class Account(Durable):
         return self.balance
 
 
-def new_settings():
-    url = f"memory://{uuid4().hex[:8]}"
-    return load(None, with_urls({}, bus=url, store=url), default_ok=True)
-
-
-@asynccontextmanager
-async def up(directory: Path, worker: Service) -> AsyncGenerator[Store]:
-    """Run the servers on a data directory, with a worker for one service and clients for both."""
-    settings, roles = new_settings(), ("tier-executor",) if worker is shop else ()
-    for each in (shop, bank):
-        each.url = each.store = settings.bus.url
-    async with (
-        Journal.open(directory, sync="normal") as journal,
-        Program.start(settings, roles, registry=worker.registry, service=worker.name, journal=journal) as program,
-        serve(worker, program, settings.store.url),
-        shop,
-        bank,
-    ):
-        yield program.clients.store
+def up(directory: Path, worker: Service):
+    return running_up(directory, worker, bank if worker is shop else shop)
 
 
 def records(path: Path) -> dict[str, set[Row]]:
@@ -114,7 +94,9 @@ def sample(tmp_path_factory: pytest.TempPathFactory) -> Sample:
             return (await shop.submit(gather([measure.call(each) for each in range(20)], into=total))).id
 
     flow_id = asyncio.run(fill())
-    return Sample((directory / NAME).read_bytes(), records(directory / NAME), flow_id)
+    found = records(directory / NAME)
+    assert sum(row[1].startswith("work.shop") for row in found["messages"]) == 2020
+    return Sample((directory / NAME).read_bytes(), found, flow_id)
 
 
 async def check_salvage(sample: Sample, directory: Path) -> dict[str, set[Row]]:
@@ -127,7 +109,7 @@ async def check_salvage(sample: Sample, directory: Path) -> dict[str, set[Row]]:
 
     async with Journal.open(directory, sync="normal") as journal:
         assert {table for loss in journal.losses for table in loss.gaps} >= lost.keys()
-        async with embedded_servers(new_settings(), journal) as (_, keyspace):
+        async with embedded_servers(embedded_settings(), journal) as (_, keyspace):
             store = local_store(keyspace)
             damage, kinds = await store.damage.read(), {row[0] for row in lost.get("entries", ())}
             assert damage.reports or not lost
@@ -201,8 +183,8 @@ async def test_actor_that_lost_its_state_waits_for_the_operator(sample, tmp_path
 @pytest.mark.asyncio
 @pytest.mark.system
 async def test_flow_finishes_although_the_messages_of_its_steps_were_lost(sample, tmp_path):
-    page = sample.content.rindex(b"shop", 0, sample.content.rindex(f"{sample.flow_id}.10".encode())) // PAGE_BYTES
-    directory = sample.without_page(tmp_path / "data", page)
+    record = next(row[4] for row in sample.records["messages"] if f"{sample.flow_id}.10".encode() in row[4])
+    directory = sample.without_page(tmp_path / "data", sample.page_of(record))
     async with up(directory, shop) as store:
         assert (await store.damage.read()).reports[0].detail == Mentions("lost queued messages in 1 place")
         assert await shop.flow(sample.flow_id).result(timeout=60) == sum(range(20))
@@ -229,7 +211,7 @@ async def test_loss_is_remembered_until_it_has_been_reported(tmp_path):
     (tmp_path / NAME).write_bytes(b"")
     async with Journal.open(tmp_path):
         pass
-    async with Journal.open(tmp_path) as journal, embedded_servers(new_settings(), journal) as (_, keyspace):
+    async with Journal.open(tmp_path) as journal, embedded_servers(embedded_settings(), journal) as (_, keyspace):
         assert len((await local_store(keyspace).damage.read()).reports) == 1
     async with Journal.open(tmp_path) as journal:
         assert journal.losses == []

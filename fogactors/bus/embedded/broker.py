@@ -115,7 +115,7 @@ class MemoryBroker:
 
         Declare the application's queues first, so that their current policies take precedence over the saved ones.
         """
-        log = QueueLog(journal, self._timers.clock)
+        log, self._timers.clock = QueueLog(journal), journal.timeline.now
         topology = log.topology()
 
         def is_ours(each: Exchange | Queue) -> bool:
@@ -299,6 +299,11 @@ class MemoryBroker:
     def clock_moved(self) -> None:
         """Process the timers that became due because the clock was changed."""
         self._timers.wake()
+        if self._log is not None:
+            queues = [each for each in self._queues.values() if isinstance(each, MemoryQueue) and each.log is not None]
+            self._log.add_downtime(stored for queue in queues for stored in queue.in_memory())
+            for queue in queues:
+                self._pump.wake(queue)
 
     def idle_s(self, held: int) -> float:
         """Return how many seconds a test clock may skip, ignoring `held` deliveries that wait for the clock."""

@@ -60,6 +60,8 @@ class StoredMessage:
         self.size = 0
         """The size of the message in the journal, or of its body if it is not saved, in bytes."""
         self.seq = 0
+        self.saved_at = 0.0
+        """The steady time at which the message was written to the journal."""
         self.expires = inf
         self.returns = 0
         self.was_released = False

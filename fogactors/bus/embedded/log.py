@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from math import inf, isfinite
+from collections.abc import Callable, Iterable, Sequence
+from math import isfinite
 from typing import Final, TypeVar
 
 import msgspec
@@ -11,7 +11,6 @@ from msgspec import Struct
 
 from fogactors.bus.base import Death
 from fogactors.bus.embedded.channel import StoredMessage, WireMessage
-from fogactors.clock import unix_time
 from fogactors.journal import DEFAULT_PRIORITY, Journal, SavedMessage
 from fogactors.wire.topology import Binding, Exchange, Queue, Topology
 
@@ -30,31 +29,29 @@ class _Record(Struct, frozen=True, array_like=True):
     message_id: str
     message: WireMessage
     deaths: tuple[Death, ...]
+    saved_at: float
 
 
 _decoder = msgspec.msgpack.Decoder(_Record)
 
 
 class QueueLog:
-    """An adapter that records changes to durable queues in the journal.
+    """An adapter that records changes to durable queues in the journal."""
 
-    Args:
-        journal: The journal to write to.
-        clock: The broker's clock. Expiry times are converted to Unix time when they are saved.
-    """
-
-    def __init__(self, journal: Journal, clock: Callable[[], float]) -> None:
+    def __init__(self, journal: Journal) -> None:
         self.journal = journal
-        self._ahead_s = unix_time() - clock()
-        """The offset in seconds that converts the broker's clock to Unix time."""
+        self._epochs = journal.timeline.epochs
 
     # -- called by the queues
 
     def added(self, queue: str, stored: StoredMessage, priority: int = DEFAULT_PRIORITY) -> None:
         stored.id = self.journal.last_id + 1
-        record = msgspec.msgpack.encode((stored.exchange, stored.key, stored.message_id, stored.message, stored.deaths))
+        self.journal.timeline.check()
+        stored.saved_at = self.journal.timeline.now()
+        fields = (stored.exchange, stored.key, stored.message_id, stored.message, stored.deaths, stored.saved_at)
+        record = msgspec.msgpack.encode(fields)
         stored.size = len(record)
-        expires = stored.expires + self._ahead_s if isfinite(stored.expires) else None
+        expires = stored.expires if isfinite(stored.expires) else None
         self.journal.add(SavedMessage(stored.id, queue, stored.seq, expires, record, priority))
 
     def delivered(self, stored: StoredMessage) -> None:
@@ -83,6 +80,14 @@ class QueueLog:
     def deleted(self, part: Part) -> None:
         self.journal.drop(_KINDS[type(part)], _key(part))
 
+    def add_downtime(self, in_memory: Iterable[StoredMessage]) -> None:
+        """Age messages by the downtime that has become known since the last call. The others age when they are read."""
+        previous, self._epochs = self._epochs, self.journal.timeline.epochs
+        if previous is not self._epochs:
+            self.journal.save_time()
+            for each in in_memory:
+                each.expires -= self._epochs.downtime_since(each.saved_at) - previous.downtime_since(each.saved_at)
+
     def topology(self) -> Topology:
         """Return the topology that clients declared before the restart."""
         saved = self.journal.entries
@@ -96,7 +101,9 @@ class QueueLog:
         record = _decoder.decode(saved.record)
         stored = StoredMessage(record.message, record.message_id, record.exchange, record.key, record.deaths)
         stored.id, stored.seq, stored.size = saved.id, saved.seq, len(saved.record)
-        stored.expires = inf if saved.expires is None else saved.expires - self._ahead_s
+        stored.saved_at = record.saved_at
+        if saved.expires is not None:
+            stored.expires = saved.expires - self._epochs.downtime_since(record.saved_at)
         stored.returns = 0 if saved.returns is None else saved.returns + 1
         return stored
 

@@ -363,6 +363,8 @@ class DLQIndexer(Actor[Step]):
         Any that cannot be removed in time are left for the next sweep. Raises `StoreError`.
         """
         now, index = self._now(), self._store.dlq
+        if (epochs := self._store.clock.epochs) is not None:  # Time that the clock has skipped is not retention time.
+            now -= timedelta(seconds=epochs.skipped_since(now.timestamp() - epochs.offset - self._dlq.retention_s))
         await self._call_store(index.sweep(now - timedelta(seconds=self._dlq.retention_s)))
         if not any(policy.retention_s for policy in self._dlq.policies.values()):
             return

@@ -23,7 +23,6 @@ from typing import TYPE_CHECKING, Any, Final, Literal, cast, get_args
 
 from msgspec import msgpack
 
-from fogactors.clock import unix_time
 from fogactors.store.transport import is_transient
 
 if TYPE_CHECKING:
@@ -81,8 +80,8 @@ class Database:
     """An in-memory database of keys and values. Its methods record every change in the journal.
 
     Attributes:
-        now: The Unix time of the current request. It does not advance while a script runs.
-        expiries: The Unix time at which each key expires.
+        now: The steady time of the current request. It does not advance while a script runs.
+        expiries: The steady time at which each key expires.
         writes: The number of changes that were passed to the journal.
         values: The value of each key. A string that is only on disk is represented by its length.
         memory_bytes: The approximate memory that the keys use.
@@ -150,7 +149,7 @@ class Database:
             self.delete(key)
         self._add(key, value, expires)
         if journal := self._journal_for(key):
-            journal.put("string", key.decode("latin-1"), value, expires and self._system_time(expires))
+            journal.put("string", key.decode("latin-1"), value, expires)
             if len(value) >= journal.LARGE_BYTES:
                 journal.on_saved(partial(self._unload, key, value))
 
@@ -231,7 +230,7 @@ class Database:
             return
         self._schedule(key, at)
         if journal := self._journal_for(key):
-            journal.put("expiry", key.decode("latin-1"), repr(self._system_time(at)).encode())
+            journal.put("expiry", key.decode("latin-1"), repr(at).encode())
 
     def persist(self, key: bytes) -> bool:
         """Remove the expiry time of a key, and return whether it had one."""
@@ -244,13 +243,6 @@ class Database:
         if journal := self._journal_for(key):
             journal.drop("expiry", key.decode("latin-1"))
         return True
-
-    def _system_time(self, at: float) -> float:
-        """Convert a time from the store's clock to the system clock, so that it is still valid after a restart.
-
-        The two clocks can differ, because `now` is not affected by system suspends or changes to the system clock.
-        """
-        return at - self.now + unix_time()
 
     def _schedule(self, key: bytes, at: float) -> None:
         self.expiries[key] = at

@@ -6,6 +6,8 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from msgspec import json
+
 from fogactors.clock import monotonic, unix_time
 from fogactors.errors import StoreError, StoreFull, StoreRejected, StoreUnavailable
 from fogactors.store.budget import DISK_RATIO
@@ -17,9 +19,11 @@ from fogactors.store.transport import SCRIPTS, Argument
 
 if TYPE_CHECKING:
     from fogactors.journal import Journal
+    from fogactors.timeline import Timeline
 
 MEMORY_MB: Final = 160
 """The default memory limit in MiB."""
+RECENT_STEPS_S: Final = 30 * 86_400
 
 Subscriber = Callable[[str, str], None]
 """A callback that receives the channel and the payload of a notification."""
@@ -34,6 +38,7 @@ class Keyspace:
         clock: Returns monotonic seconds, so that setting the system clock does not expire keys or leases.
 
     Attributes:
+        timeline: The time model, if `follow` was called.
         max_memory: The memory limit in bytes, like the Redis `maxmemory` setting.
         unavailable: Makes every request raise `StoreUnavailable`. The data is kept.
         full: Makes writes that need memory raise `StoreFull`, as when Redis reaches `maxmemory`.
@@ -43,7 +48,8 @@ class Keyspace:
     # With `__slots__`, assigning to a misspelled flag raises an error.
     __slots__ = (
         "__weakref__", "_clock", "_epoch", "_has_written", "_lock", "_lua", "_outbox", "_subscribers", "_unsaved",
-        "_wall_clock", "database", "drop_notifications", "extensions", "full", "max_memory", "unavailable",
+        "_wall_clock", "database", "drop_notifications", "extensions", "full", "max_memory", "timeline",
+        "unavailable",
     )  # fmt: skip
 
     def __init__(self, clock: Callable[[], float] = monotonic) -> None:
@@ -54,6 +60,7 @@ class Keyspace:
         self.database = Database()
         self.extensions: dict[bytes, Callable[[bytes, Callable[[bytes], None]], None]] = {}
         """Additional commands, by name. Each is called with its only argument and a callback for its reply."""
+        self.timeline: Timeline | None = None
         self._clock = clock
         self._epoch = unix_time() - clock()
         self._lock = threading.RLock()
@@ -67,7 +74,17 @@ class Keyspace:
 
     def keep(self, journal: Journal) -> None:
         """Load previously saved data from a journal, and write all further changes to that journal."""
+        self.follow(journal.timeline)
         self.database.keep(journal)
+
+    def follow(self, timeline: Timeline) -> None:
+        """Measure durations in a timeline's steady time, and tell clients about steps of the system clock."""
+        self.timeline, self._clock, self._epoch = timeline, timeline.now, 0.0
+
+    @property
+    def offset_s(self) -> float:
+        """The seconds that convert a time in `database` to a Unix time."""
+        return 0.0 if self.timeline is None else self.timeline.epochs.offset
 
     def update_time(self) -> None:
         """Refresh the current time. Call this before changing `database` directly; requests call it automatically."""
@@ -95,6 +112,8 @@ class Keyspace:
 
     def _submit(self, commands: Sequence[Sequence[bytes]], respond: Callable[[Any], None], durable: bool) -> None:
         database, response = self.database, None
+        if self.timeline is not None:
+            self.timeline.check()
         with self._lock:
             self.update_time()
             database.sweep()
@@ -177,13 +196,27 @@ class Keyspace:
             self._outbox.append((channel, payload))
             return len(self._subscribers.get(channel, ()))
         if name == b"TIME":
-            now = unix_time() if self._wall_clock else self.database.now
-            return [b"%d" % part for part in divmod(round(now * 1e6), 1_000_000)]
+            return self._time()
         if name == b"INFO":
             return b"# Memory\r\nused_memory:%d\r\nmaxmemory:%d\r\n" % self.memory()
         if name == b"PING":
             return "PONG"
         raise NotImplementedError(f"the embedded store does not support the command {name.decode('latin-1')}")
+
+    def _time(self) -> list[bytes]:
+        """Return the reply to `TIME`.
+
+        With a timeline, a reply with the wall-clock time has two further items: the seconds that the clock has recently
+        skipped, which must not count toward retention periods, and the JSON of the `Epochs`.
+        """
+        now, extra = self.database.now, []
+        if self._wall_clock and self.timeline is not None:
+            epochs = self.timeline.epochs
+            extra = [b"%d" % epochs.skipped_since(now - RECENT_STEPS_S), json.encode(epochs)]
+            now += epochs.offset
+        elif self._wall_clock:
+            now = unix_time()
+        return [*(b"%d" % part for part in divmod(round(now * 1e6), 1_000_000)), *extra]
 
     def memory(self) -> tuple[int, int]:
         """Return the used memory and the limit, in bytes.
@@ -210,6 +243,10 @@ class Keyspace:
         self._subscribers[channel].remove(subscriber)
         if not self._subscribers[channel]:
             del self._subscribers[channel]
+
+    def channels(self) -> list[str]:
+        """Return the channels that have subscribers."""
+        return list(self._subscribers)
 
     def publish(self, channel: str, payload: str) -> None:
         """Deliver a notification immediately."""

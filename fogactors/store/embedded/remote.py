@@ -111,6 +111,10 @@ class RemoteTransport(Transport):
             reply = await connection.send(0, _login(self._hosts))
             self.round_trip.record(sent_at, loop_time())
             _values(operation, reply, is_lost=reply is connection.failure)
+            if self.clock.is_shared:  # The machine of `fogactors up` may have rebooted.
+                asked = self.clock.steady()
+                reply = await connection.request([[b"TIME"]], durable=False)
+                self.adjust_clock(_values(operation, reply, is_lost=reply is connection.failure)[0], asked)
             self.check_open(operation)
         except BaseException:
             connection.abort("the login failed")

@@ -160,7 +160,8 @@ class IdempotencyKeys:
         if (claim := await request()).task_id == task.id:
             return claim
         # Deadlines use the store's clock, so skip the deadline check if this client does not share that clock.
-        return await request(holder=claim.task_id, now=task.created.timestamp() if self._store.clock.is_shared else 0.0)
+        now = task.created.timestamp() - (task.clock_offset or 0.0) if self._store.clock.is_shared else 0.0
+        return await request(holder=claim.task_id, now=now)
 
     async def _confirm_unique(self, scoped: str, task: TaskMessage) -> None:
         await self._store.unique.confirm(scoped, task.id, lock_s(task, task.wait_s or 0.0), deadline_of(task))

@@ -24,7 +24,7 @@ from fogactors.errors import (
 )
 from fogactors.messages import Command, TaskMessage, TaskResult
 from fogactors.store import Store
-from fogactors.store.clock import SKEW_WARNING_S, Clock
+from fogactors.store.clock import Clock
 from fogactors.store.embedded.protocol import to_bytes
 from fogactors.store.embedded.uplink import (
     AskWorkers,
@@ -200,8 +200,6 @@ class SiteSubmitter(Submitter):
         return 0.0  # The task waits at the center, so that it starts on time even if the uplink is down by then.
 
     async def _publish(self, task: TaskMessage, expires_s: float | None = None) -> None:
-        if (task.deadline or task.not_before or task.idempotency_key) and not task.hops:
-            await self._follow_clock_step(task)
         try:
             await super()._publish(task, expires_s)
         except QueueFull as error:
@@ -210,13 +208,3 @@ class SiteSubmitter(Submitter):
                 f"{text}; run `fogactors status` to check the disk and the backlog ([uplink] budget_mb)",
                 unsent=error.unsent,
             ) from None
-
-    async def _follow_clock_step(self, task: TaskMessage) -> None:
-        """Correct a new task's timestamps if the site's clock has been set since this client last read it."""
-        if not self._store.transport.is_local:
-            with suppress(StoreError):  # If the site is unreachable, publishing raises the error.
-                await self._store.read_clock()
-        if abs((step := self._now() - task.created).total_seconds()) >= SKEW_WARNING_S:
-            task.created += step
-            task.not_before = task.not_before and task.not_before + step
-            task.deadline = task.deadline and task.deadline + step

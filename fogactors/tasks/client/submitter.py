@@ -462,7 +462,7 @@ class Submitter:
         """
         task = decode(unsent.body, TaskMessage, unsent.content_type)
         if task.not_before is not None:
-            task.wait_s = _until(task.not_before, self._now())
+            task.wait_s = _until(task.not_before, self._store.clock.now_for(task.clock_offset, self._now()))
         task.hops += 1  # A nonzero hop count makes the executor check for an existing result first.
         task_id = await self._send(copy(task))
         # If the task has a status, it was already published and has since released its key.
@@ -578,16 +578,18 @@ class Submitter:
         self, name: str, not_before: datetime | None, delay_s: float | None, deadline_s: float | None
     ) -> dict[str, Any]:
         """Return the `TaskMessage` fields for the creation time, the earliest start time and the deadline."""
-        now, is_shared = self._now(), self._store.clock.is_shared
+        clock = self._store.clock
+        offset, is_shared = clock.offset, clock.is_shared
+        now = clock.now_for(offset, self._now())
         if delay_s:
             not_before = now + timedelta(seconds=delay_s)
-        times: dict[str, Any] = {"created": now}
+        times: dict[str, Any] = {"created": now, "clock_offset": offset}
         if not_before is not None:
             times["wait_s"] = _until(not_before, now)
             check_deadline(name, times["wait_s"], deadline_s)
             times["not_before"] = not_before if is_shared else None
         if deadline_s:
-            times["deadline"] = now + timedelta(seconds=deadline_s + self._store.clock.error_s) if is_shared else None
+            times["deadline"] = now + timedelta(seconds=deadline_s + clock.error_s) if is_shared else None
         return times
 
     async def _send(self, task: TaskMessage, deadline_s: float | None = None) -> str:

@@ -170,6 +170,11 @@ class Admission:
 _REASONS: Final[dict[type[Exception], Reason]] = {UnknownTask: "unknown_task", WorkerLost: "worker_lost"}
 
 
+def now_of(task: TaskMessage, now: datetime, clock: Clock) -> datetime:
+    """Return the time with which to compare a task's times. It differs from `now` if the store's clock was stepped."""
+    return clock.now_for(task.clock_offset, now, task.created if task.attempt == 1 else None)
+
+
 def early_by(task: TaskMessage, delivery: Delivery, now: datetime, clock: Clock) -> float:
     """Return a task's remaining delay in seconds, or 0 if it may start now.
 
@@ -177,7 +182,7 @@ def early_by(task: TaskMessage, delivery: Delivery, now: datetime, clock: Clock)
     the elapsed time is taken from the delay queue that the task has just left.
     """
     if task.not_before is not None and clock.is_shared:
-        rest_s = (task.not_before - now).total_seconds() + clock.error_s
+        rest_s = (task.not_before - now_of(task, now, clock)).total_seconds() + clock.error_s
     elif task.not_before is not None and task.wait_s is None:
         # Only the local clock is available, but the task was certainly created in the past.
         rest_s = (task.not_before - max(now, task.created)).total_seconds()
@@ -196,6 +201,7 @@ def expired_outcome(task: TaskMessage, now: datetime, clock: Clock) -> FailedPer
     """
     if task.deadline is None or task.attempt > 1 or not clock.is_shared:
         return None
+    now = now_of(task, now, clock)
     if (now - task.deadline).total_seconds() <= clock.error_s:
         return None
     text = f"the task's deadline was {task.deadline.isoformat()}, but it had not started by {now.isoformat()}"

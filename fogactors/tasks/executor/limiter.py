@@ -35,6 +35,7 @@ from fogactors.store import Store
 from fogactors.store.breaker import CircuitBreaker, within
 from fogactors.store.limits import FRONT, RENEW_WITHIN_S, SKIP_NEXT_S, SMOOTHING, Permit, PermitWait
 from fogactors.tasks.events import LimitsUnavailable, PermitLost
+from fogactors.tasks.executor.admission import now_of
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.process.lifetime import PermitDeadline
@@ -217,7 +218,7 @@ class Limiter:
         task = held.task
         if task.deadline is None or task.attempt > 1:
             return None
-        return (task.deadline - self._config.now()).total_seconds()
+        return (task.deadline - now_of(task, self._config.now(), self._store.clock)).total_seconds()
 
     def _permit(self, held: HeldTask, limit: Limit) -> Permit:
         task = held.task

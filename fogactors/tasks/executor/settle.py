@@ -41,7 +41,7 @@ from fogactors.tasks.events import (
     TaskUnknown,
     WorkerCrashed,
 )
-from fogactors.tasks.executor.admission import expired_outcome
+from fogactors.tasks.executor.admission import expired_outcome, now_of
 from fogactors.tasks.executor.attempt import intercept_task
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.crashes import RECYCLE_DELAY_S, CrashCounter
@@ -239,7 +239,7 @@ class Settler:
 
     async def _retry_later(self, held: HeldTask, outcome: RetryLater) -> None:
         await _report(held, outcome.error, reason_of(outcome.error.type), is_final=False)
-        due = self._now() + timedelta(seconds=outcome.delay_s)
+        due = self._store.clock.now_for(held.task.clock_offset, self._now()) + timedelta(seconds=outcome.delay_s)
         changes = {
             "attempt": held.task.attempt + 1,
             "crashes": 0,
@@ -305,7 +305,7 @@ class Settler:
         due: dict[str, Any] = {"wait_s": min(rest_s, MAX_DELAY_S)}
         # Set an absolute start time, so that time spent waiting for space in a full queue does not extend the delay.
         if held.task.not_before is None and self._store.clock.is_shared:
-            due["not_before"] = self._now() + timedelta(seconds=rest_s)
+            due["not_before"] = now_of(held.task, self._now(), self._store.clock) + timedelta(seconds=rest_s)
         return await self._requeue_copy(held, rest_s, **due)
 
     async def _pass_on(self, held: HeldTask, outcome: Mismatch | TooLarge) -> Outcome | None:

@@ -157,7 +157,8 @@ class GuardedStore:
 
     async def renew_unique(self, task: TaskMessage, busy_s: float, *, has_started: bool) -> None:
         """Extend the lock of a unique task that is about to run, or to be delayed, for `busy_s` seconds."""
-        key, times = scoped_key(self._scope, task), (lock_s(task, busy_s), window_s(task, self._now()))
+        now = self._store.clock.now_for(task.clock_offset, self._now())
+        key, times = scoped_key(self._scope, task), (lock_s(task, busy_s), window_s(task, now))
         deadline = 0.0 if has_started else deadline_of(task)
         renew = partial(self._store.unique.renew, may_acquire=task.unique_until != "started", deadline=deadline)
         await self._breaker.try_call(renew, key, task.id, task.generation, *times)

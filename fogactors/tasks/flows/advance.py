@@ -163,7 +163,7 @@ class Advancer:
         async def publish(position: int, step: ReadyStep) -> None:
             try:
                 # Give each step a distinct timestamp, because tasks waiting for a permit are ordered by creation time.
-                await self._publish(_task_of(step, now + timedelta(microseconds=position)))
+                await self._publish(_task_of(step, now + timedelta(microseconds=position), self.store.clock.offset))
                 published.append(step.number)
             except (BusError, WireError) as error:
                 errors[step.number] = error
@@ -195,7 +195,7 @@ class Advancer:
             else:
                 done.append(name)
 
-        tasks = {run.name: _handler_of(flow_id, run, now) for run in runs}
+        tasks = {run.name: _handler_of(flow_id, run, now, self.store.clock.offset) for run in runs}
         async with anyio.create_task_group() as group:
             for name, task in tasks.items():
                 group.start_soon(publish, name, task)
@@ -266,12 +266,12 @@ def failure_of(head: FlowHead, error: ErrorInfo, now: datetime) -> TaskResult:
     )
 
 
-def _handler_of(flow_id: str, run: HandlerRun, now: datetime) -> TaskMessage:
+def _handler_of(flow_id: str, run: HandlerRun, now: datetime, clock_offset: float | None) -> TaskMessage:
     """Return the task message for a run of an error handler.
 
     The handler is an ordinary task with a separate ID, so it runs even though the flow has finished.
     """
-    task = _task_of(ReadyStep(START, run.task, run.is_repeat), now)
+    task = _task_of(ReadyStep(START, run.task, run.is_repeat), now, clock_offset)
     task.not_before = task.not_before or now  # As after a gather, only one of several duplicates can start.
     if task.parameter is not None:
         failure = FlowFailure(flow_id=flow_id, error=_ABANDONED)
@@ -284,7 +284,7 @@ def _handler_of(flow_id: str, run: HandlerRun, now: datetime) -> TaskMessage:
     return replace(task, id=f"{flow_id}.error{run.name}", after=None, parameter=None, is_optional=False)
 
 
-def _task_of(step: ReadyStep, now: datetime) -> TaskMessage:
+def _task_of(step: ReadyStep, now: datetime, clock_offset: float | None) -> TaskMessage:
     """Return the task message for a step, with its delay and deadline measured from `now`.
 
     The message is published immediately, and the executor enforces the delay.
@@ -306,7 +306,7 @@ def _task_of(step: ReadyStep, now: datetime) -> TaskMessage:
         # Give each duplicate message a different start time, so that only one of them can start (see `AttemptStart`).
         # This prevents the step that follows a `gather` from running twice.
         task.not_before = task.not_before + timedelta(microseconds=now.microsecond) if task.not_before else now
-    task.created = now
+    task.created, task.clock_offset = now, clock_offset
     # A nonzero hop count makes the executor check for an existing result before it runs a duplicate.
     task.hops = int(step.is_repeat)
     return task

@@ -14,7 +14,7 @@ from fogactors.errors import ScheduleError, StoreError, StoreUnavailable, WireEr
 from fogactors.store import Store
 from fogactors.store.breaker import is_corrupt
 from fogactors.store.schedules import Definition, Schedule, ScheduleRun
-from fogactors.tasks.schedules.rules import declared_for, define, run_id, wake_time
+from fogactors.tasks.schedules.rules import declared_for, define, follow_clock, run_id, wake_time
 from fogactors.tasks.schedules.timing import describe, next_due
 
 S = TypeVar("S", bound=Schedule | None)
@@ -218,11 +218,15 @@ class ScheduleClient:
                 represents a schedule that does not exist. The function is called again if another client writes first.
         """
         for _ in range(MAX_ATTEMPTS):
-            old, now = await self._store.schedules.get(schedule_id), await self.now()
-            new = await change(copy(old), now)
+            old, clock = await self._store.schedules.get(schedule_id), self._store.clock
+            if old is not None and old.clock_offset != (clock.offset or 0.0):
+                await self._store.read_clock()  # This client may be the one that has missed a step.
+            now, offset = await self.now(), clock.offset or 0.0
+            new = await change(old and follow_clock(copy(old), offset, now), now)
             if new == old:
                 return new
             if new is not None:
+                new.clock_offset = offset
                 new.revision, new.wake = random_hex(8), wake_time(new, now)
             is_sooner = new is not None and (old is None or new.wake < old.wake)
             if await self._store.schedules.swap(schedule_id, old.revision if old else "", new, notify=is_sooner):

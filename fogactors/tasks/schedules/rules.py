@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from fogactors.entropy import random_hex
 from fogactors.messages import TaskState
 from fogactors.store.schedules import Definition, Schedule, ScheduleRun
-from fogactors.tasks.schedules.timing import describe, due_since, next_due
+from fogactors.tasks.schedules.timing import describe, due_since, is_fixed, next_due
 
 ON_TIME_S: Final = 60
 """The maximum delay in seconds before a late run counts as missed. This allows enough time for a worker to restart."""
@@ -34,6 +34,7 @@ DECLARATION: Final = timedelta(seconds=60)
 """How long a mismatch, or a schedule that is defined in code or settings, lasts unless a worker confirms it."""
 REPORT_AFTER_LOSS: Final = timedelta(seconds=10)
 """The grace period after a data loss. A run that no worker reports within this period is presumed finished."""
+MAX_SETBACK: Final = timedelta(hours=3)
 QUEUED_S: Final = 3600
 """How long a run may spend in queues before it is presumed lost, in seconds."""
 
@@ -145,6 +146,7 @@ def define(
         return Schedule(id=schedule_id, salt=random_hex(16), definition=definition, next_due=due, wake=now)
     if describe(definition.timing) != describe(schedule.definition.timing):
         claimed = (*schedule.waiting, *([schedule.last.due] if schedule.last else []))
+        claimed = [due for due in claimed if due < now + timedelta(seconds=ON_TIME_S)]  # The clock may have gone back.
         upcoming = next_due(definition.timing, max([since or now, *claimed]))
         schedule.next_due = upcoming if schedule.next_due > now else min(schedule.next_due, upcoming)
     if (old := schedule.definition.task) != (new := definition.task):
@@ -153,6 +155,31 @@ def define(
             schedule.stranded = run.task_id
         schedule.mismatch = None
     schedule.definition = definition
+    return schedule
+
+
+def follow_clock(schedule: Schedule, offset: float, now: datetime) -> Schedule:
+    """Adjust a schedule if the store's clock has been stepped since it was saved, and return it.
+
+    An interval keeps its length. A cron expression follows the clock, but as in Debian's cron(8), a run at a fixed time
+    is not repeated if the clock is set back by less than three hours.
+    """
+    if offset == schedule.clock_offset:
+        return schedule
+    step, timing, last = timedelta(seconds=offset - schedule.clock_offset), schedule.definition.timing, schedule.last
+    schedule.clock_offset, schedule.wake = offset, min(now, schedule.wake + step)
+    schedule.declared = schedule.declared and schedule.declared + step
+    schedule.last = last and replace(last, submitted=last.submitted + step)
+    if schedule.mismatch is not None:
+        schedule.mismatch = replace(schedule.mismatch, confirmed=schedule.mismatch.confirmed + step)
+    if timing.every_s:
+        schedule.next_due += timedelta(seconds=round(step.total_seconds()))
+    elif step < (-MAX_SETBACK if is_fixed(timing.cron) else timedelta()):
+        schedule.next_due = min(schedule.next_due, next_due(timing, now))
+    elif last is not None and schedule.next_due <= last.due <= now:  # The clock has returned to the correct time.
+        schedule.next_due = next_due(timing, last.due)
+    if step < timedelta() and not (schedule.outbox or schedule.requested):
+        schedule.salt = random_hex(16)  # Due times may recur, and their runs need new IDs.
     return schedule
 
 
@@ -203,7 +230,7 @@ def skip_until(schedule: Schedule, until: datetime, events: list[ScheduleEvent])
     if not schedule.is_paused and schedule.next_due <= until:
         lost.append(schedule.next_due)
         count += due_since(schedule.definition.timing, schedule.next_due, until, 1)[1]
-        schedule.next_due = next_due(schedule.definition.timing, until)
+        schedule.next_due = next_due(schedule.definition.timing, until, schedule.next_due)
     if lost:
         schedule.missed += count
         events.append(RunsMissed(schedule=schedule.id, since=min(lost).isoformat(), dropped=count, kept=0))
@@ -251,7 +278,7 @@ def _is_missed(due: datetime, now: datetime) -> bool:
 def _claim(schedule: Schedule, now: datetime, events: list[ScheduleEvent]) -> list[datetime]:
     """Advance `next_due` past `now`, and return the due times of the runs that the `missed` policy keeps."""
     timing, first = schedule.definition.timing, schedule.next_due
-    schedule.next_due = next_due(timing, now)
+    schedule.next_due = next_due(timing, now, first)
     if not _is_missed(first, now):
         return due_since(timing, first, now, ON_TIME_S + 1)[0]
     max_count, within_s = {

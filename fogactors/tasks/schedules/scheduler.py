@@ -107,6 +107,7 @@ class Scheduler:
 
     def __post_init__(self) -> None:
         self._confirm_every = timedelta(seconds=self.timings.idle_s(CONFIRM.total_seconds()))
+        self._clock_offset = 0.0
         self._unstored = set(self.declared)
         self._failing: set[str] = set()
         self._confirmed: datetime | None = None
@@ -154,6 +155,7 @@ class Scheduler:
         """
         try:
             now = await self.client.now()
+            self._follow_clock(now)
             limit = PAGE + len(self._unusable)
             upcoming = await self.store.schedules.upcoming(self.service, now.timestamp() + POLL_S, limit)
             woken = {each for wake, each in upcoming if wake <= now.timestamp()}
@@ -199,6 +201,14 @@ class Scheduler:
         await self.submitter.write_history()
         after = (await self.client.now()).timestamp()
         return max(0.0, min([POLL_S, *(wake - after for wake in wakes)]))
+
+    def _follow_clock(self, now: datetime) -> None:
+        """Process all schedules again if the store's clock has been stepped."""
+        if (offset := self.store.clock.offset or 0.0) != self._clock_offset:
+            self._clock_offset, self._listed_until = offset, f"{self.service}/"
+            self.reset_timeouts()
+            for schedule in self._copies.values():
+                rules.follow_clock(schedule, offset, now)
 
     async def idle_s(self) -> float:
         """Return the number of seconds until a tick is needed, provided that no other client changes a schedule."""

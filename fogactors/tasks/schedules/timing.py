@@ -112,10 +112,10 @@ def describe(timing: Timing) -> str:
 # -- Due times
 
 
-def next_due(timing: Timing, after: datetime) -> datetime:
-    """Return the first due time later than `after`, in UTC. Raises `ScheduleError` if there is none."""
+def next_due(timing: Timing, after: datetime, anchor: datetime | None = None) -> datetime:
+    """Return the first of the `due_times`. Raises `ScheduleError` if there is none."""
     try:
-        return next(due_times(timing, after))
+        return next(due_times(timing, after, anchor))
     except (StopIteration, CronSimError):
         raise ScheduleError(f"cron expression {timing.cron!r} never fires; check its day, month and weekday") from None
 
@@ -124,7 +124,7 @@ def due_since(timing: Timing, first: datetime, now: datetime, max_count: int) ->
     """Return the last `max_count` due times between `first` and `now`, and the total number of due times in between."""
 
     def up_to_now(after: datetime) -> Iterator[datetime]:
-        return takewhile(lambda due: due <= now, due_times(timing, after))
+        return takewhile(lambda due: due <= now, due_times(timing, after, first))
 
     # Search backward from now in a growing window, so that the cost does not depend on the length of an outage.
     start, window, latest = now, timedelta(minutes=1), deque[datetime]()
@@ -134,21 +134,29 @@ def due_since(timing: Timing, first: datetime, now: datetime, max_count: int) ->
     if len(latest) < max_count:
         return [first, *latest], 1 + len(latest)
     if timing.every_s:
-        return list(latest), 1 + int(now.timestamp() // timing.every_s - first.timestamp() // timing.every_s)
+        return list(latest), 1 + int((now - first).total_seconds() // timing.every_s)
     return list(latest), 1 + sum(1 for _ in islice(up_to_now(first), COUNT_LIMIT - 1))
 
 
-def due_times(timing: Timing, after: datetime) -> Iterator[datetime]:
-    """Yield each UTC due time later than `after`, in order. Raises `ScheduleError` for an unknown time zone."""
+def due_times(timing: Timing, after: datetime, anchor: datetime | None = None) -> Iterator[datetime]:
+    """Yield each UTC due time later than `after`, in order. Raises `ScheduleError` for an unknown time zone.
+
+    An interval is aligned to `anchor`. The default is the Unix epoch, so that deploys do not shift the due times.
+    """
     if not timing.every_s:
         return _cron_times(timing.cron, _zone(timing.tz), after.astimezone(UTC))
-    # Intervals are aligned to the Unix epoch, so that restarts and deploys do not shift the due times.
-    numbers = count(int(after.timestamp() // timing.every_s) + 1)
-    return (datetime.fromtimestamp(number * timing.every_s, UTC) for number in numbers)
+    start = anchor.timestamp() if anchor else 0.0
+    numbers = count(int((after.timestamp() - start) // timing.every_s) + 1)
+    return (datetime.fromtimestamp(start + number * timing.every_s, UTC) for number in numbers)
+
+
+def is_fixed(cron: str) -> bool:
+    """Return whether a cron expression names its hours and minutes, as opposed to following elapsed time."""
+    return not any(field.startswith("*") for field in cron.split()[:2])
 
 
 def _cron_times(cron: str, zone: tzinfo, after: datetime) -> Iterator[datetime]:
-    is_fixed = not any(field.startswith("*") for field in cron.split()[:2])
+    has_fixed_time = is_fixed(cron)
     start = after.astimezone(zone).replace(tzinfo=None)
     instants = _instants(start, zone)
     # When the clocks go back, an earlier wall-clock time can still be in the future, so start the search earlier.
@@ -157,9 +165,9 @@ def _cron_times(cron: str, zone: tzinfo, after: datetime) -> Iterator[datetime]:
     for wall in CronSim(cron, start):
         if wall.year > after.year + SEARCH_YEARS:  # The expression matches only times skipped by DST changes.
             return
-        while not (instants := _instants(wall, zone)) and is_fixed:
+        while not (instants := _instants(wall, zone)) and has_fixed_time:
             wall += timedelta(minutes=1)
-        for instant in instants[:1] if is_fixed else instants:
+        for instant in instants[:1] if has_fixed_time else instants:
             heapq.heappush(found, instant)
         # When the clocks go back, the same hour occurs twice. Keep times from its second occurrence in the heap until
         # all times from its first occurrence have been yielded.

@@ -1,0 +1,60 @@
+"""Make the embedded broker and store react to a clock step, to sleep, and to downtime that becomes known late."""
+
+from __future__ import annotations
+
+from contextlib import AbstractAsyncContextManager
+from functools import partial
+from typing import Final, cast
+
+import anyio
+
+from fogactors.bus import MemoryBroker
+from fogactors.clock import loop_time
+from fogactors.core.scopes import background
+from fogactors.store import Keyspace
+from fogactors.timeline import STEP_S, Timeline
+
+CHECK_S: Final = 1.0
+_TIMERS: Final = b"fog:actor:timers:"
+_WAKE_CHANNELS: Final = ("fog:actor:wake:", "fog:schedule:wake:")
+
+
+def following_clock(broker: MemoryBroker, keyspace: Keyspace) -> AbstractAsyncContextManager[object]:
+    """Return a context manager that watches the store's timeline. Enter it before workers connect."""
+    timeline = cast("Timeline", keyspace.timeline)
+    return background(partial(_watch, broker, keyspace, timeline, _OldTimers(keyspace, timeline)))
+
+
+async def _watch(broker: MemoryBroker, keyspace: Keyspace, timeline: Timeline, timers: _OldTimers) -> None:
+    """Wake everything that waits for a point in time. The event loop's timers do not run while the machine sleeps."""
+    epochs, slept_s = timeline.epochs, timeline.now() - loop_time()
+    while True:
+        await anyio.sleep(CHECK_S)
+        if timeline.check() is not epochs or timeline.now() - loop_time() >= slept_s + STEP_S:
+            epochs, slept_s = timeline.epochs, timeline.now() - loop_time()
+            timers.add_downtime()
+            broker.clock_moved()
+            for channel in keyspace.channels():
+                if channel.startswith(_WAKE_CHANNELS):
+                    keyspace.publish(channel, "")
+
+
+class _OldTimers:
+    """The actor timers that were set before the machine rebooted."""
+
+    def __init__(self, keyspace: Keyspace, timeline: Timeline) -> None:
+        self._database = database = keyspace.database
+        self._timeline = timeline
+        keys = [key for key in database.values if key.startswith(_TIMERS)] if timeline.is_new_boot else []
+        self._due_ms = {key: dict(database.collection("zset", key).fields) for key in keys}
+        self._added_s = 0.0
+
+    def add_downtime(self) -> None:
+        """Make the timers that have not changed fire earlier by the downtime that has become known."""
+        downtime_s = self._timeline.epochs.downtime_since(self._timeline.boot_start - 0.001)
+        change_ms, self._added_s = round((downtime_s - self._added_s) * 1000), downtime_s
+        for key, timers in self._due_ms.items() if change_ms else ():
+            current = self._database.collection("zset", key).fields
+            self._due_ms[key] = {name: due - change_ms for name, due in timers.items() if current.get(name) == due}
+            for name, due in self._due_ms[key].items():
+                self._database.put("zset", key, name, due)

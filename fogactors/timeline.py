@@ -1,0 +1,161 @@
+"""The time model of `fogactors up` and edge sites, whose system clocks may be wrong, stepped or reset by a reboot.
+
+*Steady time* is a count of seconds that never jumps. It starts at the Unix time, runs while the machine sleeps, and
+continues after a restart. Durations are measured in steady time, so they keep their length whatever the system clock
+does. The *offset* is the wall-clock time minus the steady time. It changes when the system clock is stepped.
+
+A restart of the process is measured on the boot clock, and a reboot on the system clock. If the system clock is earlier
+than before the reboot, it is wrong. The downtime is then unknown, and counts as zero. Once the clock is corrected, the
+downtime becomes known, and is added to the age of everything that was written before the reboot.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from itertools import pairwise
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from fogactors.clock import boot_id, boot_time, unix_time
+
+STEP_S: Final = 0.5
+"""The smallest change of the system clock that counts as a step, in seconds."""
+EARLIEST: Final = 1_767_225_600.0
+"""The start of 2026 as a Unix time. A clock that is earlier has not been set."""
+MAX_EPOCHS: Final = 100
+
+
+class Epoch(Struct, frozen=True, array_like=True):
+    """A period in which the system clock was neither stepped nor restarted.
+
+    Attributes:
+        start: The steady time at which the period began.
+        offset: The offset of the system clock.
+        true_offset: The offset of a correct clock, or `None` if it is unknown. It is the same throughout a boot.
+    """
+
+    start: float
+    offset: float
+    true_offset: float | None
+
+
+class Epochs(Struct, frozen=True, array_like=True):
+    """The history of a system clock, oldest first. The store shares it with its clients."""
+
+    items: tuple[Epoch, ...]
+
+    @property
+    def offset(self) -> float:
+        """The current offset."""
+        return self.items[-1].offset
+
+    @property
+    def last_correct(self) -> Epoch | None:
+        """The most recent epoch whose true offset is known."""
+        return next((each for each in reversed(self.items) if each.true_offset is not None), None)
+
+    def at(self, steady: float) -> Epoch:
+        """Return the epoch that contains a steady time."""
+        return self.items[max(0, bisect_right(self.items, steady, key=lambda each: each.start) - 1)]
+
+    def downtime_since(self, steady: float) -> float:
+        """Return the seconds of downtime after a steady time that became known late, and that steady time omits."""
+        then, now = self.at(steady).true_offset, self.last_correct
+        return 0.0 if then is None or now is None else max(0.0, (now.true_offset or 0.0) - then)
+
+    def skipped_since(self, steady: float) -> float:
+        """Return the seconds by which the system clock has been set forward since a steady time."""
+        steps = (later.offset - each.offset for each, later in pairwise(self.items) if later.start > steady)
+        return sum(step for step in steps if step > 0)
+
+
+class SavedTimeline(Struct, frozen=True):
+    """The state of a `Timeline` that survives a restart.
+
+    Attributes:
+        boot: The ID of the boot that saved it.
+        base: The steady time minus the boot clock.
+        boot_start: The steady time of the first start in that boot.
+        now: The steady time at which it was saved.
+        is_verified: Whether the boot's true offset was measured against another machine.
+    """
+
+    boot: str
+    base: float
+    boot_start: float
+    now: float
+    is_verified: bool
+    epochs: Epochs
+
+
+class Timeline:
+    """The steady time of this machine, and the history of its system clock. Any thread may use it.
+
+    Args:
+        saved: The state before a restart.
+
+    Attributes:
+        is_new_boot: Whether this is the first start since the machine booted.
+        boot_start: The steady time of that first start.
+        epochs: The history of the system clock, as of the last `check`. Each change replaces the object.
+    """
+
+    def __init__(self, saved: SavedTimeline | None = None) -> None:
+        self._boot, wall = boot_id(), unix_time()
+        if saved and self._boot and saved.boot == self._boot and saved.base + boot_time() >= saved.now:
+            self.is_new_boot, self._is_verified = False, saved.is_verified
+            self._base, self.boot_start, self.epochs = saved.base, saved.boot_start, saved.epochs
+            self.check()
+            return
+        self.is_new_boot, self._is_verified = True, False
+        earlier = _merged(saved.epochs.items) if saved else ()
+        epoch = _after_reboot(saved, wall) if saved else Epoch(wall, 0.0, 0.0 if wall >= EARLIEST else None)
+        self._base, self.boot_start, self.epochs = epoch.start - boot_time(), epoch.start, Epochs((*earlier, epoch))
+
+    def now(self) -> float:
+        """Return the steady time in seconds."""
+        return self._base + boot_time()
+
+    def save(self) -> SavedTimeline:
+        """Return the state that must survive a restart."""
+        return SavedTimeline(self._boot, self._base, self.boot_start, self.now(), self._is_verified, self.epochs)
+
+    def check(self) -> Epochs:
+        """Start a new epoch if the system clock has been stepped, and return the epochs."""
+        before, wall, after = self.now(), unix_time(), self.now()
+        if wall - after - STEP_S < self.epochs.offset < wall - before + STEP_S or after - before > STEP_S / 10:
+            return self.epochs  # There was no step, or the thread was suspended between the readings.
+        offset, current = wall - before, self.epochs.items[-1]
+        # A step is presumed to be a correction, unless another machine has told the correct time.
+        true_offset = current.true_offset if self._is_verified else offset if wall >= EARLIEST else None
+        self._change((*self.epochs.items, Epoch(before, offset, true_offset)), true_offset)
+        return self.epochs
+
+    def verify(self, wall: float) -> None:
+        """Accept the Unix time that another machine's clock has right now as correct."""
+        true_offset, current = wall - self.now(), self.check().items[-1].true_offset
+        self._is_verified = True
+        if current is None or abs(true_offset - current) >= STEP_S:
+            self._change(self.epochs.items, true_offset)
+
+    def _change(self, items: tuple[Epoch, ...], true_offset: float | None) -> None:
+        updated = [replace(each, true_offset=true_offset) if each.start >= self.boot_start else each for each in items]
+        self.epochs = Epochs(tuple(updated[-MAX_EPOCHS:]))
+
+
+def _after_reboot(saved: SavedTimeline, wall: float) -> Epoch:
+    """Return the first epoch of a boot."""
+    last, correct = saved.epochs.items[-1], saved.epochs.last_correct
+    if wall < (EARLIEST if correct is None else saved.now + correct.offset - STEP_S):
+        return Epoch(saved.now, wall - saved.now, None)
+    if last.true_offset is None:  # The previous boot's clock was wrong, so it does not reveal the downtime.
+        return Epoch(saved.now, wall - saved.now, wall - saved.now)
+    return replace(last, start=max(saved.now, wall - last.offset))
+
+
+def _merged(items: tuple[Epoch, ...]) -> tuple[Epoch, ...]:
+    """Omit the epochs that only continue their predecessors."""
+    changes = (each for previous, each in pairwise(items) if replace(previous, start=each.start) != each)
+    return (items[0], *changes)

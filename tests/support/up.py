@@ -1,0 +1,45 @@
+"""Run the equivalent of `fogactors up` in the test's process."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+from uuid import uuid4
+
+from fogactors import Service
+from fogactors.bus.embedded.registry import embedded_broker
+from fogactors.cli.listen import Endpoint, listening
+from fogactors.config.settings import Settings, load, with_urls
+from fogactors.journal import Journal
+from fogactors.runtime.program import Program
+from fogactors.service.worker import serve
+from fogactors.store import Store
+from fogactors.store.connect import embedded_store
+
+
+def embedded_settings() -> Settings:
+    """Return the settings of a new embedded broker and store."""
+    url = f"memory://{uuid4().hex[:8]}"
+    return load(None, with_urls({}, bus=url, store=url), default_ok=True)
+
+
+@asynccontextmanager
+async def running_up(
+    directory: Path, service: Service, *clients: Service, runs_tasks: bool = True
+) -> AsyncGenerator[Store]:
+    """Run the servers and a service's worker on a data directory, and connect the services over TCP."""
+    settings, roles = embedded_settings(), ("tier-executor",) if runs_tasks and service.registry.names() else ()
+    servers = embedded_broker, embedded_store
+    options = {"registry": service.registry, "service": service.name, "has_actors": bool(service.actor_types)}
+    async with (
+        Journal.open(directory, sync="normal") as journal,
+        Program.start(settings, roles, journal=journal, is_shared=True, **options) as program,
+        listening(*(it(settings.bus.url) for it in servers), Endpoint(directory / "up.json", None, ""), []) as url,
+        serve(service, program, settings.store.url),
+        AsyncExitStack() as stack,
+    ):
+        for each in (service, *clients):
+            each.url = each.store = url
+            await stack.enter_async_context(each)
+        yield program.clients.store
