@@ -127,6 +127,9 @@ class Journal:
         self._last: asyncio.Future[str] = self._loop.create_future()
         self._last.set_result("")
         self._inbox: SimpleQueue[_Changes | _Read | None] = SimpleQueue()
+        self._unsaved: list[_Changes] = []
+        self._reads: list[_Read] = []
+        self._close_by = math.inf
         self.waiting: dict[tuple[str, int], deque[int]] = {}
         self.returned: list[SavedMessage] = []
         self.sizes: dict[str, int] = {}
@@ -156,7 +159,7 @@ class Journal:
         with closing(lock_directory(folder)):
             connection = await anyio.to_thread.run_sync(open_database, path, sync)
             journal = cls(connection, path)
-            await anyio.to_thread.run_sync(journal._read)
+            await anyio.to_thread.run_sync(journal.load)
             thread = threading.Thread(target=journal._work, name="fogactors journal", daemon=True)
             thread.start()
             journal.save_time()
@@ -171,7 +174,8 @@ class Journal:
                 journal._reader.close()
                 connection.close()
 
-    def _read(self) -> None:
+    def load(self) -> None:
+        """Fill the attributes that describe the saved data. This blocks, and `open` calls it."""
         self._connection.execute("DELETE FROM entries WHERE expires <= ?", (self.timeline.now(),))
         self._connection.execute("DELETE FROM delivered WHERE id NOT IN (SELECT id FROM messages)")
         # `open_database` has just verified the checksums.
@@ -234,7 +238,7 @@ class Journal:
         changes, self._changes = self._changes, None
         if changes is not None:
             self._last = changes.saved
-            self._inbox.put(changes)
+            self.hand_over(changes)
 
     def add(self, message: SavedMessage) -> None:
         """Save a message. Its ID must be higher than all previous IDs."""
@@ -286,7 +290,7 @@ class Journal:
     def read(self, ids: Sequence[int], found: ReadCallback) -> None:
         """Read up to `READ_BYTES` bytes of messages, in order, and pass them to the `found` callback."""
         # Wait for the next loop iteration, because the newest messages may not have reached the writer thread yet.
-        self._loop.call_soon(self._inbox.put, _Read(ids, found))
+        self._loop.call_soon(self.hand_over, _Read(ids, found))
 
     def read_now(self, ids: Sequence[int]) -> list[SavedMessage]:
         """Read messages synchronously. This blocks, so use it only at startup."""
@@ -325,38 +329,40 @@ class Journal:
 
     # -- the writer thread
 
-    def _work(self) -> None:
-        """Run the writer thread's main loop, which handles write and read requests.
+    def hand_over(self, request: _Changes | _Read) -> None:
+        """Queue a request for the writer thread. A simulation overrides this method to call `process` instead."""
+        self._inbox.put(request)
 
-        The loop exits once it has received the `None` sentinel and all changes are committed.
-        """
-        changes: list[_Changes] = []
-        reads: list[_Read] = []
-        deadline = math.inf
-        while time.monotonic() < deadline:
-            for each in self._next(RETRY_S if changes or reads else None):
-                if each is None:
-                    deadline = time.monotonic() + CLOSE_S
-                elif isinstance(each, _Read):
-                    reads.append(each)
-                else:
-                    changes.append(each)
-            error = ""
-            try:
-                self._commit(changes)
-            except Exception as failed:  # Report every error, not only disk errors, and keep the thread alive.
-                error = self._describe(failed, "written")
-            self._notify(changes, error)
-            if not error:
-                changes = []
-            try:  # Serve reads even if writes fail, so that existing messages can still be delivered.
-                self._serve_reads(reads, {row[0]: SavedMessage(*row) for each in changes for row in each.added})
-            except Exception as failed:
-                self._notify([], self._describe(failed, "read"))
-            if deadline < math.inf and (not changes or self.damaged.is_set()):
+    def _work(self) -> None:
+        """Run the writer thread's main loop, until it has received the `None` sentinel and committed all changes."""
+        while time.monotonic() < self._close_by:
+            self.process(RETRY_S if self._unsaved or self._reads else None)
+            if self._close_by < math.inf and (not self._unsaved or self.damaged.is_set()):
                 return
-            if not changes and not reads:
+            if not self._unsaved and not self._reads:
                 self._vacuum()
+
+    def process(self, wait_s: float | None) -> None:
+        """Handle all queued requests, waiting up to `wait_s` seconds for the first one. Failed requests stay queued."""
+        for each in self._next(wait_s):
+            if each is None:
+                self._close_by = time.monotonic() + CLOSE_S
+            elif isinstance(each, _Read):
+                self._reads.append(each)
+            else:
+                self._unsaved.append(each)
+        error = ""
+        try:
+            self._commit(self._unsaved)
+        except Exception as failed:  # Report every error, not only disk errors, and keep the thread alive.
+            error = self._describe(failed, "written")
+        self._notify(list(self._unsaved), error)
+        if not error:
+            self._unsaved.clear()
+        try:  # Serve reads even if writes fail, so that existing messages can still be delivered.
+            self._serve_reads(self._reads, {row[0]: SavedMessage(*row) for it in self._unsaved for row in it.added})
+        except Exception as failed:
+            self._notify([], self._describe(failed, "read"))
 
     def _vacuum(self) -> None:
         """Release unused pages to the file system, stopping as soon as a new request arrives."""

@@ -12,6 +12,7 @@ faults and the order of all events, so every run can be reproduced exactly.
 | `plan` | The choices that a seed makes |
 | `app` | The application that the workers run |
 | `system` | The servers, the workers and the reaper |
+| `up` | The machine that runs the servers if a seed restarts `fogactors up` or steps its clock |
 | `faults` | The faults |
 | `workload` | The operations of the clients, each with its invariants |
 | `invariants` | The guarantees from docs/semantics.md, and the invariants that span operations |

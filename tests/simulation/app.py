@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 from fogactors import Context, Durable, Event, FlowFailure, RetryPolicy, Service
 from tests.simulation.history import History
-from tests.simulation.world import START
+from tests.simulation.world import since_start_s
 
 ATTEMPTS = 3
 AT_ONCE = 2
@@ -111,7 +111,7 @@ def _add_tasks(app: SimpleNamespace, history: History, version: int) -> None:
     @task()
     async def tick(ctx: Context = Context()) -> None:
         with history.running("tick", "schedule", ctx.id) as run:
-            run.notes["due_s"] = round((ctx.due - START).total_seconds())
+            run.notes["due_s"] = since_start_s(ctx.due)
 
     if version == 1:
 

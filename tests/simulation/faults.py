@@ -8,7 +8,8 @@ from collections.abc import Iterable
 
 from tests.simulation.network import Link, Socket
 from tests.simulation.system import Role, System
-from tests.simulation.world import Process
+from tests.simulation.up import UP
+from tests.simulation.world import CLOCK_UNIT_S, Process
 
 FAULTS = (
     "kill",
@@ -22,10 +23,14 @@ FAULTS = (
     "lost_replies",
     "full_store",
     "deploy",
+    "restart_up",
+    "clock_step",
 )
 SERVERS = ("broker", "store")
 DURATIONS_S = (0.3, 1.2, 2.5, 4, 6, 6, 12, 25)
 """The possible durations of a fault. Some are shorter and some longer than the timeouts and leases (1 to 10 s)."""
+BOOT_S = 0.05
+NOTICE_S = 1.1
 SETTLING_S = 0.1
 SETTLING_WEIGHT = 8
 """The factor by which faults are more likely for `SETTLING_S` after a run, while the worker saves its outcome."""
@@ -44,6 +49,7 @@ class Nemesis:
         self._system, self._plan, self._history = system, system.plan, system.history
         self._rng = system.world.rng("faults")
         self._full_periods = 0
+        self._corrected_at = 0.0
         self.count = 0
 
     async def run(self) -> None:
@@ -74,7 +80,8 @@ class Nemesis:
             self._freeze(self._role().process, seconds)
         else:
             server = self._rng.choice(SERVERS)
-            self._disturb("freeze the {server}", self._links_to(server), seconds)
+            for each in SERVERS if self._plan.uses_up else (server,):
+                self._disturb("freeze the {server}", self._links_to(each), seconds)
             self._system.network.servers[server][0].freeze(seconds)
         await asyncio.sleep(seconds)
 
@@ -137,6 +144,51 @@ class Nemesis:
                 await asyncio.sleep(seconds)
                 if (role := self._system.roles[node]).version == 1:
                     await self._terminate(role)
+
+    async def restart_up(self, seconds: float) -> None:
+        """Kill `fogactors up`, and start it again. Sometimes its machine reboots, with a correct or an old time."""
+        if not (up := self._system.up).process.is_alive:
+            return
+        # The time model presumes that a boot's last step was a correction, so a boot never ends with a wrong step.
+        is_reboot = self._is_clock_settled() and self._rng.random() < 0.6
+        error_s = self._rng.choice((0, -seconds, -CLOCK_UNIT_S, -100_000 * CLOCK_UNIT_S)) if is_reboot else 0
+        self._log(f"reboot the machine of up, with a clock error of {error_s:g} s" if is_reboot else "kill up")
+        up.process.kill()
+        if error_s:
+            self._history.add_outage(UP, "clock", seconds)
+            up.set_clock(error_s)
+        links = [link for server in SERVERS for link in self._links_to(server)]
+        for server in SERVERS:
+            self._disturb("refuse connections on {links}", self._links_to(server), seconds + BOOT_S)
+        for link in links:
+            link.refused_until = max(link.refused_until, self._now + seconds + BOOT_S)
+            link.cut()
+        await asyncio.sleep(seconds)
+        up.boots += is_reboot
+        up.start()
+        await asyncio.sleep(BOOT_S)
+        if error_s:
+            await self._correct_clock(self._rng.choice(DURATIONS_S))
+
+    async def clock_step(self, seconds: float) -> None:
+        """Set the clock of `fogactors up` to a wrong time, and correct it later."""
+        if not (up := self._system.up).error_s and up.process.is_alive:
+            # After a reboot, a forward step is indistinguishable from a correction that reveals the downtime.
+            sign = -1 if up.boots else self._rng.choice((-1, 1))
+            up.set_clock(sign * self._rng.choice((1, 50, 10_000)) * CLOCK_UNIT_S)
+            self._log(f"step the clock of up by {up.error_s:g} s")
+            await self._correct_clock(seconds)
+
+    def _is_clock_settled(self) -> bool:
+        """Return whether the clock of `up` is correct, and `up` has had time to notice that."""
+        up = self._system.up
+        return not up.error_s and self._now > max(self._corrected_at, up.started_at, up.process.frozen_until) + NOTICE_S
+
+    async def _correct_clock(self, after_s: float) -> None:
+        await asyncio.sleep(after_s)
+        self._log("correct the clock of up")
+        self._system.up.set_clock(0)
+        self._corrected_at = self._now
 
     def _after_request(self, sock: Socket, size: int) -> None:
         # Large requests carry tasks, results and commits, whereas small ones are mostly polls and heartbeats.

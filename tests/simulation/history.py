@@ -125,6 +125,10 @@ class History(logging.Handler):
         """Count a node's outages of the given resources that overlap a period."""
         return sum(start <= until and end >= since for each in resources for start, end in self._outages[node, each])
 
+    def unknown_downtime_s(self, since: float = 0.0) -> float:
+        """Return the total downtime of `up` since the given time, after which it booted with a wrong clock."""
+        return sum(end - start for start, end in self._outages["up", "clock"] if end >= since)
+
     def timeline(self, job: str | None = None) -> list[str]:
         """Return all entries, or only one job's entries and the faults that occurred during or shortly before it."""
         if job is None:

@@ -15,7 +15,7 @@ from fogactors.store.limits import CATCH_UP_S
 from tests.simulation.app import AT_ONCE, RATE_PER_S, TICK_S
 from tests.simulation.history import History, Run
 from tests.simulation.plan import Plan
-from tests.simulation.world import START
+from tests.simulation.world import since_start_s
 
 RECOVERY_S = 8.0
 """The time that a process may need to use a server again after an outage. It covers a timeout and a reconnect."""
@@ -122,10 +122,12 @@ def _check_capacity(history: History, concurrency: int) -> None:
 def _check_schedule(history: History, quiet_at: float, lost_ticks: Iterable[str]) -> None:
     tasks = defaultdict(set)
     for task_id in lost_ticks:
-        tasks[round((datetime.fromisoformat(task_id.rpartition("/")[2]) - START).total_seconds())].add(task_id)
+        tasks[since_start_s(datetime.fromisoformat(task_id.rpartition("/")[2].partition("-")[0]))].add(task_id)
     for run in history.runs_of("schedule"):
         tasks[run.notes["due_s"]].add(run.task_id)
     for due, ids in tasks.items():
         history.require(len(ids) == 1, Guarantee.SCHEDULE, "schedule", f"the run at {due} s has the tasks {ids}")
+    # An interval does not count unknown downtime, and is rounded to a whole second afterward.
+    longest_s = TICK_S + (history.unknown_downtime_s() and history.unknown_downtime_s() + 2)
     for due, following in pairwise([0, *sorted(due for due in tasks if due < quiet_at), quiet_at]):
-        history.require(following - due <= TICK_S, Guarantee.SCHEDULE, "schedule", f"no run at {due + TICK_S} s")
+        history.require(following - due <= longest_s, Guarantee.SCHEDULE, "schedule", f"no run at {due + TICK_S} s")

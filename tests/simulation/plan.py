@@ -56,6 +56,11 @@ class Plan:
             skew_s=rng.choice((0, 0, 3600)),
         )
 
+    @property
+    def uses_up(self) -> bool:
+        """Whether the servers are one `fogactors up`, instead of a separate broker and store that keep no files."""
+        return "restart_up" in self.faults or "clock_step" in self.faults
+
     def using(self, features: tuple[str, ...] | None, faults: tuple[str, ...] | None) -> Plan:
         """Return a copy with the given features and faults. `None` keeps the seed's choice."""
         return replace(self, features=features or self.features, faults=self.faults if faults is None else faults)

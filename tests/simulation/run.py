@@ -6,6 +6,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Coroutine
+from contextlib import nullcontext
 from contextvars import Context
 from dataclasses import dataclass
 from typing import Any, TypeVar
@@ -57,7 +58,8 @@ def simulate(plan: Plan, *, has_timeline: bool = False) -> Report:
     logger.setLevel(logging.INFO)
     main = run.system.spawn("simulation").start(run.main())
     violations = history.violations
-    world.run_until(lambda: violations or main.done())
+    with run.system.up.directory if run.system.up else nullcontext():
+        world.run_until(lambda: violations or main.done())
     if not violations:
         main.result()
     return Report(

@@ -30,6 +30,7 @@ from tests.simulation.history import History
 from tests.simulation.invariants import Guarantee
 from tests.simulation.network import Network
 from tests.simulation.plan import Plan
+from tests.simulation.up import Up
 from tests.simulation.world import Process, World
 
 PASSWORD = "simulated"  # noqa: S105
@@ -45,6 +46,7 @@ class System:
     Attributes:
         version: The version of the application that a new worker runs.
         roles: The current process on each node that runs a worker or the reaper.
+        up: The machine that runs the servers, if the plan uses `fogactors up`.
         worker_exits: The times at which a worker has exited.
     """
 
@@ -61,6 +63,7 @@ class System:
         self.version = 1
         self.roles: dict[str, Role] = {}
         self.worker_exits: list[float] = []
+        self.up = Up(self, self._serve) if plan.uses_up else None
         self._rng = self.world.rng("system")
         self._skews = {node: self._rng.uniform(-plan.skew_s, plan.skew_s) for node in self.nodes}
 
@@ -102,9 +105,11 @@ class System:
 
     async def run(self) -> None:
         """Start the servers, and restart every worker and reaper that exits. Run until cancelled."""
-        for node, main in (("broker", self._run_broker), ("store", self._run_store)):
-            process = self.spawn(node)
-            process.start(main(process))
+        if self.up:
+            self.up.start()
+        else:
+            (process := self.spawn("broker")).start(self._run_broker(process))
+            self._serve(self.spawn("store"), keyspace=Keyspace())
         async with asyncio.TaskGroup() as tasks:
             for node in (*self.workers, REAPER):
                 tasks.create_task(self._keep_running(node))
@@ -118,18 +123,20 @@ class System:
             await asyncio.sleep(self._rng.uniform(0.1, 6))
 
     async def _run_broker(self, process: Process) -> None:
-        async with MemoryBroker().running() as self.broker:
-            self.broker.declare(topology_of(self.settings(process)))
-            accept = partial(ServerConnection, self.broker, PASSWORD, set(), lambda: None)
-            self.network.servers["broker"] = process, accept
+        async with MemoryBroker().running() as broker:
+            broker.declare(topology_of(self.settings(process)))
+            self._serve(process, broker=broker)
             await anyio.sleep_forever()
 
-    async def _run_store(self, process: Process) -> None:
-        self.keyspace = Keyspace()
-        self.network.servers["store"] = (
-            process,
-            partial(StoreServerProtocol, self.keyspace, PASSWORD, set(), lambda: None),
-        )
+    def _serve(self, process: Process, *, broker: MemoryBroker | None = None, keyspace: Keyspace | None = None) -> None:
+        """Make a process accept the connections to the given servers."""
+        if broker is not None:
+            self.broker = broker
+            self.network.servers["broker"] = process, partial(ServerConnection, broker, PASSWORD, set(), lambda: None)
+        if keyspace is not None:
+            keyspace.full, self.keyspace = hasattr(self, "keyspace") and self.keyspace.full, keyspace
+            accept = partial(StoreServerProtocol, keyspace, PASSWORD, set(), lambda: None)
+            self.network.servers["store"] = process, accept
 
 
 class Role:

@@ -227,7 +227,7 @@ class TaskWithDeadline(PlainTask):
         else:
             super().check_outcome()
         # A task counts as started once a worker has registered it, even if that worker dies before calling it.
-        deadline = self.confirmed + self.deadline_s + 0.5
+        deadline = self.confirmed + self.deadline_s + 0.5 + self.history.unknown_downtime_s(self.started)
         if not any(self.started < each < deadline + RECOVERY_S for each in self.system.worker_exits):
             for run in self.runs()[:1]:
                 is_late = run.started > deadline and could_use(self.history, run, "store")

@@ -27,6 +27,8 @@ from fogactors.entropy import random_source
 from fogactors.testing import VirtualClock, VirtualLoop, run_virtual
 
 START = datetime(2030, 1, 1, tzinfo=UTC)
+CLOCK_UNIT_S = 3600
+"""Large clock steps are multiples of this, so that a wall-clock time still reveals the time since `START`."""
 STEP_S = 1e-5
 """The time that a process needs to handle its pending events."""
 _MACHINE = {
@@ -36,6 +38,11 @@ _MACHINE = {
     "virtual_memory": lambda: SimpleNamespace(total=8 << 30, available=8 << 30, percent=0.0),
 }
 """Fixed replacements for the `psutil` functions whose values appear in metrics."""
+
+
+def since_start_s(wall: datetime) -> int:
+    """Return the whole seconds from `START` to a time that may have been read from a stepped clock."""
+    return round((wall - START).total_seconds()) % CLOCK_UNIT_S
 
 
 class World(VirtualClock):
@@ -60,6 +67,9 @@ class World(VirtualClock):
 
     def unix_time(self) -> float:
         return super().unix_time() + (self.current.skew_s if self.current else 0.0)
+
+    def boot_id(self) -> str:
+        return str(self.current.boot)
 
     def run_until(self, is_done: Callable[[], object]) -> None:
         """Run the processes in time order. The seed determines the order of those that are ready at the same time."""
@@ -96,6 +106,7 @@ class Process(VirtualLoop):
     Attributes:
         node: The name of the process's machine. A restarted process has the same node and a new `pid`.
         skew_s: The error of that machine's wall clock.
+        boot: The number of times that the machine has rebooted.
         ready_at: The next time at which the process has work to do and is not frozen.
         on_exit: The functions that the OS calls when the process exits.
     """
@@ -103,6 +114,7 @@ class Process(VirtualLoop):
     def __init__(self, world: World, node: str, skew_s: float = 0.0) -> None:
         super().__init__(world)
         self.world, self.node, self.pid, self.skew_s = world, node, next(world.pids), skew_s
+        self.boot = 0
         self.ready_at, self.frozen_until, self.exited_at = world.elapsed_s, 0.0, math.inf
         self.on_exit: list[Callable[[], None]] = []
         self.set_task_factory(lambda loop, coro, **options: _Task(coro, loop=loop, **options))

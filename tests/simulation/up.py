@@ -1,0 +1,68 @@
+"""The simulated machine that runs `fogactors up`, with its disk and its clock."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Any
+
+import anyio
+
+from fogactors.config.settings import load
+from fogactors.journal import NAME, Journal
+from fogactors.journal.files import open_database
+from fogactors.runtime.connect import embedded_servers
+from tests.simulation.world import Process
+
+if TYPE_CHECKING:
+    from tests.simulation.system import System
+
+UP = "up"
+COMMIT_S = 0.003
+"""The time until a write is on disk. If the process is killed before then, the write is lost."""
+
+
+class _Journal(Journal):
+    """A journal that commits on the event loop, because the simulation has no threads."""
+
+    def hand_over(self, request: Any) -> None:
+        super().hand_over(request)
+        asyncio.get_running_loop().call_later(COMMIT_S, self.process, 0)
+
+
+class Up:
+    """The machine, on which one process serves the broker and the store.
+
+    Attributes:
+        error_s: The error of the machine's wall clock.
+        boots: The number of times that the machine has rebooted.
+    """
+
+    process: Process
+
+    def __init__(self, system: System, serve: Callable[..., None]) -> None:
+        self.directory = TemporaryDirectory(prefix="fogactors-simulation-")
+        self.error_s, self.boots = 0.0, 0
+        self._system, self._serve = system, serve
+
+    def start(self) -> None:
+        self.process, self.started_at = self._system.spawn(UP), self._system.world.elapsed_s
+        self.process.skew_s, self.process.boot = self.error_s, self.boots
+        self.process.start(self._main())
+
+    def set_clock(self, error_s: float) -> None:
+        self.error_s = self.process.skew_s = error_s
+
+    async def _main(self) -> None:
+        try:
+            path = Path(self.directory.name, NAME)
+            journal = _Journal(open_database(path, "off"), path)
+            journal.load()
+            journal.save_time()
+            async with embedded_servers(load(None, {}, default_ok=True), journal) as (broker, keyspace):
+                self._serve(self.process, broker=broker, keyspace=keyspace)
+                await anyio.sleep_forever()
+        except Exception as error:
+            self._system.report(error)
