@@ -1,12 +1,13 @@
 """The time model of `fogactors up` and edge sites, whose system clocks may be wrong, stepped or reset by a reboot.
 
 *Steady time* is a count of seconds that never jumps. It starts at the Unix time, runs while the machine sleeps, and
-continues after a restart. Durations are measured in steady time, so they keep their length whatever the system clock
-does. The *offset* is the wall-clock time minus the steady time. It changes when the system clock is stepped.
+continues after a restart. Durations are measured in steady time, so changes to the system clock do not affect them.
+The *offset* is the wall-clock time minus the steady time. It changes when the system clock is *stepped*, that is, set
+forward or back.
 
-A restart of the process is measured on the boot clock, and a reboot on the system clock. If the system clock is earlier
-than before the reboot, it is wrong. The downtime is then unknown, and counts as zero. Once the clock is corrected, the
-downtime becomes known, and is added to the age of everything that was written before the reboot.
+Downtime is measured with the boot clock after a process restart, and with the system clock after a reboot. If the
+system clock is earlier than it was before the reboot, it must be wrong. The downtime is then unknown, and counts as
+zero. Once the clock is corrected, the downtime is added to the age of all data that was written before the reboot.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from fogactors.clock import boot_id, boot_time, unix_time
 STEP_S: Final = 0.5
 """The smallest change of the system clock that counts as a step, in seconds."""
 EARLIEST: Final = 1_767_225_600.0
-"""The start of 2026 as a Unix time. A clock that is earlier has not been set."""
+"""The start of 2026 as a Unix time. A clock that shows an earlier time has not been set."""
 MAX_EPOCHS: Final = 100
 
 
@@ -31,7 +32,7 @@ class Epoch(Struct, frozen=True, array_like=True):
     """A period in which the system clock was neither stepped nor restarted.
 
     Attributes:
-        start: The steady time at which the period began.
+        start: The steady time at which the period started.
         offset: The offset of the system clock.
         true_offset: The offset of a correct clock, or `None` if it is unknown. It is the same throughout a boot.
     """
@@ -61,7 +62,7 @@ class Epochs(Struct, frozen=True, array_like=True):
         return self.items[max(0, bisect_right(self.items, steady, key=lambda each: each.start) - 1)]
 
     def downtime_since(self, steady: float) -> float:
-        """Return the seconds of downtime after a steady time that became known late, and that steady time omits."""
+        """Return the seconds of downtime since `steady` that were discovered late and are not part of steady time."""
         then, now = self.at(steady).true_offset, self.last_correct
         return 0.0 if then is None or now is None else max(0.0, (now.true_offset or 0.0) - then)
 
@@ -75,10 +76,10 @@ class SavedTimeline(Struct, frozen=True):
     """The state of a `Timeline` that survives a restart.
 
     Attributes:
-        boot: The ID of the boot that saved it.
+        boot: The ID of the boot during which the state was saved.
         base: The steady time minus the boot clock.
         boot_start: The steady time of the first start in that boot.
-        now: The steady time at which it was saved.
+        now: The steady time at which the state was saved.
         is_verified: Whether the boot's true offset was measured against another machine.
     """
 
@@ -91,7 +92,7 @@ class SavedTimeline(Struct, frozen=True):
 
 
 class Timeline:
-    """The steady time of this machine, and the history of its system clock. Any thread may use it.
+    """The steady time of this machine, and the history of its system clock. Instances can be used from any thread.
 
     Args:
         saved: The state before a restart.
@@ -128,13 +129,13 @@ class Timeline:
         if wall - after - STEP_S < self.epochs.offset < wall - before + STEP_S or after - before > STEP_S / 10:
             return self.epochs  # There was no step, or the thread was suspended between the readings.
         offset, current = wall - before, self.epochs.items[-1]
-        # A step is presumed to be a correction, unless another machine has told the correct time.
+        # A step is presumed to be a correction, unless another machine has provided the correct time.
         true_offset = current.true_offset if self._is_verified else offset if wall >= EARLIEST else None
         self._change((*self.epochs.items, Epoch(before, offset, true_offset)), true_offset)
         return self.epochs
 
     def verify(self, wall: float) -> None:
-        """Accept the Unix time that another machine's clock has right now as correct."""
+        """Accept `wall`, the current Unix time on another machine's clock, as the correct time."""
         true_offset, current = wall - self.now(), self.check().items[-1].true_offset
         self._is_verified = True
         if current is None or abs(true_offset - current) >= STEP_S:
@@ -156,6 +157,6 @@ def _after_reboot(saved: SavedTimeline, wall: float) -> Epoch:
 
 
 def _merged(items: tuple[Epoch, ...]) -> tuple[Epoch, ...]:
-    """Omit the epochs that only continue their predecessors."""
+    """Return the epochs, omitting those that have the same offsets as their predecessors."""
     changes = (each for previous, each in pairwise(items) if replace(previous, start=each.start) != each)
     return (items[0], *changes)

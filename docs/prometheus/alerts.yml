@@ -11,8 +11,8 @@ groups:
         annotations:
           summary: 'Queue {{ $labels.queue }} has a backlog of {{ $value | printf "%.0f" }} messages.'
           description: >-
-            Start more workers. By default, tier and call queues reject new messages at 10,000, a service's queues do so
-            at 1,000,000, and event queues drop their oldest messages at 100,000.
+            Start more workers. By default, tier and call queues reject new messages at 10,000, a service's queues
+            reject new messages at 1,000,000, and event queues drop their oldest messages at 100,000.
             `fogactors queues` estimates how long the backlog will take to clear.
 
       - alert: FogactorsNoConsumer

@@ -28,7 +28,7 @@ except ImportError:  # Windows
 
 NAME: Final = "fogactors.db"
 LOSS: Final = "loss"
-"""The kind of the entries that hold a `Loss`, until the store has turned it into a damage report."""
+"""The kind of entry that holds a `Loss` until the store has converted it to a damage report."""
 
 
 def open_database(path: Path, sync: str) -> sqlite3.Connection:
@@ -105,7 +105,7 @@ def _check_version(connection: sqlite3.Connection, path: Path) -> None:
 
 
 def _replace(path: Path) -> None:
-    """Write a new database with the intact records of the old one, if there is one."""
+    """Write a new database with the intact records of the old database, if it exists."""
     draft = _sibling(path, "draft")
     draft.unlink(missing_ok=True)
     draft.touch(mode=0o600)  # Task arguments and results may be sensitive.

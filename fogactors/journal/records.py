@@ -1,4 +1,4 @@
-"""The journal's tables. The last column of each record is a checksum, because SQLite does not detect changed values."""
+"""The journal's tables. The last column of each record is a checksum, because SQLite does not detect corrupt values."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _encode: Final = msgpack.Encoder().encode
 
 
 class DamageError(Exception):
-    """The database has a record that is missing or does not match its checksum."""
+    """An error raised when a record is missing from the database or does not match its checksum."""
 
 
 def is_damage(error: BaseException) -> bool:

@@ -2,11 +2,11 @@
 
 SQLite stops at the first damaged page of a table, and Python's `sqlite3` module does not include its recovery
 extension. This module therefore reads the pages itself, as specified in https://www.sqlite.org/fileformat2.html. It
-trusts nothing but the checksum of each record.
+accepts a record only if its checksum matches.
 
 A table is a b-tree. Walking it yields the records in key order, so the keys of lost records lie between their intact
 neighbors. If the walk finds damage, all other pages are searched too, because the damaged page may have had children.
-Free pages cannot bring back deleted records, because the journal sets `secure_delete`.
+This search cannot restore deleted records from free pages, because the journal sets `secure_delete`.
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ class Loss(Struct, frozen=True):
     Attributes:
         file: The name under which the damaged database is kept.
         kept: The number of salvaged records, by table.
-        gaps: The number of places at which records are missing, by table. Each is one or more pages, or one record.
+        gaps: The number of gaps, by table. A gap is one missing record, or one or more missing pages.
         ranges: The kind and key of the intact entries before and after each gap in `entries`.
-        is_stale: Whether the write-ahead log was damaged, so that any record may lack its most recent changes.
+        is_stale: Whether the write-ahead log was damaged, so that any record may be missing its latest changes.
     """
 
     file: str
@@ -67,7 +67,7 @@ class WriteAheadLog:
         pages: The latest content of each page, by number.
         page_count: The size of the database after the last commit, in pages, or 0 if the log has no commit.
         is_damaged: Whether a damaged frame is followed by later transactions. SQLite would silently discard them,
-            because it cannot tell the damage from a write that a power failure interrupted.
+            because it cannot distinguish the damage from a write that was interrupted by a power failure.
     """
 
     pages: dict[int, bytes] = field(default_factory=dict[int, bytes])
@@ -76,7 +76,7 @@ class WriteAheadLog:
 
     @classmethod
     def of(cls, database: Path) -> WriteAheadLog:
-        """Read the log of a database. There is none if the database was closed normally."""
+        """Read the log of a database. A database that was closed normally has no log."""
         with suppress(FileNotFoundError), open(f"{database}-wal", "rb") as file:  # noqa: PTH123
             size = os.fstat(file.fileno()).st_size
             return cls._parse(b"".join(_read_block(file.fileno(), at) for at in range(0, size, PAGE_BYTES))[:size])
@@ -119,7 +119,7 @@ def _wal_checksum(data: bytes, previous: bytes, byte_order: str) -> bytes:
 
 
 def _read_block(descriptor: int, offset: int) -> bytes:
-    """Return one block of a file. Bytes that are missing or unreadable are zero."""
+    """Return one block of a file. Missing or unreadable bytes are returned as zeros."""
     with suppress(OSError):
         return os.pread(descriptor, PAGE_BYTES, offset).ljust(PAGE_BYTES, b"\0")
     return bytes(PAGE_BYTES)
@@ -187,7 +187,7 @@ class _TableReader:
         return self._log.pages.get(number) or _read_block(self._descriptor, (number - 1) * PAGE_BYTES)
 
     def _contents(self, number: int) -> list[Row | int | None]:
-        """Return a page's records and the numbers of its children in key order, with `None` for what is unreadable."""
+        """Return a page's records and child page numbers in key order, with `None` for each unreadable part."""
         page = self._page(number)
         interior, leaf = (_TABLE_INTERIOR, _TABLE_LEAF) if self._table.has_rowid else (_INDEX_INTERIOR, _INDEX_LEAF)
         kind, first_free, count, content_start, fragments, last_child = struct.unpack_from(">BHHHBI", page)
@@ -252,7 +252,7 @@ def _varint(data: bytes, at: int) -> tuple[int, int]:
 
 
 def _values(record: bytes) -> Iterator[object]:
-    """Yield the values of a record. Its header lists a *serial type* for each, which gives the type and the size."""
+    """Yield the values of a record. Its header specifies each value's type and size as a *serial type*."""
     header_end, at = _varint(record, 0)
     start = header_end
     while at < header_end:

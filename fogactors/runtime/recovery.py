@@ -1,11 +1,12 @@
-"""Make the embedded store consistent after its journal was salvaged, and report what was lost.
+"""Make the embedded store consistent after its journal has been salvaged, and report the lost data.
 
 Most records are independent of each other. The exceptions are handled here:
 
 - A flow that may have lost a record fails with `FlowLost`, because it could otherwise finish with a wrong value.
 - The other flows publish their unfinished steps again if messages were lost.
-- Every actor that has messages becomes ready, because the record of who is responsible for it may be lost.
-- If an actor class may have lost states, its actors that have none wait for an operator. See `fogactors.store.damage`.
+- Every actor that has messages becomes ready, because its lease or its entry in the ready list may have been lost.
+- If states of an actor class may have been lost, actors of that class that have no stored state are blocked until an
+  operator acknowledges the damage. See `fogactors.store.damage`.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ async def recover(keyspace: Keyspace, journal: Journal) -> None:
 
 
 def describe(loss: Loss) -> str:
-    """Describe what was lost and what was salvaged."""
+    """Return a summary of the lost and the salvaged records."""
     lost = [f"{_CONTENTS[table]} in {count} place{'s' * (count > 1)}" for table, count in loss.gaps.items()]
     if loss.is_stale:
         lost.append("some of the latest changes")
@@ -111,7 +112,7 @@ def _fail_damaged_flows(database: Database, loss: Loss) -> list[str]:
 
 
 def _release_actors(database: Database) -> None:
-    """End all leases, and list each actor that has messages as ready."""
+    """Release all leases, and mark each actor that has messages as ready."""
     for prefix in ("ready:", "held:", "holders:", "fence:"):
         for key in _keys(database, ACTORS + prefix):
             database.delete(key)
@@ -125,9 +126,9 @@ def _release_actors(database: Database) -> None:
 
 
 def _damaged_classes(database: Database, loss: Loss) -> list[str]:
-    """Return the actor classes that may have lost states."""
+    """Return the actor classes whose states may have been lost."""
     states, types = f"hash:{ACTORS}state:", f"{ACTORS}types"
-    if loss.may_include(f"set:{CLASSES}") and database.exists(REPORTS.encode()):  # An earlier decision is still open.
+    if loss.may_include(f"set:{CLASSES}") and database.exists(REPORTS.encode()):  # Earlier damage is unacknowledged.
         return [ALL_CLASSES]
     if loss.may_include(states, is_prefix=True) and loss.may_include(f"set:{types}"):
         return [ALL_CLASSES]

@@ -1,4 +1,4 @@
-"""Make the embedded broker and store react to a clock step, to sleep, and to downtime that becomes known late."""
+"""Update the embedded broker and store after a clock step, system sleep, or downtime that is discovered late."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ def following_clock(broker: MemoryBroker, keyspace: Keyspace) -> AbstractAsyncCo
 
 
 async def _watch(broker: MemoryBroker, keyspace: Keyspace, timeline: Timeline, timers: _OldTimers) -> None:
-    """Wake everything that waits for a point in time. The event loop's timers do not run while the machine sleeps."""
+    """Wake the broker, actor hosts and schedulers after a clock step or system sleep.
+
+    This is necessary because the event loop's timers do not run while the machine sleeps.
+    """
     epochs, slept_s = timeline.epochs, timeline.now() - loop_time()
     while True:
         await anyio.sleep(CHECK_S)
@@ -50,7 +53,7 @@ class _OldTimers:
         self._added_s = 0.0
 
     def add_downtime(self) -> None:
-        """Make the timers that have not changed fire earlier by the downtime that has become known."""
+        """Subtract newly discovered downtime from the due times of the timers that have not changed."""
         downtime_s = self._timeline.epochs.downtime_since(self._timeline.boot_start - 0.001)
         change_ms, self._added_s = round((downtime_s - self._added_s) * 1000), downtime_s
         for key, timers in self._due_ms.items() if change_ms else ():

@@ -1,4 +1,4 @@
-"""Keep an application's tests from reaching a real system by accident."""
+"""Prevent an application's tests from connecting to a real system by accident."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ LIVE: Final = "FOGACTORS_TEST_LIVE"
 
 def is_isolated() -> bool:
     """Return whether pytest, unittest or Django is running tests in this process, and `LIVE` is not set."""
-    # Child processes inherit pytest's variables, but do not import it.
+    # Child processes inherit pytest's variables, but do not import pytest.
     is_pytest = "pytest" in sys.modules and ("PYTEST_VERSION" in os.environ or "PYTEST_CURRENT_TEST" in os.environ)
     is_django = "django.test.runner" in sys.modules and sys.argv[1:2] == ["test"]
     is_unittest = getattr(getattr(sys.modules.get("__main__"), "__spec__", None), "name", "") == "unittest.__main__"

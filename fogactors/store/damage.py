@@ -1,4 +1,4 @@
-"""Reports of damage: corrupt entries that a script has set aside, and records that a damaged journal has lost.
+"""Damage reports for corrupt entries that a script has set aside, and for records lost from a damaged journal.
 
 A script that finds a corrupt entry in a shared key removes the entry, so that it cannot block other work, and adds a
 report. `fogactors status` shows the reports until an operator acknowledges them.
@@ -6,7 +6,7 @@ report. `fogactors status` shows the reports until an operator acknowledges them
 | Key | Type | Content |
 |---|---|---|
 | `fog:damage:reports` | hash | The Unix time and the details of each report, by subject |
-| `fog:damage:classes` | set | The actor types that may have lost states, or `*` for all types |
+| `fog:damage:classes` | set | The actor classes whose states may have been lost, or `*` for all classes |
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ REPORTS: Final = "fog:damage:reports"
 CLASSES: Final = "fog:damage:classes"
 ALL_CLASSES: Final = "*"
 MAX_REPORTS: Final = 100
-"""The number of reports above which scripts add none for further keys."""
+"""The number of reports at which scripts stop adding reports."""
 MAX_DETAIL: Final = 1000
-"""The number of bytes of a corrupt entry that its report keeps."""
+"""The maximum number of bytes of a corrupt entry that its report includes."""
 
 SHARED_KEYS: Final = {
     "hash": ("fog:budget:usage", "fog:history:index:state", "fog:history:limits", "fog:nodes", REPORTS),
@@ -69,7 +69,7 @@ local function checked(command, key, ...)
   return redis.call(command, key, ...)
 end
 """
-"""Lua code for the scripts that read entries which other processes have written."""
+"""Lua code for the scripts that read entries written by other processes."""
 
 _SCRUB: Final = LuaScript(f"""{CHECKED}
 -- ARGV: pairs of a key and its type.
@@ -94,12 +94,12 @@ return {{rows, classes}}
 
 
 class DamageReport(Struct, frozen=True):
-    """A report of damage.
+    """A damage report.
 
     Attributes:
         subject: The corrupt key, or the damaged file.
         at: When the damage was found, or `None` if the report itself is corrupt.
-        detail: What was lost. For a corrupt entry, this includes the start of the entry.
+        detail: A description of the lost data. For a corrupt entry, this includes the start of the entry.
     """
 
     subject: str
@@ -111,8 +111,8 @@ class Damage(Struct, frozen=True):
     """The damage that no operator has acknowledged.
 
     Attributes:
-        classes: The actor classes that may have lost states, as `<service>/<class>`, or `*` for all classes. Their
-            actors do not run unless they have a state.
+        classes: The actor classes whose states may have been lost, as `<service>/<class>`, or `*` for all classes.
+            Actors of these classes run only if they have a stored state.
     """
 
     reports: tuple[DamageReport, ...] = ()
@@ -123,7 +123,7 @@ class Damage(Struct, frozen=True):
 
 
 class DamageStore(Operations):
-    """The store operations for reports of damage."""
+    """The store operations for damage reports."""
 
     async def scrub(self) -> None:
         """Set aside the shared keys that have the wrong type."""
@@ -131,7 +131,7 @@ class DamageStore(Operations):
         await self.transport.run("check the shared keys", _SCRUB, [], args, durable=False)
 
     async def report(self, report: DamageReport, classes: Sequence[str] = ()) -> None:
-        """Add a report, and stop the actors of `classes` that have no state."""
+        """Add a report, and block the actors of `classes` that have no stored state."""
         if classes:
             await self.transport.command("report damage", "SADD", CLASSES, *classes)
         seconds = round(report.at.timestamp()) if report.at else ""

@@ -32,7 +32,7 @@ class Waiter:
 
 
 class Waiters:
-    """A collection of waiters, in which waking and polling cost the same regardless of its size."""
+    """A collection of waiters. The cost of waking and polling does not depend on the number of waiters."""
 
     def __init__(self) -> None:
         self._by_token: dict[str, dict[Waiter, None]] = {}
@@ -77,7 +77,7 @@ class Waiters:
             self.wake(self._by_token.get(token, ()))
 
     def next_to_poll(self, most: int) -> list[Waiter]:
-        """Return up to `most` sleeping waiters. Successive calls take turns through all of them."""
+        """Return up to `most` sleeping waiters. Successive calls cycle through all sleeping waiters."""
         waiters = list(islice(self._asleep, most))
         for waiter in waiters:
             self._asleep.move_to_end(waiter)
