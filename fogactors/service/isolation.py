@@ -29,10 +29,14 @@ def check_isolation(service: str, settings: Settings) -> None:
 
     A URL from the environment or from code may have been set for the tests, so it causes only a warning.
     """
-    for key, url in (("bus.url", settings.bus.url), ("store.url", settings.store.url)):
-        if not url.startswith("memory:"):
-            text = f"a test connects service {service} to {masked(url)}; use its testing() method, or set {LIVE}=1"
-            if not settings.source(key).startswith("FOGACTORS_"):
-                raise ConfigError(f"{settings.source(key)}: {text}")
-            warnings.warn(text, RuntimeWarning, stacklevel=1)
-            return
+    urls = {"bus.url": settings.bus.url, "store.url": settings.store.url}
+    texts = {
+        key: f"a test is connecting service {service} to {masked(url)}; use its testing() method, or set {LIVE}=1"
+        for key, url in urls.items()
+        if not url.startswith("memory:")
+    }
+    for key, text in texts.items():
+        if not settings.source(key).startswith("FOGACTORS_"):
+            raise ConfigError(f"{settings.source(key)}: {text}")
+    for text in list(texts.values())[:1]:
+        warnings.warn(text, RuntimeWarning, stacklevel=1)
