@@ -190,7 +190,7 @@ class Activation:
         """Decode and upgrade the stored state. If that fails, return the error, and leave the state as it is."""
         kind, subject = self._kind, f"the state of {self._kind.name}"
         if self._stored == MAYBE_LOST.encode():
-            return StoreError(f"{subject} may have been lost to damage; run `fogactors damage` to decide what to do")
+            return StoreError(f"{subject} may have been lost; restore a backup or run `fogactors damage acknowledge`")
         try:
             if not self._stored:
                 self._record.state = Raw(to_json(kind.cls()))  # Each actor gets fresh values from default factories.

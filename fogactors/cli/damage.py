@@ -13,7 +13,7 @@ damage = typer.Typer()
 
 @damage.callback(invoke_without_command=True)
 def list_by_default(context: typer.Context, json: Json = False) -> None:
-    """List the data that was lost to damage.
+    """List reports of damaged data.
 
     Exits 1 if there is damage that has not been acknowledged."""
     if context.invoked_subcommand is None:

@@ -71,7 +71,7 @@ def check_custom(task_id: object) -> None:
         )
     if not is_custom(task_id):
         raise TaskDefinitionError(
-            f"id {task_id!r} has a reserved form: it contains .flow, ends with .django or starts with a version 8 UUID"
+            f"id {task_id!r} is reserved; it must not contain .flow, end with .django or start with a version 8 UUID"
         )
 
 
