@@ -318,3 +318,11 @@ async def test_damage_found_at_run_time_is_signaled_and_not_delivered(tmp_path):
             journal.read_string("result")
         with anyio.fail_after(10):
             await journal.damaged.wait()
+
+
+@pytest.mark.asyncio
+async def test_expiry_time_of_a_lost_collection_is_ignored(tmp_path):
+    async with Journal.open(tmp_path) as journal:
+        journal.put("expiry", "fog:lost", b"1.0")
+    async with Journal.open(tmp_path) as journal, embedded_servers(embedded_settings(), journal) as (_, keyspace):
+        assert not await local_store(keyspace).damage.read()

@@ -115,7 +115,10 @@ class Database:
                 if kind == "stream":
                     self._last_chunk = max(self._last_chunk, *self.collection(kind, key).fields.values())
         for key, (_, value) in journal.entries.pop("expiry", {}).items():
-            self._schedule(key.encode("latin-1"), float(value))
+            if key.encode("latin-1") in self.values:
+                self._schedule(key.encode("latin-1"), float(value))
+            else:  # The collection was lost to damage.
+                journal.drop("expiry", key)
         self.journal = journal
 
     def exists(self, key: bytes) -> bool:
