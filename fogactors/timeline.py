@@ -25,6 +25,10 @@ STEP_S: Final = 0.5
 """The smallest change of the system clock that counts as a step, in seconds."""
 EARLIEST: Final = 1_767_225_600.0
 """The start of 2026 as a Unix time. A clock that shows an earlier time has not been set."""
+MAX_DOWNTIME_S: Final = 366 * 86_400.0
+"""The longest plausible downtime. A clock that has advanced further is presumed to be wrong."""
+UNSAVED_S: Final = 1.0
+"""The maximum time by which the newest saved record may follow the saved timeline, in seconds."""
 MAX_EPOCHS: Final = 100
 
 
@@ -61,9 +65,15 @@ class Epochs(Struct, frozen=True, array_like=True):
         """Return the epoch that contains a steady time."""
         return self.items[max(0, bisect_right(self.items, steady, key=lambda each: each.start) - 1)]
 
-    def downtime_since(self, steady: float) -> float:
-        """Return the seconds of downtime since `steady` that were discovered late and are not part of steady time."""
-        then, now = self.at(steady).true_offset, self.last_correct
+    def downtime_since(self, steady: float, offset: float | None = None) -> float:
+        """Return the downtime that followed a steady time but that steady time omits, in seconds.
+
+        If the steady time was derived from a timestamp, pass the offset that was used. An edge site may have converted
+        the timestamp later, and its result already includes the downtime until then.
+        """
+        start = self.at(steady).start
+        written = next((each for each in self.items if each.start >= start and offset in (None, each.offset)), None)
+        then, now = written and written.true_offset, self.last_correct
         return 0.0 if then is None or now is None else max(0.0, (now.true_offset or 0.0) - then)
 
     def skipped_since(self, steady: float) -> float:
@@ -148,12 +158,21 @@ class Timeline:
 
 def _after_reboot(saved: SavedTimeline, wall: float) -> Epoch:
     """Return the first epoch of a boot."""
-    last, correct = saved.epochs.items[-1], saved.epochs.last_correct
-    if wall < (EARLIEST if correct is None else saved.now + correct.offset - STEP_S):
-        return Epoch(saved.now, wall - saved.now, None)
-    if last.true_offset is None:  # The previous boot's clock was wrong, so it does not reveal the downtime.
-        return Epoch(saved.now, wall - saved.now, wall - saved.now)
-    return replace(last, start=max(saved.now, wall - last.offset))
+    last, correct, start = saved.epochs.items[-1], saved.epochs.last_correct, saved.now + UNSAVED_S + 0.001
+
+    def continuing(offset: float | None) -> bool:
+        """Return whether the clock may have kept running with this offset."""
+        return offset is not None and wall >= EARLIEST and -STEP_S <= wall - offset - saved.now <= MAX_DOWNTIME_S
+
+    # The clock may have kept the error of the previous boot, or may have been corrected. Presume the shorter downtime.
+    if last.true_offset is not None and (offsets := list(filter(continuing, (last.offset, last.true_offset)))):
+        return Epoch(max(start, wall - max(offsets)), max(offsets), last.true_offset)
+    is_plausible = continuing(correct.true_offset) if correct else wall >= EARLIEST
+    if is_plausible:
+        return Epoch(start, wall - start, wall - start)  # The previous boot's clock does not reveal the downtime.
+    if correct is not None and continuing(last.offset) and last.offset > correct.offset:
+        return Epoch(max(start, wall - last.offset), last.offset, None)  # The clock is implausible, but it keeps time.
+    return Epoch(start, wall - start, None)
 
 
 def _merged(items: tuple[Epoch, ...]) -> tuple[Epoch, ...]:

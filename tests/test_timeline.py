@@ -13,7 +13,7 @@ from fogactors import Durable, Service
 from fogactors.clock import time_source
 from fogactors.errors import TaskExpired
 from fogactors.runtime import timekeeping
-from fogactors.store.schedules import Definition, ScheduleRun, Template, Timing
+from fogactors.store.schedules import Definition, Template, Timing
 from fogactors.tasks.schedules import rules
 from fogactors.timeline import Timeline
 from tests.support.machine import Machine
@@ -83,6 +83,37 @@ def test_time_of_another_machine_reveals_the_downtime(machine):
     assert age_s(timeline, then) == near(HOUR)
 
 
+def test_record_that_is_newer_than_the_saved_time_belongs_to_its_own_boot(machine):
+    saved = (timeline := Timeline()).save()
+    machine.reboot(downtime_s=HOUR, error_s=-DAY)
+    assert Timeline(saved).epochs.at(saved.now + 0.9) == timeline.epochs.items[0]
+
+
+def test_downtime_is_measured_after_a_boot_whose_error_only_another_machine_revealed(machine):
+    machine.error_s = -50 * 365 * DAY
+    (timeline := Timeline()).verify(machine.unix_time() - machine.error_s)
+    then, saved = timeline.now(), timeline.save()
+    machine.reboot(downtime_s=HOUR)
+    assert age_s(Timeline(saved), then) == near(HOUR)
+
+
+def test_boot_in_the_distant_future_counts_as_unknown_downtime(machine):
+    then, saved = (timeline := Timeline()).now(), timeline.save()
+    machine.reboot(downtime_s=HOUR, error_s=70 * 365 * DAY)
+    assert age_s(timeline := Timeline(saved), then) == near(0)
+    machine.error_s = 0
+    assert age_s(timeline, then) == near(HOUR)
+
+
+def test_timestamp_that_was_converted_after_the_correction_is_not_aged_again(machine):
+    saved = Timeline().save()
+    machine.reboot(downtime_s=DAY, error_s=-2 * DAY)
+    timeline = Timeline(saved)
+    machine.error_s = 0
+    epochs = timeline.check()
+    assert epochs.downtime_since(machine.unix_time() - HOUR - epochs.offset, epochs.offset) == 0
+
+
 # -- Schedules
 
 
@@ -90,10 +121,9 @@ NOW = datetime(2030, 1, 1, 2, 40, tzinfo=UTC)
 
 
 def stepped(timing: Timing, *steps_s: float):
-    """Return a schedule that last ran at 02:30, and the time, after the clock was stepped at 02:40."""
+    """Return a schedule and the time, after the clock was stepped at 02:40."""
     schedule = rules.define(None, "shop/report", Definition(timing=timing, task=Template(name="report")), NOW)
-    due, offset = NOW - timedelta(minutes=10), 0.0
-    schedule.last = ScheduleRun(task_id="", due=due, submitted=due, state="succeeded")
+    offset = 0.0
     for step_s in steps_s:
         offset += step_s
         rules.follow_clock(schedule, offset, NOW + timedelta(seconds=offset))
@@ -116,6 +146,7 @@ def test_interval_keeps_its_length_after_a_step(step_s):
         ("30 2 * * *", [-HOUR], "02 02:30"),
         ("30 2 * * *", [-6 * HOUR], "01 02:30"),
         ("30 2 * * *", [-6 * HOUR, 6 * HOUR], "02 02:30"),
+        ("30 2 * * *", [-9000 * DAY, 9000 * DAY], "02 02:30"),
         ("30 2 * * *", [HOUR], "02 02:30"),
     ],
 )

@@ -82,7 +82,9 @@ class Sender:
         if not self.center.store.clock.is_shared:
             await self.center.store.check()
         await self.center.prepare(batch[0].queue)
-        self.backlog.journal.timeline.verify(self.center.store.clock.now().timestamp())
+        clock = self.center.store.clock
+        if clock.epochs is None or clock.epochs.items[-1].true_offset is not None:  # The center's time may be wrong.
+            self.backlog.journal.timeline.verify(clock.now().timestamp())
         outgoing = list(map(self._read, batch))
         await self._skip_cancelled(outgoing)
         await self._skip_finished([each for each in outgoing if each.delivery.redelivered])
@@ -120,18 +122,19 @@ class Sender:
 
     def _correct_times(self, outbound: Outbound) -> None:
         content, clock = outbound.content, self.center.store.clock
-        epochs, is_task = self.backlog.journal.timeline.epochs, isinstance(content, TaskMessage)
-        epoch = epochs.at(outbound.delivery.stored.saved_at)
-        written = content.clock_offset if isinstance(content, TaskMessage) else None
-        correct = epoch.true_offset
-        if correct is None:  # The boot's error is unknown. A task keeps its durations, and an event its timestamp.
-            correct = (epochs.items[-1].true_offset or 0.0) if is_task else epoch.offset
-        if abs(error_s := correct - (epoch.offset if written is None else written)) >= STEP_S:
+        timeline, saved_at = self.backlog.journal.timeline, outbound.delivery.stored.saved_at
+        epoch = timeline.epochs.at(saved_at)
+        if isinstance(content, TaskMessage):  # A task keeps its age, and thus the remaining delay and deadline.
+            offset = epoch.offset if content.clock_offset is None else content.clock_offset
+            error_s = clock.now().timestamp() - timeline.now() - timeline.epochs.downtime_since(saved_at) - offset
+            if content.clock_offset != clock.offset:
+                outbound.change("clock_offset", clock.offset)
+        else:
+            error_s = 0.0 if epoch.true_offset is None else epoch.true_offset - epoch.offset
+        if abs(error_s) >= STEP_S:
             for name in ("created", "not_before", "deadline", "timestamp"):
                 if (at := getattr(content, name, None)) is not None:
                     outbound.change(name, at + timedelta(seconds=error_s))
-        if is_task and written != clock.offset:
-            outbound.change("clock_offset", clock.offset)
         if isinstance(content, TaskMessage) and content.wait_s:  # Time spent in the backlog counts toward the delay.
             due = content.not_before or content.created + timedelta(seconds=content.wait_s)
             outbound.change("wait_s", min(content.wait_s, max(0.0, (due - clock.now()).total_seconds())))

@@ -30,7 +30,7 @@ from fogactors.errors import StoreUnavailable
 from fogactors.journal.files import LOSS, NAME, lock_directory, mark_damaged, open_database
 from fogactors.journal.records import DELIVERED, ENTRIES, HISTORY, MESSAGES, DamageError, Row, Table, is_damage
 from fogactors.journal.salvage import Loss
-from fogactors.timeline import SavedTimeline, Timeline
+from fogactors.timeline import UNSAVED_S, SavedTimeline, Timeline
 
 RETRY_S: Final = 1.0
 """Seconds to wait before retrying a failed transaction."""
@@ -41,8 +41,6 @@ FREED_PAGES: Final = 200
 READ_BYTES: Final = 4 * 1024 * 1024
 """The maximum number of bytes to load per read request. The last message can push the total over this limit."""
 
-SAVE_TIME_S: Final = 1.0
-"""The minimum interval in seconds at which commits also save the steady time."""
 _TIMELINE_KINDS: Final = ("clock", "~clock")
 """The kinds of the timeline's entries. The second is a spare copy on a distant page, and has an older steady time."""
 
@@ -232,7 +230,7 @@ class Journal:
 
     def _submit_changes(self) -> None:
         saved, timeline = self._saved_timeline, self.timeline
-        is_outdated = not saved or saved.epochs is not timeline.epochs or timeline.now() > saved.now + SAVE_TIME_S
+        is_outdated = not saved or saved.epochs is not timeline.epochs or timeline.now() > saved.now + UNSAVED_S
         if self._changes is not None and is_outdated:
             self.save_time()
         changes, self._changes = self._changes, None

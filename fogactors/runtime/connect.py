@@ -213,7 +213,8 @@ async def embedded_servers(
 
             await recover(keyspace, journal)
     elif is_shared:
-        keyspace.follow(Timeline())
+        keyspace.follow(timeline := Timeline())
+        broker.follow(timeline)
     async with broker.running(), following_clock(broker, keyspace) if journal or is_shared else nullcontext():
         yield broker, keyspace
 

@@ -79,7 +79,7 @@ class Clock:
             return now
         timeline = self._timeline()
         steady = boot_time() + (self._ahead_s or 0.0) if timeline is None else timeline.now()
-        downtime_s = 0.0 if since is None else epochs.downtime_since(since.timestamp() - offset)
+        downtime_s = 0.0 if since is None else epochs.downtime_since(since.timestamp() - offset, offset)
         return datetime.fromtimestamp(steady + downtime_s + offset, UTC)
 
     @property

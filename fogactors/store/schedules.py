@@ -108,6 +108,7 @@ class Schedule(Struct, kw_only=True, omit_defaults=True):
         extension_s: The additional time in seconds for which `declared` is valid, if that worker confirms it rarely.
         next_due: The earliest due time that no worker has claimed. It never expires, so catching up after an outage
             cannot repeat a run.
+        due_before_setback: The `next_due` from before the clock was set back. It applies if that step is undone.
         requested: When an extra run was requested. It is reset to `None` when that run is submitted.
         waiting: Claimed due times that are waiting for the previous run to finish.
         outbox: Claimed due times whose tasks the broker has not yet confirmed.
@@ -132,6 +133,7 @@ class Schedule(Struct, kw_only=True, omit_defaults=True):
     extension_s: float = 0.0
     is_paused: bool = False
     next_due: UTC
+    due_before_setback: UTC | None = None
     requested: UTC | None = None
     waiting: tuple[UTC, ...] = ()
     outbox: tuple[UTC, ...] = ()

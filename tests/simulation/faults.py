@@ -150,7 +150,7 @@ class Nemesis:
         if not (up := self._system.up).process.is_alive:
             return
         # The time model presumes that a boot's last step was a correction, so a boot never ends with a wrong step.
-        is_reboot = self._is_clock_settled() and self._rng.random() < 0.6
+        is_reboot = seconds > 1 and self._is_clock_settled() and self._rng.random() < 0.6
         error_s = self._rng.choice((0, -seconds, -CLOCK_UNIT_S, -100_000 * CLOCK_UNIT_S)) if is_reboot else 0
         self._log(f"reboot the machine of up, with a clock error of {error_s:g} s" if is_reboot else "kill up")
         up.process.kill()

@@ -31,6 +31,7 @@ from fogactors.errors import (
     Unroutable,
 )
 from fogactors.journal import Journal, SavedMessage
+from fogactors.timeline import Timeline
 from fogactors.wire.topology import RPC_PREFIX, Binding, Exchange, Policy, Queue, QueueFamily, Topology
 
 
@@ -115,7 +116,8 @@ class MemoryBroker:
 
         Declare the application's queues first, so that their current policies take precedence over the saved ones.
         """
-        log, self._timers.clock = QueueLog(journal), journal.timeline.now
+        self.follow(journal.timeline)
+        log = QueueLog(journal)
         topology = log.topology()
 
         def is_ours(each: Exchange | Queue) -> bool:
@@ -146,6 +148,10 @@ class MemoryBroker:
                 queue.size = journal.sizes.get(queue.name, 0)
         for queue in self._queues.values():
             self._pump.wake(queue)
+
+    def follow(self, timeline: Timeline) -> None:
+        """Measure delays in a timeline's steady time. Call this before any client connects."""
+        self._timers.clock = timeline.now
 
     def _log_for(self, queue: MemoryQueue | MemoryStream) -> QueueLog | None:
         """Return the log that saves a queue's messages, or `None` if they are not saved.

@@ -212,7 +212,7 @@ class Keyspace:
         now, extra = self.database.now, []
         if self._wall_clock and self.timeline is not None:
             epochs = self.timeline.epochs
-            extra = [b"%d" % epochs.skipped_since(now - RECENT_STEPS_S), json.encode(epochs)]
+            extra = [b"%d" % max(0, epochs.offset - epochs.at(now - RECENT_STEPS_S).offset), json.encode(epochs)]
             now += epochs.offset
         elif self._wall_clock:
             now = unix_time()

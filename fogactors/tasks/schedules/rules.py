@@ -175,9 +175,10 @@ def follow_clock(schedule: Schedule, offset: float, now: datetime) -> Schedule:
     if timing.every_s:
         schedule.next_due += timedelta(seconds=round(step.total_seconds()))
     elif step < (-MAX_SETBACK if is_fixed(timing.cron) else timedelta()):
+        schedule.due_before_setback = max(schedule.next_due, schedule.due_before_setback or schedule.next_due)
         schedule.next_due = min(schedule.next_due, next_due(timing, now))
-    elif last is not None and schedule.next_due <= last.due <= now:  # The clock has returned to the correct time.
-        schedule.next_due = next_due(timing, last.due)
+    elif schedule.due_before_setback is not None and schedule.due_before_setback <= next_due(timing, now):
+        schedule.next_due, schedule.due_before_setback = max(schedule.next_due, schedule.due_before_setback), None
     if step < timedelta() and not (schedule.outbox or schedule.requested):
         schedule.salt = random_hex(16)  # Due times may recur, and their runs need new IDs.
     return schedule
