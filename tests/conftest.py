@@ -4,11 +4,14 @@ import gc
 import logging
 import secrets
 import signal
+from collections.abc import Iterator
 
 import pytest
 from hypothesis import HealthCheck, settings
 
+from fogactors.clock import time_source
 from fogactors.tasks.process.setup import preloaded
+from tests.support.machine import Machine
 
 pytest_plugins = ["tests.tiers", "tests.virtual_time"]
 
@@ -64,3 +67,10 @@ def reset_preloaded_modules():
     before = preloaded.copy()
     yield
     preloaded[:] = before
+
+
+@pytest.fixture
+def machine() -> Iterator[Machine]:
+    """Let the test control the system's clocks."""
+    with time_source(machine := Machine()):
+        yield machine

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -10,7 +9,6 @@ import anyio
 import pytest
 
 from fogactors import Durable, Service
-from fogactors.clock import time_source
 from fogactors.errors import TaskExpired
 from fogactors.runtime import timekeeping
 from fogactors.store.schedules import Definition, Template, Timing
@@ -24,10 +22,9 @@ HOUR, DAY = 3600, 86_400
 
 
 @pytest.fixture
-def machine(monkeypatch: pytest.MonkeyPatch) -> Iterator[Machine]:
+def machine(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> Machine:
     monkeypatch.setattr(timekeeping, "CHECK_S", 0.01)
-    with time_source(machine := Machine()):
-        yield machine
+    return machine
 
 
 def near(seconds: float):
@@ -100,7 +97,8 @@ def test_downtime_is_measured_after_a_boot_whose_error_only_another_machine_reve
 def test_boot_in_the_distant_future_counts_as_unknown_downtime(machine):
     then, saved = (timeline := Timeline()).now(), timeline.save()
     machine.reboot(downtime_s=HOUR, error_s=70 * 365 * DAY)
-    assert age_s(timeline := Timeline(saved), then) == near(0)
+    timeline = Timeline(saved)
+    assert age_s(timeline, then) == near(0)
     machine.error_s = 0
     assert age_s(timeline, then) == near(HOUR)
 

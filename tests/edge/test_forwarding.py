@@ -9,7 +9,6 @@ import pytest
 from fogactors import Service
 from fogactors.bus.base import Message
 from fogactors.bus.embedded.queue import IN_MEMORY
-from fogactors.clock import time_source
 from fogactors.edge.backlog import count_stranded
 from fogactors.edge.forwarder import MIN_WINDOW, TARGET_DELAY_S, Window
 from fogactors.edge.site import UplinkProblem
@@ -290,12 +289,6 @@ async def test_delayed_task_waits_at_center(tmp_path):
     async with Network.open(tmp_path) as net, net.worker(), net.running_site():
         await net.echo.options(delay_s=5000).submit(1)
         await eventually(lambda: net.queued("retry.4096"))
-
-
-@pytest.fixture
-def machine():
-    with time_source(machine := Machine()):
-        yield machine
 
 
 async def drain_with_correct_clock(net: Network, machine: Machine) -> None:

@@ -46,7 +46,7 @@ BUGS = {
         "if known == ARGV[1] then",
     ),
     "no-fencing": Bug("if fence ~= token and fence ~= number then return false end", ""),
-    "repeat-batch": Bug("elseif call('HDEL', key, number) == 0 then", "elseif false then"),
+    "repeat-batch": Bug("elseif not take_skipped(key, number) then", "elseif false then"),
     "release-permit-twice": Bug(
         "  redis.call('ZREM', permits, holder)\n  if ran > 0",
         "  redis.call('ZREM', permits, holder)\n  redis.call('ZPOPMIN', permits)\n  if ran > 0",

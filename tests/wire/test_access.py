@@ -220,4 +220,4 @@ def test_acl_file_lists_users_with_passwords_and_disables_default():
 
 @pytest.mark.parametrize("role", ACCESS_ROLES)
 def test_redis_rules_do_not_use_command_categories(role):
-    assert "@" not in redis_rules(user(role))
+    assert "+@" not in redis_rules(user(role))

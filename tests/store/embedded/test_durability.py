@@ -13,7 +13,6 @@ from fogactors.journal import NAME, Journal
 from fogactors.messages import Heartbeat, TaskResult
 from fogactors.store import Keyspace, done_channel, local_store
 from fogactors.store.limits import Permit
-from fogactors.testing.clock import FakeClock
 from tests.support.notifications import token
 
 pytestmark = pytest.mark.asyncio
@@ -24,16 +23,17 @@ HEARTBEAT = Heartbeat(node="n", role="r", at=AT)
 
 
 @asynccontextmanager
-async def opened(path, clock=time.monotonic):
+async def opened(path):
     async with Journal.open(path, sync="normal") as journal:
-        keyspace = Keyspace(clock)
+        keyspace = Keyspace()
         keyspace.keep(journal)
         yield keyspace, local_store(keyspace)
 
 
 def saved_rows(path) -> int:
     with closing(sqlite3.connect(path / NAME)) as file:
-        return file.execute("SELECT (SELECT count(*) FROM entries) + (SELECT count(*) FROM history)").fetchone()[0]
+        entries = "SELECT count(*) FROM entries WHERE kind NOT LIKE '%clock'"
+        return file.execute(entries).fetchone()[0] + file.execute("SELECT count(*) FROM history").fetchone()[0]
 
 
 @pytest.mark.parametrize(
@@ -47,16 +47,16 @@ def saved_rows(path) -> int:
         ("XADD 1-1 field", "XRANGE - +"),
     ],
 )
-async def test_key_survives_a_restart_until_it_expires(tmp_path, write, read):
-    key, clock = b"a:\x00\xff", FakeClock()
+async def test_key_survives_a_restart_until_it_expires(tmp_path, machine, write, read):
+    key = b"a:\x00\xff"
     write, read = ([name, key, *args] for name, *args in (write.split(), read.split()))
     async with opened(tmp_path) as (keyspace, _):
         keyspace.execute(*write, b"\x00\xfe")
         keyspace.execute("PEXPIRE", key, 600_000)
         value = keyspace.execute(*read)
-    async with opened(tmp_path, clock) as (keyspace, store):
+    async with opened(tmp_path) as (keyspace, store):
         assert keyspace.execute(*read) == value
-        clock.advance(601)
+        machine.sleep(601)
         await store.read_clock()
         assert not keyspace.database.values
     assert saved_rows(tmp_path) == 0
