@@ -22,7 +22,13 @@ MODULES += [module for module in CONTRIB if module != DJANGO]
 # Dotted names in the docs that are not imports: loggers, span attributes, Sentry tags and the demo's FOG_TASKS_MODULES.
 NOT_IMPORTS = {f"fogactors.{name}" for name in ("actors", "calls", "connection", "events", "schedules", "tasks")}
 NOT_IMPORTS |= {f"fogactors.{tag}" for tag in ("flow_id", "id", "kind", "name", "queue", "reason")}
-NOT_IMPORTS |= {"fogactors.attempt", "fogactors.middleware", "fogactors.demo.work"}
+NOT_IMPORTS |= {
+    "fogactors.attempt",
+    "fogactors.middleware",
+    "fogactors.demo.work",
+    "fogactors.db",
+    "fogactors.db.damaged",
+}
 GUIDES = [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]
 GUIDES += sorted(path for path in ROOT.glob("examples/**/*") if path.suffix in {".py", ".md", ".toml"})
 
