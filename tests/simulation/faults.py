@@ -6,6 +6,7 @@ import asyncio
 import errno
 from collections.abc import Iterable
 
+from tests.simulation.history import Run
 from tests.simulation.network import Link, Socket
 from tests.simulation.system import Role, System
 from tests.simulation.up import UP
@@ -31,6 +32,7 @@ DURATIONS_S = (0.3, 1.2, 2.5, 4, 6, 6, 12, 25)
 """The possible durations of a fault. Some are shorter and some longer than the timeouts and leases (1 to 10 s)."""
 BOOT_S = 0.05
 NOTICE_S = 1.1
+RUNS_PER_FREEZE = 60
 SETTLING_S = 0.1
 SETTLING_WEIGHT = 8
 """The factor by which faults are more likely for `SETTLING_S` after a run, while the worker saves its outcome."""
@@ -55,7 +57,7 @@ class Nemesis:
     async def run(self) -> None:
         """Inject faults for the planned time, and return when all of them are over."""
         end = self._now + self._plan.seconds
-        self._system.network.on_request = self._after_request
+        self._system.network.on_request, self._history.on_run = self._after_request, self._during_run
         async with asyncio.TaskGroup() as faults:
             while self._plan.faults and (pause_s := self._rng.expovariate(1 / self._plan.fault_interval_s)):
                 if self._now + pause_s > end:
@@ -64,7 +66,7 @@ class Nemesis:
                 fault = getattr(self, self._rng.choice(self._plan.faults))
                 faults.create_task(fault(self._rng.choice(DURATIONS_S)))
             await asyncio.sleep(end - self._now)
-            self._system.network.on_request = lambda *_: None
+            self._system.network.on_request = self._history.on_run = lambda *_: None
 
     async def kill(self, _: float) -> None:
         """Kill a worker or the reaper."""
@@ -189,6 +191,11 @@ class Nemesis:
         self._log("correct the clock of up")
         self._system.up.set_clock(0)
         self._corrected_at = self._now
+
+    def _during_run(self, run: Run) -> None:
+        """Sometimes freeze a worker in the application's code until its leases have expired."""
+        if "freeze" in self._plan.faults and self._rng.random() < 1 / RUNS_PER_FREEZE:
+            self._freeze(run.process, 8)
 
     def _after_request(self, sock: Socket, size: int) -> None:
         # Large requests carry tasks, results and commits, whereas small ones are mostly polls and heartbeats.

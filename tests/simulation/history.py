@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import defaultdict
-from collections.abc import Generator, Iterable
+from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
@@ -77,6 +77,7 @@ class History(logging.Handler):
         self.last_exit: dict[Process, float] = {}
         """The time at which each process last finished a run."""
         self._runs_by_job: defaultdict[str, list[Run]] = defaultdict(list)
+        self.on_run: Callable[[Run], None] = lambda _: None
         self._outages: defaultdict[tuple[str, str], list[tuple[float, float]]] = defaultdict(list)
 
     def add(self, kind: Kind, job: str, text: object) -> None:
@@ -103,6 +104,7 @@ class History(logging.Handler):
             self._runs_by_job[job].append(run)
             self.ids[job].add(task_id or job)
         self.add("work", job, f"{name} started (run {run.number}, attempt {attempt})")
+        self.on_run(run)
         try:
             yield run
         except BaseException as error:
