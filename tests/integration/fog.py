@@ -407,6 +407,12 @@ class Fog:
     async def submit(self, task: str, *words: str, **more: Any) -> Done:
         return await self.start_submit(task, *words, **more).wait()
 
+    def transcript(self) -> str:
+        """Return the last lines that each command wrote to standard error."""
+        return "".join(
+            f"-- {' '.join(map(str, command.process.args[3:]))}\n{command.err[-1500:]}" for command in self._commands
+        )
+
     def clean_up(self) -> None:
         for command in self._commands:
             if command.process.poll() is None:
