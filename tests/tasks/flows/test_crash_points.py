@@ -179,14 +179,15 @@ IDLE = {
 """Calls that a process makes even when idle. Crashing at the first occurrence of each is sufficient."""
 
 
+# A crash before a call differs from a crash after the previous call only if calls overlap.
+@pytest.mark.parametrize("when", ["after", pytest.param("before", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("role", [*ROLE_NAMES, "submitter"])
 @pytest.mark.parametrize("scene", SCENES)
-def test_flow_finishes_and_joins_once_after_any_crash(scene, role):
+def test_flow_finishes_and_joins_once_after_any_crash(scene, role, when):
     calls = play(Schedule((scene,))).calls[role]
     for number, call in enumerate(calls, 1):
         if call not in IDLE or calls.index(call) + 1 == number:
-            for when in ("before", "after"):
-                play(Schedule((scene,), {role: ((number, when),)}))
+            play(Schedule((scene,), {role: ((number, when),)}))
 
 
 @pytest.mark.parametrize("seeds", [50, pytest.param(3000, marks=pytest.mark.slow)])
