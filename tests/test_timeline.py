@@ -5,7 +5,6 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-import anyio
 import pytest
 
 from fogactors import Durable, Service
@@ -19,6 +18,7 @@ from tests.support.polling import eventually
 from tests.support.up import running_up
 
 HOUR, DAY = 3600, 86_400
+SHORT_S = 0.1
 
 
 @pytest.fixture
@@ -80,13 +80,13 @@ def test_time_of_another_machine_reveals_the_downtime(machine):
     assert age_s(timeline, then) == near(HOUR)
 
 
-def test_record_that_is_newer_than_the_saved_time_belongs_to_its_own_boot(machine):
+def test_record_written_just_before_a_reboot_keeps_its_epoch(machine):
     saved = (timeline := Timeline()).save()
     machine.reboot(downtime_s=HOUR, error_s=-DAY)
     assert Timeline(saved).epochs.at(saved.now + 0.9) == timeline.epochs.items[0]
 
 
-def test_downtime_is_measured_after_a_boot_whose_error_only_another_machine_revealed(machine):
+def test_downtime_is_measured_after_a_boot_with_a_verified_clock_error(machine):
     machine.error_s = -50 * 365 * DAY
     (timeline := Timeline()).verify(machine.unix_time() - machine.error_s)
     then, saved = timeline.now(), timeline.save()
@@ -168,11 +168,11 @@ class App:
 
         @self.service.actor
         class Cart(Durable):
-            async def add(self, seconds: float) -> None:
-                self.after(seconds, self.expire)
+            async def add(self, seconds: float, text: str = "timer") -> None:
+                self.after(seconds, self.expire, text)
 
-            async def expire(self) -> None:
-                ran.append("timer")
+            async def expire(self, text: str) -> None:
+                ran.append(text)
 
         self.note, self.Cart = note, Cart
 
@@ -183,8 +183,15 @@ class App:
         await self.note.options(delay_s=seconds).submit("delay")
         await self.Cart.ref("ada").ask(self.Cart.add, seconds)
 
+    async def settle(self) -> None:
+        """Wait for a short delay and a short timer. Delays and timers that are already due run before these."""
+        await self.note.options(delay_s=SHORT_S).submit("short delay")
+        await self.Cart.ref("short").ask(self.Cart.add, SHORT_S, "short timer")
+        await self.wait_for("short delay", "short timer")
+        self.ran[:] = [text for text in self.ran if not text.startswith("short")]
+
     async def assert_nothing_runs(self) -> None:
-        await anyio.sleep(0.2)
+        await self.settle()
         assert self.ran == []
 
     async def wait_for(self, *texts: str) -> None:
@@ -221,7 +228,7 @@ async def test_delays_and_timers_count_the_downtime_once_the_clock_is_corrected(
         await app.Cart.ref("bob").ask(app.Cart.add, HOUR)
         machine.error_s = 0
         await app.wait_for("delay", "timer")
-        await anyio.sleep(0.2)
+        await app.settle()
     assert sorted(app.ran) == ["delay", "timer"]
 
 

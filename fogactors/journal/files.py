@@ -39,7 +39,7 @@ def open_database(path: Path, sync: str) -> sqlite3.Connection:
             _replace(path)
         try:
             return _connect(path, sync)
-        except Exception as error:
+        except (sqlite3.Error, DamageError, UnicodeDecodeError) as error:
             if not is_damage(error):
                 raise
         _replace(path)

@@ -325,7 +325,7 @@ async def test_correction_after_a_reboot_does_not_shift_the_times_of_the_previou
         assert_near(net.queued()[0].deadline, submitted + 600)
 
 
-async def test_task_from_a_boot_whose_error_is_unknown_keeps_its_deadline(tmp_path, machine):
+async def test_task_keeps_its_deadline_if_the_clock_error_is_unknown(tmp_path, machine):
     async with Network.open(tmp_path, online=False) as net:
         machine.error_s = -machine.unix_time() + 86_400
         async with net.running_site():

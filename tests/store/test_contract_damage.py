@@ -69,7 +69,7 @@ async def test_malformed_address_is_set_aside(store, entry):
     assert (await reports(store))["fog:actor:ready:s/A"].isprintable()
 
 
-async def test_address_that_is_listed_twice_is_held_by_one_worker(store):
+async def test_duplicate_ready_entry_does_not_give_an_actor_two_owners(store):
     await tell(store, "s/A/a")
     await send(store, "RPUSH", "fog:actor:ready:s/A", "s/A/a")
     assert await claim(store, "v") == [("s/A/a", "")]
