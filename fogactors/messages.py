@@ -123,6 +123,8 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
 
     Attributes:
         id: The task ID. See `fogactors.wire.ids`.
+        fingerprint: A hash of the name and the original arguments, if the application chose the ID. It keeps a task
+            from using the saved steps of an earlier task with the same ID.
         level: The numeric priority, from 0 to 10, in a user-defined queue.
         tier: The tier or size class, followed by `@<label>` if the task has a label.
         cpu: The number of CPU cores to reserve for each attempt. Defaults to the tier's per-task share.
@@ -158,6 +160,7 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
     id: Text
     name: Text
     args: Raw = Raw(b"{}")
+    fingerprint: Text | None = None
     priority: Priority = "normal"
     level: Count | None = None
     tier: Text = "light"

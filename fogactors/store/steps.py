@@ -25,7 +25,7 @@ TASK_SHARE: Final = 0.1
 
 _PRELUDE: Final = f"""{BUDGET}
 -- KEYS: steps. Each write changes the expiry time of all the steps, so the budget counts them in a different bucket.
-local size = tonumber(redis.call('HGET', KEYS[1], '')) or 0
+local size = integer(checked('HGET', KEYS[1], '')) or 0
 local function refund()
   if size > 0 then charge('steps', 0 - size, redis.call('PTTL', KEYS[1])) end
 end
@@ -33,7 +33,7 @@ end
 
 _GET: Final = LuaScript(f"""{BUDGET}
 -- KEYS: steps. ARGV: name. The memory budget is checked here, before the task's first step has any side effects.
-return redis.call('EXISTS', KEYS[1]) == 0 and rejection('steps') or redis.call('HGET', KEYS[1], ARGV[1])
+return redis.call('EXISTS', KEYS[1]) == 0 and rejection('steps') or checked('HGET', KEYS[1], ARGV[1])
 """)
 
 _PUT: Final = LuaScript(f"""{_PRELUDE}

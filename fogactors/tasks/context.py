@@ -85,12 +85,13 @@ class AttemptInfo(Struct, frozen=True, array_like=True):
     correlation_id: str = ""
     due: datetime | None = None
     node: str = ""
+    fingerprint: str | None = None
 
     @classmethod
     def of(cls, task: TaskMessage) -> AttemptInfo:
         """Return the details of a task's next attempt."""
-        correlation_id = task.correlation_id or task.id
-        return cls(task.id, task.attempt, max(1, task.max_attempts), correlation_id, task.due, current_node.get())
+        correlation_id, attempts = task.correlation_id or task.id, max(1, task.max_attempts)
+        return cls(task.id, task.attempt, attempts, correlation_id, task.due, current_node.get(), task.fingerprint)
 
 
 class Context(ProgressReporter):
@@ -118,7 +119,7 @@ class Context(ProgressReporter):
         log: A standard logger named after the task. Its records appear in the worker's log along with the task's IDs.
     """
 
-    __slots__ = ("_steps", "attempt", "correlation_id", "due", "id", "log", "max_attempts", "node")
+    __slots__ = ("_fingerprint", "_steps", "attempt", "correlation_id", "due", "id", "log", "max_attempts", "node")
 
     def __init__(
         self,
@@ -150,6 +151,7 @@ class Context(ProgressReporter):
         self.node = node
         self.log = logging.getLogger(name)
         self._steps: set[str] = set()
+        self._fingerprint: str | None = None
 
     def __repr__(self) -> str:
         return f"<Context of {self.id or 'no task'}, attempt {self.attempt}>"
@@ -215,7 +217,7 @@ class Context(ProgressReporter):
                 f"step {name!r}: fn is not callable; pass the function and its arguments separately, "
                 "as in ctx.step(name, fn, a, b)"
             )
-        return Step(self.id, self._steps, name, partial(fn, *args, **kwargs))
+        return Step(self.id, self._fingerprint, self._steps, name, partial(fn, *args, **kwargs))
 
     @classmethod
     def of(cls, about: AttemptInfo, name: str) -> Context:
@@ -229,6 +231,7 @@ class Context(ProgressReporter):
             The new context.
         """
         context = cls(about.id, about.attempt, about.max_attempts, about.correlation_id, name, about.due, about.node)
+        context._fingerprint = about.fingerprint
         keep(about.id, context)
         return context
 

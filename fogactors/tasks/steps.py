@@ -185,17 +185,19 @@ class Step:
 
     Args:
         task_id: The ID of the task. It is empty when the function is called directly, and then nothing is stored.
+        fingerprint: The value of `TaskMessage.fingerprint`. Tasks share a step only if their fingerprints are equal.
         taken: The step names that this attempt has already used.
         name: The name of the step.
         call: The step's function, bound to its arguments.
     """
 
-    def __init__(self, task_id: str, taken: set[str], name: str, call: partial[Any]) -> None:
+    def __init__(self, task_id: str, fingerprint: str | None, taken: set[str], name: str, call: partial[Any]) -> None:
         if not isinstance(name, str) or not 0 < len(name) <= NAME_LIMIT or not name.isprintable():  # pyright: ignore[reportUnnecessaryIsInstance]
             raise TaskDefinitionError(f"a step name must be a string of 1 to {NAME_LIMIT} characters, not {name!r:.60}")
         self._task_id = task_id
         self._taken = taken if task_id else set[str]()  # All direct calls share the default context.
         self._name = name
+        self._stored_name = f"{name} #{fingerprint}" if fingerprint else name
         self._call = call
         self._store = (_RelayedSteps() if is_worker_process() else current_store.get()) if task_id else None
         # A built-in function may have no signature.
@@ -208,13 +210,13 @@ class Step:
     async def run(self) -> Any:
         """Return the stored result, or call the function and store its result."""
         with self._named():
-            value = self._store and await self._store.get(self._task_id, self._name)
+            value = self._store and await self._store.get(self._task_id, self._stored_name)
             if value is None:
                 value = self._call() if self._function.is_async else await self._call_in_thread()
             if not isinstance(value, str):
                 value = self._encode(await value)
                 if self._store is not None:
-                    value = await self._store.put(self._task_id, self._name, value)
+                    value = await self._store.put(self._task_id, self._stored_name, value)
             return self._decode(value)
 
     async def _call_in_thread(self) -> str | Awaitable[Any]:
@@ -240,12 +242,12 @@ class Step:
         if self._function.is_async or (store is not None and in_event_loop()):
             raise self._function.definition_error("blocking_step is for synchronous code; use `await ctx.step(...)`")
         with self._named():
-            value = store and store.from_thread(store.get, self._task_id, self._name)
+            value = store and store.from_thread(store.get, self._task_id, self._stored_name)
             return self._decode(self._save_blocking(self._call()) if value is None else value)
 
     def _save_blocking(self, returned: object) -> str:
         store, value = self._store, self._encode(returned)
-        return value if store is None else store.from_thread(store.put, self._task_id, self._name, value)
+        return value if store is None else store.from_thread(store.put, self._task_id, self._stored_name, value)
 
     @contextmanager
     def _named(self) -> Generator[None]:

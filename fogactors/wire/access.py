@@ -177,6 +177,7 @@ _EXECUTE: Final = (
     "~fog:hold:* +exists +smembers +lpop +pexpire +rpush +srem +unlink",
     "~fog:attempt:* +get +scard +type +del +sadd +set +srem",
     "~fog:steps:* +exists +hget +hdel +hset +hsetnx +pexpire",
+    _REPORT_DAMAGE,
     "~fog:window:* +zpopmin +zremrangebyscore",
     "~fog:limit:* +exists +hmget +zcard +zrange +zrank +zscore",
     "~fog:limit:* +hset +pexpire +zadd +zrem +zremrangebyrank +zremrangebyscore",

@@ -9,6 +9,7 @@ from contextlib import suppress
 from copy import copy
 from datetime import datetime, timedelta
 from functools import lru_cache, partial
+from hashlib import blake2b
 from types import TracebackType
 from typing import Any, Final, ParamSpec, TypeVar
 
@@ -596,6 +597,7 @@ class Submitter:
         """Publish a task and return its ID. If another task has the same idempotency key, return that task's ID."""
         self._prepare(task)
         if task.hops and is_custom(task.id):
+            task.fingerprint = blake2b(b"%b %b" % (task.name.encode(), bytes(task.args)), digest_size=8).hexdigest()
             with suppress(StoreError):  # Like any plain task, this one can be submitted during a store outage.
                 await within(self._store.round_trip.extend(CLOCK_WAIT_S), self._outcomes.reuse_id(task.id))
         async with sending(task, task.origin or "") as outgoing:

@@ -5,8 +5,8 @@ from uuid import UUID
 import anyio
 import pytest
 
-from fogactors import Service, chain
-from fogactors.errors import FlowDefinitionError, ResultTimeout, TaskDefinitionError
+from fogactors import Context, Service, chain
+from fogactors.errors import FlowDefinitionError, ResultTimeout, TaskDefinitionError, TaskFailed
 from fogactors.store import done_channel, local_store
 from fogactors.store.finished import chunks_of
 from fogactors.timings import Timings
@@ -17,6 +17,15 @@ pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
 
 shop = Service("shop")
 runs: list[str] = []
+
+
+@shop.task
+async def decline(customer: str, ctx: Context = Context()) -> None:
+    async def charge() -> str:
+        runs.append(customer)
+        return f"charged {customer}"
+
+    raise ValueError(await ctx.step("charge", charge))
 
 
 @shop.task
@@ -90,6 +99,15 @@ async def test_id_can_be_reused_after_its_result_has_expired():
         await (await echo.options(id="order-7", result_ttl=10).submit("first")).result(5)
         await anyio.sleep(15)
         assert await (await echo.options(id="order-7").submit("second", 5)).result(30) == "second"
+
+
+async def test_reused_id_shares_saved_steps_only_if_the_arguments_are_equal():
+    async with shop.testing():
+        for customer in ("ada", "bob", "ada"):
+            with raises(TaskFailed, f"charged {customer}"):
+                await (await decline.options(id="order-7", result_ttl=10).submit(customer)).result(5)
+            await anyio.sleep(15)
+    assert runs == ["ada", "bob"]
 
 
 async def test_task_with_custom_id_is_submitted_during_a_store_outage():
