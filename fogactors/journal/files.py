@@ -73,19 +73,24 @@ def _connect(path: Path, sync: str) -> sqlite3.Connection:
         connection.execute("PRAGMA secure_delete = ON")  # See `salvage`.
         connection.execute(f"PRAGMA synchronous = {sync}")
         connection.execute("PRAGMA fullfsync = ON")  # On macOS, `fsync` leaves the data in the drive's cache.
-        schema = connection.execute("SELECT sql, rootpage FROM sqlite_master ORDER BY rootpage").fetchall()
-        if schema != [(table.definition, table.root) for table in TABLES]:
-            raise DamageError("the database has an unexpected schema")
-        if (problem := connection.execute("PRAGMA quick_check(1)").fetchone()[0]) != "ok":
-            raise DamageError(problem)
-        for table in TABLES:
-            deque(table.select(connection), maxlen=0)
+        _verify(connection)
         with suppress(sqlite3.OperationalError):  # The disk may be full.
             connection.execute("PRAGMA wal_checkpoint(RESTART)")  # Invalidate the frames of an interrupted commit.
     except BaseException:
         connection.close()
         raise
     return connection
+
+
+def _verify(connection: sqlite3.Connection) -> None:
+    """Read every record. If the database is damaged, raise an error that satisfies `is_damage`."""
+    schema = connection.execute("SELECT sql, rootpage FROM sqlite_master ORDER BY rootpage").fetchall()
+    if schema != [(table.definition, table.root) for table in TABLES]:
+        raise DamageError("the database has an unexpected schema")
+    if (problem := connection.execute("PRAGMA quick_check(1)").fetchone()[0]) != "ok":
+        raise DamageError(problem)
+    for table in TABLES:
+        deque(table.select(connection), maxlen=0)
 
 
 def _check_version(connection: sqlite3.Connection, path: Path) -> None:
@@ -156,10 +161,10 @@ def replace_durably(draft: Path, path: Path) -> None:
 
 
 def copy(folder: Path, target: Path) -> int:
-    """Copy the journal to another directory and return the copy's size in bytes. The journal may be in use.
+    """Copy the journal to another directory, verify the copy, and return its size in bytes. The journal may be in use.
 
     Raises:
-        ConfigError: The source has no journal, or the target already has one or is not writable.
+        ConfigError: The source's journal is missing or damaged, or the target already has one or is not writable.
     """
     source, copied = folder / NAME, target / NAME
     if not source.is_file():
@@ -170,10 +175,13 @@ def copy(folder: Path, target: Path) -> int:
         target.mkdir(mode=0o700, parents=True, exist_ok=True)
         os.close(os.open(copied, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600))
         with closing(sqlite3.connect(source)) as old, closing(sqlite3.connect(copied)) as new:
+            _check_version(old, source)
             old.backup(new)
-    except (OSError, sqlite3.Error) as error:
+            _verify(new)
+    except (OSError, sqlite3.Error, DamageError, UnicodeDecodeError, ConfigError) as error:
         copied.unlink(missing_ok=True)
-        raise ConfigError(f"cannot copy {folder} to {target}: {error}") from error
+        problem = "it is damaged; restart `fogactors up` to salvage the intact records" if is_damage(error) else error
+        raise ConfigError(f"cannot copy {folder} to {target}: {problem}") from error
     return copied.stat().st_size
 
 

@@ -244,6 +244,16 @@ async def test_unencodable_key_raises_without_affecting_later_writes(tmp_path):
             assert (await store.claim("cafe.txt", "one", ttl_s=60)).task_id == "one"
 
 
+async def test_backup_of_damaged_journal_fails_and_leaves_no_copy(tmp_path):
+    async with Life(tmp_path / "data") as life:
+        await life.bus.publish("x", "k", Message(b"intact"))
+    file = tmp_path / "data/fogactors.db"
+    file.write_bytes(file.read_bytes().replace(b"intact", b"broken"))
+    with raises(ConfigError, "damaged", "salvage"):
+        copy(tmp_path / "data", tmp_path / "copy")
+    assert list((tmp_path / "copy").iterdir()) == []
+
+
 async def test_backup_of_open_journal_contains_all_messages(tmp_path):
     async with Life(tmp_path / "data") as life:
         await life.bus.publish("x", "k", Message(b"one"))
