@@ -18,7 +18,7 @@ from fogactors.bus.hosts import parse_hosts
 from fogactors.cli.common import Json, print_json, print_line, print_stderr
 from fogactors.errors import ConfigError
 from fogactors.runtime import discovery
-from fogactors.runtime.instance import Instance, publishing, read_instance
+from fogactors.runtime.instance import Instance, is_under_pytest, publishing, read_instance
 from fogactors.service.service import Service
 from fogactors.store import Keyspace
 
@@ -67,7 +67,7 @@ async def listening(
     async with AsyncExitStack() as stack:
         host, port, password = await _bind(stack, broker, keyspace, endpoint)
         url = f"amqp://up:{quote(password, safe='')}@{_netloc(_LOOPBACK_OF_WILDCARD.get(host, host), port)}"
-        instance = Instance(url, os.getpid(), str(Path.cwd()), tuple(services))
+        instance = Instance(url, os.getpid(), str(Path.cwd()), tuple(services), is_under_pytest())
         try:
             stack.enter_context(publishing(endpoint.path, instance))
         except (OSError, ConfigError) as error:

@@ -67,6 +67,12 @@ def topology_of(settings: Tables, *, tier_max_length: int = TIER_MAX_LENGTH) -> 
     return system + declared
 
 
+def queue_limit(settings: Tables, service: str) -> int:
+    """Return the maximum number of tasks in each queue of a service."""
+    policies = [each for each in settings.policies if each.max_length and work_queue(service).startswith(each.name)]
+    return max(policies, key=lambda each: len(each.name)).max_length if policies else settings.tasks.max_queued
+
+
 def _system(settings: Tables, tier_max_length: int = TIER_MAX_LENGTH) -> Topology:
     return fog_topology(
         tuple(tier.name for tier in settings.tiers),

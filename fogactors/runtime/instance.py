@@ -31,12 +31,19 @@ class Instance(Struct, frozen=True):
         pid: The ID of the process that wrote the file.
         project: The directory in which that process was started.
         services: The services that the process ran.
+        is_test: Whether a test started the process.
     """
 
     url: str
     pid: int
     project: str
     services: tuple[str, ...] = ()
+    is_test: bool = False
+
+
+def is_under_pytest() -> bool:
+    """Return whether this process is pytest or one of its descendants."""
+    return "PYTEST_VERSION" in os.environ or "PYTEST_CURRENT_TEST" in os.environ
 
 
 @contextmanager

@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import sys
 import warnings
+from pathlib import Path
 from typing import Final
 
 from fogactors.config.load import masked
 from fogactors.config.settings import Settings
 from fogactors.errors import ConfigError
+from fogactors.runtime.instance import is_under_pytest, read_instance
 
 LIVE: Final = "FOGACTORS_TEST_LIVE"
 """The environment variable that lets tests connect like any other program."""
@@ -18,10 +20,19 @@ LIVE: Final = "FOGACTORS_TEST_LIVE"
 def is_isolated() -> bool:
     """Return whether pytest, unittest or Django is running tests in this process, and `LIVE` is not set."""
     # Child processes inherit pytest's variables, but do not import pytest.
-    is_pytest = "pytest" in sys.modules and ("PYTEST_VERSION" in os.environ or "PYTEST_CURRENT_TEST" in os.environ)
+    is_pytest = "pytest" in sys.modules and is_under_pytest()
     is_django = "django.test.runner" in sys.modules and sys.argv[1:2] == ["test"]
     is_unittest = getattr(getattr(sys.modules.get("__main__"), "__spec__", None), "name", "") == "unittest.__main__"
     return (is_pytest or is_django or is_unittest) and os.environ.get(LIVE) != "1"
+
+
+def check_instance(service: str, link: Path) -> None:
+    """Raise `ConfigError` if a test's subprocess would use a `fogactors up` instance that no test has started."""
+    if is_under_pytest() and os.environ.get(LIVE) != "1" and (found := read_instance(link)) and not found.is_test:
+        raise ConfigError(
+            f"a test's subprocess is connecting service {service} to the `fogactors up` instance in {found.project}; "
+            f"set FOGACTORS_RUNTIME_DIR to an empty directory to hide that instance, or set {LIVE}=1"
+        )
 
 
 def check_isolation(service: str, settings: Settings) -> None:

@@ -35,7 +35,7 @@ from fogactors.runtime.program import Program
 from fogactors.service.actors import serve_actors
 from fogactors.service.connection import current_host, remote_hosts
 from fogactors.service.in_process import Fallback, report_unfinished
-from fogactors.service.isolation import check_isolation, is_isolated
+from fogactors.service.isolation import check_instance, check_isolation, is_isolated
 from fogactors.service.nodes import Node, live_nodes
 from fogactors.service.worker import open_session, serve, serve_messages
 from fogactors.store import Store, placements_key
@@ -141,6 +141,7 @@ async def discover(service: Service, settings: Settings) -> Settings:
     elif not settings.is_unconfigured:
         remember(service.name, settings.bus.url)
     elif path := find(service.name, service.origin):
+        check_instance(service.name, path)
         instance = await attach(path, service.name, settings.bus.boot_wait_s, service.origin)
         host = current_host.get()
         if host is not None and host.settings.bus.is_embedded and instance.pid == os.getpid():

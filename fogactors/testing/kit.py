@@ -42,7 +42,7 @@ from fogactors.bus import Bus, Delivery, MemoryBroker, MemoryBus
 from fogactors.bus.embedded.idle import stays_idle
 from fogactors.bus.embedded.registry import register_broker
 from fogactors.config.settings import Settings, load
-from fogactors.config.topology import topology_of
+from fogactors.config.topology import queue_limit, topology_of
 from fogactors.core import ActorSystem, Backoff, Events, Intensity, Ref
 from fogactors.core.owner import OwnedTaskGroup
 from fogactors.errors import ActorDead, ActorError
@@ -467,7 +467,8 @@ async def fog(
     )
     async with broker.running(), connect(settings, "roles") as role_clients, connect(settings, "submitter") as clients:
         # The kit runs a service's tasks on the tier queues, so they need the limit of a service's queues.
-        broker.declare(topology_of(settings, tier_max_length=settings.tasks.max_queued if service else TIER_MAX_LENGTH))
+        limit = queue_limit(settings, service) if service else TIER_MAX_LENGTH
+        broker.declare(topology_of(settings, tier_max_length=limit))
 
         def skip_for_rate(seconds: float) -> bool:
             # Skip short waits for a rate limit immediately. `_skip_rate_waits` skips longer waits when no task can run.

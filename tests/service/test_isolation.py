@@ -1,6 +1,7 @@
 """An application's tests use its limits, but not its servers."""
 
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -8,6 +9,8 @@ import pytest
 
 from fogactors import Service
 from fogactors.errors import ConfigError, QueueFull
+from fogactors.runtime.discovery import register
+from fogactors.runtime.instance import Instance, publishing
 from fogactors.service import link
 from fogactors.service.isolation import LIVE, is_isolated
 from tests.support.errors import raises
@@ -36,6 +39,15 @@ async def test_test_does_not_look_for_a_running_instance(monkeypatch):
     monkeypatch.setattr(link, "find", lambda *_: pytest.fail("the test looked for `fogactors up`"))
     async with shop:
         assert await (await render.submit()).result(5) == "x"
+
+
+@pytest.mark.parametrize("is_test", [False, True])
+async def test_subprocess_of_a_test_uses_only_an_instance_that_a_test_started(tmp_path, monkeypatch, is_test):
+    monkeypatch.setattr(link, "is_isolated", lambda: False)  # A subprocess does not import pytest.
+    with publishing(path := tmp_path / "up.json", Instance("amqp://up.invalid", 1, str(tmp_path), is_test=is_test)):
+        register(path, ["shop"])
+        with nullcontext() if is_test else raises(ConfigError, "subprocess", LIVE):
+            assert (await shop.settings()).bus.url == "amqp://up.invalid"
 
 
 async def test_broker_in_the_configuration_file_is_rejected():
@@ -76,8 +88,9 @@ async def test_kit_uses_the_size_and_time_limits_of_the_project():
         assert len(await (await render.options(time_limit=3600).submit(200_000)).result(5)) == 200_000
 
 
-async def test_kit_uses_the_tiers_and_queue_limits_of_the_project():
-    configure("[tiers.gpu]\ncpu = 8.0\nmemory_mb = 9000\nslots = 1\n[tasks]\nmax_queued = 2")
+@pytest.mark.parametrize("limit", ["[tasks]\nmax_queued = 2", '[policies."work.shop"]\nmax_length = 2'])
+async def test_kit_uses_the_tiers_and_queue_limits_of_the_project(limit):
+    configure(f"[tiers.gpu]\ncpu = 8.0\nmemory_mb = 9000\nslots = 1\n{limit}")
     async with shop.testing(roles=()):
         with pytest.raises(QueueFull):  # noqa: PT012
             for _ in range(10):
