@@ -512,11 +512,11 @@ def _check_queues(snapshot: SystemStatus) -> Iterator[Problem]:
             impact = "Its oldest messages are dropped." if is_full else "Once full, it will drop its oldest messages."
         else:
             impact = "It rejects new messages." if is_full else "Once full, it will reject new messages."
-        option = ", or raise [tasks] max_queued and max_queued_mb" if queue.name.startswith(WORK_PREFIX) else ""
+        option = ", or raise [tasks] max_queued and max_queued_mb, or the queue's limit in [policies]"
         yield Problem(
             "queue_full" if is_full else "queue_nearly_full",
             f"{queue.name} is {'full' if is_full else 'nearly full'}: {fill}",
-            f"{impact} Add more workers{option}.",
+            f"{impact} Add more workers{option if queue.name.startswith(WORK_PREFIX) else ''}.",
             _worker_command(queue, snapshot.tiers),
         )
 

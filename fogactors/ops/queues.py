@@ -187,16 +187,17 @@ def merged(found: Iterable[QueueState], system: set[str]) -> tuple[tuple[QueueSt
         The merged queues, and the total number of messages in the shared delay queues.
     """
     by_name = {queue.name: queue for queue in found}
-    delayed = sum(queue.ready for queue in by_name.values() if delayed_s(queue.name))
+    waiting = {name: it.ready + it.delayed for name, it in by_name.items() if delayed_s(name) or is_delay_queue(name)}
+    delayed = sum(count for name, count in waiting.items() if delayed_s(name))
     queues = [
         replace(
             queue,
-            delayed=by_name[due_queue(name)].ready if due_queue(name) != name and due_queue(name) in by_name else 0,
+            delayed=waiting.get(due_queue(name), 0),
             is_system=name in system or name.startswith(_OWN),
             has_tasks=work_delay_queue(name) in by_name and not actor_service(name),
         )
         for name, queue in sorted(by_name.items())
-        if not delayed_s(name) and not is_delay_queue(name)
+        if name not in waiting
     ]
     return tuple(queues), delayed
 
@@ -313,6 +314,7 @@ def state_of_row(row: Mapping[str, Any]) -> QueueState:
         name=row["name"],
         ready=row.get("messages_ready", 0),
         held=row.get("messages_unacknowledged", 0),
+        delayed=row.get("messages_dlx", 0),
         consumers=row.get("consumers", 0),
         in_per_s=_rate(row, "publish"),
         out_per_s=_rate(row, "ack") + _rate(row, "deliver_no_ack") + _rate(row, "get_no_ack"),
@@ -390,6 +392,7 @@ def _measured(before: QueueDepth | None, after: QueueDepth, passed_s: float) -> 
         name=after.name,
         ready=after.ready,
         held=after.unsettled,
+        delayed=after.stalled,
         consumers=after.consumers,
         in_per_s=came / passed_s,
         out_per_s=max(0, left) / passed_s,

@@ -45,6 +45,11 @@ def test_due_tasks_count_as_delayed_and_retry_queues_are_summed():
     assert merged(found, set()) == ((state("work.a", 5, delayed=3, has_tasks=True),), 6)
 
 
+def test_tasks_that_a_full_queue_has_rejected_count_as_delayed():
+    found = [state("work.a", 5), state_of_row({"name": "due.work.a", "messages_ready": 1, "messages_dlx": 30})]
+    assert merged(found, set())[0][0].delayed == 31
+
+
 def test_idle_system_and_priority_queues_are_collapsed():
     idle = [
         state("tasks.normal", is_system=True),
