@@ -268,7 +268,17 @@ class Submitter:
 
     async def _submit(self, call: TaskCall[R]) -> Handle[R]:
         task, message = call.task, _correlate(self._message(call))
-        return Handle(await self._send(message, task.settings.deadline_s), task, self, name=task.name)
+        task_id = await self._send(message, task.settings.deadline_s)
+        if task.settings.id is not None:  # The application may have saved the ID that it chose.
+            await self._redirect(message, task_id)
+        return Handle(task_id, task, self, name=task.name)
+
+    async def _redirect(self, task: TaskMessage, holder: str) -> None:
+        """If another task holds a task's idempotency key, store a result that refers to that task."""
+        # If the task has a status, it was already published and has since released its key.
+        if holder != task.id and await self._store.statuses.get(task.id) is None:
+            with suppress(StoreFull):  # An outbox must be able to drain while the store is full.
+                await self._store.record(duplicate_result(task, holder, self._now()), ttl_s=self._idempotency_ttl_s)
 
     async def reserve(self, call: TaskCall[Any]) -> str:
         """Validate a call and reserve an ID for it, without submitting it.
@@ -466,10 +476,8 @@ class Submitter:
             task.wait_s = _until(task.not_before, self._store.clock.now_for(task.clock_offset, self._now()))
         task.hops += 1  # A nonzero hop count makes the executor check for an existing result first.
         task_id = await self._send(copy(task))
-        # If the task has a status, it was already published and has since released its key.
-        if redirect and task_id != task.id and await self._store.statuses.get(task.id) is None:
-            with suppress(StoreFull):  # An outbox must be able to drain while the store is full.
-                await self._store.record(duplicate_result(task, task_id, self._now()), ttl_s=self._idempotency_ttl_s)
+        if redirect:
+            await self._redirect(task, task_id)
         return Handle(task_id, None, self, name=task.name)
 
     def handle(self, task_id: str) -> Handle[Any]:
@@ -557,7 +565,7 @@ class Submitter:
                         if is_woken and await has_expired(self._outcomes, task_id):
                             raise ResultExpired(
                                 f"{task_id} has finished, but its result has expired or was evicted; read it sooner, "
-                                "increase the task's result_ttl, or run `fogactors status` to check the store's memory"
+                                "increase the task's result_ttl, or check `fogactors status` for low memory or damage"
                             )
                     self._store_error = unreadable = ""
                 except StoreError as error:

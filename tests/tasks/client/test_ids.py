@@ -110,6 +110,13 @@ async def test_reused_id_shares_saved_steps_only_if_the_arguments_are_equal():
     assert runs == ["ada", "bob"]
 
 
+async def test_custom_id_of_a_duplicate_leads_to_the_original_result():
+    async with shop.testing():
+        await echo.options(idempotency_key="k").submit("first")
+        await echo.options(id="order-7", idempotency_key="k").submit("second")
+        assert await shop.handle("order-7").result(5) == "first"
+
+
 async def test_task_with_custom_id_is_submitted_during_a_store_outage():
     async with shop.testing() as fog:
         fog.store.unavailable = True
