@@ -44,6 +44,7 @@ from msgspec import Struct, convert
 
 from fogactors.messages import GUARANTEE_EVERY, PRIORITIES, LimitBacklog
 from fogactors.store.budget import FIXED_SHARE
+from fogactors.store.damage import CHECKED
 from fogactors.store.flows import END
 from fogactors.store.results import CANCELLED
 from fogactors.store.transport import LuaScript, Operations, transient
@@ -184,7 +185,7 @@ _NAMES: Final = transient("fog:limit:names")
 _KEYS: Final = "fog:limit:keys:"
 _KEYED: Final = "fog:limit:keyed"
 
-_LIMIT: Final = f"""
+_LIMIT: Final = f"""{CHECKED}
 local NAMES, KEEP_LIST = '{_NAMES}', {MAX_RECHECK_S + KEEP_S}
 local time = redis.call('TIME')
 local now = time[1] + time[2] / 1e6
@@ -193,14 +194,14 @@ local rule, waiting, tickets
 local function select_limit(name)
   rule, waiting, tickets = '{_RULE}' .. name, '{_WAITING}' .. name, '{_TICKETS}' .. name
 end
-local function first_from(text) return redis.call('ZRANGE', waiting, '[' .. text, '+', 'BYLEX', 'LIMIT', 0, 1)[1] end
+local function first_from(text) return checked('ZRANGE', waiting, '[' .. text, '+', 'BYLEX', 'LIMIT', 0, 1)[1] end
 local function rank_from(text)
   local first = first_from(text)
-  return first and redis.call('ZRANK', waiting, first) or redis.call('ZCARD', waiting)
+  return first and checked('ZRANK', waiting, first) or checked('ZCARD', waiting)
 end
 local function keep_list(name)
-  redis.call('ZREMRANGEBYSCORE', NAMES, '-inf', now)
-  redis.call('ZADD', NAMES, now + KEEP_LIST, name)
+  checked('ZREMRANGEBYSCORE', NAMES, '-inf', now)
+  checked('ZADD', NAMES, now + KEEP_LIST, name)
   for _, each in ipairs({{NAMES, rule, waiting, tickets}}) do redis.call('PEXPIRE', each, KEEP_LIST * 1000) end
 end
 
@@ -221,11 +222,11 @@ local hash = string.match(entry, '^%S*')
 local needs_permit = at_once > 0
 select_limit(name)
 
-local announced = redis.call('HMGET', rule, 'until', 'at_once', 'interval', 'changed')
+local announced = checked('HMGET', rule, 'until', 'at_once', 'interval', 'changed')
 local has_rule = now < (tonumber(announced[1]) or 0)
 if has_rule then at_once, interval = tonumber(announced[2]), tonumber(announced[3]) end
 
-local known = redis.call('HMGET', state, 'next_start', 'interval', 'moved', 'run_s', 'lag_s', 'hurry_until',
+local known = checked('HMGET', state, 'next_start', 'interval', 'moved', 'run_s', 'lag_s', 'hurry_until',
   'skipped0', 'skipped1', 'skipped2')
 local next_start, moved = rescale(known[1], known[2], interval), tonumber(known[3]) or now
 local run, lag, hurry = tonumber(known[4]) or 0, tonumber(known[5]) or 0, tonumber(known[6]) or 0
@@ -233,20 +234,20 @@ local LAST_LEVEL, MAX_SKIPS = {len(PRIORITIES) - 1}, {GUARANTEE_EVERY - 1}
 local skipped = {{}}
 for level = 0, LAST_LEVEL do skipped[level] = tonumber(known[7 + level]) or 0 end
 
-local function is_full() return at_once > 0 and redis.call('ZCARD', permits) >= at_once end
+local function is_full() return at_once > 0 and checked('ZCARD', permits) >= at_once end
 local function keep_until(target, time)
   redis.call('PEXPIRE', target, math.ceil((math.max(0, time - now) + lease + {KEEP_S}) * 1000))
 end
 -- Adds a member to `_KEYS` or `_KEYED`, and returns the highest score.
 local function add_to_index(index, member, time)
-  redis.call('ZREMRANGEBYSCORE', index, '-inf', now - lease - {KEEP_S})
-  redis.call('ZADD', index, time, member)
-  local last = tonumber(redis.call('ZRANGE', index, -1, -1, 'WITHSCORES')[2])
+  checked('ZREMRANGEBYSCORE', index, '-inf', now - lease - {KEEP_S})
+  checked('ZADD', index, time, member)
+  local last = tonumber(checked('ZRANGE', index, -1, -1, 'WITHSCORES')[2])
   keep_until(index, last)
   return last
 end
 local function save()
-  redis.call('HSET', state, 'next_start', next_start, 'interval', interval, 'moved', moved, 'run_s', run, 'lag_s', lag,
+  checked('HSET', state, 'next_start', next_start, 'interval', interval, 'moved', moved, 'run_s', run, 'lag_s', lag,
     'hurry_until', hurry, 'skipped0', skipped[0], 'skipped1', skipped[1], 'skipped2', skipped[2])
   for _, each in ipairs(KEYS) do keep_until(each, hash == '' and now + interval or next_start) end
   if hash == '' then return end
@@ -255,15 +256,15 @@ end
 
 local function level_of(other) return tonumber(string.sub(other, #hash + 2, #hash + 2)) end
 local function drop(other)
-  redis.call('ZREM', waiting, other)
-  redis.call('ZREM', tickets, other)
+  checked('ZREM', waiting, other)
+  checked('ZREM', tickets, other)
 end
 local function is_dead(other)
-  if (tonumber(redis.call('ZSCORE', tickets, other)) or 0) <= now then return true end
+  if (tonumber(checked('ZSCORE', tickets, other)) or 0) <= now then return true end
   local task = string.match(other, '^%S* %d %S+ (.+)$') or ''
   if type(redis.pcall('ZSCORE', '{CANCELLED}', task)) == 'string' then return true end
   local flow = string.match(task, '^0:(.+%.flow)%.%d+$')
-  return flow and (not redis.call('ZSCORE', 'fog:flow:due', flow) or redis.pcall('HGET', 'fog:flow:' .. flow, '{END}'))
+  return flow and (not checked('ZSCORE', 'fog:flow:due', flow) or redis.pcall('HGET', 'fog:flow:' .. flow, '{END}'))
 end
 
 -- Removes another task's entry if that task will never run. Returns whether it did.
@@ -297,8 +298,8 @@ local function call_next()
 end
 
 local was_full = is_full()
-if redis.call('ZREMRANGEBYSCORE', permits, '-inf', now) > 0 and was_full then moved = now end
-local is_held = redis.call('ZSCORE', permits, holder)
+if checked('ZREMRANGEBYSCORE', permits, '-inf', now) > 0 and was_full then moved = now end
+local is_held = checked('ZSCORE', permits, holder)
 """
 
 # The `#!lua` line makes Redis reject this script when memory is full. The other scripts can still run, because their
@@ -310,8 +311,8 @@ local level = level_of(entry)
 
 local function position_of(turn, heads)
   if turn == entry then return 0 end
-  local start = redis.call('ZRANK', waiting, heads[level])
-  local same, higher = redis.call('ZRANK', waiting, entry) - start, start - rank_from(hash .. ' ')
+  local start = checked('ZRANK', waiting, heads[level])
+  local same, higher = checked('ZRANK', waiting, entry) - start, start - rank_from(hash .. ' ')
   return math.max(1, same + math.min(higher, math.max(0, MAX_SKIPS * (same + 1) - skipped[level])))
 end
 
@@ -319,15 +320,15 @@ end
 local function prune_middle()
   local first = rank_from(hash .. ' ')
   repeat
-    local middle = math.floor((first + redis.call('ZRANK', waiting, entry)) / 2)
-  until not prune(redis.call('ZRANGE', waiting, middle, middle)[1])
+    local middle = math.floor((first + checked('ZRANK', waiting, entry)) / 2)
+  until not prune(checked('ZRANGE', waiting, middle, middle)[1])
 end
 
 -- Returns whether this limit may add to its sorted set. `names` lists the limits that have a set with this prefix.
 local function has_room(names, prefix, share, bytes, factor)
-  local own, total = redis.call('ZCARD', prefix .. name), 0
+  local own, total = checked('ZCARD', prefix .. name), 0
   if own == 0 then return true end
-  for _, each in ipairs(redis.call('ZRANGE', names, 0, -1)) do total = total + redis.call('ZCARD', prefix .. each) end
+  for _, each in ipairs(checked('ZRANGE', names, 0, -1)) do total = total + checked('ZCARD', prefix .. each) end
   return own * bytes < factor * rest_of_share(share, total * bytes)
 end
 
@@ -336,49 +337,49 @@ local function admit_key()
   local index, bytes = '{_KEYS}' .. name, redis.REDIS_VERSION and {STATE_BYTES} or {EMBEDDED_STATE_BYTES}
   if has_room('{_KEYED}', '{_KEYS}', {KEY_SHARE}, bytes, 1) then return end
   -- Evicting two states for each new one shrinks a limit that exceeds its share.
-  local oldest = redis.call('ZRANGE', index, 0, 1, 'WITHSCORES')
+  local oldest = checked('ZRANGE', index, 0, 1, 'WITHSCORES')
   if tonumber(oldest[2]) > now then return oldest[2] - now end
   for i = 1, #oldest, 2 do
     if tonumber(oldest[i + 1]) <= now then
       redis.call('PEXPIRE', '{STATE}' .. name .. ' ' .. oldest[i], 0)
-      redis.call('ZREM', index, oldest[i])
+      checked('ZREM', index, oldest[i])
     end
   end
 end
 
 -- Stores the task's ticket, and returns the last two fields of `PermitWait`.
 local function enlist(position)
-  local count = redis.call('ZCARD', tickets)
+  local count = checked('ZCARD', tickets)
   -- A task near the front of its key is delayed only if the workers are holding too many tasks with other keys.
   local ahead = position < {FRONT} and count or position
   local recheck = math.min(math.max(ahead / {RECHECK_PER_S}, {MIN_RECHECK_S}), {MAX_RECHECK_S})
   local ttl, deadline = recheck + {RENEW_WITHIN_S}, tonumber(ARGV[9])
   local factor = position < math.min({FRONT}, count / 2) and 2 or 1 -- Leave room for tasks with a higher priority.
-  if redis.call('ZSCORE', tickets, entry) or has_room(NAMES, '{_TICKETS}', {TICKET_SHARE}, {TICKET_BYTES}, factor) then
-    redis.call('ZADD', tickets, now + (deadline > 0 and math.min(ttl, deadline) or ttl), entry)
+  if checked('ZSCORE', tickets, entry) or has_room(NAMES, '{_TICKETS}', {TICKET_SHARE}, {TICKET_BYTES}, factor) then
+    checked('ZADD', tickets, now + (deadline > 0 and math.min(ttl, deadline) or ttl), entry)
   else
     drop(entry)
-    redis.call('HSET', rule, 'partial_until', now + ttl)
+    checked('HSET', rule, 'partial_until', now + ttl)
   end
-  if not has_rule then redis.call('HSET', rule, 'at_once', at_once, 'interval', interval) end
+  if not has_rule then checked('HSET', rule, 'at_once', at_once, 'interval', interval) end
   keep_list(name)
   return recheck, count
 end
 
 -- Removes the entries that missed their turn from the waiting list. They are added again when their tasks retry.
 local function skip(turn, heads)
-  local first, other = redis.call('ZRANK', waiting, heads[level]), level_of(turn)
-  redis.call('ZREMRANGEBYRANK', waiting, first, redis.call('ZRANK', waiting, entry))
+  local first, other = checked('ZRANK', waiting, heads[level]), level_of(turn)
+  checked('ZREMRANGEBYRANK', waiting, first, checked('ZRANK', waiting, entry))
   if other ~= level and now < hurry then
-    redis.call('ZREMRANGEBYRANK', waiting, redis.call('ZRANK', waiting, turn), rank_from(hash .. ' ' .. other + 1) - 1)
+    checked('ZREMRANGEBYRANK', waiting, checked('ZRANK', waiting, turn), rank_from(hash .. ' ' .. other + 1) - 1)
   end
-  redis.call('ZREM', waiting, turn)
+  checked('ZREM', waiting, turn)
   if now >= hurry then hurry = now + {HURRY_S} end
 end
 
 if not is_held then
-  for _, other in ipairs(redis.call('ZRANGE', tickets, '-inf', now, 'BYSCORE', 'LIMIT', 0, 100)) do drop(other) end
-  redis.call('ZADD', waiting, 0, entry)
+  for _, other in ipairs(checked('ZRANGE', tickets, '-inf', now, 'BYSCORE', 'LIMIT', 0, 100)) do drop(other) end
+  checked('ZADD', waiting, 0, entry)
   local turn, heads = next_entry()
   local position, rate = position_of(turn, heads), math.max(0, next_start - now)
   if position >= {FRONT} then
@@ -393,7 +394,7 @@ if not is_held then
   elseif pruned >= {PRUNE} then -- The position is not known yet, so keep the task in its worker and let it retry.
     position, again, rate = 0, 0.001, 0
   elseif is_full() then
-    again = redis.call('ZRANGE', permits, 0, 0, 'WITHSCORES')[2] - now
+    again = checked('ZRANGE', permits, 0, 0, 'WITHSCORES')[2] - now
   elseif position > 0 then
     again = (now < hurry and {SKIP_NEXT_S} or {SKIP_AFTER_S}) + {STAGGER_S} * math.log(position) - free
   end
@@ -411,14 +412,14 @@ if not is_held then
   if redis.call('EXISTS', waiting) == 1 then lag = lag + (math.min(free, {LAG_S}) - lag) * {SMOOTHING} end
   moved, next_start = now, (now - next_start < {CATCH_UP_S} and next_start or now) + interval
 end
-if needs_permit then redis.call('ZADD', permits, now + lease, holder) end
+if needs_permit then checked('ZADD', permits, now + lease, holder) end
 save()
 call_next()
 """)
 
 _RENEW: Final = LuaScript(f"""{_LOAD}
 if not is_held and is_full() then return 0 end
-redis.call('ZADD', permits, now + lease, holder)
+checked('ZADD', permits, now + lease, holder)
 save()
 return 1
 """)
@@ -427,7 +428,7 @@ _RELEASE: Final = LuaScript(f"""{_LOAD}
 local ran = tonumber(ARGV[9])
 if is_held then
   if is_full() then moved = now end
-  redis.call('ZREM', permits, holder)
+  checked('ZREM', permits, holder)
   if ran > 0 then run = run + (ran - run) * (run > 0 and {SMOOTHING} or 1) end
 else
   drop(entry)
@@ -443,9 +444,9 @@ select_limit(ARGV[1])
 keep_list(ARGV[1])
 local missing = {{}}
 for i = 2, #ARGV, 2 do
-  if redis.call('ZSCORE', tickets, ARGV[i]) then
-    redis.call('ZADD', tickets, now + ARGV[i + 1], ARGV[i])
-    redis.call('ZADD', waiting, 0, ARGV[i])
+  if checked('ZSCORE', tickets, ARGV[i]) then
+    checked('ZADD', tickets, now + ARGV[i + 1], ARGV[i])
+    checked('ZADD', waiting, 0, ARGV[i])
   else
     missing[#missing + 1] = ARGV[i]
   end
@@ -457,20 +458,20 @@ return missing
 _ANNOUNCE: Final = LuaScript(f"""{_LIMIT}
 -- ARGV: channel, owner, the owner's uptime, the time to live, and then the name, at_once and interval of each task.
 -- Returns the number of tasks that have a limit or a backlog.
-redis.call('ZREMRANGEBYSCORE', NAMES, '-inf', now)
+checked('ZREMRANGEBYSCORE', NAMES, '-inf', now)
 local owner, since, count = ARGV[2], now - ARGV[3], 0
 for i = 5, #ARGV, 3 do
   local name, at_once, interval = ARGV[i], tonumber(ARGV[i + 1]), tonumber(ARGV[i + 2])
   select_limit(name)
-  if at_once > 0 or interval > 0 or redis.call('ZRANGE', tickets, now, '+inf', 'BYSCORE', 'LIMIT', 0, 1)[1] then
+  if at_once > 0 or interval > 0 or checked('ZRANGE', tickets, now, '+inf', 'BYSCORE', 'LIMIT', 0, 1)[1] then
     count = count + 1
-    local old = redis.call('HMGET', rule, 'owner', 'since', 'until', 'at_once', 'interval')
+    local old = checked('HMGET', rule, 'owner', 'since', 'until', 'at_once', 'interval')
     if old[1] == owner or since >= (tonumber(old[2]) or 0) or now >= (tonumber(old[3]) or 0) then
-      redis.call('HSET', rule, 'owner', owner, 'since', since, 'until', now + ARGV[4], 'at_once', at_once,
+      checked('HSET', rule, 'owner', owner, 'since', since, 'until', now + ARGV[4], 'at_once', at_once,
         'interval', interval)
       redis.call('PEXPIRE', rule, KEEP_LIST * 1000)
       if old[4] and (tonumber(old[4]) ~= at_once or tonumber(old[5]) ~= interval) then
-        redis.call('HSET', rule, 'changed', now)
+        checked('HSET', rule, 'changed', now)
         redis.call('PUBLISH', ARGV[1], name)
       end
     end
@@ -493,14 +494,14 @@ end
 local reply = {{}}
 local function add_row(name)
   select_limit(name)
-  local count = redis.call('ZCOUNT', tickets, now, '+inf')
-  local known = redis.call('HMGET', rule, 'at_once', 'interval', 'partial_until')
+  local count = checked('ZCOUNT', tickets, now, '+inf')
+  local known = checked('HMGET', rule, 'at_once', 'interval', 'partial_until')
   local at_once, interval = tonumber(known[1]) or 0, tonumber(known[2]) or 0
   if count > 0 and (at_once > 0 or interval > 0) then
     -- Evenly spaced samples find every key that has a large part of the backlog, however many keys there are.
-    local length, rank, longest = redis.call('ZCARD', waiting), 0, -1
+    local length, rank, longest = checked('ZCARD', waiting), 0, -1
     while rank < length do
-      local hash = string.match(redis.call('ZRANGE', waiting, rank, rank)[1], '^%S*')
+      local hash = string.match(checked('ZRANGE', waiting, rank, rank)[1], '^%S*')
       local first, after = rank_from(hash .. ' '), rank_from(hash .. ' ~')
       local own = hash == '' and count or math.min(after - first, count)
       longest = math.max(longest, time_to_start(name .. ' ' .. hash, own, at_once, interval))
@@ -511,7 +512,7 @@ local function add_row(name)
   end
 end
 -- A corrupt limit must not hide the others.
-for _, name in ipairs(redis.call('ZRANGE', NAMES, now, '+inf', 'BYSCORE', 'LIMIT', 0, 1000)) do pcall(add_row, name) end
+for _, name in ipairs(checked('ZRANGE', NAMES, now, '+inf', 'BYSCORE', 'LIMIT', 0, 1000)) do pcall(add_row, name) end
 return reply
 """)
 

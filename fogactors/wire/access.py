@@ -180,7 +180,7 @@ _EXECUTE: Final = (
     _REPORT_DAMAGE,
     "~fog:window:* +zpopmin +zremrangebyscore",
     "~fog:limit:* +exists +hmget +zcard +zrange +zrank +zscore",
-    "~fog:limit:* +hset +pexpire +zadd +zrem +zremrangebyrank +zremrangebyscore",
+    "~fog:limit:* +hset +pexpire +unlink +zadd +zrem +zremrangebyrank +zremrangebyscore",
     "&fog:limit:* +publish +subscribe",
     "~fog:paused +smembers",
     "~fog:healthy:* ~fog:status:* +get +del +set",

@@ -48,8 +48,8 @@ BUGS = {
     "no-fencing": Bug("if fence ~= token and fence ~= number then return false end", ""),
     "repeat-batch": Bug("elseif not take_skipped(key, number) then", "elseif false then"),
     "release-permit-twice": Bug(
-        "  redis.call('ZREM', permits, holder)\n  if ran > 0",
-        "  redis.call('ZREM', permits, holder)\n  redis.call('ZPOPMIN', permits)\n  if ran > 0",
+        "  checked('ZREM', permits, holder)\n  if ran > 0",
+        "  checked('ZREM', permits, holder)\n  redis.call('ZPOPMIN', permits)\n  if ran > 0",
     ),
     "overwrite-step": Bug("return stored or ARGV[2]\n", "return ARGV[2]\n"),
     "new-id-for-claimed-key": Bug("            task.id = claim.task_id\n", ""),

@@ -6,6 +6,7 @@ import pytest
 
 from fogactors.store.actors import MAYBE_LOST, Batch, Report, Step
 from fogactors.store.damage import Damage, DamageReport
+from fogactors.store.limits import Permit
 from tests.store.test_contract import result
 from tests.support.errors import Mentions
 
@@ -123,3 +124,11 @@ async def test_steps_of_the_wrong_type_are_set_aside(store):
     assert await store.steps.get("a", "charge") is None
     assert await store.steps.put("a", "charge", "1", 60) == "1"
     assert list(await reports(store)) == ["fog:steps:a"]
+
+
+@pytest.mark.parametrize("key", ["permits:s n ", "state:s n ", "rule:s n", "waiting:s n", "tickets:s n"])
+async def test_limit_key_of_the_wrong_type_is_set_aside(store, key):
+    await send(store, "SET", f"fog:limit:{key}", "x")
+    assert await store.limits.acquire(Permit("s n ", "channel", "ticket", "first", 1, 0, 60)) is None
+    assert await store.limits.acquire(Permit("s n ", "channel", "other", "second", 1, 0, 60)) is not None
+    assert list(await reports(store)) == [f"fog:limit:{key}"]

@@ -391,27 +391,25 @@ async def test_corrupt_flows_do_not_block_the_reaper(flow_id):
         assert (await handle.outcome(10)).state == "failed"
 
 
-async def test_corrupt_flow_fails():
+@pytest.mark.parametrize("suffix", ["", ":pending", ":taken"])
+async def test_corrupt_flow_fails(suffix):
     async with shop.testing(timings=FAST) as fog:
         handle = await chain(hold.call("a"), times).submit()
         await confirmed(fog, f"{handle}.1")
-        fog.store.execute("SET", f"fog:flow:{handle}", "x")
+        fog.store.execute("SET", f"fog:flow:{handle}{suffix}", "x")
         seen.append("open a")
         with raises(TaskFailed, "corrupt", type="FlowLost"):
             await handle.result(10)
         assert not fog.recorder.of(ResultStoreUnavailable)
 
 
-async def test_corrupt_limit_does_not_block_other_limits():
+async def test_corrupt_limit_does_not_block_its_tasks():
     async with shop.testing(skip_delays=False, timings=Timings(limit_poll_s=600)) as fog:
-        seen.extend(("open 1", "open 2"))
+        seen.append("open 1")
         await (await alone.submit(Size(1))).result(10)
         [key] = fog.store.keys("fog:limit:state:*")
         fog.store.execute("SET", key, "x")
-        await alone.submit(Size(1))
-        await eventually(lambda: fog.ready("retry.1") + fog.ready("retry.4") == 1, "the postponed task")
-        await alone.submit(Size(2))
-        await reach("2")
+        await (await alone.submit(Size(1))).result(10)
 
 
 @pytest.mark.parametrize("damage", ["missing", "wrong type", "not JSON", "time zone", "not UTF-8"])
