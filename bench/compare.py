@@ -141,12 +141,9 @@ def environment() -> dict[str, str]:
 
 def apply_topology() -> None:
     """Run `fogactors topology apply`, as the documentation tells users to. It also sets the limits of the queues."""
-    urls = {
-        "FOGACTORS_BUS__URL": os.environ["FOGACTORS_TEST_AMQP_URL"],
-        "FOGACTORS_BUS__MANAGEMENT_URL": os.environ["FOGACTORS_TEST_MANAGEMENT_URL"],
-    }
+    management = {"FOGACTORS_BUS__MANAGEMENT_URL": os.environ["FOGACTORS_TEST_MANAGEMENT_URL"]}
     command = [sys.executable, "-m", "fogactors", "topology", "apply"]
-    subprocess.run(command, env=os.environ | urls, check=True, stdout=subprocess.DEVNULL)
+    subprocess.run(command, env=environment() | management, check=True, stdout=subprocess.DEVNULL)
 
 
 async def compare(rivals: list[Rival], rounds: int) -> dict[str, list[Figure]]:
