@@ -77,10 +77,14 @@ class Clock:
         """
         if offset is None or (epochs := self.epochs) is None:
             return now
+        downtime_s = 0.0 if since is None else epochs.downtime_since(since.timestamp() - offset, offset)
+        return self.now_at(offset + downtime_s)
+
+    def now_at(self, offset: float) -> datetime:
+        """Return the store's steady time plus an offset. Use this only if the store has a steady time."""
         timeline = self._timeline()
         steady = boot_time() + (self._ahead_s or 0.0) if timeline is None else timeline.now()
-        downtime_s = 0.0 if since is None else epochs.downtime_since(since.timestamp() - offset, offset)
-        return datetime.fromtimestamp(steady + downtime_s + offset, UTC)
+        return datetime.fromtimestamp(steady + offset, UTC)
 
     @property
     def is_shared(self) -> bool:

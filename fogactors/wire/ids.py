@@ -32,6 +32,8 @@ GENERATED: Final = r"[0-9a-f]{8}-[0-9a-f]{4}-8[0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{1
 _GENERATED: Final = re.compile(GENERATED)
 _CUSTOM: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,199}")
 _RESERVED: Final = re.compile(r"\.flow|\.django\Z|\A[0-9a-f]{8}-[0-9a-f]{4}-8")
+_RANDOM_PART: Final = re.compile("(.)(.)(.{3})(.{12})")
+_COUNTDOWN: Final = [f"{n:02x}" for n in reversed(range(256))]
 _VARIANTS: Final = dict(zip("0123456789abcdef", "89ab" * 4, strict=True))
 
 
@@ -44,12 +46,20 @@ class TaskIds:
 
     def __init__(self) -> None:
         self.channel = random_hex(3)
-        self._numbers = count(int(random_hex(3), 16) << 8)
+        self._chunks = count(int(random_hex(3), 16))
+        self._unused: list[str] = []
 
     def new(self) -> str:
         """Return a new ID."""
-        n, r = f"{next(self._numbers) & 0xFFFFFFFF:08x}", random_hex(9)
-        return f"{self.channel}{n[:2]}-{n[2:6]}-8{n[6:]}{r[0]}-{_VARIANTS[r[1]]}{r[2:5]}-{r[5:17]}"
+        if not self._unused:
+            self._unused = self._next_chunk()
+        return self._unused.pop()
+
+    def _next_chunk(self) -> list[str]:
+        """Return the next 256 IDs in reverse order. Creating them together is several times faster."""
+        b, parts = f"{next(self._chunks) & 0xFFFFFF:06x}", _RANDOM_PART.findall(random_hex(17 * 128))
+        start = f"{self.channel}{b[:2]}-{b[2:]}-8"
+        return [f"{start}{n}{r}-{_VARIANTS[v]}{s}-{t}" for n, (r, v, s, t) in zip(_COUNTDOWN, parts, strict=True)]
 
 
 def is_generated(task_id: str) -> bool:

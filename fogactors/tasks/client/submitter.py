@@ -589,7 +589,7 @@ class Submitter:
         """Return the `TaskMessage` fields for the creation time, the earliest start time and the deadline."""
         clock = self._store.clock
         offset, is_shared = clock.offset, clock.is_shared
-        now = clock.now_for(offset, self._now())
+        now = self._now() if offset is None else clock.now_at(offset)
         if delay_s:
             not_before = now + timedelta(seconds=delay_s)
         times: dict[str, Any] = {"created": now, "clock_offset": offset}
