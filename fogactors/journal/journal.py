@@ -75,6 +75,7 @@ class _Changes:
     """The changes made during one event loop iteration."""
 
     saved: asyncio.Future[str]
+    time: float
     added: list[tuple[int, str, int, float | None, bytes, int]] = field(default_factory=list[Any])
     delivered: dict[int, int] = field(default_factory=dict[int, int])
     removed: list[int] = field(default_factory=list[int])
@@ -217,9 +218,14 @@ class Journal:
 
     def _now(self) -> _Changes:
         if self._changes is None:
-            self._changes = _Changes(self._loop.create_future())
+            self.timeline.check()
+            self._changes = _Changes(self._loop.create_future(), self.timeline.now())
             self._loop.call_soon(self._submit_changes)
         return self._changes
+
+    def change_time(self) -> float:
+        """Return the steady time for a change. All changes in one event loop iteration have the same time."""
+        return self._now().time
 
     def save_time(self) -> None:
         """Save the timeline. Commits do this automatically."""
@@ -369,8 +375,9 @@ class Journal:
             return self._connection.execute("PRAGMA freelist_count").fetchone()[0]
 
         with suppress(sqlite3.Error):  # The disk may be full.
-            before = free_pages()
-            while self._inbox.empty() and free_pages() > FREED_PAGES:  # Keep a few free pages for new messages.
+            if (before := free_pages()) <= FREED_PAGES:  # Keep a few free pages for new messages.
+                return
+            while self._inbox.empty() and free_pages() > FREED_PAGES:
                 # Use `executescript`, because `execute` frees only one page.
                 self._connection.executescript(f"PRAGMA incremental_vacuum({FREED_PAGES})")
             if free_pages() < before:
@@ -414,9 +421,9 @@ class Journal:
             MESSAGES.insert(self._connection, added)
             marks = [(id_, returns) for id_, returns in delivered.items() if id_ not in removed]
             DELIVERED.insert(self._connection, marks)
-            gone = [(id_,) for id_ in removed]
-            run("DELETE FROM messages WHERE id = ?", gone)
-            run("DELETE FROM delivered WHERE id = ?", gone)
+            gone = _ranges(removed)
+            run("DELETE FROM messages WHERE id BETWEEN ? AND ?", gone)
+            run("DELETE FROM delivered WHERE id BETWEEN ? AND ?", gone)
             run("DELETE FROM messages WHERE queue = ? AND id <= ?", [each for it in all_changes for each in it.emptied])
             kept = [(*key, *entry) for key, entry in entries.items() if entry is not None]
             ENTRIES.insert(self._connection, kept)
@@ -437,6 +444,12 @@ class Journal:
 
         with suppress(RuntimeError):  # The loop is closed.
             self._loop.call_soon_threadsafe(notify)
+
+
+def _ranges(ids: set[int]) -> list[tuple[int, int]]:
+    """Return the first and last ID of each run of consecutive IDs."""
+    firsts, lasts = (sorted(id_ for id_ in ids if id_ + step not in ids) for step in (-1, 1))
+    return list(zip(firsts, lasts, strict=True))
 
 
 def _only(rows: list[Row]) -> Row:

@@ -46,8 +46,7 @@ class QueueLog:
 
     def added(self, queue: str, stored: StoredMessage, priority: int = DEFAULT_PRIORITY) -> None:
         stored.id = self.journal.last_id + 1
-        self.journal.timeline.check()
-        stored.saved_at = self.journal.timeline.now()
+        stored.saved_at = self.journal.change_time()
         fields = (stored.exchange, stored.key, stored.message_id, stored.message, stored.deaths, stored.saved_at)
         record = msgspec.msgpack.encode(fields)
         stored.size = len(record)
