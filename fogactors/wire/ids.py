@@ -16,6 +16,7 @@ and third-party clients can also choose *custom* IDs.
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 from itertools import count
 from typing import Final
 from zlib import crc32
@@ -29,9 +30,11 @@ UUID_LENGTH: Final = 36
 GENERATED: Final = r"[0-9a-f]{8}-[0-9a-f]{4}-8[0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}"
 """The regular expression for a generated UUID."""
 
-_GENERATED: Final = re.compile(GENERATED)
+_START: Final = r"[0-9a-f]{8}-[0-9a-f]{4}-8"
+_match_start: Final = lru_cache(256)(re.compile(_START).fullmatch)
+"""A matcher for the first 15 characters of an ID. It is cached, because consecutive IDs share them."""
 _CUSTOM: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,199}")
-_RESERVED: Final = re.compile(r"\.flow|\.django\Z|\A[0-9a-f]{8}-[0-9a-f]{4}-8")
+_RESERVED: Final = re.compile(rf"\.flow|\.django\Z|\A{_START}")
 _RANDOM_PART: Final = re.compile("(.)(.)(.{3})(.{12})")
 _COUNTDOWN: Final = [f"{n:02x}" for n in reversed(range(256))]
 _VARIANTS: Final = dict(zip("0123456789abcdef", "89ab" * 4, strict=True))
@@ -63,8 +66,8 @@ class TaskIds:
 
 
 def is_generated(task_id: str) -> bool:
-    """Return whether an ID starts with a UUID from `TaskIds`."""
-    return _GENERATED.match(task_id) is not None
+    """Return whether an ID starts like a UUID from `TaskIds`. No custom ID does."""
+    return _match_start(task_id[:15]) is not None
 
 
 def is_custom(task_id: str) -> bool:
@@ -90,6 +93,6 @@ def notification_of(task_id: str) -> tuple[str, str]:
 
     Any submitter can subscribe to a channel, so the token does not reveal the ID. Several IDs may share a token.
     """
-    if is_generated(task_id):
+    if _match_start(task_id[:15]):
         return task_id[:6], task_id[6:17] + task_id[UUID_LENGTH:]
     return CUSTOM_CHANNEL, f"{crc32(task_id.encode(errors='replace')):x}"

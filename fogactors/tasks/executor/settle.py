@@ -412,7 +412,7 @@ class Settler:
 
     def _result(self, held: HeldTask, state: TaskState, done: Succeeded | None = None) -> TaskResult:
         task = held.task
-        return TaskResult(
+        result = TaskResult(  # CPython passes up to 15 keyword arguments without building a dictionary.
             task_id=task.id,
             name=task.name,
             state=state,
@@ -420,8 +420,6 @@ class Settler:
             skipped=done is not None and done.skipped,
             value=None if done is None or done.note else done.value,
             note=done and done.note,
-            code="returned_flow" if done and done.flow_id else None,
-            see=done and done.flow_id,
             attempts=held.attempts,
             worker=self._worker,
             created=task.created,
@@ -431,6 +429,9 @@ class Settler:
             traceparent=task.traceparent,
             result_ttl=task.result_ttl,
         )
+        if done is not None and done.flow_id:
+            result.code, result.see = "returned_flow", done.flow_id
+        return result
 
     def _event_fields(self, held: HeldTask) -> dict[str, Any]:
         return held.event_fields(self._worker, self._now())
