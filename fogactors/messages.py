@@ -123,7 +123,7 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
 
     Attributes:
         id: The task ID. See `fogactors.wire.ids`.
-        fingerprint: A hash of the name and the original arguments, if the application chose the ID. It keeps a task
+        fingerprint: A hash of the name and the original arguments, if the application chose the ID. It prevents a task
             from using the saved steps of an earlier task with the same ID.
         level: The numeric priority, from 0 to 10, in a user-defined queue.
         tier: The tier or size class, followed by `@<label>` if the task has a label.

@@ -7,7 +7,7 @@ forward or back.
 
 Downtime is measured with the boot clock after a process restart, and with the system clock after a reboot. If the
 system clock is earlier than it was before the reboot, it must be wrong. The downtime is then unknown, and counts as
-zero. Once the clock is corrected, the downtime is added to the age of all data that was written before the reboot.
+zero. Once the clock is corrected, the downtime is added to the age of the messages and timers from before the reboot.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ EARLIEST: Final = 1_767_225_600.0
 MAX_DOWNTIME_S: Final = 366 * 86_400.0
 """The longest plausible downtime. A clock that has advanced further is presumed to be wrong."""
 UNSAVED_S: Final = 1.0
-"""The maximum time by which the newest saved record may follow the saved timeline, in seconds."""
+"""The maximum time by which the saved timeline may lag behind the newest saved record, in seconds."""
 MAX_EPOCHS: Final = 100
 
 
 class Epoch(Struct, frozen=True, array_like=True):
-    """A period in which the system clock was neither stepped nor restarted.
+    """A period with no clock step and no reboot.
 
     Attributes:
         start: The steady time at which the period started.
@@ -66,10 +66,10 @@ class Epochs(Struct, frozen=True, array_like=True):
         return self.items[max(0, bisect_right(self.items, steady, key=lambda each: each.start) - 1)]
 
     def downtime_since(self, steady: float, offset: float | None = None) -> float:
-        """Return the downtime that followed a steady time but that steady time omits, in seconds.
+        """Return the seconds of downtime since `steady` that were discovered late, and so are missing from steady time.
 
-        If the steady time was derived from a timestamp, pass the offset that was used. An edge site may have converted
-        the timestamp later, and its result already includes the downtime until then.
+        If `steady` was derived from a timestamp, pass the offset that was used. An edge site may have converted the
+        timestamp later, in which case the converted value already includes the downtime before the conversion.
         """
         start = self.at(steady).start
         written = next((each for each in self.items if each.start >= start and offset in (None, each.offset)), None)
@@ -77,7 +77,7 @@ class Epochs(Struct, frozen=True, array_like=True):
         return 0.0 if then is None or now is None else max(0.0, (now.true_offset or 0.0) - then)
 
     def skipped_since(self, steady: float) -> float:
-        """Return the seconds by which the system clock has been set forward since a steady time."""
+        """Return how far the system clock has been set forward since a steady time, in seconds."""
         steps = (later.offset - each.offset for each, later in pairwise(self.items) if later.start > steady)
         return sum(step for step in steps if step > 0)
 
@@ -88,7 +88,7 @@ class SavedTimeline(Struct, frozen=True):
     Attributes:
         boot: The ID of the boot during which the state was saved.
         base: The steady time minus the boot clock.
-        boot_start: The steady time of the first start in that boot.
+        boot_start: The steady time at which the process first started during that boot.
         now: The steady time at which the state was saved.
         is_verified: Whether the boot's true offset was measured against another machine.
     """
@@ -105,10 +105,10 @@ class Timeline:
     """The steady time of this machine, and the history of its system clock. Instances can be used from any thread.
 
     Args:
-        saved: The state before a restart.
+        saved: The state that was saved before a restart, if any.
 
     Attributes:
-        is_new_boot: Whether this is the first start since the machine booted.
+        is_new_boot: Whether the process is starting for the first time since the machine booted.
         boot_start: The steady time of that first start.
         epochs: The history of the system clock, as of the last `check`. Each change replaces the object.
     """

@@ -184,7 +184,7 @@ class App:
         await self.Cart.ref("ada").ask(self.Cart.add, seconds)
 
     async def settle(self) -> None:
-        """Wait for a short delay and a short timer. Delays and timers that are already due run before these."""
+        """Wait for a short delay and a short timer to fire, so that any that are already due run first."""
         await self.note.options(delay_s=SHORT_S).submit("short delay")
         await self.Cart.ref("short").ask(self.Cart.add, SHORT_S, "short timer")
         await self.wait_for("short delay", "short timer")

@@ -164,7 +164,8 @@ def copy(folder: Path, target: Path) -> int:
     """Copy the journal to another directory, verify the copy, and return its size in bytes. The journal may be in use.
 
     Raises:
-        ConfigError: The source's journal is missing or damaged, or the target already has one or is not writable.
+        ConfigError: The source journal is missing, is damaged or has another format, or the target already has a
+            journal or is not writable.
     """
     source, copied = folder / NAME, target / NAME
     if not source.is_file():
@@ -180,7 +181,7 @@ def copy(folder: Path, target: Path) -> int:
             _verify(new)
     except (OSError, sqlite3.Error, DamageError, UnicodeDecodeError, ConfigError) as error:
         copied.unlink(missing_ok=True)
-        problem = "it is damaged; restart `fogactors up` to salvage the intact records" if is_damage(error) else error
+        problem = "the source is damaged; restart `fogactors up` to salvage its data" if is_damage(error) else error
         raise ConfigError(f"cannot copy {folder} to {target}: {problem}") from error
     return copied.stat().st_size
 

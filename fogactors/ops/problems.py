@@ -512,7 +512,7 @@ def _check_queues(snapshot: SystemStatus) -> Iterator[Problem]:
             impact = "Its oldest messages are dropped." if is_full else "Once full, it will drop its oldest messages."
         else:
             impact = "It rejects new messages." if is_full else "Once full, it will reject new messages."
-        option = ", or raise [tasks] max_queued and max_queued_mb, or the queue's limit in [policies]"
+        option = ", or raise the queue's limits ([tasks] max_queued and max_queued_mb, or [policies] max_length)"
         yield Problem(
             "queue_full" if is_full else "queue_nearly_full",
             f"{queue.name} is {'full' if is_full else 'nearly full'}: {fill}",

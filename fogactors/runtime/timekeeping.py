@@ -1,4 +1,4 @@
-"""Update the embedded broker and store after a clock step, system sleep, or downtime that is discovered late."""
+"""Update the embedded broker and store after a clock step or system sleep, or when downtime is discovered late."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class _OldTimers:
         self._added_s = 0.0
 
     def add_downtime(self) -> None:
-        """Subtract newly discovered downtime from the due times of the timers that have not changed."""
+        """Subtract newly discovered downtime from the due times of the timers that are unchanged since the reboot."""
         downtime_s = self._timeline.epochs.downtime_since(self._timeline.boot_start - 0.001)
         change_ms, self._added_s = round((downtime_s - self._added_s) * 1000), downtime_s
         for key, timers in self._due_ms.items() if change_ms else ():

@@ -59,14 +59,14 @@ class TaskIds:
         return self._unused.pop()
 
     def _next_chunk(self) -> list[str]:
-        """Return the next 256 IDs in reverse order. Creating them together is several times faster."""
+        """Return the next 256 IDs in reverse order. Creating them in a batch is several times faster."""
         b, parts = f"{next(self._chunks) & 0xFFFFFF:06x}", _RANDOM_PART.findall(random_hex(17 * 128))
         start = f"{self.channel}{b[:2]}-{b[2:]}-8"
         return [f"{start}{n}{r}-{_VARIANTS[v]}{s}-{t}" for n, (r, v, s, t) in zip(_COUNTDOWN, parts, strict=True)]
 
 
 def is_generated(task_id: str) -> bool:
-    """Return whether an ID starts like a UUID from `TaskIds`. No custom ID does."""
+    """Return whether an ID has the prefix format of a UUID from `TaskIds`. Custom IDs cannot use that format."""
     return _match_start(task_id[:15]) is not None
 
 

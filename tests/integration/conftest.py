@@ -61,7 +61,7 @@ def fog(services: Services, tmp_path: Path) -> Iterator[Fog]:
     fog = Fog(services, tmp_path)
     yield fog
     fog.clean_up()
-    sys.stdout.write(fog.transcript())  # pytest shows this only if the test has failed.
+    sys.stdout.write(fog.transcript())  # pytest shows this only if the test fails.
 
 
 @pytest.fixture

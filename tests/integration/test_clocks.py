@@ -64,7 +64,7 @@ async def test_task_timing_is_unaffected_by_clock_skew(fog: Fog, skewed):
         with skewed(skew):
             words = ("run", "tier-executor", "--tier", "light", "-i", fog.module)
             executors.append(fog.start(*words, NODE__NAME=f"node{skew[1:]}"))
-    await fog.role("dlq-reaper")  # It records the results that finish while the store is slow.
+    await fog.role("dlq-reaper")  # It records the results of tasks that finish while the store is slow.
     for executor in executors:
         await executor.line(" is up ")
     times = Times()

@@ -42,7 +42,7 @@ async def test_test_does_not_look_for_a_running_instance(monkeypatch):
 
 
 @pytest.mark.parametrize("is_test", [False, True])
-async def test_subprocess_of_a_test_uses_only_an_instance_that_a_test_started(tmp_path, monkeypatch, is_test):
+async def test_subprocess_uses_only_instances_started_by_tests(tmp_path, monkeypatch, is_test):
     monkeypatch.setattr(link, "is_isolated", lambda: False)  # A subprocess does not import pytest.
     with publishing(path := tmp_path / "up.json", Instance("amqp://up.invalid", 1, str(tmp_path), is_test=is_test)):
         register(path, ["shop"])

@@ -119,7 +119,7 @@ async def test_shared_key_of_the_wrong_type_is_replaced(harness, store):
     assert await reports(store) == {"fog:budget:recent": Mentions("wrong type")}
 
 
-async def test_steps_of_the_wrong_type_are_set_aside(store):
+async def test_steps_key_of_the_wrong_type_is_set_aside(store):
     await send(store, "RPUSH", "fog:steps:a", "x")
     assert await store.steps.get("a", "charge") is None
     assert await store.steps.put("a", "charge", "1", 60) == "1"

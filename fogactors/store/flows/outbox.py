@@ -183,7 +183,7 @@ for queue, low, high in ready_queues() do
 end
 local overdue = redis.call('ZRANGE', taken, 0, 0, 'WITHSCORES')[2]
 local deferred = redis.call('ZRANGE', ready, DEFERRED, '+inf', 'BYSCORE', 'LIMIT', 0, 1, 'WITHSCORES')[2]
-if not overdue then -- An idle flow may be stuck on a key of the wrong type. The error makes the caller fail the flow.
+if not overdue then -- A key of the wrong type can stall a flow. The resulting error makes the caller fail it.
   for _, key in ipairs({{':open', ':pending'}}) do redis.call('ZCARD', flow .. key) end
 end
 due = math.min(due, tonumber(overdue) or due, deferred and deferred - DEFERRED or due)

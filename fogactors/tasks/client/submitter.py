@@ -274,7 +274,7 @@ class Submitter:
         return Handle(task_id, task, self, name=task.name)
 
     async def _redirect(self, task: TaskMessage, holder: str) -> None:
-        """If another task holds a task's idempotency key, store a result that refers to that task."""
+        """Store a result that redirects a task's ID to the holder of its idempotency key, if that is another task."""
         # If the task has a status, it was already published and has since released its key.
         if holder != task.id and await self._store.statuses.get(task.id) is None:
             with suppress(StoreFull):  # An outbox must be able to drain while the store is full.

@@ -101,7 +101,7 @@ async def test_id_can_be_reused_after_its_result_has_expired():
         assert await (await echo.options(id="order-7").submit("second", 5)).result(30) == "second"
 
 
-async def test_reused_id_shares_saved_steps_only_if_the_arguments_are_equal():
+async def test_reused_id_shares_saved_steps_only_if_arguments_match():
     async with shop.testing():
         for customer in ("ada", "bob", "ada"):
             with raises(TaskFailed, f"charged {customer}"):
@@ -110,7 +110,7 @@ async def test_reused_id_shares_saved_steps_only_if_the_arguments_are_equal():
     assert runs == ["ada", "bob"]
 
 
-async def test_custom_id_of_a_duplicate_leads_to_the_original_result():
+async def test_custom_id_of_a_duplicate_redirects_to_the_original_result():
     async with shop.testing():
         await echo.options(idempotency_key="k").submit("first")
         await echo.options(id="order-7", idempotency_key="k").submit("second")

@@ -179,7 +179,7 @@ IDLE = {
 """Calls that a process makes even when idle. Crashing at the first occurrence of each is sufficient."""
 
 
-# A crash before a call differs from a crash after the previous call only if calls overlap.
+# Unless calls overlap, crashing before a call is equivalent to crashing after the previous one.
 @pytest.mark.parametrize("when", ["after", pytest.param("before", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("role", [*ROLE_NAMES, "submitter"])
 @pytest.mark.parametrize("scene", SCENES)
