@@ -219,7 +219,6 @@ _RUN_ACTORS: Final = (
     "~fog:actor:replies:* +hgetall",
     "~fog:actor:wakeups:* ~fog:actor:held:* +zscore",
     "~fog:damage:classes +exists +sadd +sismember",
-    _REPORT_DAMAGE,
     "&fog:actor:* +publish +subscribe",
 )
 _COUNT_ACTORS: Final = (

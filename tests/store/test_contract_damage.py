@@ -119,16 +119,16 @@ async def test_shared_key_of_the_wrong_type_is_replaced(harness, store):
     assert await reports(store) == {"fog:budget:recent": Mentions("wrong type")}
 
 
-async def test_steps_key_of_the_wrong_type_is_set_aside(store):
-    await send(store, "RPUSH", "fog:steps:a", "x")
+async def test_steps_key_of_the_wrong_type_is_set_aside(harness, store):
+    harness.execute("SET", "fog:steps:a", "x")
     assert await store.steps.get("a", "charge") is None
     assert await store.steps.put("a", "charge", "1", 60) == "1"
     assert list(await reports(store)) == ["fog:steps:a"]
 
 
 @pytest.mark.parametrize("key", ["permits:s n ", "state:s n ", "rule:s n", "waiting:s n", "tickets:s n"])
-async def test_limit_key_of_the_wrong_type_is_set_aside(store, key):
-    await send(store, "SET", f"fog:limit:{key}", "x")
+async def test_limit_key_of_the_wrong_type_is_set_aside(harness, store, key):
+    harness.execute("SET", f"fog:limit:{key}", "x")
     assert await store.limits.acquire(Permit("s n ", "channel", "ticket", "first", 1, 0, 60)) is None
     assert await store.limits.acquire(Permit("s n ", "channel", "other", "second", 1, 0, 60)) is not None
     assert list(await reports(store)) == [f"fog:limit:{key}"]

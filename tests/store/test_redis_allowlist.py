@@ -84,7 +84,7 @@ ALLOWED = {
     },
     "fog:healthy:a:b": {EXECUTORS: "del get set"},
     "fog:limit:state:a": {
-        EXECUTORS: "exists hmget hset pexpire publish subscribe "
+        EXECUTORS: "exists hmget hset pexpire publish subscribe unlink "
         "zadd zcard zrange zrank zrem zremrangebyrank zremrangebyscore zscore",
         "operator dlq-reaper": "hmget zcard zcount zrange zrank",
     },
@@ -107,7 +107,7 @@ ALLOWED = {
     "fog:actor:state:a/B": {**RUN_ACTORS, COUNTERS: "hlen", "operator": "hget hscan"},
     "fog:actor:timers:a": {**RUN_ACTORS, "operator": "zcount zscore"},
     "fog:actor:held:a": {"task-worker": f"{RUN_ACTORS['task-worker']} zscore"},
-    "fog:damage:reports": {"task-worker dlq-reaper": "hlen hset", "operator": "del hgetall smembers"},
+    "fog:damage:reports": {f"{EXECUTORS} dlq-reaper": "hlen hset", "operator": "del hgetall smembers"},
     "fog:damage:classes": {"task-worker": "exists sadd sismember", "operator": "del hgetall smembers"},
     "fog:actor:early:a": {**RUN_ACTORS},
     "fog:actor:types": {**RUN_ACTORS, SENDERS: "sadd", COUNTERS: "smembers"},
