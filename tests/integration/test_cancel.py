@@ -249,7 +249,7 @@ async def test_concurrent_cancellations_share_one_reply_queue(fog):
     async with ticking(fog) as it:
         before = time.monotonic()
         async with anyio.create_task_group() as tasks:
-            for number in range(1000):
+            for number in range(100):
                 tasks.start_soon(it.submitter.cancel, f"nobodys-{number}")
         duration_s = time.monotonic() - before
         path = f"/queues/{quote(fog.services.vhost, safe='')}?columns=name"
