@@ -28,7 +28,7 @@ from fogactors.store.embedded.uplink import (
     Request,
     RunCommand,
 )
-from fogactors.store.transport import SCRIPTS
+from fogactors.store.scripts import find_script
 from fogactors.tasks.client.tracker import Tracker
 from fogactors.wire.codec import amend, decode, encode
 from fogactors.wire.topology import REPLIES, RPC, Binding, Queue, Topology
@@ -105,7 +105,7 @@ class Relay:
         if name != b"EVALSHA":
             return await transport.command(request.operation, name.decode(), *args, durable=request.durable)
         sha, count, *args = args
-        if (script := SCRIPTS.get(sha.decode())) is None:
+        if (script := find_script(sha.decode())) is None:
             raise StoreRejected("`fogactors up` and its clients must run the same fogactors version")
         keys, args = [key.decode() for key in args[: int(count)]], args[int(count) :]
         return await transport.run(request.operation, script, keys, args, durable=request.durable)

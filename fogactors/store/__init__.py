@@ -1,7 +1,7 @@
 """The store: the state that processes share, in Redis or in an embedded keyspace.
 
-Each feature has one module that contains its keys, types, Lua scripts and methods. To add an operation, add a
-`LuaScript` and a method to that module. The operation then works on every `Transport`.
+Each feature has one module that contains its keys, types and methods, and a directory under `lua` for its scripts. To
+add an operation, add a script (see `scripts`) and a method that runs it. The operation then works on every `Transport`.
 """
 
 from fogactors.store.attempts import UNCOUNTED, AttemptStart

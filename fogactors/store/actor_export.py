@@ -16,32 +16,12 @@ from msgspec import Raw, json, msgpack
 
 from fogactors.calls import BAD_VALUE
 from fogactors.errors import FogError
-from fogactors.store.actors import MAILBOXES, PREFIX, record_bytes, wake_channel
+from fogactors.store.actors import PREFIX, record_bytes, wake_channel
 from fogactors.store.embedded.keyspace import Keyspace
-from fogactors.store.transport import LuaScript, Transport
+from fogactors.store.scripts import LuaScript
+from fogactors.store.transport import Transport
 
-_COPY: Final = LuaScript(f"""{MAILBOXES}
-local address, digest, record, size, timers = unpack(ARGV, 1, 5)
-local service, name, MIGRATED = string.match(address, '^[^/]*'), type_of(address), P .. 'migrated'
-local states, key = P .. 'state:' .. name, string.sub(address, #name + 2)
-local copied = call('HGET', MIGRATED, address)
-if copied then return copied == digest and 1 or 0 end
--- Messages without a state, such as those of an outbox, can be appended to an existing actor.
-if record ~= '' and (call('HGET', states, key) or call('LLEN', P .. 'box:' .. address) > 0) then return 0 end
-local rejected = record ~= '' and rejection('actor_states') or #ARGV > 5 and rejection('actor_messages')
-if rejected then return rejected end
-if record ~= '' then
-  call('HSET', states, key, record)
-  charge('actor_states', size)
-end
-for _, timer in ipairs(cjson.decode(timers)) do call('ZADD', P .. 'timers:' .. service, timer[2], timer[1]) end
-for i = 6, #ARGV do push(address, ARGV[i]) end
-call('SADD', P .. 'types', name)
-call('HSET', MIGRATED, address, digest)
-call('PEXPIRE', MIGRATED, {30 * 86_400_000})
-finish()
-return 1
-""")
+_COPY: Final = LuaScript("actors/copy")
 
 
 async def copy_actor(
@@ -52,8 +32,17 @@ async def copy_actor(
     with suppress(IndexError, *BAD_VALUE):  # The record has no timers, or cannot be decoded.
         timer_count = len(json.decode(json.decode(record, type=list[Raw])[2], type=dict[str, Raw]))
     digest = hashlib.sha256(msgpack.encode((record, bodies))).hexdigest()[:16]
-    arguments = [address, digest, record, record_bytes(address, record, timer_count), json.encode(timers), *bodies]
-    return bool(await target.run("copy an actor", _COPY, [], arguments))
+    is_copied = await _COPY.run(
+        target,
+        "copy an actor",
+        address=address,
+        digest=digest,
+        record=record,
+        size=record_bytes(address, record, timer_count),
+        timers=timers,
+        bodies=bodies,
+    )
+    return bool(is_copied)
 
 
 class ActorSource:

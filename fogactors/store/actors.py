@@ -34,11 +34,12 @@ from itertools import chain, starmap
 from typing import Final, Literal, NamedTuple
 
 from msgspec import Struct, json
+from msgspec.structs import asdict
 
 from fogactors.errors import LeaseLost
-from fogactors.store.budget import BUDGET, KEY_BYTES
-from fogactors.store.damage import ALL_CLASSES, CLASSES
-from fogactors.store.transport import BlockingTransport, LuaScript, Operations, transient
+from fogactors.store.budget import KEY_BYTES
+from fogactors.store.scripts import LuaScript
+from fogactors.store.transport import BlockingTransport, Operations, transient
 
 PREFIX: Final = "fog:actor:"
 _LEASE: Final = transient(f"{PREFIX}lease:")
@@ -90,472 +91,11 @@ SMALL_REPLY_BYTES: Final = 256
 Removing the handled message from the mailbox frees about as much memory as such a reply uses.
 """
 
-MAILBOXES: Final = f"""{BUDGET}
-local call, P = checked, '{PREFIX}'
-local added, woken = 0, {{}} -- The change in the size of all mailboxes, and the lists whose workers must be notified.
-local key_bytes = 0 -- The size of the new idempotency keys and their replies.
 
-local function type_of(address) return string.match(address, '^[^/]*/[^/]*') end
-
-local UTF8 = {{
-  '[\\194-\\223]_', '\\224[\\160-\\191]_', '[\\225-\\236\\238\\239]__', '\\237[\\128-\\159]_',
-  '\\240[\\144-\\191]__', '[\\241-\\243]___', '\\244[\\128-\\143]__',
-}}
-
--- Returns whether text is a well-formed address, in valid UTF-8.
-local function is_address(text)
-  if type(text) ~= 'string' or #text > 2000 or not string.find(text, '^[^/%c]+/[^/%c]+/%C+$') then return false end
-  for _, sequence in ipairs(UTF8) do
-    if not string.find(text, '[\\128-\\255]') then return true end
-    text = string.gsub(text, string.gsub(sequence, '_', '[\\128-\\191]'), 'x')
-  end
-  return not string.find(text, '[\\128-\\255]')
-end
-
--- Each `redis.call` has a high fixed cost, so writes to the same key are collected and sent as one command.
-local deferred, deferred_keys = {{}}, {{}}
-
--- Adds one or two arguments to a key's deferred command, and returns whether that command is new.
--- All writes to a key between two flushes must use the same command.
-local function defer(command, key, first, second)
-  local values, is_new = deferred[key], not deferred[key]
-  if is_new then
-    values = {{command = command}}
-    deferred[key], deferred_keys[#deferred_keys + 1] = values, key
-  end
-  values[#values + 1] = first
-  values[#values + 1] = second
-  return is_new
-end
-
-local function flush()
-  for _, key in ipairs(deferred_keys) do
-    local values = deferred[key]
-    for i = 1, #values, 1000 do call(values.command, key, unpack(values, i, math.min(i + 999, #values))) end
-  end
-  deferred, deferred_keys = {{}}, {{}}
-end
-
-local function offer(address, list)
-  local key = P .. list .. type_of(address)
-  if defer('RPUSH', key, address) and call('LLEN', key) == 0 then
-    woken[key] = string.match(address, '^[^/]*')
-    call('SADD', P .. 'types', type_of(address))
-  end
-end
-
-local function box_bytes(address) return 2 * ({KEY_BYTES} + #address) end
-
-local function push(address, body)
-  added = added + #body
-  if call('RPUSH', P .. 'box:' .. address, body) > 1 then return end
-  added = added + box_bytes(address)
-  offer(address, 'ready:')
-end
-
-local function last_of(sender) return integer(call('HGET', P .. 'sender:' .. sender, 'last')) or 0 end
-
--- A sender's `skipped` field lists the ranges of numbers that have not arrived, each as `<first>-<last>`.
-local function range(first, last) return first <= last and string.format('%.0f-%.0f ', first, last) or '' end
-
-local function set_skipped(key, ranges)
-  if ranges == '' then return call('HDEL', key, 'skipped') end
-  if #ranges > {MAX_SKIPPED_BYTES} then ranges = string.match(ranges, ' (.*)', -{MAX_SKIPPED_BYTES}) or '' end
-  call('HSET', key, 'skipped', ranges)
-end
-
--- Removes a number from the skipped ones, and returns whether it was among them.
-local function take_skipped(key, number)
-  local was_skipped = false
-  local ranges = string.gsub(call('HGET', key, 'skipped') or '', '(%d+)%-(%d+) ', function(first, last)
-    if number < tonumber(first) or number > tonumber(last) then return end
-    was_skipped = true
-    return range(tonumber(first), number - 1) .. range(number + 1, tonumber(last))
-  end)
-  if was_skipped then set_skipped(key, ranges) end
-  return was_skipped
-end
-
--- Appends a batch, unless it has been appended before. Returns how many of its idempotency keys were already in use.
-local function append(sender, number, items)
-  local key, duplicates = P .. 'sender:' .. sender, 0
-  if number > last_of(sender) then
-    call('HSET', key, 'last', number)
-  elseif not take_skipped(key, number) then
-    return 0
-  end
-  call('PEXPIRE', key, {SENDER_S * 1000})
-  for _, item in ipairs(items) do
-    local address, body, once = unpack(item)
-    if once == '' or call('SET', P .. 'reply:' .. once, '', 'NX', 'PX', {IDEMPOTENCY_S * 1000}) then
-      push(address, body)
-      if once ~= '' then key_bytes = key_bytes + #once + {KEY_BYTES} end
-    else
-      duplicates = duplicates + 1
-    end
-  end
-  return duplicates
-end
-
-local function is_item(item)
-  return type(item) == 'table' and is_address(item[1]) and type(item[2]) == 'string' and type(item[3]) == 'string'
-end
-
--- Returns the number, the predecessor and the items of a stored batch, or nothing if it is corrupt.
-local function decode_batch(text)
-  local is_json, batch = pcall(cjson.decode, text)
-  if not is_json or type(batch) ~= 'table' then return end
-  local _, number, after, items = unpack(batch, 1, 4)
-  if type(number) ~= 'number' or type(after) ~= 'number' or type(items) ~= 'table' then return end
-  for _, item in ipairs(items) do
-    if not is_item(item) then return end
-  end
-  return number, after, items
-end
-
--- Appends a sender's early batches whose predecessors have arrived. With `force`, it skips over missing batches.
--- A request appends a limited number of these batches, and leaves the rest to a wakeup.
-local early_left = {EARLY_BATCHES}
-local function append_early(service, sender, force)
-  local key, wakeups = P .. 'early:' .. sender, P .. 'wakeups:' .. service
-  while early_left > 0 do
-    local batch = call('ZRANGE', key, 0, 0)[1]
-    if not batch then return call('ZREM', wakeups, 'sender ' .. sender) end
-    local last, number, after, items = last_of(sender), decode_batch(batch)
-    if not number then
-      set_aside(key, batch)
-    elseif after <= last then
-      append(sender, number, items)
-    elseif force then
-      -- Remember the skipped numbers, so that these batches are not mistaken for duplicates if they do arrive.
-      local sender_key = P .. 'sender:' .. sender
-      set_skipped(sender_key, (call('HGET', sender_key, 'skipped') or '') .. range(last + 1, after))
-      append(sender, number, items)
-    else
-      return call('ZADD', wakeups, 'NX', now_ms() + {GAP_S * 1000}, 'sender ' .. sender)
-    end
-    call('ZREM', key, batch)
-    added, early_left = added - #batch, early_left - 1
-  end
-  call('ZADD', wakeups, 0, (force and 'sender ' or 'early ') .. sender)
-  woken[wakeups] = service
-end
-
-local function finish()
-  flush()
-  if added ~= 0 then charge('actor_messages', added) end
-  if key_bytes > 0 then charge('idempotency_keys', key_bytes, {IDEMPOTENCY_S * 1000}) end
-  for key, service in pairs(woken) do
-    if key == P .. 'wakeups:' .. service or call('LLEN', key) > 0 then call('PUBLISH', P .. 'wake:' .. service, '') end
-  end
-end
-"""
-"""Lua code for every script that appends to mailboxes. The script must call `finish` at the end."""
-
-_POST: Final = LuaScript(f"""{MAILBOXES}
-local sender, number, after, items = unpack(cjson.decode(ARGV[1]))
-measure() -- This must precede the first write.
-if #ARGV > 1 then call('HDEL', P .. 'replies:' .. sender, unpack(ARGV, 2)) end
-local last = last_of(sender)
-if number <= last then return {{'stored'}} end
-if after > last then return {{'early'}} end
-if not budget.is_full and not has_room('idempotency_keys') then
-  local new = {{'keys_full'}}
-  for _, item in ipairs(items) do
-    if item[3] ~= '' and not call('MGET', P .. 'reply:' .. item[3])[1] then new[#new + 1] = item[3] end
-  end
-  if #new > 1 then return new end
-end
-local rejected = rejection('actor_messages')
-if rejected then return rejected end
-local full, is_low = {{'full'}}, budget.actor_messages > share_of('actor_messages') / 2
-for _, item in ipairs(items) do
-  local length = call('LLEN', P .. 'box:' .. item[1])
-  -- Estimate the mailbox's size from the new message, because a counter would add two writes to every message.
-  local is_large = is_low and length * #item[2] > {MAILBOX_SHARE} * budget.available
-  if is_large or length >= {MAILBOX_LIMIT} then full[#full + 1] = item[1] end
-end
-if #full > 1 then return full end
-local duplicates = append(sender, number, items)
-finish()
-return {{duplicates > 0 and 'duplicates' or 'stored'}}
-""")
-
-_POST_QUEUED: Final = LuaScript(f"""{MAILBOXES}
-local rejected = rejection('actor_messages')
-if rejected then return rejected end
-local sender, number, after, items = unpack(cjson.decode(ARGV[2]))
-if after <= last_of(sender) then
-  append(sender, number, items)
-elseif call('ZADD', P .. 'early:' .. sender, number, ARGV[2]) == 1 then
-  added = added + #ARGV[2]
-end
-append_early(ARGV[1], sender)
-finish()
-""")
-
-_READ_REPLIES: Final = LuaScript("""
-if #ARGV > 1 then redis.call('HDEL', unpack(ARGV)) end
-local words, bodies = redis.call('HGETALL', ARGV[1]), {}
-for i = 2, #words, 2 do bodies[i / 2] = words[i] end
-table.sort(bodies)
-return bodies
-""")
-
-STEP: Final = LuaScript(f"""{MAILBOXES}
-local service, me, token, number, reports, types, slots, takes_suspect, former, pardoned, offers, wanted =
-  unpack(cjson.decode(ARGV[1]))
-local FENCE, CRASHES, PROBLEMS = P .. 'fence:' .. service, P .. 'crashes:' .. service, P .. 'problems:' .. service
-local TIMERS, WAKEUPS, HELD = P .. 'timers:' .. service, P .. 'wakeups:' .. service, P .. 'held:' .. me
-local HOLDERS = P .. 'holders:' .. service
-local fence = tonumber(call('HGET', FENCE, me)) or 0
-if fence ~= token and fence ~= number then return false end
-measure() -- This lets the script write to a full store, which could otherwise never drain.
-local now, claims, claimed_bytes, grown, gaps, checked = now_ms(), {{}}, 0, 0, 0, 0
-local has_crashes, has_problems = call('EXISTS', CRASHES) == 1, call('EXISTS', PROBLEMS) == 1 -- These save lookups.
-local has_damage = call('EXISTS', '{CLASSES}') == 1
-local fires_timers = not budget.is_full and budget.spare > 0
-
-local function crashes_of(address) return has_crashes and integer(call('HGET', CRASHES, address)) or 0 end
-
-local function release(address)
-  if not is_address(address) then return set_aside(WAKEUPS, address) end
-  offer(address, crashes_of(address) >= 2 and 'suspects:' or 'ready:')
-end
-
-local function set_field(key, field, value)
-  if value == '{DELETE}' then call('HDEL', key, field) elseif value ~= '' then defer('HSET', key, field, value) end
-end
-
-local function commit(address, done, done_bytes, record, growth, _, timers, replies, problem, is_released, pause)
-  local box, name = P .. 'box:' .. address, type_of(address)
-  for i = 1, #timers do
-    local member, delay, since = unpack(timers[i])
-    if delay < 0 then
-      call('ZREM', TIMERS, member)
-    else
-      call('ZADD', TIMERS, since + delay > now and since + delay or now + delay, member)
-    end
-  end
-  for i = 1, #replies do
-    local id, body = unpack(replies[i])
-    local is_large = #body > #id + {SMALL_REPLY_BYTES}
-    if is_large and budget.idempotency_keys + key_bytes >= share_of('idempotency_keys') then body = '{NOT_KEPT}' end
-    call('SET', P .. 'reply:' .. id, body, 'PX', {IDEMPOTENCY_S * 1000})
-    key_bytes = key_bytes + #body
-  end
-  set_field(P .. 'state:' .. name, string.sub(address, #name + 2), record)
-  set_field(PROBLEMS, address, problem)
-  has_problems = has_problems or problem ~= ''
-  local has_more = call('LLEN', box) > done
-  if not has_more then
-    defer('UNLINK', P .. 'box:', box) -- The first key does not exist. It only groups the deletions.
-  elseif done > 0 then
-    call('LTRIM', box, done, '-1')
-  end
-  added, grown = added - done_bytes, grown + growth
-  if not is_released then return end
-  defer('ZREM', HELD, address)
-  defer('HDEL', HOLDERS, address)
-  if done > 0 and crashes_of(address) > 0 then -- Any message of the lost claim may have caused the crash.
-    if has_more and call('HINCRBY', CRASHES, 'probation ' .. address, -1) > 0 then
-      call('HSET', CRASHES, address, 1)
-    else
-      call('HDEL', CRASHES, address, 'probation ' .. address)
-    end
-  end
-  if not has_more then
-    added = added - box_bytes(address)
-  elseif pause > 0 then
-    call('ZADD', WAKEUPS, now + pause, 'paused ' .. address)
-  else
-    release(address)
-  end
-end
-
--- A sender's key and its channel have the same name.
-local function store_replies(key, id, ttl, body)
-  call('HSET', key, id, body)
-  if call('PTTL', key) < tonumber(ttl) then call('PEXPIRE', key, ttl) end
-  if ARGV[2] == 'publish' then call('PUBLISH', key, body) end
-end
-
-local function evict(worker, has_crashed)
-  for _, address in ipairs(call('ZRANGE', P .. 'held:' .. worker, 0, -1)) do
-    call('HDEL', HOLDERS, address)
-    if has_crashed then
-      has_crashes = true
-      call('HINCRBY', CRASHES, address, 1)
-      call('HSET', CRASHES, 'probation ' .. address, {CLAIM_MESSAGES})
-    end
-    release(address)
-  end
-  call('UNLINK', P .. 'held:' .. worker, P .. 'lease:' .. worker)
-  call('HDEL', FENCE, worker)
-  call('ZREM', WAKEUPS, 'worker ' .. worker)
-end
-
-local function pop_due(key)
-  local found = call('ZRANGE', key, '-inf', now, 'BYSCORE', 'LIMIT', 0, 500, 'WITHSCORES')
-  if #found > 0 then call('ZREMRANGEBYRANK', key, 0, #found / 2 - 1) end
-  return found
-end
-
-local function fire_timers()
-  local due = pop_due(TIMERS)
-  for i = 1, #due, 2 do
-    local address, method, id = string.match(due[i], '^(.-)\\n(.-)\\n(.*)$')
-    if is_address(address) then
-      push(address, string.format('{{"id":"%s","method":"%s","due_ms":%.0f}}', id, method, due[i + 1]))
-    else
-      set_aside(TIMERS, due[i])
-    end
-  end
-end
-
-local function wake_up()
-  local due = pop_due(WAKEUPS)
-  for i = 1, #due, 2 do
-    local kind, name = string.match(due[i], '^(%S+) (.*)$')
-    if kind == 'paused' then
-      release(name)
-    elseif kind == 'sender' or kind == 'early' then
-      append_early(service, name, kind == 'sender')
-      gaps = gaps + (kind == 'sender' and 1 or 0)
-    elseif kind ~= 'worker' then
-      set_aside(WAKEUPS, due[i])
-    elseif name ~= me then
-      local ttl = call('PTTL', P .. 'lease:' .. name)
-      if ttl > 0 then call('ZADD', WAKEUPS, now + ttl, due[i]) else evict(name, true) end
-    end
-  end
-end
-
-local function read_record(address, name)
-  local key = P .. 'state:' .. name
-  local record = redis.pcall('HGET', key, string.sub(address, #name + 2))
-  if type(record) == 'table' then -- The key has the wrong type, so the states are lost.
-    call('SADD', '{CLASSES}', name)
-    record, has_damage = call('HGET', key, ''), true
-  end
-  local function is_listed(member) return redis.pcall('SISMEMBER', '{CLASSES}', member) ~= 0 end
-  return record or has_damage and (is_listed(name) or is_listed('{ALL_CLASSES}')) and '{MAYBE_LOST}' or ''
-end
-
--- Adds an actor to the reply, and returns true unless its mailbox is empty.
-local function read_claim(address, name)
-  local crashes = crashes_of(address)
-  local bodies = call('LRANGE', P .. 'box:' .. address, '0', crashes > 0 and '0' or '{CLAIM_MESSAGES - 1}')
-  if #bodies == 0 then return false end
-  local record = read_record(address, name)
-  claimed_bytes = claimed_bytes + #record
-  for i = 1, #bodies do
-    if i > 1 and claimed_bytes > {STEP_BYTES} then bodies[i] = nil else claimed_bytes = claimed_bytes + #bodies[i] end
-  end
-  claims[#claims + 1] = {{address, record, has_problems and call('HGET', PROBLEMS, address) or '', crashes, bodies}}
-  return true
-end
-
--- Claims an actor unless it is already held or has no messages. Senders can list an address any number of times.
-local is_claimed = {{}}
-local function take(address, name)
-  local holder = call('HGET', HOLDERS, address)
-  local is_held = is_claimed[address] or holder and call('ZSCORE', P .. 'held:' .. holder, address)
-  if is_held or not read_claim(address, name) then return false end
-  is_claimed[address] = true
-  defer('ZADD', HELD, number, address)
-  defer('HSET', HOLDERS, address, me)
-  return true
-end
-
-local function runs_alone() return #claims > 0 and claims[1][4] >= {ALONE_CRASHES} end
-
--- Claims an offered actor only if it is still paused and blocked, so that a stale offer cannot shorten a retry delay.
-local function claim_blocked(address)
-  local due = tonumber(call('ZSCORE', WAKEUPS, 'paused ' .. address))
-  if not due or not string.find(call('HGET', PROBLEMS, address) or '', '{BLOCKED}', 1, true) then return end
-  if crashes_of(address) >= 2 and (#claims > 0 or not takes_suspect) then return end
-  call('ZREM', WAKEUPS, 'paused ' .. address)
-  if take(address, type_of(address)) then claims[#claims][6] = math.min(math.max(0, due - now), 2 ^ 31) end
-end
-
-local has_more = false -- Whether the next step should follow immediately.
-
--- Takes one actor of each type in turn, so that a busy type cannot starve the others. Stops at `limit` claims.
-local function claim(list, limit)
-  local waiting, taken, open, i = {{}}, {{}}, {{unpack(types)}}, number
-  while #open > 0 and #claims < limit and claimed_bytes <= {STEP_BYTES} do
-    i = i % #open + 1
-    local name = open[i]
-    waiting[name] = waiting[name] or call('LRANGE', P .. list .. name, 0, limit - 1)
-    local position = (taken[name] or 0) + 1
-    local address = waiting[name][position]
-    if not address then
-      has_more = has_more or position > limit -- The page had entries that could not be claimed.
-      table.remove(open, i)
-    elseif is_address(address) and type_of(address) == name then
-      taken[name] = position
-      take(address, name)
-    else
-      taken[name] = position
-      set_aside(P .. list .. name, address)
-      if is_address(address) then offer(address, 'ready:') end
-    end
-  end
-  for name, count in pairs(taken) do call('LTRIM', P .. list .. name, count, -1) end
-end
-
-if fence == number then -- The reply to this step was lost, so repeat the reply without changing anything.
-  for _, address in ipairs(call('ZRANGE', HELD, number, number, 'BYSCORE')) do
-    if is_address(address) then read_claim(address, type_of(address)) end
-  end
-else
-  call('HDEL', FENCE, me) -- Scripts have no rollback. If this one fails, the worker must not repeat its commit.
-  -- Push before trimming. Otherwise, a message to an actor that is still held could make it ready.
-  for _, report in ipairs(reports) do
-    for _, tell in ipairs(report[6]) do push(tell[1], tell[2]) end
-  end
-  for _, report in ipairs(reports) do commit(unpack(report)) end
-  flush()
-  for i = 3, #ARGV, 4 do store_replies(unpack(ARGV, i, i + 3)) end
-  if grown ~= 0 then charge('actor_states', grown) end
-  for _, address in ipairs(pardoned) do
-    if crashes_of(address) > 0 and call('HINCRBY', CRASHES, address, -1) == 0 then
-      call('HDEL', CRASHES, address, 'probation ' .. address)
-    end
-  end
-  for _, worker in ipairs(former) do evict(worker, false) end
-  if fires_timers then fire_timers() end
-  flush()
-  if takes_suspect then claim('suspects:', 1) end -- A pardoned suspect stays in this list without a crash count.
-  while checked < #wanted and claimed_bytes <= {STEP_BYTES // 2} and not runs_alone() do
-    checked = checked + 1
-    claim_blocked(wanted[checked])
-  end
-  if not runs_alone() then claim('ready:', slots) end
-  if offers ~= '' then call('PUBLISH', P .. 'wake:' .. service, offers) end
-  -- This comes after the claims, so that all workers compete for a resumed actor.
-  wake_up()
-  flush()
-end
-local wait = (has_more or claimed_bytes > {STEP_BYTES}) and 0 or 2 ^ 31
-for _, key in ipairs({{WAKEUPS, fires_timers and TIMERS or nil}}) do
-  wait = math.min(wait, (tonumber(call('ZRANGE', key, 0, 0, 'WITHSCORES')[2]) or math.huge) - now)
-end
-if call('EXISTS', HELD) == 1 then
-  call('HSET', FENCE, me, number)
-  call('SET', P .. 'lease:' .. me, '', 'PX', {LEASE_S * 1000})
-  call('ZADD', WAKEUPS, 'NX', now + {LEASE_S * 1000}, 'worker ' .. me)
-else -- An idle worker has no lease, so its steps write nothing to disk.
-  if token > 0 then evict(me, false) end
-  number = 0
-end
-finish()
-local spare, overdraft = math.floor(budget.spare) - added - grown, math.floor({OVERDRAFT} * budget.available)
-local accepts_state = not budget.is_full and has_room('actor_states')
-local flags = {{accepts_state and 1 or 0, fires_timers and 1 or 0, budget.is_full and 1 or 0}}
-return {{number, claims, math.max(0, wait), gaps, checked, spare, overdraft, flags}}
-""")
+_POST: Final = LuaScript("actors/post")
+_POST_QUEUED: Final = LuaScript("actors/post_queued")
+_READ_REPLIES: Final = LuaScript("actors/read_replies")
+STEP: Final = LuaScript("actors/step")
 
 
 def wake_channel(service: str) -> str:
@@ -612,7 +152,7 @@ class Posted(NamedTuple):
     full: frozenset[str]
 
 
-class Report(Struct, array_like=True):
+class Report(Struct, omit_defaults=True):
     """The combined effects of one actor's finished turns.
 
     Attributes:
@@ -640,7 +180,7 @@ class Report(Struct, array_like=True):
     pause_ms: int = 0
 
 
-class Step(Struct, array_like=True):
+class Step(Struct):
     """A worker's request to commit turns, renew its lease and claim actors.
 
     Attributes:
@@ -723,20 +263,27 @@ class ActorStore(Operations):
 
     async def post(self, batch: Batch, received: Sequence[str] = ()) -> Posted:
         """Append all of a batch or none of it, and delete the `Replies` that were `received`. Raises `StoreFull`."""
-        status, *full = await self.transport.run("send to actors", _POST, [], [json.encode(batch), *received])
+        status, *full = await _POST.run(self.transport, "send to actors", batch=batch, received=received)
         return Posted(status.decode(), frozenset(each.decode() for each in full))
 
     async def post_queued(self, service: str, batch: Batch) -> None:
         """Append a batch that the broker has confirmed, even to full mailboxes, or keep it if it is early."""
-        await self.transport.run("send queued messages to actors", _POST_QUEUED, [], [service, json.encode(batch)])
+        await _POST_QUEUED.run(
+            self.transport, "send queued messages to actors", service=service, batch=json.encode(batch)
+        )
 
     async def step(self, step: Step, replies: Iterable[Replies] = (), *, publishes: bool = False) -> Stepped:
         """Run a step. Raises `LeaseLost`, and commits nothing, if the worker's actors have been taken from it.
 
         The commit includes `replies`. If `publishes` is true, the script also notifies their senders.
         """
-        arguments = [json.encode(step), "publish" if publishes else "", *chain.from_iterable(replies)]
-        reply = await self.transport.run("commit actor turns", STEP, [], arguments)
+        reply = await STEP.run(
+            self.transport,
+            "commit actor turns",
+            sender_replies=chain.from_iterable(replies),
+            publishes=publishes,
+            **asdict(step),
+        )
         if reply is None:
             raise LeaseLost("the lease on this worker's actors has expired; their uncommitted turns will run again")
         token, claims, wait_ms, gaps, checked, spare, overdraft, flags = reply
@@ -745,7 +292,9 @@ class ActorStore(Operations):
 
     async def replies(self, sender: str, received: Sequence[str] = ()) -> list[bytes]:
         """Delete the `Replies` that a sender has `received`, and return the bodies of the remaining ones."""
-        return await self.transport.run("read actor replies", _READ_REPLIES, [], [reply_channel(sender), *received])
+        return await _READ_REPLIES.run(
+            self.transport, "read actor replies", key=reply_channel(sender), received=received
+        )
 
     async def kept_replies(self, ids: Sequence[str]) -> dict[str, bytes]:
         """Return the committed replies to messages that have an idempotency key, by ID. A reply may be `NOT_KEPT`."""

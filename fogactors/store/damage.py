@@ -17,7 +17,8 @@ from typing import Final
 
 from msgspec import Struct
 
-from fogactors.store.transport import LuaScript, Operations
+from fogactors.store.scripts import LuaScript
+from fogactors.store.transport import Operations
 
 REPORTS: Final = "fog:damage:reports"
 CLASSES: Final = "fog:damage:classes"
@@ -39,58 +40,9 @@ SHARED_KEYS: Final = {
 }
 """The keys on which the work of all services depends, by type. Most roles lack permission to replace them."""
 
-CHECKED: Final = f"""
--- Returns the integer in a stored value, or nil. The limit leaves room for arithmetic without a loss of precision.
-local function integer(text)
-  local number = type(text) == 'string' and string.find(text, '^%-?%d+$') and tonumber(text)
-  return number and math.abs(number) < 2^52 and number or nil
-end
 
--- Reports an entry that the caller has removed from a key. A role that may not report damage skips the report.
-local function set_aside(key, entry)
-  local count = redis.pcall('HLEN', '{REPORTS}')
-  if type(count) ~= 'number' or count >= {MAX_REPORTS} then return end
-  local report = redis.call('TIME')[1] .. ' removed ' .. string.sub(entry, 1, {MAX_DETAIL})
-  redis.pcall('HSET', '{REPORTS}', string.sub(key, 1, {MAX_DETAIL}), report)
-end
-
--- Runs a command on a key. If the key has the wrong type, or its counter is not an integer, sets that aside first.
-local function checked(command, key, ...)
-  local reply = redis.pcall(command, key, ...)
-  if type(reply) ~= 'table' or not reply.err then return reply end
-  if string.find(reply.err, 'WRONGTYPE', 1, true) then
-    if redis.pcall('UNLINK', key) == 1 or redis.pcall('DEL', key) == 1 then
-      set_aside(key, 'a value of the wrong type')
-    end
-  elseif command == 'HINCRBY' and not integer(redis.call('HGET', key, (...)) or '0') then
-    redis.call('HDEL', key, (...))
-    set_aside(key, 'the counter ' .. (...))
-  end
-  return redis.call(command, key, ...)
-end
-"""
-"""Lua code for the scripts that read entries written by other processes."""
-
-_SCRUB: Final = LuaScript(f"""{CHECKED}
--- ARGV: pairs of a key and its type.
-for i = 1, #ARGV, 2 do
-  local kind = redis.call('TYPE', ARGV[i]).ok
-  if kind ~= ARGV[i + 1] and kind ~= 'none' then
-    redis.call('UNLINK', ARGV[i])
-    set_aside(ARGV[i], 'a value of the wrong type')
-  end
-end
-""")
-
-_READ: Final = LuaScript(f"""
-local reports, classes = redis.pcall('HGETALL', '{REPORTS}'), redis.pcall('SMEMBERS', '{CLASSES}')
-local rows = {{}}
-for i = 1, #reports, 2 do rows[#rows + 1] = {{reports[i], reports[i + 1]}} end
-table.sort(rows, function(a, b) return a[1] < b[1] end)
-if classes.err then classes = {{'{ALL_CLASSES}'}} end
-table.sort(classes)
-return {{rows, classes}}
-""")
+_SCRUB: Final = LuaScript("damage/scrub")
+_READ: Final = LuaScript("damage/read")
 
 
 class DamageReport(Struct, frozen=True):
@@ -127,8 +79,7 @@ class DamageStore(Operations):
 
     async def scrub(self) -> None:
         """Set aside the shared keys that have the wrong type."""
-        args = [word for kind, keys in SHARED_KEYS.items() for key in keys for word in (key, kind)]
-        await self.transport.run("check the shared keys", _SCRUB, [], args, durable=False)
+        await _SCRUB.run(self.transport, "check the shared keys", types=SHARED_KEYS, durable=False)
 
     async def report(self, report: DamageReport, classes: Sequence[str] = ()) -> None:
         """Add a report, and block the actors of `classes` that have no stored state."""
@@ -139,7 +90,7 @@ class DamageStore(Operations):
 
     async def read(self) -> Damage:
         """Return the damage that has not been acknowledged."""
-        rows, classes = await self.transport.run("read the damage reports", _READ, [], [], durable=False)
+        rows, classes = await _READ.run(self.transport, "read the damage reports", durable=False)
         return Damage(tuple(_decode(subject, body) for subject, body in rows), tuple(map(_text, classes)))
 
     async def acknowledge(self) -> None:

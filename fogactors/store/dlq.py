@@ -28,8 +28,8 @@ from msgspec.structs import replace
 
 from fogactors.errors import WireError
 from fogactors.messages import UTC, DeadLetterState, DeadLetterUpdate, Reason
-from fogactors.store.budget import BUDGET, COUNT_DEAD_LETTERS
-from fogactors.store.transport import LuaScript, Operations, transient
+from fogactors.store.scripts import LuaScript
+from fogactors.store.transport import Operations, transient
 from fogactors.wire.codec import decode, encode
 
 BATCH = 1000
@@ -87,158 +87,21 @@ class DeadLetterEntry(Struct, kw_only=True, omit_defaults=True):
         return self.generation + 1 if self.replayed_as is None else self.replayed_as
 
 
-_PRELUDE: Final = """
--- If one of the keys has a foreign type, delete the whole index: without a position it is built again from the stream.
--- A partial index would look like a complete one.
-for i, kind in ipairs({'hash', 'zset', 'hash', 'zset', 'string', 'string'}) do
-  local found = redis.call('TYPE', KEYS[i]).ok
-  if found ~= kind and found ~= 'none' then
-    redis.call('DEL', unpack(KEYS))
-    break
-  end
-end
-local ENTRIES, ORDER, UPDATES, AGES, POSITION, LAST = unpack(KEYS)
-
-local function position() -- nil if it is no number
-  return tonumber(string.match(redis.call('GET', POSITION) or '', '^%d+$'))
-end
-
-local function known(hash, id) -- nil if it cannot be read; then the next record replaces it
-  local body = redis.call('HGET', hash, id)
-  if not body then return nil end
-  local readable, value = pcall(cjson.decode, body)
-  if not readable or type(value) ~= 'table' or value.id ~= id then return nil end
-  value.generation = tonumber(value.generation) or 0
-  value.revision = tonumber(value.revision) or 0
-  return value
-end
-
-local function mark(id, generation, state, body, age)
-  local entry, before = known(ENTRIES, id), known(UPDATES, id)
-  if entry and entry.generation ~= generation then return end
-  if before and before.generation > generation then return end
-  -- The stream still holds updates that were written before the purge.
-  if before and before.generation == generation and before.state == 'purged' then return end
-  if state == 'purged' then
-    -- Free memory first: then a full store also accepts the writes that follow in this script.
-    redis.call('HDEL', ENTRIES, id)
-    redis.call('ZREM', ORDER, id)
-    entry = nil
-  end
-  redis.call('HSET', UPDATES, id, body)
-  if not entry then redis.call('ZADD', AGES, age, id) end
-end
-"""
-
-
-def _script(body: str) -> LuaScript:
-    return LuaScript(_PRELUDE + body)
-
-
-_POSITION: Final = _script("return position()")
-
-_LAST: Final = _script("return redis.call('GET', LAST)")
-
-_APPLY: Final = _script(f"""{BUDGET}{COUNT_DEAD_LETTERS}
--- ARGV: after ('' for none), upto, checksum, then six per record: id, generation, revision ('' for an update), offset
--- or the update's state, body, age. Returns the position.
-local function add(id, generation, revision, offset, body, age)
-  local entry, update = known(ENTRIES, id), known(UPDATES, id)
-  if update and update.state == 'purged' and update.generation >= generation then return end
-  if entry then
-    if entry.generation > generation then return end
-    if entry.generation == generation and entry.revision >= revision then
-      if entry.revision == revision then redis.call('ZADD', ORDER, offset, id) end
-      return
-    end
-  end
-  redis.call('HSET', ENTRIES, id, body)
-  redis.call('ZADD', ORDER, offset, id)
-  redis.call('ZADD', AGES, age, id)
-end
-local at = position()
-if at ~= tonumber(ARGV[1]) then return at end
-local function check_share()
-  measure()
-  local bytes = count_dead_letters()
-  budget.spare, budget.dead_letters = budget.spare + budget.dead_letters - bytes, bytes
-  redis.call('HSET', USAGE, 'dead_letters', bytes)
-  return rejection('dead_letters')
-end
-local has_entries = false
-for i = 6, #ARGV, 6 do has_entries = has_entries or ARGV[i] ~= '' end
-if check_share() and has_entries then
-  -- Free the markers of purged entries. They are the newest items, because no entries have been added since.
-  for _, id in ipairs(budget.is_full and {{}} or redis.call('ZRANGE', AGES, -{LARGEST_PAGE}, -1)) do
-    if redis.call('HEXISTS', ENTRIES, id) == 0 and (known(UPDATES, id) or {{}}).state == 'purged' then
-      redis.call('HDEL', UPDATES, id)
-      redis.call('ZREM', AGES, id)
-    end
-  end
-  local rejected = check_share()
-  if rejected then return rejected end
-end
-for i = 4, #ARGV, 6 do
-  local id, generation, revision, where, body, age = unpack(ARGV, i, i + 5)
-  if revision == '' then
-    mark(id, tonumber(generation), where, body, age)
-  else
-    add(id, tonumber(generation), tonumber(revision), where, body, age)
-  end
-end
-redis.call('SET', POSITION, ARGV[2])
-redis.call('SET', LAST, ARGV[2] .. ' ' .. ARGV[3])
-return tonumber(ARGV[2])
-""")
-
-_MARK: Final = _script("""
--- ARGV: id, generation, state, body, age.
-mark(ARGV[1], tonumber(ARGV[2]), ARGV[3], ARGV[4], ARGV[5])
-""")
-
-_GET: Final = _script("""
--- ARGV: id. Returns the entry, its offset and its update, each nil if missing.
-local id = ARGV[1]
-return {redis.call('HGET', ENTRIES, id), redis.call('ZSCORE', ORDER, id), redis.call('HGET', UPDATES, id)}
-""")
-
-_PAGE: Final = _script("""
--- ARGV: first offset, how many entries of that offset to skip, how many to return. Returns ids and offsets in pairs,
--- the entries, and the updates.
-local ranked = redis.call('ZRANGE', ORDER, ARGV[1], '+inf', 'BYSCORE', 'LIMIT', ARGV[2], ARGV[3], 'WITHSCORES')
-if #ranked == 0 then return {ranked, ranked, ranked} end
-local ids = {}
-for i = 1, #ranked, 2 do ids[#ids + 1] = ranked[i] end
-return {ranked, redis.call('HMGET', ENTRIES, unpack(ids)), redis.call('HMGET', UPDATES, unpack(ids))}
-""")
-
-_DUE: Final = _script("""
--- ARGV: time in µs, how many at most. Returns older ids, and how many of them are entries.
-local ids = redis.call('ZRANGE', AGES, '-inf', '(' .. ARGV[1], 'BYSCORE', 'LIMIT', 0, ARGV[2])
-local entries = 0
-for _, id in ipairs(ids) do entries = entries + redis.call('HEXISTS', ENTRIES, id) end
-return {ids, entries}
-""")
-
-_FORGET: Final = _script("""
--- ARGV: time in µs, ids. Deletes those that are still older, because an entry may have been added again since.
-for i = 2, #ARGV do
-  local age = redis.call('ZSCORE', AGES, ARGV[i])
-  if age and tonumber(age) < tonumber(ARGV[1]) then
-    redis.call('HDEL', ENTRIES, ARGV[i])
-    redis.call('HDEL', UPDATES, ARGV[i])
-    redis.call('ZREM', ORDER, ARGV[i])
-    redis.call('ZREM', AGES, ARGV[i])
-  end
-end
-""")
+_POSITION: Final = LuaScript("dlq/position")
+_LAST: Final = LuaScript("dlq/last")
+_APPLY: Final = LuaScript("dlq/apply")
+_MARK: Final = LuaScript("dlq/mark")
+_GET: Final = LuaScript("dlq/get")
+_PAGE: Final = LuaScript("dlq/page")
+_DUE: Final = LuaScript("dlq/due")
+_FORGET: Final = LuaScript("dlq/forget")
 
 
 class DeadLetterIndex(Operations):
     """The store operations for the dead-letter index."""
 
-    async def _run(self, operation: str, script: LuaScript, *args: Any) -> Any:
-        return await self.transport.run(operation, script, KEYS, args, durable=False)
+    async def _run(self, operation: str, script: LuaScript, **arguments: Any) -> Any:
+        return await script.run(self.transport, operation, index_keys=KEYS, durable=False, **arguments)
 
     async def position(self) -> int | None:
         """Return the stream offset up to which all records have been applied, or `None` if the index is empty."""
@@ -274,7 +137,7 @@ class DeadLetterIndex(Operations):
             StoreFull: The index has reached its share of the memory. New dead letters wait in the stream.
         """
         args = [arg for record in records for arg in _script_args(record)]
-        return await self._run("index dead letters", _APPLY, "" if after is None else after, upto, checksum, *args)
+        return await self._run("index dead letters", _APPLY, after=after, upto=upto, checksum=checksum, records=args)
 
     async def mark(self, update: DeadLetterUpdate) -> None:
         """Apply an update immediately, before it has been read from the stream.
@@ -282,11 +145,11 @@ class DeadLetterIndex(Operations):
         This lets a second attempt to replay a dead letter detect that it has already been replayed.
         """
         id, generation, _, state, body, age = _script_args(update)  # noqa: A001
-        await self._run("mark a dead letter", _MARK, id, generation, state, body, age)
+        await self._run("mark a dead letter", _MARK, id=id, generation=generation, state=state, body=body, age=age)
 
     async def get(self, id: str) -> DeadLetterEntry | None:  # noqa: A002
         """Return the index entry for a dead letter, or `None` if there is none."""
-        return _decode_entry(*await self._run("read a dead letter", _GET, id))
+        return _decode_entry(*await self._run("read a dead letter", _GET, id=id))
 
     async def scan(self, batch: int = BATCH) -> AsyncGenerator[list[DeadLetterEntry]]:
         """Yield all entries in offset order, `batch` at a time. Concurrent updates may or may not be included."""
@@ -296,7 +159,7 @@ class DeadLetterIndex(Operations):
         offset, skip, seen = b"-inf", 0, set[bytes]()
         page = min(batch, LARGEST_PAGE)
         while True:
-            ranked, entries, updates = await self._run("read dead letters", _PAGE, offset, skip, page)
+            ranked, entries, updates = await self._run("read dead letters", _PAGE, offset=offset, skip=skip, count=page)
             ids, offsets = ranked[::2], ranked[1::2]
             found = [
                 _decode_entry(entry, at, update)
@@ -320,11 +183,11 @@ class DeadLetterIndex(Operations):
         # Counting and deleting are separate requests, so that the count stays correct if a deletion is retried.
         swept = 0
         while True:
-            ids, entries = await self._run("sweep dead letters", _DUE, _us(before), SWEEP_BATCH)
+            ids, entries = await self._run("sweep dead letters", _DUE, before_us=_us(before), limit=SWEEP_BATCH)
             if not ids:
                 return swept
             swept += entries
-            await self._run("sweep dead letters", _FORGET, _us(before), *ids)
+            await self._run("sweep dead letters", _FORGET, before_us=_us(before), ids=ids)
 
 
 def _script_args(record: DeadLetterEntry | DeadLetterUpdate) -> tuple[Any, ...]:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from fogactors.store.leases import Lease, fence_key, lease_lost
-from fogactors.store.transport import LuaScript, Operations
+from fogactors.store.scripts import LuaScript
+from fogactors.store.transport import Operations
 
 # These keys coordinate the RabbitMQ cluster. Keys under `rabbitmq:` keep the names and types used by the shell-script
 # scheduler that fogactors replaces, so that existing scripts can still read them.
@@ -26,27 +27,7 @@ PAUSED_QUEUES: Final = "fog:paused"
 PLACEMENTS: Final = "fog:placements:"
 """The key prefix for placement sets. Each set lists the size classes and labels that one service's tasks have used."""
 
-_EXPIRE_MEMBERS: Final = LuaScript("""
--- KEYS: members, lease, fence, watch. ARGV: owner, token, minimum watch time in ms. Returns the removed members, or nil
--- if the lease is lost. The start of the watch is stored here, so that it is lost together with the heartbeats.
-if redis.call('GET', KEYS[2]) ~= ARGV[1] or redis.call('GET', KEYS[3]) ~= ARGV[2] then return false end
-local time = redis.call('TIME')
-local now = tonumber(time[1]) * 1000 + math.floor(tonumber(time[2]) / 1000)
-local token, since = string.match(redis.call('GET', KEYS[4]) or '', '^(%d+) (%d+)$')
-if token ~= ARGV[2] then
-  since = now
-  redis.pcall('SET', KEYS[4], string.format('%s %.0f', ARGV[2], now)) -- a full store rejects it: the watch starts later
-end
-local dead = {}
-if now - tonumber(since) < tonumber(ARGV[3]) then return dead end
-for _, node in ipairs(redis.call('SMEMBERS', KEYS[1])) do
-  if redis.call('EXISTS', 'rabbitmq:node:' .. node .. ':heartbeat') == 0 then
-    dead[#dead + 1] = node
-    redis.call('SREM', KEYS[1], node)
-  end
-end
-return dead
-""")
+_EXPIRE_MEMBERS: Final = LuaScript("groups/expire_members")
 
 
 def placements_key(service: str) -> str:
@@ -78,9 +59,17 @@ class GroupOperations(Operations):
         Raises:
             LeaseLost: The lease is no longer held. The check and the removal are atomic.
         """
-        keys = [CLUSTER_MEMBERS, lease.name, fence_key(lease.name), CLUSTER_WATCH]
-        args = [lease.owner, lease.token, round(watched_s * 1000)]
-        dead = await self.transport.run("expire members", _EXPIRE_MEMBERS, keys, args)
+        dead = await _EXPIRE_MEMBERS.run(
+            self.transport,
+            "expire members",
+            members=CLUSTER_MEMBERS,
+            lease=lease.name,
+            fence=fence_key(lease.name),
+            watch=CLUSTER_WATCH,
+            owner=lease.owner,
+            token=lease.token,
+            min_watch_ms=round(watched_s * 1000),
+        )
         if dead is None:
             raise lease_lost(lease)
         return sorted(node.decode() for node in dead)

@@ -6,8 +6,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from fogactors.store.budget import BUDGET, KEY_BYTES
-from fogactors.store.transport import LuaScript, Operations, ttl_ms
+from fogactors.store.scripts import LuaScript
+from fogactors.store.transport import Operations, ttl_ms
+
+CLAIM_PREFIX: Final = "fog:once:"
 
 
 @dataclass(slots=True, frozen=True)
@@ -27,45 +29,8 @@ class Claim:
         return cls(holder, confirmed=state == "c")
 
 
-_HELD: Final = f"""{BUDGET}
--- A claim is `p:` (pending) or `c:` (confirmed) and the task id. Anything else was written by another program, and is
--- replaced.
-local function holder_of(key)
-  if redis.call('TYPE', key).ok ~= 'string' then return nil end
-  return string.match(redis.call('GET', key), '^[pc]:(.+)$')
-end
-
-local function count(key, id, ttl) charge('idempotency_keys', #key + #id + {KEY_BYTES}, ttl) end
-"""
-
-_CLAIM: Final = LuaScript(f"""{_HELD}
--- KEYS: claims. ARGV: a task id and a ttl in ms for each. Returns the stored claims.
-local claims, has_memory = {{}}, false
-for i, key in ipairs(KEYS) do
-  local id, ttl = ARGV[2 * i - 1], ARGV[2 * i]
-  if not holder_of(key) then
-    local rejected = not has_memory and rejection('idempotency_keys')
-    if rejected then return rejected end
-    has_memory = true
-    redis.call('SET', key, 'p:' .. id, 'PX', ttl)
-    count(key, id, ttl)
-  end
-  claims[i] = redis.call('GET', key)
-end
-return claims
-""")
-
-_CONFIRM: Final = LuaScript(f"""{_HELD}
--- KEYS and ARGV: as in CLAIM. An expired claim is stored again, because the task is in the broker.
-for i, key in ipairs(KEYS) do
-  local id, ttl, holder = ARGV[2 * i - 1], ARGV[2 * i], holder_of(key)
-  if not holder or holder == id then
-    ignore_memory_limit()
-    redis.call('SET', key, 'c:' .. id, 'PX', ttl)
-    if not holder then count(key, id, ttl) end
-  end
-end
-""")
+_CLAIM: Final = LuaScript("idempotency/claim")
+_CONFIRM: Final = LuaScript("idempotency/confirm")
 
 KeyRequest = tuple[str, str, float]
 """An idempotency key, the ID of a task, and the key's time to live in seconds."""
@@ -97,9 +62,14 @@ class IdempotencyOperations(Operations):
         await self._run_for_keys("confirm an idempotency key", _CONFIRM, requests)
 
     async def _run_for_keys(self, operation: str, script: LuaScript, requests: Sequence[KeyRequest]) -> Any:
-        args = [each for _, task_id, ttl_s in requests for each in (task_id, ttl_ms(ttl_s))]
-        return await self.transport.run(operation, script, [claim_key(key) for key, _, _ in requests], args)
+        return await script.run(
+            self.transport,
+            operation,
+            claim_keys=[claim_key(key) for key, _, _ in requests],
+            task_ids=[task_id for _, task_id, _ in requests],
+            ttls_ms=[ttl_ms(ttl_s) for _, _, ttl_s in requests],
+        )
 
 
 def claim_key(key: str) -> str:
-    return f"fog:once:{key}"
+    return CLAIM_PREFIX + key

@@ -37,8 +37,8 @@ from msgspec import Struct
 from fogactors.entropy import random_hex
 from fogactors.errors import StoreRejected
 from fogactors.store.flows import FLOW
-from fogactors.store.results import CANCELLED, RESULT_PREFIX
-from fogactors.store.transport import LuaScript, Operations, Transport
+from fogactors.store.scripts import LuaScript
+from fogactors.store.transport import Operations, Transport
 
 MAX_MARKS: Final = 5000
 MAX_GAPS: Final = 1000
@@ -48,9 +48,9 @@ KEEP_MS: Final = 400 * 24 * 3600 * 1000
 WARN_FOR: Final = timedelta(days=1)
 """The period during which a loss is reported as a problem. It matches the default lifetime of an idempotency key."""
 
-_GAPS: Final = "fog:loss:gaps"
-_EVENTS: Final = "fog:loss:events"
-_SURVIVORS: Final = "fog:loss:survivors"
+GAPS: Final = "fog:loss:gaps"
+EVENTS: Final = "fog:loss:events"
+SURVIVORS: Final = "fog:loss:survivors"
 _MARKED: Final = re.compile(r".+_([0-9a-f]{13})\.flow")
 _DENIED: Final = re.compile("NOPERM|permission|ACL failure|user executing the script")
 _UNIX_EPOCH: Final = datetime.fromtimestamp(0, UTC)
@@ -90,124 +90,9 @@ def time_of(mark: int) -> datetime:
     return _UNIX_EPOCH + timedelta(microseconds=mark)
 
 
-_PRELUDE: Final = f"""
--- ARGV: the client, its last confirmed mark or 0, and then the script's own arguments.
-local MARKS, GAPS, EVENTS = 'fog:loss:marks', '{_GAPS}', '{_EVENTS}'
-local SURVIVORS, RESTORED = '{_SURVIVORS}', 'fog:loss:restored'
-local kinds = {{[MARKS] = 'zset', [GAPS] = 'zset', [EVENTS] = 'zset', [SURVIVORS] = 'set', [RESTORED] = 'string'}}
-for key, kind in pairs(kinds) do
-  local found = redis.call('TYPE', key).ok
-  if found ~= kind and found ~= 'none' then redis.call('DEL', key) end
-end
-local corrupt = redis.call('ZCOUNT', MARKS, 2^52, '+inf') -- Such a mark would overflow the later ones.
-if corrupt > 0 then redis.call('ZREMRANGEBYRANK', MARKS, 0 - corrupt, -1) end
-local client, last, time = ARGV[1], tonumber(ARGV[2]), redis.call('TIME')
-local now = time[1] * 1000000 + time[2]
-
-local function text(number) return string.format('%.0f', number) end
-local function score(key, rank) return tonumber(redis.call('ZRANGE', key, rank, rank, 'WITHSCORES')[2]) or 0 end
-local function latest() return redis.call('ZRANGE', EVENTS, -1, -1)[1] or '' end
-
--- Runs `write` with a new mark, and returns the mark.
-local function mark(write)
-  -- A script that starts with a deletion can write to a full store. The size of these keys is limited.
-  redis.call('ZREMRANGEBYRANK', MARKS, 0, -{MAX_MARKS} - 1)
-  local newest = score(MARKS, -1)
-  local new = math.max(now, newest + 1, last + 1)
-  write(new, newest)
-  redis.call('ZADD', MARKS, text(new), client)
-  for _, key in ipairs({{MARKS, GAPS, EVENTS, SURVIVORS}}) do redis.call('PEXPIRE', key, '{KEEP_MS}') end
-  return new
-end
-
-local function gap_around(at)
-  local gap = redis.call('ZRANGE', GAPS, '(' .. text(at), '+inf', 'BYSCORE', 'LIMIT', 0, 1, 'WITHSCORES')
-  if (tonumber(gap[1]) or at) < at then return tonumber(gap[1]), tonumber(gap[2]) end
-end
-
--- Records the loss of the writes around the mark `at`.
-local function lose(at)
-  local since, upto = gap_around(at)
-  local older = redis.call('ZCOUNT', MARKS, '-inf', '(' .. text(at))
-  since = since or older > 0 and score(MARKS, older - 1) or 0
-  mark(function(new)
-    redis.call('ZADD', EVENTS, text(new), text(since) .. ' ' .. text(upto or new) .. ' ' .. text(now))
-    redis.call('ZREMRANGEBYRANK', EVENTS, 0, -{MAX_EVENTS} - 1)
-  end)
-end
-
--- Returns whether another client has recorded the loss of the mark `at`. A recent event may describe an older loss.
-local function is_recorded(at)
-  for _, event in ipairs(redis.call('ZRANGE', EVENTS, text(at), '+inf', 'BYSCORE')) do
-    if (tonumber(string.match(event, '^%d+ (%d+)')) or 0) > at then return true end
-  end
-end
-
-local stored = tonumber(redis.call('ZSCORE', MARKS, client)) or 0
-local is_trimmed = redis.call('ZCARD', MARKS) >= {MAX_MARKS} and score(MARKS, 0) > last
-if stored < last and not is_trimmed and not is_recorded(last) then lose(last) end
-
-local restored = redis.call('GET', RESTORED)
-if restored then
-  redis.call('DEL', RESTORED)
-  -- A running client may have detected this restore already.
-  local at = math.min(now - 1000000, (tonumber(string.match(restored, '^%d+')) or math.huge) * 1000000)
-  local detected = tonumber(string.match(latest(), '%d+$')) or 0
-  if detected < at or detected > now then lose(score(MARKS, -1) + 1) end
-end
-
-local function reply(value) return {{value, latest()}} end
-"""
-
-_CHECK: Final = LuaScript(f"{_PRELUDE} return reply(0)", wall_clock=True)
-
-_MARK: Final = LuaScript(
-    f"""{_PRELUDE}
--- Removes the shorter half of the older gaps. Short-lived clients add many short gaps, and a restore leaves a long one.
-local function trim_gaps()
-  local older, lengths = redis.call('ZRANGE', GAPS, 0, {MAX_GAPS // 2 - 1}, 'WITHSCORES'), {{}}
-  local function length(rank) return older[2 * rank + 2] - (tonumber(older[2 * rank + 1]) or math.huge) end
-  for rank = 0, {MAX_GAPS // 2 - 1} do lengths[rank + 1] = length(rank) end
-  table.sort(lengths)
-  for rank = {MAX_GAPS // 2 - 1}, 0, -1 do
-    if length(rank) <= lengths[{MAX_GAPS // 4}] then redis.call('ZREMRANGEBYRANK', GAPS, rank, rank) end
-  end
-end
-
-return reply(text(mark(function(new, newest)
-  if last > 0 then return end
-  redis.call('ZADD', GAPS, text(new), text(newest))
-  if redis.call('ZCARD', GAPS) > {MAX_GAPS} then trim_gaps() end
-end)))
-""",
-    wall_clock=True,
-)
-
-_FIND_FLOW: Final = LuaScript(
-    f"""{_PRELUDE}
--- ARGV: id, the flow's mark, and 1 if the ID comes from a step's message.
--- Returns 0 if the flow was not erased, 1 if it was erased, and 2 if it was both erased and cancelled.
-local id, at = ARGV[3], tonumber(ARGV[4])
-
-local function is_lost()
-  for _, event in ipairs(redis.call('ZRANGE', EVENTS, 0, -1)) do
-    -- The period includes its start, because a flow is stored shortly after its mark.
-    local since, upto = string.match(event, '^(%d+) (%d+)')
-    if since and tonumber(since) <= at and at < tonumber(upto) then return true end
-  end
-  -- This store cannot have issued a mark that is in the future.
-  local is_forgotten = gap_around(at) or score(MARKS, -1) < at and at < now
-  if is_forgotten and ARGV[5] == '1' then lose(at) end
-  return is_forgotten
-end
-
--- The result is checked last, so that a step reveals the loss even if a handle has already failed the flow.
-if redis.call('EXISTS', 'fog:flow:' .. id) == 1 or redis.call('SISMEMBER', SURVIVORS, id) == 1 or not is_lost()
-  or redis.call('PTTL', '{RESULT_PREFIX}' .. id) ~= -2 then return reply(0) end
-return reply(type(redis.pcall('ZSCORE', '{CANCELLED}', '0:' .. id)) == 'string' and 2 or 1)
-""",
-    wall_clock=True,
-)
+_CHECK: Final = LuaScript("loss/check", wall_clock=True)
+_MARK: Final = LuaScript("loss/mark", wall_clock=True)
+_FIND_FLOW: Final = LuaScript("loss/find_flow", wall_clock=True)
 
 
 class LossDetector(Operations):
@@ -233,7 +118,7 @@ class LossDetector(Operations):
 
     async def recorded(self) -> list[DataLoss]:
         """Return every recorded loss, in the order of detection."""
-        events = await self.transport.command("read the data losses", "ZRANGE", _EVENTS, 0, -1, durable=False)
+        events = await self.transport.command("read the data losses", "ZRANGE", EVENTS, 0, -1, durable=False)
         return [loss for event in events if (loss := _decode_loss(event))]
 
     async def mark(self) -> int | None:
@@ -250,23 +135,25 @@ class LossDetector(Operations):
         """
         if (mark := mark_of(flow_id)) is None:
             return None
-        found = await self._run("look for a lost flow", _FIND_FLOW, flow_id, mark, int(has_step), durable=False)
+        found = await self._run(
+            "look for a lost flow", _FIND_FLOW, flow_id=flow_id, flow_mark=mark, has_step=has_step, durable=False
+        )
         return None if not found else "lost" if found == 1 else "cancelled"
 
     async def keep_survivor(self, flow_id: str) -> None:
         """Record that a flow has survived a loss, so that it is not reported as lost after it expires."""
-        await self.transport.command("record a restored flow", "SADD", _SURVIVORS, flow_id)
-        await self.transport.command("record a restored flow", "PEXPIRE", _SURVIVORS, KEEP_MS)
+        await self.transport.command("record a restored flow", "SADD", SURVIVORS, flow_id)
+        await self.transport.command("record a restored flow", "PEXPIRE", SURVIVORS, KEEP_MS)
 
     async def adopt_flows(self) -> None:
         """Treat missing flows that were submitted to a previous store as expired instead of lost."""
         if await self.mark():
-            await self.transport.command("adopt earlier flows", "DEL", _GAPS)
+            await self.transport.command("adopt earlier flows", "DEL", GAPS)
 
-    async def _run(self, operation: str, script: LuaScript, *args: Any, durable: bool) -> int:
+    async def _run(self, operation: str, script: LuaScript, **arguments: Any) -> int:
         try:
-            value, event = await self.transport.run(
-                operation, script, [], [self._client, self._last, *args], durable=durable
+            value, event = await script.run(
+                self.transport, operation, client=self._client, last=self._last, **arguments
             )
         except StoreRejected as error:
             if not _DENIED.search(str(error)):

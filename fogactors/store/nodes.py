@@ -22,14 +22,15 @@ from msgspec.structs import replace
 
 from fogactors.errors import WireError
 from fogactors.messages import Heartbeat, NodeState
-from fogactors.store.transport import LuaScript, Operations
+from fogactors.store.scripts import LuaScript
+from fogactors.store.transport import Operations
 from fogactors.wire.codec import decode
 
 NODES: Final = "fog:nodes"
 MAX_LOST: Final = 1000
 """The number of lost nodes that are kept. Each record takes about 250 bytes."""
 
-_READ_NODES: Final = LuaScript("return redis.call('HGETALL', KEYS[1])")
+_READ_NODES: Final = LuaScript("nodes/read")
 
 
 class NodeStore(Operations):
@@ -41,7 +42,7 @@ class NodeStore(Operations):
         Raises:
             StoreRejected: The user may not read the records.
         """
-        reply: list[bytes] = await self.transport.run("read the nodes", _READ_NODES, [NODES], [], durable=False)
+        reply: list[bytes] = await _READ_NODES.run(self.transport, "read the nodes", nodes=NODES, durable=False)
         records: list[NodeState] = []
         for body in reply[1::2]:
             with suppress(WireError):  # Skip values that were written by another program.

@@ -12,25 +12,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from fogactors.store.transport import LuaScript, Operations, transient, ttl_ms
+from fogactors.store.scripts import LuaScript
+from fogactors.store.transport import Operations, transient, ttl_ms
 
 _PREFIX: Final = transient("fog:healthy:")
 
-_VOUCH: Final = LuaScript("""
--- KEYS: tasks. ARGV: worker, ttl in ms.
-for _, key in ipairs(KEYS) do redis.call('SET', key, ARGV[1], 'PX', ARGV[2]) end
-return 1
-""")
-
-_WITHDRAW_AND_READ: Final = LuaScript("""
--- KEYS: tasks. ARGV: worker. Returns the positions of the tasks that another worker vouches for.
-local others = {}
-for i, key in ipairs(KEYS) do
-  local worker = redis.call('GET', key)
-  if worker == ARGV[1] then redis.call('DEL', key) elseif worker then others[#others + 1] = i end
-end
-return others
-""")
+_VOUCH: Final = LuaScript("quarantine/vouch")
+_WITHDRAW_AND_READ: Final = LuaScript("quarantine/withdraw_and_read")
 
 
 class QuarantineStore(Operations):
@@ -39,7 +27,9 @@ class QuarantineStore(Operations):
     async def vouch(self, worker: str, tasks: Sequence[tuple[str, str]], ttl_s: float) -> None:
         """Record for `ttl_s` seconds that these tasks succeed on a worker. Each is a (queue, task name) pair."""
         keys = [_key(queue, name) for queue, name in tasks]
-        await self.transport.run("vouch for tasks", _VOUCH, keys, [worker, ttl_ms(ttl_s)], durable=False)
+        await _VOUCH.run(
+            self.transport, "vouch for tasks", tasks=keys, worker=worker, ttl_ms=ttl_ms(ttl_s), durable=False
+        )
 
     async def withdraw_and_read(self, worker: str, queue: str, names: Sequence[str]) -> list[str]:
         """Remove this worker's success reports for these task names, and return the names that succeed elsewhere.
@@ -47,8 +37,8 @@ class QuarantineStore(Operations):
         This is atomic, so two failing workers cannot each leave the queue to the other.
         """
         keys = [_key(queue, name) for name in names]
-        others: list[int] = await self.transport.run(
-            "compare workers", _WITHDRAW_AND_READ, keys, [worker], durable=False
+        others: list[int] = await _WITHDRAW_AND_READ.run(
+            self.transport, "compare workers", tasks=keys, worker=worker, durable=False
         )
         return [names[at - 1] for at in others]
 

@@ -48,9 +48,10 @@ from fogactors.store.login import NamedPool, blocking_login, keepalive_options
 from fogactors.store.mismatch import is_open_sentinel, tls_mismatch
 from fogactors.store.outage import monitor_of
 from fogactors.store.replication import Replication
+from fogactors.store.scripts import LuaScript
 from fogactors.store.sentinel import Discovery
 from fogactors.store.timeouts import RequestTimeout
-from fogactors.store.transport import Argument, BlockingTransport, LuaScript, Notifications, Transport
+from fogactors.store.transport import Argument, BlockingTransport, Notifications, Transport
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.url import RedisUrl, parse_redis_url
 

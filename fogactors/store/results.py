@@ -12,18 +12,17 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from datetime import datetime
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 from msgspec.structs import replace
 
 from fogactors.errors import MessageTooLarge
 from fogactors.messages import TaskMessage, TaskResult
-from fogactors.store.budget import BUDGET, CANCELLATION_BYTES, EVICTION, Backpressure, FlowBackpressure
-from fogactors.store.finished import FINISHED, chunks_of
-from fogactors.store.flows import FLOW, FLOW_BACKPRESSURE, ON_RECORDED
-from fogactors.store.holds import RETAIN
-from fogactors.store.transport import LuaScript, Operations, ttl_ms
-from fogactors.store.unique import UNIQUE
+from fogactors.store.budget import Backpressure, FlowBackpressure
+from fogactors.store.finished import chunks_of
+from fogactors.store.flows import FLOW
+from fogactors.store.scripts import LuaScript
+from fogactors.store.transport import Operations, ttl_ms
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import notification_of
 
@@ -47,191 +46,17 @@ FINISHED_BATCH: Final = 200
 
 Recorded = Literal["recorded", "duplicate"]
 
-_BACKPRESSURE: Final = -1
-_FLOW_MUST_WAIT: Final = -2
-_STORING: Final = f"""{BUDGET}{RETAIN}{ON_RECORDED}{FINISHED}
--- `notification` is a channel and a token, separated by a space.
-local function announce(notification) redis.call('PUBLISH', string.match(notification, '^(%S+) (.*)')) end
+MUST_WAIT: Final = -1
+FLOW_MUST_WAIT: Final = -2
 
--- Returns the keys that expire, and are evicted, together with a result.
-local function keys_of(result, attempt)
-  local keys = {{result}}
-  for _, key in ipairs({{attempt, result .. '{DJANGO_STATE}'}}) do
-    if redis.call('PTTL', key) > 0 then keys[#keys + 1] = key end
-  end
-  return keys
-end
-"""
-_RECORDING: Final = f"""{_STORING}{EVICTION}
--- Returns an error or backpressure reply if new results cannot be stored. Evicts results only if `can_wait` is set.
-local function refusal(can_wait)
-  if can_wait == '1' and needs_backpressure() then return {_BACKPRESSURE} end
-  if measure().is_full and budget.free <= 0 then return out_of_memory() end
-end
-"""
-
-_RECORD: Final = LuaScript(f"""{_RECORDING}{FLOW_BACKPRESSURE}{UNIQUE}
--- KEYS: result, attempt, starts. ARGV: body, generation, ttl in ms, notification, id, `can_wait`, `is_provisional`,
--- and a chunk.
--- Returns 1 (recorded) or 0 (duplicate). The attempt record expires with the result. If it were kept for longer, a
--- resubmission of the same task would be treated as a duplicate.
-local known = redis.pcall('GET', KEYS[1])
-if type(known) == 'string' then -- Anything that is not a result is replaced.
-  local readable, old = pcall(cjson.decode, known)
-  local generation = readable and type(old) == 'table' and (tonumber(old['generation']) or 0)
-  -- A task that was published twice may have been mistaken for a duplicate, so its outcome replaces the redirect.
-  local is_redirect = generation and old['code'] == 'duplicate'
-  if known == ARGV[1] or (generation and generation >= tonumber(ARGV[2]) and not is_redirect) then
-    local rest = redis.call('PTTL', KEYS[1])
-    if rest > 0 then redis.call('PEXPIRE', KEYS[2], rest) end
-    add_finished(8, #ARGV)
-    flow_on_recorded(KEYS[1], known) -- Redis has no rollback, and an earlier call may have failed after its SET.
-    unique_on_recorded(ARGV[5], known)
-    return known == ARGV[1] and 1 or 0
-  end
-end
-if is_open_flow(ARGV[5]) then
-  if is_resumed_since(ARGV[5], ARGV[2]) then return 0 end
-  ignore_memory_limit() -- Finishing a flow frees its memory.
-elseif ARGV[6] == '1' and flow_must_wait(ARGV[5], ARGV[1]) then
-  return {_FLOW_MUST_WAIT}
-else
-  local refused = refusal(ARGV[6])
-  if refused then return refused end
-end
-add_finished(8, #ARGV)
-redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[3])
-redis.call('UNLINK', KEYS[3])
-if ARGV[7] == '0' then retain(ARGV[5], keys_of(KEYS[1], KEYS[2]), #ARGV[1], ARGV[3]) end
-flow_on_recorded(KEYS[1], ARGV[1])
-unique_on_recorded(ARGV[5], ARGV[1])
-announce(ARGV[4])
-return 1
-""")
-
-_RECORD_NEW: Final = LuaScript(f"""{_RECORDING}
--- KEYS: results, and then pairs of an attempt and its starts, as in RECORD. ARGV: ttl in ms, the number of results,
--- their bodies, the number of channels, pairs of a channel and the tokens to publish there, and then the chunks.
--- The bodies share one argument, because redis-py is slow per argument. Each ends with a NUL byte, which JSON escapes.
--- Writes each result where there is none. Returns the positions of the others, which need RECORD.
-local refused = refusal('1')
-if refused then return refused end
-local ttl, count, others, holds, keys, bytes = ARGV[1], tonumber(ARGV[2]), {{}}, {{}}, {{}}, 0
-local function id_of(i) return string.sub(KEYS[i], {len(RESULT_PREFIX) + 1}) end
-for i = 1, count do holds[i] = hold_key(id_of(i)) end
-local has_holds = #holds > 0 and redis.call('EXISTS', unpack(holds)) > 0
-local bodies, find, sub, stop = ARGV[3], string.find, string.sub, 0
-for i = 1, count do
-  local start = stop + 1
-  stop = find(bodies, '\\0', start, true)
-  local body = sub(bodies, start, stop - 1)
-  local set = redis.pcall('SET', KEYS[i], body, 'NX', 'PX', ttl)
-  if set and set.ok then
-    if has_holds and redis.call('EXISTS', holds[i]) == 1 then
-      retain(id_of(i), {{KEYS[i]}}, #body, ttl)
-    else
-      keys[#keys + 1], bytes = KEYS[i], bytes + #body
-    end
-    flow_on_recorded(KEYS[i], body)
-  else
-    others[#others + 1] = i
-  end
-end
-for i = count + 1, #KEYS, 2 do
-  if redis.call('PEXPIRE', KEYS[i], ttl) == 1 then keys[#keys + 1] = KEYS[i] end
-  redis.call('UNLINK', KEYS[i + 1])
-end
-if #keys > 0 then index_results(keys, bytes, ttl) end
-local first_chunk = 5 + 2 * ARGV[4]
-add_finished(first_chunk, #ARGV)
-if #others < count then
-  for i = 5, first_chunk - 1, 2 do redis.call('PUBLISH', ARGV[i], ARGV[i + 1]) end
-end
-return others
-""")
-
-_CANCEL: Final = LuaScript(f"""{_STORING}{UNIQUE}
--- KEYS: result, cancelled, attempt. ARGV: body, generation, ttl in ms, notification, task id, ms to keep, chunk.
--- Returns the stored result, or nil if it has expired. The attempt expires with it, as in RECORD. Cancellations expire
--- on the server's clock, because a client with a skewed clock could otherwise delete other clients' cancellations.
--- The task is not recorded as finished, because it may stay in the broker and need to be cancelled again.
-local stored = redis.pcall('GET', KEYS[1])
-if not stored and has_finished(ARGV[7], ARGV[8]) then return false end
-if type(stored) ~= 'string' then stored = nil end
-local keep = stored == ARGV[1]
-if stored and not keep then
-  local readable, old = pcall(cjson.decode, stored)
-  if readable and type(old) == 'table' then
-    local generation = tonumber(old['generation']) or 0
-    if generation > tonumber(ARGV[2]) then return stored end
-    if generation == tonumber(ARGV[2]) then
-      if old['state'] ~= 'cancelled' then return stored end
-      keep = true
-    end
-  end
-end
-local most = share_of('cancellations')
-if not keep then
-  if budget.cancellations >= most and not is_open_flow(ARGV[5]) then
-    return out_of_memory('cancellations have reached their limit of ' .. mib(most))
-  end
-  stored = ARGV[1]
-  redis.call('SET', KEYS[1], stored, 'PX', ARGV[3])
-  retain(ARGV[5], keys_of(KEYS[1], KEYS[3]), #stored, ARGV[3])
-  announce(ARGV[4])
-end
-flow_on_recorded(KEYS[1], stored)
-unique_on_recorded(ARGV[5], stored)
-local kind, now = redis.call('TYPE', KEYS[2]).ok, now_ms()
-if kind ~= 'zset' and kind ~= 'none' then redis.call('DEL', KEYS[2]) end
-redis.call('ZADD', KEYS[2], now + ARGV[6], ARGV[2] .. ':' .. ARGV[5])
--- Delete expired ones: more than are added, but never so many that other clients have to wait.
-local gone = redis.call('ZRANGE', KEYS[2], '-inf', now, 'BYSCORE', 'LIMIT', 0, 100)
-if #gone > 0 then redis.call('ZREM', KEYS[2], unpack(gone)) end
-redis.call('HSET', USAGE, 'cancellations', {CANCELLATION_BYTES} * redis.call('ZCARD', KEYS[2]))
-return stored
-""")
-
-_EXPIRED: Final = LuaScript(f"""{BUDGET}{FINISHED}
--- KEYS: results. ARGV: a chunk for each result. Returns the positions of the finished tasks that have no result.
-local expired = {{}}
-for i, key in ipairs(KEYS) do
-  if has_finished(ARGV[2 * i - 1], ARGV[2 * i]) and redis.call('PTTL', key) == -2 then expired[#expired + 1] = i end
-end
-return expired
-""")
-
-_REUSE: Final = LuaScript(f"""{BUDGET}{FINISHED}
--- KEYS: result. ARGV: its chunk.
-if redis.call('PTTL', KEYS[1]) == -2 then remove_finished(ARGV[1], ARGV[2]) end
-""")
-
-_CANCELLED: Final = LuaScript("""
--- KEYS: cancelled. ARGV: cursor, approximate number. Returns the next cursor ('0' at the end) and members that have not
--- expired. ZSCAN misses no member; reading by rank would skip one for each that is deleted meanwhile.
-if redis.call('TYPE', KEYS[1]).ok ~= 'zset' then return {'0', {}} end
-local time = redis.call('TIME')
-local now = time[1] * 1000 + math.floor(time[2] / 1000)
-local found, live = redis.call('ZSCAN', KEYS[1], ARGV[1], 'COUNT', ARGV[2]), {}
-for i = 1, #found[2], 2 do
-  if tonumber(found[2][i + 1]) > now then live[#live + 1] = found[2][i] end
-end
-return {found[1], live}
-""")
-
-_HAS_CANCELLED: Final = LuaScript("""
--- KEYS: cancelled. ARGV: members.
-for _, member in ipairs(ARGV) do
-  if type(redis.pcall('ZSCORE', KEYS[1], member)) == 'string' then return 1 end
-end
-return 0
-""")
-
-_RESTORE_CANCELLED: Final = LuaScript("""
--- KEYS: cancelled. ARGV: how long to keep in ms, members.
-local expires = redis.call('TIME')[1] * 1000 + ARGV[1]
-for i = 2, #ARGV do redis.call('ZADD', KEYS[1], 'NX', expires, ARGV[i]) end
-""")
+_RECORD: Final = LuaScript("results/record")
+_RECORD_NEW: Final = LuaScript("results/record_new")
+_CANCEL: Final = LuaScript("results/cancel")
+_EXPIRED: Final = LuaScript("results/expired")
+_REUSE: Final = LuaScript("results/reuse_id")
+_CANCELLED: Final = LuaScript("results/read_cancelled")
+_HAS_CANCELLED: Final = LuaScript("results/has_cancelled")
+_RESTORE_CANCELLED: Final = LuaScript("results/restore_cancelled")
 
 
 class ResultOperations(Operations):
@@ -261,22 +86,18 @@ class ResultOperations(Operations):
         """
         task_id = result.task_id
         is_outcome = not (is_provisional or task_id.endswith(DJANGO_STATE))
-        keys = [result_key(task_id), *_attempt_keys(result)]
-        ttl = ttl_ms(result.result_ttl or ttl_s)
-        args = [
-            encode(result),
-            result.generation,
-            ttl,
-            _notification(task_id),
-            task_id,
-            int(can_wait),
-            int(is_provisional),
-            *chunks_of([(task_id, result.generation)] if is_outcome else []),
-        ]
-        reply = await self.transport.run("record a result", _RECORD, keys, args)
-        if reply == _BACKPRESSURE:
+        reply = await _RECORD.run(
+            self.transport,
+            "record a result",
+            starts_key=starts_key(result.generation, task_id),
+            can_wait=can_wait,
+            is_provisional=is_provisional,
+            chunks=chunks_of([(task_id, result.generation)] if is_outcome else []),
+            **_storing(result, result.result_ttl or ttl_s),
+        )
+        if reply == MUST_WAIT:
             raise Backpressure
-        if reply == _FLOW_MUST_WAIT:
+        if reply == FLOW_MUST_WAIT:
             raise FlowBackpressure
         return "recorded" if reply else "duplicate"
 
@@ -304,19 +125,23 @@ class ResultOperations(Operations):
             channel, token = notification_of(each.task_id)
             finished[channel].append(token)
         notifications = [text for channel, tokens in finished.items() for text in (DONE + channel, " ".join(tokens))]
-        keys = [RESULT_PREFIX + each.task_id for each in results]
-        keys += (key for each in registered for key in _attempt_keys(each))
-        ttl = ttl_ms((results[0].result_ttl if results else None) or ttl_s)
-        chunks = chunks_of([(each.task_id, each.generation) for each in results])
         bodies = b"\0".join([*map(encode, results), b""])
         if bodies.count(0) != len(results):  # A task has returned a `Raw` value that is not valid JSON.
             return list(range(len(results)))
-        args = [ttl, len(results), bodies, len(finished), *notifications, *chunks]
         try:
-            reply = await self.transport.run("record results", _RECORD_NEW, keys, args)
+            reply = await _RECORD_NEW.run(
+                self.transport,
+                "record results",
+                result_keys=[RESULT_PREFIX + each.task_id for each in results],
+                attempt_keys=[key for each in registered for key in _attempt_keys(each)],
+                ttl_ms=ttl_ms((results[0].result_ttl if results else None) or ttl_s),
+                bodies=bodies,
+                notifications=notifications,
+                chunks=chunks_of([(each.task_id, each.generation) for each in results]),
+            )
         except MessageTooLarge:
             return list(range(len(results)))
-        if reply == _BACKPRESSURE:
+        if reply == MUST_WAIT:
             raise Backpressure
         return [at - 1 for at in reply]
 
@@ -344,13 +169,15 @@ class ResultOperations(Operations):
         for start in range(0, len(task_ids), FINISHED_BATCH):
             batch = task_ids[start : start + FINISHED_BATCH]
             chunks = [argument for each in batch for argument in chunks_of([(each, generation)])]
-            found_at = await self.transport.run("look for expired results", _EXPIRED, [*map(result_key, batch)], chunks)
+            found_at = await _EXPIRED.run(
+                self.transport, "look for expired results", result_keys=map(result_key, batch), chunks=chunks
+            )
             found += (batch[int(at) - 1] for at in found_at)
         return found
 
     async def reuse_id(self, task_id: str) -> None:
         """Forget an earlier task with this ID if its result has expired, so that a new one counts as unfinished."""
-        await self.transport.run("reuse an ID", _REUSE, [result_key(task_id)], chunks_of([(task_id, 0)]))
+        await _REUSE.run(self.transport, "reuse an ID", result_key=result_key(task_id), chunk=chunks_of([(task_id, 0)]))
 
     async def cancel(
         self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S, keep_s: float = CANCEL_KEEP_S
@@ -361,13 +188,13 @@ class ResultOperations(Operations):
             The stored result. If the task had already finished, no cancellation is kept, and the return value is the
             earlier result, or `None` if that result has expired.
         """
-        task_id = result.task_id
-        chunk, notification = chunks_of([(task_id, result.generation)]), _notification(task_id)
-        stored = await self.transport.run(
+        stored = await _CANCEL.run(
+            self.transport,
             "cancel a task",
-            _CANCEL,
-            [result_key(task_id), CANCELLED, attempt_key(result.generation, task_id)],
-            [encode(result), result.generation, ttl_ms(ttl_s), notification, task_id, ttl_ms(keep_s), *chunk],
+            cancelled=CANCELLED,
+            keep_ms=ttl_ms(keep_s),
+            chunk=chunks_of([(result.task_id, result.generation)]),
+            **_storing(result, ttl_s),
         )
         return None if stored is None else decode(stored, TaskResult)
 
@@ -376,8 +203,9 @@ class ResultOperations(Operations):
         found: dict[str, int] = {}
         cursor = "0"
         while True:
-            args = [cursor, CANCELLED_BATCH]
-            cursor, members = await self.transport.run("read the cancellations", _CANCELLED, [CANCELLED], args)
+            cursor, members = await _CANCELLED.run(
+                self.transport, "read the cancellations", cancelled=CANCELLED, cursor=cursor, count=CANCELLED_BATCH
+            )
             for member in members:
                 generation, _, task_id = member.decode(errors="replace").partition(":")
                 if generation.isdecimal() and task_id:
@@ -388,15 +216,22 @@ class ResultOperations(Operations):
     async def has_cancelled(self, tasks: Sequence[tuple[str, int]]) -> bool:
         """Return whether any of these pairs of a task ID and a generation has been cancelled."""
         members = [f"{generation}:{task_id}" for task_id, generation in tasks]
-        return bool(await self.transport.run("look for cancellations", _HAS_CANCELLED, [CANCELLED], members))
+        return bool(
+            await _HAS_CANCELLED.run(self.transport, "look for cancellations", cancelled=CANCELLED, members=members)
+        )
 
     async def restore_cancelled(self, cancelled: Mapping[str, int]) -> None:
         """Add the cancellations that the store has lost. The argument has the format that `cancelled` returns."""
         # A cancellation applies to all generations of a flow, and the generation of an erased flow is not known.
         members = [f"{0 if id_.endswith(FLOW) else generation}:{id_}" for id_, generation in cancelled.items()]
         for start in range(0, len(members), FINISHED_BATCH):
-            args = [ttl_ms(CANCEL_KEEP_S), *members[start : start + FINISHED_BATCH]]
-            await self.transport.run("restore the cancellations", _RESTORE_CANCELLED, [CANCELLED], args)
+            await _RESTORE_CANCELLED.run(
+                self.transport,
+                "restore the cancellations",
+                cancelled=CANCELLED,
+                keep_ms=ttl_ms(CANCEL_KEEP_S),
+                members=members[start : start + FINISHED_BATCH],
+            )
 
 
 def done_channel(task_id: str) -> str:
@@ -404,8 +239,17 @@ def done_channel(task_id: str) -> str:
     return DONE + notification_of(task_id)[0]
 
 
-def _notification(task_id: str) -> str:
-    return DONE + " ".join(notification_of(task_id))
+def _storing(result: TaskResult, ttl_s: float) -> dict[str, Any]:
+    """Return the arguments that the scripts for storing a single result have in common."""
+    return {
+        "result_key": result_key(result.task_id),
+        "attempt_key": attempt_key(result.generation, result.task_id),
+        "task_id": result.task_id,
+        "generation": result.generation,
+        "body": encode(result),
+        "ttl_ms": ttl_ms(ttl_s),
+        "notification": DONE + " ".join(notification_of(result.task_id)),
+    }
 
 
 def result_key(task_id: str) -> str:

@@ -23,8 +23,8 @@ from typing import Final, Literal
 from msgspec import Raw, Struct
 
 from fogactors.messages import UTC, Priority, TaskState
-from fogactors.store.budget import BUDGET, KEY_BYTES
-from fogactors.store.transport import LuaScript, Notifications, Operations, ttl_ms
+from fogactors.store.scripts import LuaScript
+from fogactors.store.transport import Notifications, Operations, ttl_ms
 from fogactors.wire.codec import decode, encode
 
 Missed = Literal["once", "all", "skip"]
@@ -156,62 +156,18 @@ def service_of(schedule_id: str) -> str:
     return schedule_id.partition("/")[0]
 
 
-_STATE: Final = "fog:schedule:state:"
+STATE: Final = "fog:schedule:state:"
 _WAKE: Final = "fog:schedule:wake:"
 _IDS: Final = "fog:schedule:ids"
 _FAILING: Final = "fog:schedule:failing"
 _THREADS: Final = "fog:attempt:threads:"
 
-_GET: Final = LuaScript("return redis.call('HGET', KEYS[1], 'body')")
-
-_UPCOMING: Final = LuaScript(
-    "return redis.call('ZRANGE', KEYS[1], '-inf', ARGV[1], 'BYSCORE', 'LIMIT', 0, ARGV[2], 'WITHSCORES')"
-)
-
-_PAGE: Final = LuaScript("return redis.call('ZRANGE', KEYS[1], '(' .. ARGV[1], '+', 'BYLEX', 'LIMIT', 0, ARGV[2])")
-
-_REVISIONS: Final = LuaScript(f"""
--- KEYS: ids. ARGV: service, limit. The range covers the prefix `<service>/`, because `0` follows `/` in ASCII.
-local found = {{}}
-local ids = redis.call('ZRANGE', KEYS[1], '[' .. ARGV[1] .. '/', '(' .. ARGV[1] .. '0', 'BYLEX', 'LIMIT', 0, ARGV[2])
-for _, id in ipairs(ids) do
-  local revision = redis.pcall('HGET', '{_STATE}' .. id, 'revision')
-  if type(revision) == 'string' then found[#found + 1] = {{id, revision}} end
-end
-return found
-""")
-
-_SWAP: Final = LuaScript(f"""{BUDGET}
--- KEYS: state, wake, ids, failing. ARGV: id, old revision, new revision (empty: delete), body, wake, `is_failing`,
--- and whether to notify the workers.
--- Returns 0 if another client has changed the schedule. The new revision is also accepted, because the script is
--- retried if its reply is lost.
-local known = redis.call('HGET', KEYS[1], 'revision') or ''
-if known ~= ARGV[2] and known ~= ARGV[3] then return 0 end
-local size = ARGV[4] and #ARGV[4] + 4 * {KEY_BYTES} or 0
-local rejected = known == '' and size > 0 and rejection('schedules')
-if rejected then return rejected end
-ignore_memory_limit() -- Existing schedules keep running while the store is full.
-set_size('schedules', KEYS[1], size)
-if ARGV[3] == '' then
-  redis.call('DEL', KEYS[1])
-  checked('ZREM', KEYS[2], ARGV[1])
-  redis.call('ZREM', KEYS[3], ARGV[1])
-else
-  redis.call('HSET', KEYS[1], 'revision', ARGV[3], 'body', ARGV[4])
-  checked('ZADD', KEYS[2], ARGV[5], ARGV[1])
-  redis.call('ZADD', KEYS[3], 0, ARGV[1])
-end
-if ARGV[6] == '1' then redis.call('ZADD', KEYS[4], 0, ARGV[1]) else redis.call('ZREM', KEYS[4], ARGV[1]) end
-if ARGV[7] == '1' then redis.pcall('PUBLISH', KEYS[2], '') end -- A failed hint must not fail the write.
-return 1
-""")
-
-_KEEP_THREAD: Final = LuaScript("""
--- KEYS: threads. ARGV: thread, ttl in ms.
-redis.call('SADD', KEYS[1], ARGV[1])
-redis.call('PEXPIRE', KEYS[1], ARGV[2])
-""")
+_GET: Final = LuaScript("schedules/get")
+_UPCOMING: Final = LuaScript("schedules/upcoming")
+_PAGE: Final = LuaScript("schedules/page")
+_REVISIONS: Final = LuaScript("schedules/revisions")
+_SWAP: Final = LuaScript("schedules/swap")
+_KEEP_THREAD: Final = LuaScript("schedules/keep_thread")
 
 
 class ScheduleStore(Operations):
@@ -219,7 +175,7 @@ class ScheduleStore(Operations):
 
     async def get(self, schedule_id: str) -> Schedule | None:
         """Return a schedule, or `None` if it does not exist. Raises `WireError` if it cannot be decoded."""
-        body = await self.transport.run("read a schedule", _GET, [_STATE + schedule_id], [])
+        body = await _GET.run(self.transport, "read a schedule", state=STATE + schedule_id)
         return decode(body, Schedule) if body else None
 
     async def swap(self, schedule_id: str, revision: str, new: Schedule | None, *, notify: bool = False) -> bool:
@@ -231,10 +187,22 @@ class ScheduleStore(Operations):
         Raises:
             StoreFull: The schedule is new, and schedules have reached their share of the memory.
         """
-        keys = [_STATE + schedule_id, _WAKE + service_of(schedule_id), _IDS, _FAILING]
-        wake = new.wake.timestamp() - new.clock_offset if new else 0.0
-        content = [new.revision, encode(new), wake, int(new.is_failing), int(notify)] if new else [""]
-        return bool(await self.transport.run("write a schedule", _SWAP, keys, [schedule_id, revision, *content]))
+        is_written = await _SWAP.run(
+            self.transport,
+            "write a schedule",
+            state=STATE + schedule_id,
+            wake_times=_WAKE + service_of(schedule_id),
+            ids=_IDS,
+            failing=_FAILING,
+            id=schedule_id,
+            old_revision=revision,
+            new_revision=new and new.revision,
+            body=new and encode(new),
+            wake=new and new.wake.timestamp() - new.clock_offset,
+            is_failing=new is not None and new.is_failing,
+            notifies=new is not None and notify,
+        )
+        return bool(is_written)
 
     def listen(self, service: str) -> AbstractAsyncContextManager[Notifications]:
         """Subscribe to the notifications sent when a service's schedule is added or gets an earlier wake time."""
@@ -243,31 +211,40 @@ class ScheduleStore(Operations):
     async def upcoming(self, service: str, until: float, limit: int) -> list[tuple[float, str]]:
         """Return `(wake, id)` for each schedule in a service that is due by the Unix time `until`, earliest first."""
         offset = self.transport.clock.offset or 0.0
-        found = await self.transport.run(
-            "read the due schedules", _UPCOMING, [_WAKE + service], [until - offset, limit], durable=False
+        found = await _UPCOMING.run(
+            self.transport,
+            "read the due schedules",
+            wake_times=_WAKE + service,
+            due_by=until - offset,
+            limit=limit,
+            durable=False,
         )
         return [(float(wake) + offset, _text(each)) for each, wake in zip(found[::2], found[1::2], strict=True)]
 
     async def ids(self, after: str, limit: int) -> list[str]:
         """Return up to `limit` schedule IDs that follow `after`, in alphabetical order."""
-        found = await self.transport.run("list the schedules", _PAGE, [_IDS], [after, limit], durable=False)
+        found = await _PAGE.run(self.transport, "list the schedules", ids=_IDS, after=after, limit=limit, durable=False)
         return [_text(each) for each in found]
 
     async def failing(self, limit: int) -> list[str]:
         """Return the IDs of up to `limit` failing schedules."""
-        found = await self.transport.run("list the failing schedules", _PAGE, [_FAILING], ["", limit], durable=False)
+        found = await _PAGE.run(
+            self.transport, "list the failing schedules", ids=_FAILING, after="", limit=limit, durable=False
+        )
         return [_text(each) for each in found]
 
     async def revisions(self, service: str, limit: int) -> dict[str, str]:
         """Return the revisions of a service's first `limit` schedules, by ID."""
-        found = await self.transport.run(
-            "read the schedule revisions", _REVISIONS, [_IDS], [service, limit], durable=False
+        found = await _REVISIONS.run(
+            self.transport, "read the schedule revisions", all_ids=_IDS, service=service, limit=limit, durable=False
         )
         return {_text(each): _text(revision) for each, revision in found}
 
     async def keep_thread(self, task_id: str, thread: str, ttl_s: float) -> None:
         """Record that a run has a stuck thread. The record expires `ttl_s` seconds after the last call for that run."""
-        await self.transport.run("record a stuck thread", _KEEP_THREAD, [_THREADS + task_id], [thread, ttl_ms(ttl_s)])
+        await _KEEP_THREAD.run(
+            self.transport, "record a stuck thread", threads=_THREADS + task_id, thread=thread, ttl_ms=ttl_ms(ttl_s)
+        )
 
     async def remove_thread(self, task_id: str, thread: str) -> None:
         """Record that a stuck thread has exited."""

@@ -15,11 +15,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from fogactors.store.budget import FIXED_SHARE
-from fogactors.store.transport import LuaScript, Operations, transient, ttl_ms
+from fogactors.store.scripts import LuaScript
+from fogactors.store.transport import Operations, transient, ttl_ms
 
 _PREFIX: Final = transient("fog:status:")
-_WAITING: Final = transient("fog:limit:statuses")
+WAITING: Final = transient("fog:limit:statuses")
 
 UPDATE_BATCH: Final = 200
 """The maximum number of updates per request, so that no request blocks the store for long."""
@@ -27,37 +27,7 @@ WAITING_SHARE: Final = 0.05
 STATUS_BYTES: Final = 900
 """The approximate memory that the status of a waiting task needs."""
 
-_UPDATE: Final = LuaScript(f"""{FIXED_SHARE}
--- KEYS: statuses. ARGV: ttl in ms, and then a version, a body and `is_waiting` for each status.
-local WAITING, time = '{_WAITING}', redis.call('TIME')
-local now, room = time[1] * 1000 + math.floor(time[2] / 1000), nil
-
--- Counts the status of a waiting task, and returns whether it may be stored.
-local function admit(key)
-  if not redis.call('ZSCORE', WAITING, key) then
-    room = (room or rest_of_share({WAITING_SHARE}, redis.call('ZCARD', WAITING) * {STATUS_BYTES})) - {STATUS_BYTES}
-    if room < 0 then return false end
-  end
-  redis.call('ZADD', WAITING, now + ARGV[1], key)
-  redis.call('PEXPIRE', WAITING, ARGV[1])
-  return true
-end
-
-for i, key in ipairs(KEYS) do
-  local version, body, is_waiting = ARGV[3 * i - 1], ARGV[3 * i], ARGV[3 * i + 1] == '1'
-  local stored = string.match(redis.call('GET', key) or '', '^(%d+) ') or '0'
-  if tonumber(stored) <= tonumber(version) then
-    if body == '' or is_waiting and not admit(key) then
-      redis.call('DEL', key)
-    else
-      redis.call('SET', key, version .. ' ' .. body, 'PX', ARGV[1])
-    end
-    if not is_waiting then redis.call('ZREM', WAITING, key) end
-  end
-end
-redis.call('ZREMRANGEBYSCORE', WAITING, '-inf', now) -- This comes last, because a deletion would lift the memory limit.
-return 1
-""")
+_UPDATE: Final = LuaScript("statuses/update")
 
 
 class StatusUpdate(NamedTuple):
@@ -83,12 +53,14 @@ class StatusStore(Operations):
         """Apply updates. The statuses that are written expire after `ttl_s` seconds."""
         for start in range(0, len(updates), UPDATE_BATCH):
             batch = updates[start : start + UPDATE_BATCH]
-            keys = [_PREFIX + each.task_id for each in batch]
-            args = [
-                ttl_ms(ttl_s),
-                *(word for each in batch for word in (each.version, each.body, int(each.is_waiting))),
-            ]
-            await self.transport.run("write task statuses", _UPDATE, keys, args, durable=False)
+            await _UPDATE.run(
+                self.transport,
+                "write task statuses",
+                status_keys=[_PREFIX + each.task_id for each in batch],
+                ttl_ms=ttl_ms(ttl_s),
+                updates=[word for each in batch for word in (each.version, each.body, int(each.is_waiting))],
+                durable=False,
+            )
 
     async def get(self, task_id: str) -> bytes | None:
         """Return the encoded status of a task, or `None` if no worker reports one."""

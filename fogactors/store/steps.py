@@ -10,9 +10,9 @@ import math
 from typing import Final
 
 from fogactors.errors import TaskResultError
-from fogactors.store.budget import BUDGET, KEY_BYTES
 from fogactors.store.holds import HoldStore, holder_key
-from fogactors.store.transport import LuaScript, Operations
+from fogactors.store.scripts import LuaScript
+from fogactors.store.transport import Operations
 
 STEP_TTL_S: Final = 7 * 24 * 3600.0
 """The default time to live for an unfinished task's step results, in seconds.
@@ -23,41 +23,10 @@ The value matches the retention period for dead letters.
 TASK_SHARE: Final = 0.1
 """The share of the store's memory limit that the steps of one task may use."""
 
-_PRELUDE: Final = f"""{BUDGET}
--- KEYS: steps. Each write changes the expiry time of all the steps, so the budget counts them in a different bucket.
-local size = integer(checked('HGET', KEYS[1], '')) or 0
-local function refund()
-  if size > 0 then charge('steps', 0 - size, redis.call('PTTL', KEYS[1])) end
-end
-"""
 
-_GET: Final = LuaScript(f"""{BUDGET}
--- KEYS: steps. ARGV: name. The memory budget is checked here, before the task's first step has any side effects.
-return redis.call('EXISTS', KEYS[1]) == 0 and rejection('steps') or checked('HGET', KEYS[1], ARGV[1])
-""")
-
-_PUT: Final = LuaScript(f"""{_PRELUDE}
--- ARGV: name, value, ttl in ms. Returns the stored value, or the limit that the steps would exceed.
-local stored = redis.call('HGET', KEYS[1], ARGV[1])
-if measure().is_full then return stored or out_of_memory() end
-local new_size = stored and size or size + #ARGV[1] + #ARGV[2] + {KEY_BYTES}
-if new_size > size and new_size > {TASK_SHARE} * budget.limit then return {TASK_SHARE} * budget.limit end
-refund()
-redis.call('HSET', KEYS[1], ARGV[1], stored or ARGV[2], '', new_size)
-redis.call('PEXPIRE', KEYS[1], ARGV[3])
-charge('steps', new_size, ARGV[3])
-return stored or ARGV[2]
-""")
-
-_EXPIRE: Final = LuaScript(f"""{_PRELUDE}
--- KEYS: steps, holds. ARGV: ttl in ms. Returns 1 if the task holds any results.
-if redis.call('HDEL', KEYS[1], '') == 1 then
-  refund()
-  index_results({{KEYS[1]}}, size, ARGV[1])
-end
-redis.call('PEXPIRE', KEYS[1], ARGV[1])
-return redis.call('EXISTS', KEYS[2])
-""")
+_GET: Final = LuaScript("steps/get")
+_PUT: Final = LuaScript("steps/put")
+_EXPIRE: Final = LuaScript("steps/expire")
 
 
 class StepStore(Operations):
@@ -69,7 +38,7 @@ class StepStore(Operations):
         Raises:
             StoreFull: The task has no steps yet, and steps have reached their share of the memory.
         """
-        value = await self.transport.run("read a step", _GET, _keys(task_id), [name])
+        value = await _GET.run(self.transport, "read a step", steps=_key(task_id), name=name)
         return None if value is None else value.decode()
 
     async def put(self, task_id: str, name: str, value: str, ttl_s: float) -> str:
@@ -80,7 +49,9 @@ class StepStore(Operations):
         Raises:
             TaskResultError: The task's steps would exceed `TASK_SHARE` of the memory.
         """
-        stored = await self.transport.run("store a step", _PUT, _keys(task_id), [name, value, math.ceil(ttl_s * 1000)])
+        stored = await _PUT.run(
+            self.transport, "store a step", steps=_key(task_id), name=name, value=value, ttl_ms=math.ceil(ttl_s * 1000)
+        )
         if isinstance(stored, int):
             raise TaskResultError(
                 f"step {name!r} ran, but its result cannot be stored: the task's steps would exceed "
@@ -94,10 +65,10 @@ class StepStore(Operations):
 
         This also releases the results that the steps hold. See `fogactors.store.holds`.
         """
-        keys = [*_keys(task_id), holder_key(task_id)]
-        if await self.transport.run("expire steps", _EXPIRE, keys, [math.ceil(ttl_s * 1000)]):
+        keys = {"steps": _key(task_id), "held_list": holder_key(task_id)}
+        if await _EXPIRE.run(self.transport, "expire steps", ttl_ms=math.ceil(ttl_s * 1000), durable=True, **keys):
             await HoldStore(self.transport).release(task_id, ttl_s)
 
 
-def _keys(task_id: str) -> list[str]:
-    return [f"fog:steps:{task_id}"]
+def _key(task_id: str) -> str:
+    return f"fog:steps:{task_id}"

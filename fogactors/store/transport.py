@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
@@ -15,6 +14,7 @@ from fogactors.errors import StoreUnavailable
 from fogactors.latency import RoundTrip
 from fogactors.store.clock import Clock
 from fogactors.store.replication import Replication
+from fogactors.store.scripts import LuaScript
 from fogactors.timeline import Epochs
 
 Argument = bytes | str | int | float
@@ -23,30 +23,7 @@ Notifications = AsyncIterator[str]
 """An iterator over a subscription's notification payloads. Notifications are lost while the connection is down. If the
 iterator raises `StoreUnavailable`, subscribe again."""
 
-SCRIPTS: Final[dict[str, LuaScript]] = {}
-"""All registered scripts, keyed by SHA-1 digest. The embedded store runs only these scripts."""
 _transient_prefixes: Final[list[bytes]] = []
-
-
-class LuaScript:
-    """A Lua script that runs atomically in the store.
-
-    Define scripts at module level, so that they are registered with the embedded store.
-
-    A script must be safe to run twice, because redis-py repeats a command whose reply was lost.
-
-    Args:
-        source: Lua 5.1 code.
-        wall_clock: Whether the `TIME` command returns the system time in the embedded store. Enable this for scripts
-            that record timestamps. By default, the embedded store uses a monotonic clock, so that changing the system
-            clock does not expire leases.
-    """
-
-    def __init__(self, source: str, *, wall_clock: bool = False) -> None:
-        self.source = source
-        self.wall_clock = wall_clock
-        self.sha = hashlib.sha1(source.encode(), usedforsecurity=False).hexdigest()
-        SCRIPTS[self.sha] = self
 
 
 def transient(prefix: str) -> str:

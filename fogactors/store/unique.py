@@ -17,125 +17,21 @@ has missed its deadline gets no result until a worker receives it, so the next s
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
-from fogactors.store.budget import BUDGET, KEY_BYTES
-from fogactors.store.finished import FINISHED, chunks_of
+from fogactors.store.finished import chunks_of
 from fogactors.store.idempotency import Claim, claim_key
-from fogactors.store.transport import LuaScript, Operations, ttl_ms
+from fogactors.store.scripts import LuaScript
+from fogactors.store.transport import Operations, ttl_ms
 
 PREFIX: Final = "fog:unique:"
 LOCK: Final = f"{PREFIX}lock:"
 
-UNIQUE: Final = f"""
-local function unique_keys(key, id) return '{claim_key("")}' .. key, '{LOCK}' .. key, '{PREFIX}task:' .. id end
 
--- Returns the ID of the task that holds a claim.
-local function holder_of(name)
-  local claim = redis.pcall('GET', name)
-  if type(claim) == 'string' then return string.match(claim, '^[pc]:(.+)$') end
-end
-
--- Deletes a key or, if a value is given, replaces it.
-local function rewrite(name, value, ttl)
-  local old, rest = redis.pcall('GET', name), redis.call('PTTL', name)
-  if type(old) == 'string' and rest > 0 then charge('idempotency_keys', 0 - #name - #old - {KEY_BYTES}, rest) end
-  if not value then return redis.call('DEL', name) end
-  redis.call('SET', name, value, 'PX', ttl)
-  charge('idempotency_keys', #name + #value + {KEY_BYTES}, ttl)
-end
-
--- Returns the generation and the state of an encoded result, or nothing if it cannot be read.
-local function outcome_of(body)
-  if type(body) ~= 'string' then return end
-  local readable, result = pcall(cjson.decode, body)
-  if readable and type(result) == 'table' then return tonumber(result['generation']) or 0, result['state'] end
-end
-
--- Returns the generation, deadline and key of a task that holds a lock. The deadline is a Unix time, or 0 for none.
-local function entry_of(id)
-  local entry = redis.pcall('GET', '{PREFIX}task:' .. id)
-  if type(entry) == 'string' then return string.match(entry, '^(%d+) ([%d.]+) (.+)$') end
-end
-
--- Releases a task's lock and, unless it has succeeded, its time window. Claims of other tasks are not changed.
-local function unique_on_recorded(id, body)
-  local locked, _, key = entry_of(id)
-  if not key then return end
-  local generation, state = outcome_of(body)
-  if not generation or generation < tonumber(locked) then return end -- A replay holds the lock.
-  ignore_memory_limit()
-  local window, lock, task = unique_keys(key, id)
-  if state ~= 'succeeded' and holder_of(window) == id then rewrite(window) end
-  if holder_of(lock) == id then rewrite(lock) end
-  rewrite(task)
-end
-"""
-"""Lua code for the scripts that store results. It requires `BUDGET`."""
-
-_PRELUDE: Final = f"""{BUDGET}{UNIQUE}
--- KEYS: window, lock. ARGV: key, task id, and then the script's own arguments.
-local key, id = ARGV[1], ARGV[2]
-local window, lock, task = unique_keys(key, id)
-
-local function result_of(task_id) return redis.pcall('GET', 'fog:result:' .. task_id) end
-
-local function take(state, generation, deadline, lock_ttl, window_ttl)
-  rewrite(lock, state .. id, lock_ttl)
-  rewrite(task, generation .. ' ' .. deadline .. ' ' .. key, lock_ttl)
-  if window_ttl ~= '0' and not holder_of(window) then rewrite(window, state .. id, window_ttl) end
-end
-
-local function confirm_window()
-  if redis.pcall('GET', window) == 'p:' .. id then redis.call('SET', window, 'c:' .. id, 'KEEPTTL') end
-end
-"""
-
-_CLAIM: Final = LuaScript(f"""{_PRELUDE}{FINISHED}
--- ARGV: lock ttl in ms, window in ms, `holder`, `now`, the holder's chunk. Returns the claim that applies.
-local function presumed_result(holder)
-  if holder ~= ARGV[5] then return end
-  if has_finished(ARGV[7], ARGV[8]) then return '{{"state":"succeeded"}}' end
-  local _, deadline = entry_of(holder)
-  deadline = tonumber(deadline or 0) or 0
-  local has_started = redis.call('PTTL', 'fog:attempt:0:' .. holder) > 0
-  if 0 < deadline and deadline < tonumber(ARGV[6]) and not has_started then return '{{"state":"expired"}}' end
-end
-
--- The holder may have finished or missed its deadline without releasing the lock.
-local holder = holder_of(lock)
-if holder then unique_on_recorded(holder, result_of(holder) or presumed_result(holder)) end
-if holder_of(lock) then return redis.call('GET', lock) end
-if ARGV[4] ~= '0' and holder_of(window) then return redis.call('GET', window) end
-local rejected = rejection('idempotency_keys')
-if rejected then return rejected end
-take('p:', 0, 0, ARGV[3], ARGV[4])
-return 'p:' .. id
-""")
-
-_CONFIRM: Final = LuaScript(f"""{_PRELUDE}
--- ARGV: lock ttl in ms, deadline. These may differ from the original values if another submitter took over the claim.
--- A missing claim is not stored again, because the task may have released it already.
-ignore_memory_limit()
-if redis.pcall('GET', lock) == 'p:' .. id then take('c:', 0, ARGV[4], ARGV[3], '0') end
-confirm_window()
-""")
-
-_RENEW: Final = LuaScript(f"""{_PRELUDE}
--- ARGV: lock ttl in ms, the rest of the window in ms, generation, `may_acquire`, deadline.
-local holder, finished = holder_of(lock), outcome_of(result_of(id))
-if finished and finished >= tonumber(ARGV[5]) then return end
-if holder ~= id and (holder or ARGV[6] == '0' or rejection('idempotency_keys')) then return end
-ignore_memory_limit()
-take('c:', ARGV[5], ARGV[7], ARGV[3], ARGV[4])
-confirm_window()
-""")
-
-_RELEASE: Final = LuaScript(f"""{_PRELUDE}
-ignore_memory_limit()
-if holder_of(lock) == id then rewrite(lock) end
-rewrite(task)
-""")
+_CLAIM: Final = LuaScript("unique/claim")
+_CONFIRM: Final = LuaScript("unique/confirm")
+_RENEW: Final = LuaScript("unique/renew")
+_RELEASE: Final = LuaScript("unique/release")
 
 
 class UniqueStore(Operations):
@@ -158,15 +54,15 @@ class UniqueStore(Operations):
         Raises:
             StoreFull: The key is free, and idempotency keys have reached their share of the memory.
         """
-        args = *_ttls(lock_s, window_s), holder, now, *chunks_of([(holder, 0)])
-        return Claim.parse(await self._run("claim", _CLAIM, key, task_id, *args))
+        arguments = {"known_holder": holder, "now": now, "holder_chunk": chunks_of([(holder, 0)])}
+        return Claim.parse(await self._run("claim", _CLAIM, key, task_id, **_ttls(lock_s, window_s), **arguments))
 
     async def confirm(self, key: str, task_id: str, lock_s: float, deadline: float = 0.0) -> None:
         """Mark the claim's task as published. Do nothing if the task no longer holds the key.
 
         The task loses the key unless it starts by the Unix time `deadline`. A value of 0 means no deadline.
         """
-        await self._run("confirm", _CONFIRM, key, task_id, ttl_ms(lock_s), deadline)
+        await self._run("confirm", _CONFIRM, key, task_id, lock_ms=ttl_ms(lock_s), task_deadline=deadline)
 
     async def renew(
         self,
@@ -185,15 +81,17 @@ class UniqueStore(Operations):
         seconds of its time window. This happens after a replay or a data loss. `deadline` replaces the deadline that
         was passed to `confirm`.
         """
-        await self._run("renew", _RENEW, key, task_id, *_ttls(lock_s, window_s), generation, int(may_acquire), deadline)
+        arguments = {"task_generation": generation, "may_acquire": may_acquire, "task_deadline": deadline}
+        await self._run("renew", _RENEW, key, task_id, **_ttls(lock_s, window_s), **arguments)
 
     async def release(self, key: str, task_id: str) -> None:
         """Release the lock of an unfinished task. Do nothing if another task holds the lock."""
         await self._run("release", _RELEASE, key, task_id)
 
-    async def _run(self, verb: str, script: LuaScript, key: str, *args: str | bytes | float) -> bytes:
-        return await self.transport.run(f"{verb} a unique key", script, [claim_key(key), LOCK + key], [key, *args])
+    async def _run(self, verb: str, script: LuaScript, key: str, task_id: str, **arguments: Any) -> bytes:
+        arguments |= {"window": claim_key(key), "lock": LOCK + key, "key": key, "id": task_id}
+        return await script.run(self.transport, f"{verb} a unique key", **arguments)
 
 
-def _ttls(lock_s: float, window_s: float) -> tuple[int, int]:
-    return ttl_ms(lock_s), ttl_ms(window_s) if window_s > 0 else 0
+def _ttls(lock_s: float, window_s: float) -> dict[str, int]:
+    return {"lock_ms": ttl_ms(lock_s), "window_ms": ttl_ms(window_s) if window_s > 0 else 0}

@@ -11,7 +11,7 @@ from fogactors.clock import monotonic
 from fogactors.messages import TaskResult
 from fogactors.store import Keyspace, actors, limits
 from fogactors.store.embedded.protocol import to_bytes
-from fogactors.store.flows.outbox import DEFER
+from fogactors.store.flows.operations import DEFER
 from fogactors.store.idempotency import claim_key
 from fogactors.store.leases import fence_key
 from fogactors.store.results import attempt_key, result_key

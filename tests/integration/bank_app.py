@@ -5,14 +5,19 @@ import os
 
 from fogactors import Durable, Service
 from fogactors.store import actors
-from fogactors.store.transport import LuaScript
+from fogactors.store.scripts import LuaScript
 
 service = Service(__name__.rpartition(".")[2])
 
 if os.environ.get("BANK_DISABLES_FENCING"):
     CHECK = "if fence ~= token and fence ~= number then return false end"
-    assert CHECK in actors.STEP.source
-    actors.STEP = LuaScript(actors.STEP.source.replace(CHECK, ""))
+    assert CHECK in actors.STEP.read()
+
+    class Unfenced(LuaScript):
+        def read(self) -> str:
+            return super().read().replace(CHECK, "")
+
+    actors.STEP = Unfenced(actors.STEP.name)
 
 
 @service.actor

@@ -42,8 +42,8 @@ BUGS = {
         "        interceptor = self._intercept(wire, is_started=True)\n        await self._ack(delivery)\n",
     ),
     "overwrite-result": Bug(
-        "if known == ARGV[1] or (generation and generation >= tonumber(ARGV[2]) and not is_redirect) then",
-        "if known == ARGV[1] then",
+        "if known == body or (old_generation and old_generation >= generation and not is_redirect) then",
+        "if known == body then",
     ),
     "no-fencing": Bug("if fence ~= token and fence ~= number then return false end", ""),
     "repeat-batch": Bug("elseif not take_skipped(key, number) then", "elseif false then"),
@@ -51,7 +51,7 @@ BUGS = {
         "  checked('ZREM', permits, holder)\n  if ran > 0",
         "  checked('ZREM', permits, holder)\n  redis.call('ZPOPMIN', permits)\n  if ran > 0",
     ),
-    "overwrite-step": Bug("return stored or ARGV[2]\n", "return ARGV[2]\n"),
+    "overwrite-step": Bug("return stored or value\n", "return value\n"),
     "new-id-for-claimed-key": Bug("            task.id = claim.task_id\n", ""),
     "no-flow-repair": Bug("group.start_soon(self._advancer.advance, flow_id)", "pass"),
 }

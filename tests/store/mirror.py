@@ -23,7 +23,8 @@ from fogactors.store import Clock, Keyspace
 from fogactors.store.embedded.protocol import to_bytes
 from fogactors.store.groups import _EXPIRE_MEMBERS
 from fogactors.store.nodes import _READ_NODES
-from fogactors.store.transport import SCRIPTS, BlockingTransport, Transport
+from fogactors.store.scripts import SHEBANG, find_script
+from fogactors.store.transport import BlockingTransport, Transport
 
 PREAMBLE = """
 local function on_virtual_clock(call, now, info)
@@ -169,7 +170,7 @@ class Mirror(Transport):
     def _on_virtual_clock(self, name: bytes, *args: bytes) -> list[Any]:
         context = self._keyspace.execute("INFO"), round(self._now * 1000)
         if name == b"EVALSHA":
-            _, shebang, source = SCRIPTS[args[0].decode()].source.rpartition("#!lua")
+            _, shebang, source = find_script(args[0].decode()).source.rpartition(SHEBANG)
             return ["EVAL", shebang + PREAMBLE + source, *args[1:], *context]
         if name in (b"TIME", b"SET", b"PEXPIRE", b"PTTL", b"TTL", b"XTRIM"):
             return ["EVAL", PREAMBLE + "return redis.call(unpack(ARGV))", 0, name, *args, *context]

@@ -31,8 +31,9 @@ from fogactors.store.embedded.commands import COMMANDS
 from fogactors.store.flows import END, FlowHead, FlowNode, ResumedStep, Turn
 from fogactors.store.limits import Permit
 from fogactors.store.loss import marked_flow_id
+from fogactors.store.scripts import LuaScript
 from fogactors.store.statuses import StatusUpdate
-from fogactors.store.transport import LuaScript, Operations
+from fogactors.store.transport import Operations
 from fogactors.wire.codec import encode
 from tests.store.mirror import Mirror
 from tests.store.test_contract_schedules import stored

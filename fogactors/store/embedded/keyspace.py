@@ -15,7 +15,8 @@ from fogactors.store.embedded.commands import COMMANDS
 from fogactors.store.embedded.data import Database, ReplyError
 from fogactors.store.embedded.lua import LuaSandbox
 from fogactors.store.embedded.protocol import to_bytes
-from fogactors.store.transport import SCRIPTS, Argument
+from fogactors.store.scripts import SHEBANG, find_script
+from fogactors.store.transport import Argument
 
 if TYPE_CHECKING:
     from fogactors.journal import Journal
@@ -170,13 +171,13 @@ class Keyspace:
         return reply.encode() if isinstance(reply, str) else reply
 
     def _run_script(self, sha: bytes, key_count: bytes, *args: bytes) -> Any:
-        script = SCRIPTS.get(sha.decode())
+        script = find_script(sha.decode())
         if script is None:
             raise NotImplementedError(
                 "`fogactors up` does not recognize the Lua script that the client requested; `fogactors up` and its "
                 "clients must run the same fogactors version"
             )
-        if script.source.startswith("#!lua"):
+        if script.source.startswith(SHEBANG):
             self._check_memory()
         self._wall_clock = script.wall_clock
         self._lua = self._lua or LuaSandbox(self._dispatch)

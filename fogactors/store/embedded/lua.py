@@ -12,6 +12,7 @@ from importlib import import_module
 from typing import Any, Final, NoReturn, cast
 
 from fogactors.store.embedded.data import ReplyError
+from fogactors.store.scripts import SHEBANG
 
 _COMPILER: Final = """
 local call, protected_call, decode, null = ...
@@ -50,7 +51,7 @@ class LuaSandbox:
         """Run a script and return its reply. Raises `ReplyError` if the script or one of its commands fails."""
         try:
             if source not in self._compiled:
-                self._compiled[source] = self._compile(source.removeprefix("#!lua").encode())
+                self._compiled[source] = self._compile(source.removeprefix(SHEBANG).encode())
             return self._to_reply(self._compiled[source](self._table(keys), self._table(args)))
         except self._lupa.LuaError as error:
             raise ReplyError(f"ERR {error}") from error

@@ -105,13 +105,10 @@ from fogactors.store.flows.model import (
     node_of,
 )
 from fogactors.store.flows.operations import FlowStore
-from fogactors.store.flows.rules import FLOW_BACKPRESSURE, ON_RECORDED
 
 __all__ = [
     "END",
     "FLOW",
-    "FLOW_BACKPRESSURE",
-    "ON_RECORDED",
     "PAGE",
     "PAGE_BYTES",
     "START",

@@ -19,6 +19,27 @@ PAGE: Final = 500
 PAGE_BYTES: Final = 256 * 1024
 """The maximum page size in bytes. A page is full when it reaches this size or contains `PAGE` entries."""
 
+STEP_BYTES: Final = 300
+"""The approximate memory that Redis needs for a step, in addition to the step's JSON."""
+FIRST_RESULT_SHARE: Final = 0.7
+"""The share of the flow memory above which a flow's first result must wait.
+
+New flows are rejected at a lower share.
+"""
+LATER_RESULT_SHARE: Final = 23 / 30
+"""The share of the flow memory above which a flow's later results must wait.
+
+It exceeds `FIRST_RESULT_SHARE`, so that flows that already have results take precedence.
+"""
+
+UNFINISHED_WINDOWS: Final = 3
+"""The maximum number of a flow's taken but unfinished steps, as a multiple of the window size for each of its queues.
+
+This limits the steps that accumulate in workers while they wait for other tasks. The first window of each
+task's steps is exempt, so that a branch with many waiting steps does not block the others.
+"""
+
+
 StepState = TaskState | Literal["pending", "submitted", "replaced"]
 
 Replacement = Literal["staged", "replaced", "obsolete", "wait"]

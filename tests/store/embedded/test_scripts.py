@@ -5,33 +5,28 @@ import pytest
 from fogactors.errors import StoreRejected, StoreUnavailable
 from fogactors.store import Keyspace, local_store
 from fogactors.store.embedded.commands import COMMANDS
-from fogactors.store.transport import SCRIPTS, LuaScript, Operations
+from fogactors.store.transport import Operations
 from fogactors.wire.access import GRANTS
+from tests.support.lua import InlineScript
 
 pytestmark = pytest.mark.asyncio
 
 
-@pytest.fixture(autouse=True)
-def unregister_scripts():
-    known = set(SCRIPTS)
-    yield
-    for sha in SCRIPTS.keys() - known:
-        del SCRIPTS[sha]
-
-
 async def run(source: str):
-    return await local_store(Keyspace()).transport.run("test", LuaScript(source), [], [])
+    return await InlineScript(source).run(local_store(Keyspace()).transport, "test")
 
 
 async def test_adding_an_operation_requires_only_a_script_and_a_method(store):
-    push = LuaScript("""
-        if redis.call('RPUSH', KEYS[1], ARGV[1]) > 2 then redis.call('LPOP', KEYS[1]) end
-        return redis.call('LRANGE', KEYS[1], 0, -1)
+    push = InlineScript("""
+        --- @keys key
+        --- @args value
+        if redis.call('RPUSH', key, value) > 2 then redis.call('LPOP', key) end
+        return redis.call('LRANGE', key, 0, -1)
     """)
 
     class Latest(Operations):
         async def push(self, value: str) -> list[bytes]:
-            return await self.transport.run("push a value", push, ["latest"], [value])
+            return await push.run(self.transport, "push a value", key="latest", value=value)
 
     latest = Latest(store.transport)
     assert [await latest.push(value) for value in "abc"] == [[b"a"], [b"a", b"b"], [b"b", b"c"]]
@@ -70,7 +65,7 @@ async def test_every_data_command_in_acls_is_implemented():
 )
 async def test_command_replies_match_redis(store, commands, reply):
     *setup, last = (f"redis.call{tuple(command.split())}" for command in commands.split(";"))
-    assert await store.transport.run("test", LuaScript(f"{' '.join(setup)} return {last}"), [], []) == reply
+    assert await InlineScript(f"{' '.join(setup)} return {last}").run(store.transport, "test") == reply
 
 
 @pytest.mark.parametrize(

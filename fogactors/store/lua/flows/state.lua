@@ -1,0 +1,5 @@
+-- Returns the data for a `FlowState`.
+
+--- @include flows/_state
+
+return read_state()

@@ -1,0 +1,5 @@
+-- Checks for data loss without writing a mark.
+
+--- @include loss/_check
+
+return reply(0)

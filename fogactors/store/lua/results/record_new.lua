@@ -1,0 +1,44 @@
+-- Stores each result whose task has none. Returns the positions of the other results, which need `record`.
+--
+-- `attempt_keys` has the keys of an attempt and of its starts for each registered attempt. `notifications` has a
+-- channel and then its tokens for each channel. The bodies share one argument, because redis-py is slow per argument.
+-- Each ends with a NUL byte, which JSON escapes.
+
+--- @include results/_recording
+--- @import fogactors.store.results: RESULT_PREFIX
+--- @keys result_keys:list, attempt_keys:list
+--- @args ttl_ms, bodies, notifications:list, chunks:list
+
+local refused = refusal(true)
+if refused then return refused end
+local count, others, holds, keys, bytes = #result_keys, {}, {}, {}, 0
+local function id_of(i) return string.sub(result_keys[i], #RESULT_PREFIX + 1) end
+for i = 1, count do holds[i] = hold_key(id_of(i)) end
+local has_holds = #holds > 0 and redis.call('EXISTS', unpack(holds)) > 0
+local find, sub, stop = string.find, string.sub, 0
+for i = 1, count do
+  local start = stop + 1
+  stop = find(bodies, '\0', start, true)
+  local body = sub(bodies, start, stop - 1)
+  local set = redis.pcall('SET', result_keys[i], body, 'NX', 'PX', ttl_ms)
+  if set and set.ok then
+    if has_holds and redis.call('EXISTS', holds[i]) == 1 then
+      retain(id_of(i), {result_keys[i]}, #body, ttl_ms)
+    else
+      keys[#keys + 1], bytes = result_keys[i], bytes + #body
+    end
+    flow_on_recorded(result_keys[i], body)
+  else
+    others[#others + 1] = i
+  end
+end
+for i = 1, #attempt_keys, 2 do
+  if redis.call('PEXPIRE', attempt_keys[i], ttl_ms) == 1 then keys[#keys + 1] = attempt_keys[i] end
+  redis.call('UNLINK', attempt_keys[i + 1])
+end
+if #keys > 0 then index_results(keys, bytes, ttl_ms) end
+add_finished(chunks)
+if #others < count then
+  for i = 1, #notifications, 2 do redis.call('PUBLISH', notifications[i], notifications[i + 1]) end
+end
+return others

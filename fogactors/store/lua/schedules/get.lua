@@ -1,0 +1,5 @@
+-- Returns an encoded schedule.
+
+--- @keys state
+
+return redis.call('HGET', state, 'body')

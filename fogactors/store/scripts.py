@@ -1,0 +1,220 @@
+"""Load the Lua scripts in the `lua` directory, and run them with named arguments.
+
+Redis has no `require`, so each script is assembled from several files, as in BullMQ. Files that are only included have
+names that start with an underscore. A file declares what it needs in comments that start with `--- @`:
+
+    --- @include budget/_core
+    --- @import fogactors.store.steps: TASK_SHARE
+    --- @keys steps
+    --- @args name, value, ttl_ms:number
+
+`@include` inserts a file unless the script already contains it. If the line is indented, the file is local to the
+enclosing block, so a script that never reaches that block does not pay for defining its functions.
+
+`@import` replaces each use of these Python constants in the file with a Lua literal.
+
+`@keys` and `@args` define a local variable for each keyword argument of `LuaScript.run`. A Redis user must be allowed
+to both read and write every key in `@keys`, so a script that needs fewer permissions builds the key names itself.
+
+| Type | Python value | Lua value |
+|---|---|---|
+| none | A string, bytes or a number | A string |
+| `number` | A number or `None` | A number or nil |
+| `boolean` | A boolean | A boolean |
+| `json` | Any value that msgspec can encode | The decoded JSON |
+| `list` | An iterable of strings, bytes or numbers | An array of strings |
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Awaitable, Iterator
+from dataclasses import dataclass, field
+from functools import cache
+from importlib import import_module
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+
+from msgspec import json
+
+if TYPE_CHECKING:
+    from fogactors.store.transport import Argument, Transport
+
+DIRECTORY: Final = Path(__file__).with_name("lua")
+SHEBANG: Final = "#!lua"
+"""A first line that makes Redis reject the whole script while its memory is full."""
+
+_DIRECTIVE: Final = re.compile(r"^( *)--- @(\w+) (.+)$", re.MULTILINE)
+_TOKEN: Final = re.compile(r"""'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*"|--- @.*|(?P<comment>--.*)|\b[A-Z][A-Z_]+\b""")
+_READERS: Final = {
+    "": "{slot}",
+    "number": "tonumber({slot})",
+    "boolean": "{slot} == '1'",
+    "json": "cjson.decode({slot})",
+    "list": "slice({table}, {slot})",
+}
+
+_defined: Final[list[LuaScript]] = []
+_by_sha: Final[dict[str, LuaScript]] = {}
+
+
+class _Parameter(NamedTuple):
+    name: str
+    kind: str
+    is_key: bool
+
+
+@dataclass(slots=True)
+class _Assembly:
+    source: str = ""
+    sha: str = ""
+    parameters: list[_Parameter] = field(default_factory=list[_Parameter])
+
+
+class LuaScript:
+    """A Lua 5.1 script that runs atomically in the store. It is assembled when it is first used.
+
+    Define scripts at module level, because the embedded store runs only the scripts that its process has defined.
+
+    A script must be safe to run twice, because redis-py repeats a command whose reply was lost.
+
+    Args:
+        name: The path of the script in the `lua` directory, without the suffix.
+        wall_clock: Whether the `TIME` command returns the system time in the embedded store. Enable this for scripts
+            that record timestamps. By default, the embedded store uses a monotonic clock, so that changing the system
+            clock does not expire leases.
+    """
+
+    def __init__(self, name: str, *, wall_clock: bool = False) -> None:
+        self.name = name
+        self.wall_clock = wall_clock
+        self._assembly: _Assembly | None = None
+        _defined.append(self)
+
+    @property
+    def source(self) -> str:
+        """The complete code that is sent to the store."""
+        return self._assembled().source
+
+    @property
+    def sha(self) -> str:
+        """The SHA-1 digest by which the store identifies the code."""
+        return self._assembled().sha
+
+    def read(self) -> str:
+        """Return the text of the script's file."""
+        return _files()[self.name]
+
+    def run(self, transport: Transport, operation: str, /, *, durable: bool = True, **values: Any) -> Awaitable[Any]:
+        """Run the script with a value for each name in its `@keys` and `@args`, and return its reply.
+
+        See `Transport.command` for `operation` and `durable`.
+        """
+        parameters = self._assembled().parameters
+        if values.keys() != {each.name for each in parameters}:
+            raise TypeError(f"script {self.name} takes {[each.name for each in parameters]}, not {list(values)}")
+        keys: list[str] = []
+        args: list[Argument] = []
+        lists: list[tuple[int, list[Any], Any]] = []
+        for name, kind, is_key in parameters:
+            if kind == "list":
+                lists.append((len(args), keys if is_key else args, values[name]))
+                args.append("")
+            elif is_key:
+                keys.append(values[name])
+            else:
+                args.append(_encode(kind, values[name]))
+        for slot, table, items in lists:  # The items follow all other values, and the list's slot has their positions.
+            first = len(table) + 1
+            table += items
+            args[slot] = f"{first} {len(table)}"
+        return transport.run(operation, self, keys, args, durable=durable)
+
+    def _assembled(self) -> _Assembly:
+        if self._assembly is None:
+            assembly = _Assembly()
+            assembly.source = "\n".join(filter(str.strip, _expand(self.read(), assembly.parameters, set())))
+            assembly.sha = hashlib.sha1(assembly.source.encode(), usedforsecurity=False).hexdigest()
+            _by_sha[assembly.sha], self._assembly = self, assembly
+        return self._assembly
+
+
+def all_scripts() -> list[LuaScript]:
+    """Return the scripts that this process has defined."""
+    return list(_defined)
+
+
+def find_script(sha: str) -> LuaScript | None:
+    """Return the script that has this SHA-1 digest, if this process has defined it."""
+    return _by_sha.get(sha) or next((each for each in _defined if each.sha == sha), None)
+
+
+@cache
+def _files() -> dict[str, str]:
+    """Read all files at once, so that a running process is unaffected if the package is later upgraded or removed."""
+    paths = DIRECTORY.rglob("*.lua")
+    return {each.relative_to(DIRECTORY).as_posix().removesuffix(".lua"): each.read_text("utf-8") for each in paths}
+
+
+@cache
+def _with_constants(text: str) -> list[str]:
+    """Return the lines of a file, with literals in place of the imported constants, and without ordinary comments."""
+    literals: dict[str, str] = {}
+    for _, directive, rest in _DIRECTIVE.findall(text):
+        if directive == "import":
+            module, _, names = rest.partition(": ")
+            literals |= {name: _literal(getattr(import_module(module), name)) for name in names.split(", ")}
+    return _TOKEN.sub(lambda token: "" if token["comment"] else literals.get(token[0], token[0]), text).splitlines()
+
+
+def _expand(text: str, parameters: list[_Parameter], included: set[str]) -> Iterator[str]:
+    """Yield the lines of a file with its directives expanded, and append its keys and arguments to `parameters`."""
+    for line in _with_constants(text):
+        if not (found := _DIRECTIVE.match(line)):
+            yield line
+            continue
+        indent, directive, rest = found.groups()
+        if directive == "include":
+            yield from _include(rest, parameters, set(included) if indent else included)
+        elif directive in ("keys", "args"):
+            for name, _, kind in (each.partition(":") for each in rest.split(", ")):
+                if kind == "list":
+                    yield from _include("_slice", parameters, included)
+                yield _declare(_Parameter(name, kind, directive == "keys"), parameters)
+        elif directive != "import":
+            raise ValueError(f"unknown directive in a Lua script: {line}")
+
+
+def _include(name: str, parameters: list[_Parameter], included: set[str]) -> Iterator[str]:
+    if name not in included:
+        included.add(name)
+        yield from _expand(_files()[name], parameters, included)
+
+
+def _declare(parameter: _Parameter, parameters: list[_Parameter]) -> str:
+    """Append a parameter, and return the Lua code that reads its value."""
+
+    def table_of(each: _Parameter) -> str:
+        return "KEYS" if each.is_key and each.kind != "list" else "ARGV"
+
+    parameters.append(parameter)
+    slot = f"{table_of(parameter)}[{sum(table_of(each) == table_of(parameter) for each in parameters)}]"
+    value = _READERS[parameter.kind].format(slot=slot, table="KEYS" if parameter.is_key else "ARGV")
+    return f"local {parameter.name} = {value}"
+
+
+def _encode(kind: str, value: Any) -> Argument:
+    if kind == "json":
+        return json.encode(value)
+    return int(value) if kind == "boolean" else "" if value is None else value
+
+
+def _literal(value: object) -> str:
+    if isinstance(value, tuple):
+        return f"{{{', '.join(map(_literal, cast('tuple[object, ...]', value)))}}}"
+    if isinstance(value, str) and value.isascii() and value.isprintable():
+        return repr(value)
+    if type(value) in (int, float):
+        return f"({value!r})"
+    raise TypeError(f"{value!r} cannot be imported into a Lua script")
