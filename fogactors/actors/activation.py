@@ -36,7 +36,6 @@ from fogactors.errors import (
     StrayCancellation,
     TaskArgumentError,
     TaskError,
-    TimeLimitExceeded,
     UnknownMethod,
     WireError,
     WorkerLost,
@@ -54,9 +53,10 @@ from fogactors.store.actors import (
     timer_name,
 )
 from fogactors.tasks.interception import NO_RETRIES, Interceptor, intercept, reason_of
+from fogactors.tasks.invoke import invoke
 from fogactors.tasks.middleware import installed
 from fogactors.tasks.resources import current_values
-from fogactors.tasks.retry import Retry, Skip, next_delay, retry_traceback
+from fogactors.tasks.retry import Skip, delay_after, retry_traceback
 from fogactors.tasks.tracing import join
 from fogactors.tasks.unknown import next_delay_s, unmatched
 from fogactors.wire.codec import encode
@@ -113,10 +113,7 @@ class Activation:
     Attributes:
         is_alone: Whether the worker must not claim other actors while this one runs.
         has_started: Whether there was time to start a turn before the claim had to be released.
-        task: The asyncio task that calls `run`. The host sets it.
     """
-
-    task: asyncio.Task[None]
 
     def __init__(self, host: Host, kind: ActorType, address: str, claim: Claim) -> None:
         self._host, self._kind, self._claim, self.address = host, kind, claim, address
@@ -131,7 +128,7 @@ class Activation:
         self._record = Record(kind.version, Raw(kind.initial))
         self._actor: Durable | None = None
         """An instance that has the record's state, if one is available."""
-        self._is_loaded = self._is_overdue = False
+        self._is_loaded = False
         self._stored_bytes = 0
 
     async def run(self, deadline: float) -> None:
@@ -256,26 +253,9 @@ class Activation:
             running.set(None)
 
     async def _call(self, method: Method, call: Callable[..., Any], interceptor: Interceptor | None) -> Any:
-        limit_s = self._kind.time_limit
         if method.uses:
             call = partial(call, **await current_values(method.uses))
-        # This is equivalent to `asyncio.timeout`, which would increase a short turn's CPU time by a sixth.
-        timer = self.task.get_loop().call_later(limit_s, self._cancel_overdue_turn)
-        try:
-            return await (interceptor.wrap(call, limit_s) if interceptor else call)()
-        except asyncio.CancelledError as error:
-            if not self._is_overdue:
-                raise
-            text = f"{method.function.subject} exceeded its time limit of {limit_s:g} s"
-            raise TimeLimitExceeded(text).with_traceback(error.__traceback__) from None
-        finally:
-            timer.cancel()
-            if self._is_overdue:
-                self._is_overdue = False
-                self.task.uncancel()
-
-    def _cancel_overdue_turn(self) -> None:
-        self._is_overdue = self.task.cancel()
+        return await invoke(call, method.function.subject, self._kind.time_limit, self._host.limits, interceptor)
 
     def _encode_reply(self, method: Method, value: Any) -> bytes:
         try:
@@ -393,9 +373,8 @@ class Activation:
         if isinstance(error, Skip) and not message.reply_to:
             return self._discard(body, message, Turn(self.address), ActorReply(id=reply_id(message)))
         policy, attempt = NO_RETRIES if message.reply_to else self._kind.retry, self._attempts + 1
-        requested_s, cause = error.delay if isinstance(error, Retry) else None, reason_of(type(error).__name__)
-        rng, retryable = self._host.ctx.system.rng, policy.retries(error)
-        if (delay_s := next_delay(policy, attempt, rng, retryable=retryable, requested_s=requested_s)) is None:
+        cause = reason_of(type(error).__name__)
+        if (delay_s := delay_after(error, policy, attempt, self._host.ctx.system.rng)) is None:
             return await self._fail(body, message, error, cause, attempts=attempt, interceptor=interceptor)
         info = error_info(error)
         if interceptor is not None:

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import anyio
 
@@ -55,6 +55,7 @@ from fogactors.store.actors import (
 from fogactors.store.transport import ttl_ms
 from fogactors.tasks.data_loss import LossWatcher
 from fogactors.tasks.event_log import REPEAT_S
+from fogactors.tasks.invoke import TimeLimits
 from fogactors.timings import Timings
 
 SLOTS: Final = 256
@@ -102,6 +103,7 @@ class Host(Actor[Any]):
         handoff: The offers for blocked actors. An activation that adds an offer must release its actor immediately.
         is_store_full: Whether the store has reached its memory limit.
         is_interrupted: Whether the host has cancelled its running turns.
+        limits: The timer that enforces the time limits of turns.
     """
 
     def __init__(self, config: HostConfig) -> None:
@@ -175,6 +177,7 @@ class Host(Actor[Any]):
     # -- lifecycle
 
     async def on_start(self) -> None:
+        self.limits = TimeLimits()
         self._loss = LossWatcher(self.config.store, self.config.node, self.ctx.emit, self.config.timings)
         threading.Thread(target=self._keep_lease, name="fogactors actor lease", daemon=True).start()
 
@@ -204,12 +207,13 @@ class Host(Actor[Any]):
         self.config.former.append(self._id)
         if self._running:
             await asyncio.wait(self._running, timeout=RETRY_S)
+        self.limits.close()
 
     def _interrupt(self) -> None:
         self.is_interrupted = True
         self._wake.set()
         for task in self._running:
-            task.cancel()
+            self.limits.cancel(task)
 
     async def _idle(self, due_s: float) -> None:
         """Wait until a turn finishes, an actor becomes ready, a wakeup or timer is due, or the lease needs renewal."""
@@ -318,8 +322,8 @@ class Host(Actor[Any]):
             self._suspect = activation
         self._outboxes += activation.is_outbox
         # Use a plain task, because user code expects asyncio's cancellation semantics.
-        activation.task = asyncio.create_task(self._run(activation, self._renewed_at + CLAIM_S), name=address)
-        self._running[activation.task] = activation
+        task = asyncio.create_task(self._run(activation, self._renewed_at + CLAIM_S), name=address)
+        self._running[task] = activation
 
     async def _run(self, activation: Activation, deadline: float) -> None:
         try:
@@ -328,7 +332,7 @@ class Host(Actor[Any]):
             if not self.is_interrupted:  # The actor would otherwise stay claimed forever.
                 self._bug = error if isinstance(error, Exception) else RuntimeError("an activation was cancelled")
         finally:
-            del self._running[activation.task]
+            del self._running[cast("asyncio.Task[None]", asyncio.current_task())]
             self._outboxes -= activation.is_outbox
             if activation is self._suspect:
                 self._suspect = None

@@ -3,25 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import math
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import closing, contextmanager, suppress
-from typing import Any, cast
+from typing import Any
 
 import anyio
 
 from fogactors.bus.base import Bus
 from fogactors.bus.consuming import CLOSE_S, ConsumerActor
-from fogactors.calls import release_locals
 from fogactors.core import StopRequested
 from fogactors.core.failure import failure_of
 from fogactors.core.scopes import background, move_on_when
 from fogactors.core.signals import ctrl_c_raises
-from fogactors.core.timers import TIMED_OUT
 from fogactors.errors import BusError, leaves
-from fogactors.tasks.executor.jobs import Job, Jobs, TimeLimits
+from fogactors.tasks.executor.jobs import Jobs
 from fogactors.tasks.interception import Interceptor
+from fogactors.tasks.invoke import TimeLimits, invoke
 from fogactors.tasks.threads import ThreadPool, ThreadSlot
 
 
@@ -53,35 +51,17 @@ class ConcurrentConsumer(ConsumerActor):
         self._jobs.start(job(*args), f"{self.ctx.path} job")
 
     async def call_handler(
-        self, call: Callable[[], Any], slot: ThreadSlot | None, seconds: float, interceptor: Interceptor | None
+        self,
+        call: Callable[[], Any],
+        name: str,
+        seconds: float,
+        interceptor: Interceptor | None,
+        slot: ThreadSlot | None,
     ) -> Any:
-        """Call a handler from a job, and return its result or `TIMED_OUT`.
-
-        If `slot` is given, the handler runs in that slot's thread. The time limit uses asyncio's cancellation, as it
-        does for tasks. An anyio cancel scope would also cancel every `await` in the handler's cleanup code.
-        """
-        job = cast("Job", asyncio.current_task())
-        if interceptor is not None:
-            call = interceptor.wrap(call, seconds)
+        """Call a handler from a job with `invoke`. If `slot` is given, the handler runs in that slot's thread."""
         try:
-            self._limits.start(job, seconds)
-            value = call() if slot is None else await slot(call)
-            # A synchronous callable, such as a lambda, may also return an awaitable.
-            return await value if inspect.isawaitable(value) else value
-        except BaseException as error:
-            release_locals(error)
-            if isinstance(error, asyncio.CancelledError) and self._limits.is_expired(job):
-                return TIMED_OUT
-            raise
+            return await invoke(call, name, seconds, self._limits, interceptor, slot)
         finally:
-            self._limits.remove(job)
-            if interceptor is not None:
-                interceptor.abandon()
-            if job.cancelling():
-                with suppress(asyncio.CancelledError):
-                    await asyncio.sleep(0)  # Consume a cancellation that the handler left pending.
-                while job.uncancel():
-                    pass
             if self._jobs.is_closed:  # Raise the cancellation again, in case it was suppressed.
                 raise asyncio.CancelledError
 

@@ -38,8 +38,7 @@ from fogactors.calls import BAD_VALUE, Arguments, Decoder, Function, brief, erro
 from fogactors.clock import utc_now
 from fogactors.core import ChildSpec
 from fogactors.core.signals import stop_signal
-from fogactors.core.timers import TIMED_OUT
-from fogactors.errors import BusError, ConfigError, MessageTooLarge, NoSuchChild, WireError
+from fogactors.errors import BusError, ConfigError, MessageTooLarge, NoSuchChild, TimeLimitExceeded, WireError
 from fogactors.messages import ErrorInfo, RpcReply, RpcRequest
 from fogactors.messaging.consumer import ConcurrentConsumer
 from fogactors.messaging.log_events import RequestDropped, RequestFailed
@@ -423,7 +422,8 @@ class _ServerActor(ConcurrentConsumer):
                 return not self.is_stopping
         join(request.correlation_id or request.id, request.id, request.traceparent)
         interceptor = intercept(request, delivery.queue, mode="async" if handler.is_async else "thread")
-        outcome = await self._run(request, self.call_handler(call, slot, deadline - self.ctx.now(), interceptor))
+        called = self.call_handler(call, handler.name, deadline - self.ctx.now(), interceptor, slot)
+        outcome = await self._run(request, called, deadline)
         if interceptor is not None and not isinstance(outcome, Raw):
             await interceptor.report(outcome or _LATE, "failed" if outcome else "time_limit", is_final=True)
         if outcome is None:
@@ -432,11 +432,13 @@ class _ServerActor(ConcurrentConsumer):
             await interceptor.report(rejected, "failed", is_final=True)
         return True
 
-    async def _run(self, request: RpcRequest, call: Awaitable[Any]) -> Raw | ErrorInfo | None:
+    async def _run(self, request: RpcRequest, call: Awaitable[Any], deadline: float) -> Raw | ErrorInfo | None:
         """Return the handler's encoded result or its error, or `None` if it timed out."""
         try:
             value = await call
         except BaseException as error:
+            if isinstance(error, TimeLimitExceeded) and self.ctx.now() > deadline - 0.001:  # The caller has left.
+                return None
             failure = self.failure_of(error)
             if failure is None:
                 raise
@@ -445,7 +447,7 @@ class _ServerActor(ConcurrentConsumer):
             self._failed(request, brief(info), info.traceback)
             return info
         try:
-            return None if value is TIMED_OUT else Raw(self._handler.result_codec.encode_result(value))
+            return Raw(self._handler.result_codec.encode_result(value))
         except BAD_VALUE as error:
             text = f"{self._handler.name} ran, but its reply cannot be encoded: {reason(error)}"
             self._failed(request, text)

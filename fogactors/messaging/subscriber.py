@@ -35,7 +35,6 @@ from fogactors.bus.consuming import CLOSE_S, retry_publish
 from fogactors.calls import BAD_VALUE, Function, brief, error_info, is_json, reason
 from fogactors.clock import loop_time, utc_now
 from fogactors.core import ChildSpec
-from fogactors.core.timers import TIMED_OUT
 from fogactors.entropy import random_hex
 from fogactors.errors import BusError, TimeLimitExceeded, WireError
 from fogactors.latency import RoundTrip
@@ -47,7 +46,7 @@ from fogactors.store import Store
 from fogactors.store.breaker import CircuitBreaker
 from fogactors.tasks.deadletter import publish_dead_letter, unhandled, unreadable
 from fogactors.tasks.interception import Interceptor, intercept, reason_of, report_unreadable
-from fogactors.tasks.retry import Retry, RetryPolicy, Skip, next_delay, retry_traceback, step_for
+from fogactors.tasks.retry import RetryPolicy, Skip, delay_after, retry_traceback, step_for
 from fogactors.tasks.threads import ThreadLimiter, ThreadSlot
 from fogactors.tasks.times import longest_s
 from fogactors.tasks.tracing import join
@@ -416,9 +415,7 @@ class Subscriber(ConcurrentConsumer):
         join(event.correlation_id or event.event_id, event.event_id, wire.traceparent)
         interceptor = self._intercept(wire, is_started=True)
         try:
-            if await self.call_handler(partial(spec.handler, event), slot, spec.timeout, interceptor) is TIMED_OUT:
-                note = "" if slot is None else "; its thread cannot be stopped and may still be running"
-                raise TimeLimitExceeded(f"{spec.function.name} exceeded its time limit of {spec.timeout:g} s{note}")
+            await self.call_handler(partial(spec.handler, event), spec.function.name, spec.timeout, interceptor, slot)
         except Skip:
             pass
         except BaseException as error:
@@ -444,10 +441,7 @@ class Subscriber(ConcurrentConsumer):
     async def _failed(
         self, delivery: Delivery, wire: EventMessage, error: BaseException, interceptor: Interceptor | None
     ) -> None:
-        policy, requested_s = self._spec.retry, error.delay if isinstance(error, Retry) else None
-        rng = self.ctx.system.rng
-        wait_s = next_delay(policy, wire.attempt, rng, retryable=policy.retries(error), requested_s=requested_s)
-        if wait_s is None:
+        if (wait_s := delay_after(error, self._spec.retry, wire.attempt, self.ctx.system.rng)) is None:
             reason: Reason = "time_limit" if isinstance(error, TimeLimitExceeded) else "failed"
             return await self._fail_permanently(delivery, wire, reason, error_info(error), interceptor)
         if interceptor is not None:

@@ -223,6 +223,12 @@ def next_delay(
     return delay(policy, attempt, rng) if requested_s is None else max(MIN_DELAY_S, requested_s)
 
 
+def delay_after(error: BaseException, policy: RetryPolicy, attempt: int, rng: Random) -> float | None:
+    """Return the result of `next_delay` for an attempt that has raised an exception in this process."""
+    requested_s = error.delay if isinstance(error, Retry) else None
+    return next_delay(policy, attempt, rng, retryable=policy.retries(error), requested_s=requested_s)
+
+
 # -- delay queues -------------------------------------------------------------------------------------------
 
 

@@ -371,6 +371,13 @@ async def test_reply_of_the_wrong_type_raises_after_the_commit(shop):
         assert await Tally.ref("a").ask(Tally.read) == 1
 
 
+async def hang_in_cleanup(_):
+    try:
+        await asyncio.Event().wait()
+    finally:
+        await asyncio.Event().wait()
+
+
 def cancel_itself(_):
     asyncio.current_task().cancel()
     return asyncio.sleep(0)
@@ -389,6 +396,7 @@ def cancel_itself(_):
         (lambda _: sys.exit(3), "SystemExit"),
         (cancel_itself, "StrayCancellation"),
         (lambda _: asyncio.sleep(60), "Box.run exceeded its time limit of 0.5 s"),
+        (hang_in_cleanup, "Box.run exceeded its time limit of 0.5 s"),
     ],
 )
 async def test_failed_turn_leaves_the_state_unchanged(shop, function, text):

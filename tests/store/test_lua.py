@@ -48,9 +48,7 @@ async def test_missing_or_unknown_argument_is_rejected(values):
 
 @pytest.mark.asyncio
 async def test_constants_are_replaced_except_in_strings():
-    text = (
-        f"--- @import {__name__}: KINDS, NEGATIVE, QUOTED\nreturn {{QUOTED, 1 -NEGATIVE, #KINDS, 'KINDS --'}} -- 'a"
-    )
+    text = f"--- @import {__name__}: KINDS, NEGATIVE, QUOTED\nreturn {{QUOTED, 1 -NEGATIVE, #KINDS, 'KINDS --'}} -- 'a"
     assert await run(text) == [QUOTED.encode(), 3, 2, b"KINDS --"]
 
 

@@ -1,7 +1,7 @@
 """Storage for flow state.
 
-`model` defines the data types, `rules` defines the state transitions, `outbox` selects the steps to publish next, and
-`operations` provides the store requests.
+`model` defines the data types, and `operations` runs the scripts in `store/lua/flows`. The state transitions are in
+`_advancing.lua`, and `take.lua` selects the steps to publish next.
 
 **Nodes and slots.** A flow is stored as numbered nodes. Steps are numbered upward from 1, and gathers and error
 handlers downward from -1. A node may fill a *slot*, which is the position of one member in the results of a gather.

@@ -37,7 +37,7 @@ from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.holds import ResultHolds
 from fogactors.tasks.executor.inspection import Inspection, Load, Reporter
 from fogactors.tasks.executor.intake import Intake
-from fogactors.tasks.executor.jobs import Job, Jobs, TimeLimits
+from fogactors.tasks.executor.jobs import Jobs
 from fogactors.tasks.executor.limiter import Limiter
 from fogactors.tasks.executor.outcomes import (
     Cancelled,
@@ -64,6 +64,7 @@ from fogactors.tasks.executor.watchdog import Watchdog
 from fogactors.tasks.flows.advance import Advancer
 from fogactors.tasks.flows.results import current_results
 from fogactors.tasks.history import HistoryWriter
+from fogactors.tasks.invoke import TimeLimits
 from fogactors.tasks.middleware import installed
 from fogactors.tasks.process.lifetime import current_deadline
 from fogactors.tasks.process.pool import ProcessPool
@@ -504,7 +505,6 @@ class TierExecutor(Actor[Any]):
             # A task that declares no memory requirement may use up to the worker's whole capacity.
             memory_mb = task.memory_mb or self._capacity.size.memory_mb
             outcome = await self._attempt.run(
-                cast("Job", held.job),
                 task,
                 held.definition,
                 slot.abandon_thread,
@@ -521,8 +521,6 @@ class TierExecutor(Actor[Any]):
         finally:
             held.job = None
             held.finished = config.now()
-            if held.interceptor is not None:
-                held.interceptor.abandon()
         # An interrupted attempt may have failed only because of the interruption.
         return outcome if held.outcome is None or isinstance(outcome, Succeeded) else held.outcome
 

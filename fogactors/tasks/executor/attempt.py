@@ -7,7 +7,6 @@ attempt, `run` either raises `CancelledError` or returns an outcome, depending o
 from __future__ import annotations
 
 import asyncio
-import inspect
 import random
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -16,8 +15,7 @@ from typing import Any, Final, cast
 from msgspec import Raw
 from msgspec.structs import replace
 
-from fogactors.calls import error_info, release_locals
-from fogactors.clock import loop_time
+from fogactors.calls import error_info
 from fogactors.errors import (
     ChildCrashed,
     MemoryLimitExceeded,
@@ -30,7 +28,6 @@ from fogactors.errors import (
 from fogactors.messages import ErrorInfo, Reason, TaskMessage
 from fogactors.store.flows import node_of
 from fogactors.tasks.context import AttemptInfo
-from fogactors.tasks.executor.jobs import Job, TimeLimits
 from fogactors.tasks.executor.outcomes import (
     AttemptOutcome,
     Crashed,
@@ -41,6 +38,7 @@ from fogactors.tasks.executor.outcomes import (
     Succeeded,
 )
 from fogactors.tasks.interception import NO_RETRIES, Interceptor, intercept
+from fogactors.tasks.invoke import TimeLimits, invoke
 from fogactors.tasks.process.frames import DeliveryInfo, Done, Failed, Mismatched
 from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, next_delay, unwrap_step_outage
@@ -114,7 +112,6 @@ class Attempt:
 
     async def run(
         self,
-        job: Job,
         task: TaskMessage,
         definition: TaskDef[..., Any],
         on_abandoned: Callable[[], Callable[[], None]],
@@ -126,7 +123,6 @@ class Attempt:
         """Run a task once and return the outcome.
 
         Args:
-            job: The asyncio task that is calling this method.
             task: The task's message.
             definition: The task's definition.
             on_abandoned: Called if the task's thread keeps running after a timeout or cancellation. It returns a
@@ -143,12 +139,10 @@ class Attempt:
             fn, (args, kwargs) = definition.fn, _bind(definition, task)
             if definition.mode == "thread" and definition.returns_flow:
                 fn = partial(_outlined, definition)
-            if interceptor is not None:
-                fn, args, kwargs = interceptor.wrap(partial(fn, *args, **kwargs), limit_s), (), {}
-            if definition.mode == "thread":
-                returned = await self._in_thread(job, fn, args, kwargs, limit_s, on_abandoned)
-            else:
-                returned = await self._in_loop(job, fn, args, kwargs, limit_s)
+            call = partial(fn, *args, **kwargs) if args or kwargs else fn
+            returned = await self._call(
+                call, limit_s, interceptor, on_abandoned if definition.mode == "thread" else None
+            )
             if isinstance(returned, _FLOWS):
                 returned = definition.outline(cast("object", returned))
                 if isinstance(returned, Outline):
@@ -210,60 +204,27 @@ class Attempt:
         delay_s = next_delay(allowed, task.attempt, self._rng, retryable=retryable, requested_s=requested_s)
         return FailedPermanently(reason, error) if delay_s is None else RetryLater(error, delay_s)
 
-    async def _in_loop(
-        self, job: Job, fn: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any], limit_s: float
-    ) -> Any:
-        try:
-            self._limits.start(job, limit_s)
-            returned = await fn(*args, **kwargs)
-            if job.cancelling():
-                await asyncio.sleep(0)  # Deliver any pending cancellation here, where it is handled.
-            return returned
-        except BaseException as error:
-            release_locals(error)
-            if isinstance(error, Exception):
-                raise
-            if isinstance(error, asyncio.CancelledError) and self._limits.is_expired(job):
-                raise TimeLimitExceeded(f"the task ran longer than its time limit of {limit_s:g} s") from None
-            raise _Raised(error) from error  # `sys.exit()` must fail the task without stopping the executor.
-        finally:
-            self._limits.remove(job)
-
-    async def _in_thread(
+    async def _call(
         self,
-        job: Job,
-        fn: Callable[..., Any],
-        args: tuple[Any, ...],
-        kwargs: dict[str, Any],
+        call: Callable[[], Any],
         limit_s: float,
-        on_abandoned: Callable[[], Callable[[], None]],
+        interceptor: Interceptor | None,
+        on_abandoned: Callable[[], Callable[[], None]] | None,
     ) -> Any:
-        thread, started_at = ThreadCall(fn, args, kwargs), loop_time()
+        """Call a task function in the event loop or, if `on_abandoned` is given, in a thread."""
+        thread = on_abandoned and _InThread(self._threads, on_abandoned)
         try:
-            self._limits.start(job, limit_s)
-            await self._threads.run(thread)
-        except asyncio.CancelledError:
-            still_running = thread.abandon(on_abandoned)
-            if not self._limits.is_expired(job):
-                raise
-            text = f"the task ran longer than its time limit of {limit_s:g} s"
-            if still_running:
-                text += (
-                    "; its thread cannot be stopped, so it may still be running (set process=True to make it killable)"
-                )
-            raise TimeLimitExceeded(text) from None
-        finally:
-            self._limits.remove(job)
-        try:
-            returned = thread.result()
+            return await invoke(call, "the task", limit_s, self._limits, interceptor, thread)
+        except TimeLimitExceeded as error:
+            if thread and thread.is_interrupted:
+                error.args = (f"{error} (set process=True to make it killable)",)
+            raise
         except Exception:
             raise
-        except BaseException as error:  # `sys.exit()` must fail the task without stopping the executor.
-            raise _Raised(error) from error
-        # The task may be an async function wrapped in a lambda or a synchronous decorator.
-        if inspect.iscoroutine(returned):
-            return await self._in_loop(job, lambda: returned, (), {}, limit_s - (loop_time() - started_at))
-        return returned
+        except BaseException as error:
+            if thread and thread.is_interrupted:
+                raise
+            raise _Raised(error) from error  # `sys.exit()` must fail the task without stopping the executor.
 
     async def _in_process(
         self, task: TaskMessage, definition: TaskDef[..., Any], limit_s: float, memory_mb: float | None, queue: str
@@ -288,6 +249,25 @@ class Attempt:
                 return Mismatch(reason)
             case Failed():
                 raise _Remote(outcome)
+
+
+class _InThread:
+    """A function that runs one call in a thread, and abandons the thread if the wait is interrupted."""
+
+    def __init__(self, threads: ThreadPool, on_abandoned: Callable[[], Callable[[], None]]) -> None:
+        self._threads = threads
+        self._on_abandoned = on_abandoned
+        self.is_interrupted = False
+
+    async def __call__(self, call: Callable[[], Any]) -> Any:
+        thread = ThreadCall(call)
+        try:
+            await self._threads.run(thread)
+        except asyncio.CancelledError:
+            self.is_interrupted = True
+            thread.abandon(self._on_abandoned)
+            raise
+        return thread.result()
 
 
 class _Raised(Exception):

@@ -1,23 +1,20 @@
 """The asyncio tasks, called jobs, in which an executor runs attempts and settles deliveries.
 
-Jobs are plain asyncio tasks, and one timer enforces all time limits. An anyio task group with a cancel scope for each
-job would cost several times as much as running a short task.
+Jobs are plain asyncio tasks. An anyio task group with a cancel scope for each job would cost several times as much as
+running a short task.
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Callable, Coroutine
 from contextvars import copy_context
-from typing import Any, Final, cast
+from typing import Any, cast
 
 import anyio
 
 from fogactors.tasks.garbage import collector
-
-CANCEL_RETRY_S: Final = 1.0
-"""How long to wait before cancelling a job again if it has suppressed a cancellation, in seconds."""
+from fogactors.tasks.invoke import CANCEL_RETRY_S
 
 Job = asyncio.Task[None]
 
@@ -117,58 +114,3 @@ class Jobs:
             self._failed(error)
         if self._idle is not None and not self._jobs:
             self._idle.set()
-
-
-class TimeLimits:
-    """A timer that cancels jobs when they exceed their time limits.
-
-    When the earliest deadline passes, the timer checks all running jobs. There are few of them, so this is cheaper than
-    one timer per job, and finished jobs leave no cancelled timers in the event loop.
-    """
-
-    def __init__(self) -> None:
-        self._loop = asyncio.get_running_loop()
-        self._deadlines: dict[asyncio.Task[Any], float] = {}
-        self._expired: set[asyncio.Task[Any]] = set()
-        self._timer: asyncio.TimerHandle | None = None
-        self._check_at = math.inf  # uvloop's timer handles do not always provide `when()`.
-
-    def start(self, job: asyncio.Task[Any], seconds: float) -> None:
-        """Cancel a job after `seconds`, and then repeatedly until `remove` is called."""
-        deadline = self._deadlines[job] = self._loop.time() + seconds
-        if deadline < self._check_at:
-            self._schedule_check(deadline)
-
-    def is_expired(self, job: asyncio.Task[Any]) -> bool:
-        """Return whether a job was cancelled because it exceeded its time limit."""
-        return job in self._expired
-
-    def remove(self, job: asyncio.Task[Any]) -> None:
-        """Stop enforcing a job's time limit."""
-        self._deadlines.pop(job, None)
-        self._expired.discard(job)
-
-    def cancel(self, job: asyncio.Task[Any]) -> None:
-        """Cancel a job now. If it has a time limit, cancel it repeatedly until `remove` is called."""
-        job.cancel()
-        if job in self._deadlines:
-            self.start(job, CANCEL_RETRY_S)
-
-    def close(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-
-    def _schedule_check(self, deadline: float) -> None:
-        self.close()
-        self._check_at = deadline
-        self._timer = self._loop.call_at(deadline, self._check_deadlines)
-
-    def _check_deadlines(self) -> None:
-        self._check_at, now = math.inf, self._loop.time()
-        for job, deadline in self._deadlines.items():
-            if deadline <= now:
-                self._expired.add(job)
-                self._deadlines[job] = now + CANCEL_RETRY_S
-                job.cancel()
-        if self._deadlines:
-            self._schedule_check(min(self._deadlines.values()))

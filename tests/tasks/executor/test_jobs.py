@@ -7,7 +7,8 @@ import anyio.lowlevel
 import pytest
 import uvloop
 
-from fogactors.tasks.executor.jobs import Jobs, TimeLimits
+from fogactors.tasks.executor.jobs import Jobs
+from fogactors.tasks.invoke import TimeLimits
 
 
 @pytest.mark.asyncio

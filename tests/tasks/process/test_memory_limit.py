@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import random
 import sys
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import anyio
 import msgspec
@@ -17,8 +16,8 @@ from fogactors.errors import MemoryLimitExceeded, StartFailed
 from fogactors.messages import TaskMessage
 from fogactors.tasks.capacity import Budget
 from fogactors.tasks.executor.attempt import Attempt
-from fogactors.tasks.executor.jobs import Job, TimeLimits
 from fogactors.tasks.executor.outcomes import FailedPermanently, Outcome, RetryLater
+from fogactors.tasks.invoke import TimeLimits
 from fogactors.tasks.process import memory
 from fogactors.tasks.process.frames import Done
 from fogactors.tasks.process.pool import IdleLimit, ProcessPool
@@ -222,8 +221,7 @@ async def attempt(number: int) -> Outcome:
             replace=None,
             limits=TimeLimits(),
         )
-        job = cast("Job", asyncio.current_task())
-        return await attempts.run(job, task, tasks.eat, lambda: pytest.fail("abandoned"), memory_mb=128)
+        return await attempts.run(task, tasks.eat, lambda: pytest.fail("abandoned"), memory_mb=128)
 
 
 async def test_task_over_limit_is_retried_then_fails_permanently() -> None:

@@ -1,0 +1,131 @@
+"""Call user code within a time limit. Tasks, event handlers, calls and actor turns all use `invoke`.
+
+The time limit uses asyncio's cancellation, which user code expects. An anyio cancel scope would also cancel every
+`await` in the code's cleanup. Cleanup that hangs is cancelled again every `CANCEL_RETRY_S` seconds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import math
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, Final, cast
+
+from fogactors.calls import release_locals
+from fogactors.errors import TimeLimitExceeded
+from fogactors.tasks.interception import Interceptor
+
+CANCEL_RETRY_S: Final = 1.0
+"""How long to wait before cancelling a job again if it has suppressed a cancellation, in seconds."""
+
+
+async def invoke(
+    call: Callable[[], Any],
+    subject: str,
+    limit_s: float,
+    limits: TimeLimits,
+    interceptor: Interceptor | None = None,
+    in_thread: Callable[[Callable[[], Any]], Awaitable[Any]] | None = None,
+) -> Any:
+    """Call a user's function in the current asyncio task, and return its result.
+
+    Afterward, the asyncio task has no pending cancellation, even if the function has cancelled it. A cancellation that
+    interrupts the function is still raised, so the caller must decide whether it was the one that requested it.
+
+    Args:
+        call: The function, bound to its arguments.
+        subject: The name of the function in error messages.
+        limit_s: The time limit, in seconds.
+        limits: The timer that enforces the time limit.
+        interceptor: The middleware to run around the function, if there is any.
+        in_thread: A function that calls a synchronous function in a thread.
+
+    Raises:
+        TimeLimitExceeded: The function has exceeded its time limit. The traceback shows where it was interrupted.
+        BaseException: The function has raised this exception.
+    """
+    job = cast("asyncio.Task[Any]", asyncio.current_task())
+    if interceptor is not None:
+        call = interceptor.wrap(call, limit_s)
+    is_closing = False
+    try:
+        limits.start(job, limit_s)
+        if in_thread is None:
+            return await call()
+        value, in_thread = await in_thread(call), None
+        # A synchronous callable, such as a lambda or a decorator, may return an awaitable.
+        return await value if inspect.isawaitable(value) else value
+    except BaseException as error:
+        release_locals(error)
+        is_closing = isinstance(error, GeneratorExit)
+        if not (isinstance(error, asyncio.CancelledError) and limits.is_expired(job)):
+            raise
+        note = "; its thread cannot be stopped and may still be running" if in_thread else ""
+        text = f"{subject} exceeded its time limit of {limit_s:g} s{note}"
+        raise TimeLimitExceeded(text).with_traceback(error.__traceback__) from None
+    finally:
+        limits.remove(job)
+        if interceptor is not None:
+            interceptor.abandon()
+        if job.cancelling() and not is_closing:
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(0)  # This delivers a pending cancellation.
+            while job.uncancel():
+                pass
+
+
+class TimeLimits:
+    """A timer that cancels jobs when they exceed their time limits.
+
+    When the earliest deadline passes, the timer checks all running jobs. There are few of them, so this is cheaper than
+    one timer per job, and finished jobs leave no cancelled timers in the event loop.
+    """
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._deadlines: dict[asyncio.Task[Any], float] = {}
+        self._expired: set[asyncio.Task[Any]] = set()
+        self._timer: asyncio.TimerHandle | None = None
+        self._check_at = math.inf  # uvloop's timer handles do not always provide `when()`.
+
+    def start(self, job: asyncio.Task[Any], seconds: float) -> None:
+        """Cancel a job after `seconds`, and then repeatedly until `remove` is called."""
+        deadline = self._deadlines[job] = self._loop.time() + seconds
+        if deadline < self._check_at:
+            self._schedule_check(deadline)
+
+    def is_expired(self, job: asyncio.Task[Any]) -> bool:
+        """Return whether a job was cancelled because it exceeded its time limit."""
+        return job in self._expired
+
+    def remove(self, job: asyncio.Task[Any]) -> None:
+        """Stop enforcing a job's time limit."""
+        self._deadlines.pop(job, None)
+        self._expired.discard(job)
+
+    def cancel(self, job: asyncio.Task[Any]) -> None:
+        """Cancel a job now. If it has a time limit, cancel it repeatedly until `remove` is called."""
+        job.cancel()
+        if job in self._deadlines:
+            self.start(job, CANCEL_RETRY_S)
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _schedule_check(self, deadline: float) -> None:
+        self.close()
+        self._check_at = deadline
+        self._timer = self._loop.call_at(deadline, self._check_deadlines)
+
+    def _check_deadlines(self) -> None:
+        self._check_at, now = math.inf, self._loop.time()
+        for job, deadline in self._deadlines.items():
+            if deadline <= now:
+                self._expired.add(job)
+                self._deadlines[job] = now + CANCEL_RETRY_S
+                job.cancel()
+        if self._deadlines:
+            self._schedule_check(min(self._deadlines.values()))
