@@ -14,7 +14,27 @@ if TYPE_CHECKING:
     from fogactors.config.settings import Settings
     from fogactors.config.settings import load as load_settings
     from fogactors.core import Actor, ActorSystem, ChildSpec, Ref, Stop, SupervisorSpec
-    from fogactors.errors import FogError
+    from fogactors.errors import (
+        AskTimeout,
+        BusUnavailable,
+        CallTimeout,
+        ConfigError,
+        FogError,
+        MailboxFull,
+        MessageTooLarge,
+        NoSuchService,
+        PartiallySubmitted,
+        QueueFull,
+        RemoteError,
+        ResultExpired,
+        ResultTimeout,
+        StoreFull,
+        StoreUnavailable,
+        TaskArgumentError,
+        TaskCancelled,
+        TaskExpired,
+        TaskFailed,
+    )
     from fogactors.messaging.event import Event
     from fogactors.messaging.events import EventBus
     from fogactors.messaging.rpc_client import RPCClient
@@ -92,8 +112,26 @@ __all__ = [
     "Settings",
     "apply_topology",
     "load_settings",
-    # errors
+    # errors; `fogactors.errors` has the less common ones
+    "AskTimeout",
+    "BusUnavailable",
+    "CallTimeout",
+    "ConfigError",
     "FogError",
+    "MailboxFull",
+    "MessageTooLarge",
+    "NoSuchService",
+    "PartiallySubmitted",
+    "QueueFull",
+    "RemoteError",
+    "ResultExpired",
+    "ResultTimeout",
+    "StoreFull",
+    "StoreUnavailable",
+    "TaskArgumentError",
+    "TaskCancelled",
+    "TaskExpired",
+    "TaskFailed",
 ]
 
 _HOME = {
@@ -111,7 +149,6 @@ _HOME = {
     "Flow": "tasks.flows.define",
     "FlowFailure": "tasks.flows.results",
     "FlowHandle": "tasks.flows.handle",
-    "FogError": "errors",
     "Handle": "tasks.client.handle",
     "Middleware": "tasks.middleware",
     "Outcome": "tasks.flows.results",
@@ -146,10 +183,11 @@ _HOME = {
     "traceparent": "tasks.tracing",
     "use": "tasks.resources",
 }
+"""The module that defines each exported name, other than the errors."""
 _DEFINED_AS = {"load_settings": "load"}
 
 
 def __getattr__(name: str) -> Any:
-    if (home := _HOME.get(name)) is None:
+    if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"{__name__}.{home}"), _DEFINED_AS.get(name, name))
+    return getattr(import_module(f"{__name__}.{_HOME.get(name, 'errors')}"), _DEFINED_AS.get(name, name))
