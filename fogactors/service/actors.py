@@ -16,7 +16,7 @@ from fogactors.actors.host import RELEASE_S, Host, HostConfig
 from fogactors.actors.turn import MAX_MESSAGE_BYTES, OUTGOING, Turn, check_size, current_turn
 from fogactors.bus.base import PUBLISH_TIMEOUT_S, Message
 from fogactors.core import ActorSystem, Backoff, ChildSpec, SupervisorSpec
-from fogactors.errors import ActorDead, BusUnavailable, ConfigError, FogError, TaskDefinitionError
+from fogactors.errors import ActorDead, BusUnavailable, ConfigError, FogError
 from fogactors.messages import ActorMessage, ActorReply, DeadLetter, EventMessage, TaskMessage
 from fogactors.messaging.events import create_event, event_of
 from fogactors.roles.background import CoroutineActor
@@ -24,7 +24,7 @@ from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.deadletter import publish_dead_letter
 from fogactors.tasks.interception import relayed, sending
 from fogactors.tasks.process import relay
-from fogactors.tasks.task import TaskCall, TaskDef
+from fogactors.tasks.task import TaskCall, TaskDef, call_of
 from fogactors.tasks.tracing import correlation_id
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import DLX, EVENTS
@@ -86,10 +86,8 @@ class TurnLink:
             "such as starting a flow or changing a schedule, to a task"
         )
 
-    async def submit(self, task: TaskDef[..., Any], /, *args: Any, **kwargs: Any) -> Handle[Any]:
-        if not isinstance(task, TaskDef):  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise TaskDefinitionError(f"submit takes a task, not {task!r}; decorate the function with @task")
-        return (await self.submit_many([task.call(*args, **kwargs)]))[0]
+    async def submit(self, task: TaskDef[..., Any] | TaskCall[Any], /, *args: Any, **kwargs: Any) -> Handle[Any]:
+        return (await self.submit_many([call_of(task, args, kwargs)]))[0]
 
     async def submit_many(self, calls: Iterable[TaskCall[Any]]) -> list[Handle[Any]]:
         handles: list[Handle[Any]] = []

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import AbstractAsyncContextManager, suppress
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast, overload
 
 from fogactors.blocking.facade import Facade
 from fogactors.blocking.handle import BlockingFlowHandle, BlockingHandle
@@ -92,21 +92,25 @@ class BlockingService(Facade["Service"]):
     @overload
     def submit(self, task: Flow[R], /) -> BlockingFlowHandle[R]: ...
     @overload
+    def submit(self, task: TaskCall[R], /) -> BlockingHandle[R]: ...
+    @overload
     def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> BlockingHandle[R]: ...
     @step_decoder(_restore_handle)
-    def submit(self, task: TaskDef[P, R] | Flow[R], /, *args: P.args, **kwargs: P.kwargs) -> BlockingHandle[R]:
+    def submit(
+        self, task: TaskDef[P, R] | TaskCall[R] | Flow[R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> BlockingHandle[R]:
         """Submit a task or a flow, and block until the broker confirms it. See `Service.submit`.
 
         Args:
-            task: The task or flow to submit.
-            *args: Positional arguments for the task. A flow does not accept arguments.
+            task: The task or flow to submit, or a call that `task.call(...)` has prepared.
+            *args: Positional arguments for the task. A flow or a call does not accept arguments.
             **kwargs: Keyword arguments for the task.
 
         Returns:
             A blocking handle for the task or flow.
         """
         if not isinstance(task, Flow) or task.first is None:
-            return self._wrap(self.ask(lambda service: service.submit(task, *args, **kwargs)))
+            return self._wrap(self.ask(lambda service: service.submit(cast("TaskDef[P, R]", task), *args, **kwargs)))
         submission = self.ask(lambda service: service.submission(task, *args, **kwargs))
         with submission.hooks:
             try:

@@ -15,7 +15,7 @@ from msgspec import Raw
 from fogactors.calls import BAD_VALUE, from_json, reason, to_json
 from fogactors.clock import utc_now
 from fogactors.entropy import random_hex
-from fogactors.errors import ConfigError, PartiallySubmitted, TaskDefinitionError, WireError
+from fogactors.errors import ConfigError, PartiallySubmitted, WireError
 from fogactors.messages import ActorMessage, ActorReply, EventMessage, TaskMessage
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.interception import Sending, relayed, sending
@@ -33,7 +33,7 @@ from fogactors.tasks.process.frames import (
     SubmitTasks,
 )
 from fogactors.tasks.slot import cannot_wait
-from fogactors.tasks.task import TaskCall, TaskDef
+from fogactors.tasks.task import TaskCall, TaskDef, call_of
 from fogactors.tasks.tracing import correlation_id, traceparent
 
 if TYPE_CHECKING:
@@ -64,10 +64,8 @@ class ProcessLink:
     def check(self) -> None:
         """Do nothing, because the parent worker calls `check` on its own `Link`."""
 
-    async def submit(self, task: TaskDef[..., Any], /, *args: Any, **kwargs: Any) -> Handle[Any]:
-        if not isinstance(task, TaskDef):  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise TaskDefinitionError(f"submit takes a task, not {task!r}; decorate the function with @task")
-        (result,) = await self._submit([task.call(*args, **kwargs)])
+    async def submit(self, task: TaskDef[..., Any] | TaskCall[Any], /, *args: Any, **kwargs: Any) -> Handle[Any]:
+        (result,) = await self._submit([call_of(task, args, kwargs)])
         if isinstance(result, Exception):
             raise result
         return result

@@ -46,7 +46,7 @@ from fogactors.tasks.context import step_decoder
 from fogactors.tasks.process import is_worker_process, relay
 from fogactors.tasks.resources import Resource, Use, opened
 from fogactors.tasks.slot import waiting
-from fogactors.tasks.task import AsyncTaskDef, Registry, SyncTaskDef, TaskCall, TaskDecorator, TaskDef
+from fogactors.tasks.task import AsyncTaskDef, Registry, SyncTaskDef, TaskCall, TaskDecorator, TaskDef, call_of
 
 if TYPE_CHECKING:
     from fogactors.actors.define import ActorType, Durable
@@ -675,16 +675,20 @@ class Service:
     @overload
     async def submit(self, task: Flow[R], /) -> FlowHandle[R]: ...
     @overload
+    async def submit(self, task: TaskCall[R], /) -> Handle[R]: ...
+    @overload
     async def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]: ...
     @step_decoder(lambda self, stored, call: call.args[0].restore_handle(from_json(stored, str), self))
-    async def submit(self, task: TaskDef[P, R] | Flow[R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+    async def submit(
+        self, task: TaskDef[P, R] | TaskCall[R] | Flow[R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Handle[R]:
         """Submit a task or a flow, and wait for the broker to confirm it.
 
         `shop.submit(charge, ...)` is equivalent to `charge.submit(...)`. For flows, see `Flow.submit`.
 
         Args:
-            task: The task or flow to submit.
-            *args: Positional arguments for the task. A flow does not accept arguments.
+            task: The task or flow to submit, or a call that `task.call(...)` has prepared.
+            *args: Positional arguments for the task. A flow or a call does not accept arguments.
             **kwargs: Keyword arguments for the task.
 
         Returns:
@@ -693,28 +697,28 @@ class Service:
 
         Raises:
             TaskArgumentError: The arguments do not match the task's signature.
-            TaskDefinitionError: The task belongs to another service, or arguments were passed with a flow.
+            TaskDefinitionError: The task belongs to another service, or arguments were passed with a flow or a call.
             BusUnavailable: The broker is unavailable. It may still have received the task. If the task has an
                 `idempotency_key`, it is safe to submit it again.
             QueueFull: The task's queue is full.
             MessageTooLarge: The message exceeds `[bus] max_body_bytes` or the broker's size limit.
             ConfigError: The service is not connected.
         """
-        # Only a step can be replaced by a flow. A turn cannot start a flow, so it submits an ordinary task, and the
-        # worker that runs the task starts the flow.
-        if isinstance(task, TaskDef) and task.returns_flow and current_turn() is None:
-            from fogactors.tasks.flows.define import chain
-
-            return await self.submit(chain(task.call(*args, **kwargs)))
-        if not isinstance(task, TaskDef) and _is_flow(task):
+        if not isinstance(task, TaskDef | TaskCall) and _is_flow(task):
             if task.first is None:
                 return await task.submit()
             submission = await self.submission(task, *args, **kwargs)
             await self.connection.run(lambda _: submission.run())
             return submission.handle(self)
-        definition = cast("TaskDef[..., R]", task)  # The cast is safe, because the submitter rejects other types.
-        self._check(definition)
-        handle = await self._send(lambda link: link.submitter.submit(definition, *args, **kwargs))
+        call = call_of(task, args, kwargs)
+        # Only a step can be replaced by a flow. A turn cannot start a flow, so it submits an ordinary task, and the
+        # worker that runs the task starts the flow.
+        if call.task.returns_flow and current_turn() is None:
+            from fogactors.tasks.flows.define import chain
+
+            return await self.submit(chain(call))
+        self._check(call.task)
+        handle = await self._send(lambda link: link.submitter.submit(call))
         return handle.of(self)
 
     @step_decoder(lambda self, stored, _: [self.handle(each) for each in from_json(stored, list[str])])

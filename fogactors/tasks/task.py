@@ -734,6 +734,23 @@ class TaskCall(Work[R]):
     def __repr__(self) -> str:
         return f"<call of {self.task.name}>"
 
+    def restore_handle(self, task_id: str, submitter: TaskClient) -> Handle[R]:
+        """Rebuild the handle of an earlier submission from its ID. `Context.step` uses this method internally."""
+        return self.task.restore_handle(task_id, submitter)
+
+
+def call_of(task: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> TaskCall[Any]:
+    """Convert the arguments of `submit` to a call. Raises `TaskDefinitionError` and `TaskArgumentError`."""
+    if isinstance(task, TaskDef):
+        return cast("TaskDef[..., Any]", task).call(*args, **kwargs)
+    if not isinstance(task, TaskCall):
+        raise TaskDefinitionError(
+            f"submit takes a task as its first argument, not {task!r}; decorate the function with @task"
+        )
+    if args or kwargs:
+        raise TaskDefinitionError(f"{task!r} already has its arguments; pass only the call to submit")
+    return cast("TaskCall[Any]", task)
+
 
 class PartialCall(Struct, Generic[R], frozen=True):
     """A task with some of its arguments bound and encoded as JSON. `open` lists the unbound parameters."""

@@ -245,3 +245,30 @@ async def test_in_memory_service_logs_one_durability_warning(caplog: pytest.LogC
 async def test_copying_or_pickling_a_handle_produces_its_task_id():
     handle = shop.handle("a-1")
     assert copy.deepcopy([handle]) == pickle.loads(pickle.dumps([handle])) == ["a-1"]  # noqa: S301
+
+
+async def test_prepared_call_is_submitted_with_its_options():
+    async with shop.testing():
+        first, second = [await shop.submit(charge.options(idempotency_key="k").call(order)) for order in "ab"]
+        assert (await first.result(5), second.id) == ({"a": 100}, first.id)
+
+
+async def test_prepared_call_accepts_no_further_arguments():
+    async with shop.testing():
+        with raises(TaskDefinitionError, "already has its arguments"):
+            await shop.submit(charge.call("a"), 5)
+
+
+async def test_step_that_submits_a_prepared_call_returns_its_handle():
+    other = Service("other")
+
+    @other.task
+    async def double(number: int) -> int:
+        return 2 * number
+
+    @other.task
+    async def parent(ctx: Context = Context()) -> int:
+        return await (await ctx.step("double", other.submit, double.call(2))).result(5)
+
+    async with other.testing():
+        assert await (await parent.submit()).result(5) == 4

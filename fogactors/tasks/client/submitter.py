@@ -11,7 +11,7 @@ from datetime import datetime, timedelta
 from functools import lru_cache, partial
 from hashlib import blake2b
 from types import TracebackType
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final, ParamSpec, TypeVar, overload
 
 import anyio
 from msgspec import Raw
@@ -57,7 +57,7 @@ from fogactors.tasks.placement import place
 from fogactors.tasks.retry import step_for
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.slot import waiting
-from fogactors.tasks.task import TaskCall, TaskDef
+from fogactors.tasks.task import TaskCall, TaskDef, call_of
 from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import check_deadline, delay_error, longest_s, time_limit_error
 from fogactors.tasks.tracing import causation_id, correlation_id
@@ -194,8 +194,12 @@ class Submitter:
         if self._history is not None:
             await self._history.close()
 
+    @overload
+    async def submit(self, task: TaskCall[R], /) -> Handle[R]: ...
+    @overload
+    async def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]: ...
     @step_decoder(lambda self, stored, call: call.args[0].restore_handle(from_json(stored, str), self))
-    async def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+    async def submit(self, task: TaskDef[P, R] | TaskCall[R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Submit a task and wait for the broker to confirm it.
 
         To set a priority, tier or delay for one call, submit `task.options(...)`. With `options(idempotency_key=...)`,
@@ -203,7 +207,7 @@ class Submitter:
         their arguments differ.
 
         Args:
-            task: The task to run.
+            task: The task to run, or a call that `task.call(...)` has prepared.
             *args: Positional arguments for the task function.
             **kwargs: Keyword arguments for the task function.
 
@@ -218,11 +222,7 @@ class Submitter:
             StoreUnsupported: The store's version, mode or configuration is not supported. Nothing was published.
             BusError: The publish failed. Pass the error's `unsent` message to `resubmit` to retry with the same ID.
         """
-        if not isinstance(task, TaskDef):  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise TaskDefinitionError(
-                f"submit takes a task as its first argument, not {task!r}; decorate the function with @task"
-            )
-        return await self._submit(task.call(*args, **kwargs))
+        return await self._submit(call_of(task, args, kwargs))
 
     @step_decoder(lambda self, stored, _: [Handle[Any](each, None, self) for each in from_json(stored, list[str])])
     async def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
