@@ -1,6 +1,6 @@
 """Append every setting to docs/settings.md.
 
-Keys, types and defaults come from the settings classes. Descriptions come from the comments in actors.toml.
+Keys, types and defaults come from the settings classes. Descriptions come from the comments in docs/settings.toml.
 """
 
 import json
@@ -61,7 +61,7 @@ def describe(comments: Comments, table: str, key: str) -> str:
     text = " ".join(line for line in texts[0] if all(line in other for other in texts))
     text = text or DESCRIPTIONS.get((table, key), "")
     if key and not text:
-        logging.getLogger(__name__).warning("actors.toml has no comment above the key %s of [%s]", key, table)
+        logging.getLogger(__name__).warning("settings.toml has no comment above the key %s of [%s]", key, table)
     # The comments are plain text, except for backticks.
     text = re.sub(r"(`.*?`)|([<*_\[])", lambda match: match[1] or f"\\{match[2]}", text)
     return re.sub(r"docs/([\w-]+\.md)", r"[](\1)", text)
@@ -110,7 +110,7 @@ def render_table(table: str, cls: type, comments: Comments, defaults: tuple[Any,
 def add_settings(app: Sphinx, docname: str, source: list[str]) -> None:
     if docname != "docs/settings":
         return
-    comments = read_comments(Path(app.srcdir, "actors.toml").read_text())
+    comments = read_comments(Path(app.srcdir, "docs/settings.toml").read_text())
     for name, hint in get_type_hints(Tables).items():
         if get_origin(hint) is tuple:
             blocks = render_table(f"{name}.<name>", get_args(hint)[0], comments, getattr(Tables(), name))

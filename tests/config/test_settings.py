@@ -14,7 +14,7 @@ from fogactors.errors import ConfigError
 from fogactors.tasks.tiers import DEFAULT_TIERS
 from tests.support.errors import Mentions, raises
 
-SAMPLE = Path(__file__).parents[2] / "actors.toml"
+SAMPLE = Path(__file__).parents[2] / "docs/settings.toml"
 
 TIER = "cpu = 1\nmemory_mb = 512\nslots = 1\n"
 
@@ -40,8 +40,9 @@ def error(text: str = "", env: dict[str, str] | None = None) -> str:
 # -- the sample
 
 
-def test_sample_matches_defaults():
-    assert load(SAMPLE, {}, default_ok=False) == Settings()
+@pytest.mark.parametrize("sample", [SAMPLE, SAMPLE.parents[1] / "actors.toml"], ids=lambda path: path.name)
+def test_sample_matches_defaults(sample):
+    assert load(sample, {}, default_ok=False) == Settings()
 
 
 def test_sample_documents_every_key():

@@ -97,7 +97,7 @@ class Stack:
             shutil.copytree(ROOT / name, self._clone / name)
         settings = (ROOT / "actors.toml").read_text()
         for user, added in roles.items():
-            start = settings.index("]\n", settings.index("\nroles = [", settings.index(f"\n[users.{user}]")))
+            start = settings.index("] }\n", settings.index(f"\n{user} = {{"))
             settings = settings[:start] + "".join(f', "{role}"' for role in added) + settings[start:]
         (self._clone / "actors.toml").write_text(settings)
 
