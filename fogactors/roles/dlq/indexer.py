@@ -13,11 +13,10 @@ from __future__ import annotations
 
 import zlib
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from functools import partial
 from typing import Final, TypeVar
 
 import anyio
@@ -41,7 +40,6 @@ The value is low because a single record can be 1-2 MB.
 """
 SWEEP_TIMEOUT_S: Final = 10.0
 
-Step = Callable[[], Awaitable[None]]
 T = TypeVar("T")
 
 
@@ -118,7 +116,30 @@ class _Lookahead:
         return [update for each in records if (update := self.updates.get((each.id, each.generation)))]
 
 
-class DLQIndexer(Actor[Step]):
+class CheckPosition(Struct, frozen=True):
+    """A periodic request to compare the indexer's stream position with the index."""
+
+
+class Sweep(Struct, frozen=True):
+    """A periodic request to remove expired dead letters."""
+
+
+class RecordsArrived(Struct, frozen=True):
+    """A notification that the buffer of the main consumer, or of the lookahead, is no longer empty."""
+
+    is_lookahead: bool
+
+
+class StreamLost(Struct, frozen=True):
+    """A notification that the broker has cancelled a consumer, which is identified by its buffer."""
+
+    waiting: deque[Delivery]
+
+
+IndexerMessage = CheckPosition | Sweep | RecordsArrived | StreamLost
+
+
+class DLQIndexer(Actor[IndexerMessage]):
     """The actor that applies stream records to the index in batches.
 
     Records are buffered in a deque rather than the mailbox, so that all pending records form one batch. A record is
@@ -150,30 +171,44 @@ class DLQIndexer(Actor[Step]):
         self._skipped = 0
 
     async def run(self) -> None:
-        self.ctx.send_every(self._timings.index_poll_s, self._check_position)
-        self.ctx.send_every(self._timings.index_sweep_s, self._sweep)
-        self._post(self._check_position)
+        self.ctx.send_every(self._timings.index_poll_s, CheckPosition())
+        self.ctx.send_every(self._timings.index_sweep_s, Sweep())
+        self._post(CheckPosition())
         await super().run()
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
         with anyio.move_on_after(3.0, shield=True), suppress(BusError):
             await self._close()
 
-    async def handle(self, message: Step) -> None:
-        # If the connection is closed, skip the step, because the supervisor is about to restart this actor.
+    async def handle(self, message: IndexerMessage) -> None:
+        # If the connection is closed, skip the message, because the supervisor is about to restart this actor.
         if self._bus.is_open:
             try:
-                await message()
+                await self._dispatch(message)
             except StoreError as error:
                 if not self._unavailable:
                     self._unavailable = True
                     self.ctx.emit(DeadLetterIndexUnavailable(at=self._now(), worker=self._worker, error=str(error)))
 
-    def _post(self, step: Step) -> None:
-        # Write to the mailbox directly, because after a restart an actor ref would deliver the step to the new
+    async def _dispatch(self, message: IndexerMessage) -> None:
+        match message:
+            case CheckPosition():
+                await self._check_position()
+            case Sweep():
+                await self._sweep()
+            case RecordsArrived(is_lookahead):
+                await (self._read_ahead() if is_lookahead else self._work())
+            case StreamLost(waiting):  # The consumer may have been replaced in the meantime.
+                if waiting is self._waiting:
+                    await self._close()
+                elif self._lookahead is not None and waiting is self._lookahead.waiting:
+                    await self._close_lookahead(self._lookahead)
+
+    def _post(self, message: IndexerMessage) -> None:
+        # Write to the mailbox directly, because after a restart an actor ref would deliver the message to the new
         # instance.
         with suppress(ActorError):
-            self.ctx.mailbox.put_nowait(step)
+            self.ctx.mailbox.put_nowait(message)
 
     # -- reading
 
@@ -285,11 +320,7 @@ class DLQIndexer(Actor[Step]):
         def take(delivery: Delivery) -> None:
             waiting.append(delivery)
             if len(waiting) == 1:
-                self._post(self._work)
-
-        async def close_lost() -> None:
-            if waiting is self._waiting:
-                await self._close()
+                self._post(RecordsArrived(is_lookahead=False))
 
         self._waiting, self._position, self._rewound = waiting, position, rewind
         from_start = rewind or position is None
@@ -298,7 +329,7 @@ class DLQIndexer(Actor[Step]):
             DLQ_STREAM,
             take,
             prefetch=PREFETCH,
-            on_lost=lambda _: self._post(close_lost),
+            on_lost=lambda _: self._post(StreamLost(waiting)),
             offset="first" if from_start else position,
         )
 
@@ -318,13 +349,13 @@ class DLQIndexer(Actor[Step]):
         def take(delivery: Delivery) -> None:
             lookahead.waiting.append(delivery)
             if len(lookahead.waiting) == 1:
-                self._post(self._read_ahead)
+                self._post(RecordsArrived(is_lookahead=True))
 
         lookahead.consumer = await self._bus.consume(
             DLQ_STREAM,
             take,
             prefetch=PREFETCH,
-            on_lost=lambda _: self._post(partial(self._close_lookahead, lookahead)),
+            on_lost=lambda _: self._post(StreamLost(lookahead.waiting)),
             offset=offset,
         )
 
@@ -335,7 +366,7 @@ class DLQIndexer(Actor[Step]):
         """
         if (lookahead := self._lookahead) is None:
             return
-        # Limit the work per step, so that a long stream does not delay the other steps.
+        # Limit the work per message, so that a long stream does not delay the other messages.
         for delivery in list(lookahead.waiting):
             if delivery.type == UPDATE_TYPE:
                 with suppress(WireError):  # `_read` reports the record later.
@@ -346,7 +377,7 @@ class DLQIndexer(Actor[Step]):
             lookahead.offset = stream_offset(lookahead.waiting.popleft())
             await delivery.ack()
         if lookahead.waiting:
-            self._post(self._read_ahead)
+            self._post(RecordsArrived(is_lookahead=True))
 
     async def _close_lookahead(self, lookahead: _Lookahead) -> None:
         if lookahead is self._lookahead:

@@ -28,7 +28,6 @@ result without recording any.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -36,6 +35,7 @@ from functools import partial
 from typing import Final
 
 import anyio
+from msgspec import Struct
 
 from fogactors.bus.base import Bus, Delivery, Message, fits_property
 from fogactors.bus.consuming import ConsumerActor
@@ -94,13 +94,10 @@ The message includes the task's `reply_to` address. Executors never use this typ
 before they publish a result to `results.pending`.
 """
 
-Step = Callable[[], Awaitable[None]]
-"""A unit of work for the reaper. A step that raises `BusError` is retried later."""
-
 
 @dataclass(slots=True, eq=False)
-class _Held:
-    """A message from the `dlq` queue, with a record of which processing steps are complete.
+class ReapDeadLetter:
+    """A request to process a message from the `dlq` queue, with a record of the steps that are complete.
 
     If a publish fails, processing later resumes at the step that failed.
     """
@@ -110,6 +107,25 @@ class _Held:
     finished: bool = False
     stored: bool = False
     update: DeadLetterUpdate | None = None
+
+
+class RecordResults(Struct, frozen=True):
+    """A request to record the buffered deliveries from `results.pending`."""
+
+
+class MoveResults(Struct, frozen=True):
+    """A request to move results that must wait to the back of `results.pending`."""
+
+    deliveries: list[Delivery]
+
+
+class RetryResults(Struct, frozen=True):
+    """A request to buffer results again, because they could not be moved."""
+
+    deliveries: list[Delivery]
+
+
+ReaperMessage = ReapDeadLetter | RecordResults | MoveResults | RetryResults
 
 
 class DLQReaper(ConsumerActor):
@@ -134,23 +150,32 @@ class DLQReaper(ConsumerActor):
         self._paused_until = 0.0
 
     async def run(self) -> None:
-        await self.consume(DLQ, lambda delivery: self.put(partial(self._reap_or_store, _Held(delivery))), PREFETCH)
+        await self.consume(DLQ, lambda delivery: self.put(ReapDeadLetter(delivery)), PREFETCH)
         await self.consume(RESULTS_PENDING, self._take_result, RESULTS_PREFETCH)
         await super().run()
 
-    async def on_message(self, message: Step) -> None:
+    async def on_message(self, message: ReaperMessage) -> None:
         if not self.bus.is_open:
             return  # This actor is about to be restarted, and a blocked publish would delay the restart.
         try:
-            await message()
+            match message:
+                case ReapDeadLetter():
+                    await self._reap_or_store(message)
+                case RecordResults():
+                    await self._record_results()
+                case MoveResults(deliveries):
+                    await self._move_to_back(deliveries)
+                case RetryResults(deliveries):
+                    for delivery in deliveries:
+                        self._take_result(delivery)
         except BusError:
-            # Schedule a retry of the step. Requeuing the message would make the broker redeliver it immediately.
-            # Waiting in `retry_publish` would block the other steps.
+            # Retry later. Requeuing the delivery would make the broker redeliver it immediately, and waiting in
+            # `retry_publish` would block the other messages.
             self.ctx.send_after(self._timings.retry_s, message)
 
     # -- dead letters
 
-    async def _reap_or_store(self, held: _Held) -> None:
+    async def _reap_or_store(self, held: ReapDeadLetter) -> None:
         try:
             await self._reap(held)
         except BusError:
@@ -158,7 +183,7 @@ class DLQReaper(ConsumerActor):
         except Exception as error:  # A retry would fail the same way, so store the raw message along with the error.
             await self._store_bytes(held, error)
 
-    async def _reap(self, held: _Held) -> None:
+    async def _reap(self, held: ReapDeadLetter) -> None:
         """Process a dead letter as described in the module docstring. Raises `BusError` if a publish fails."""
         delivery = held.delivery
         dead_letter = held.dead_letter = held.dead_letter or self._read(delivery)
@@ -193,7 +218,7 @@ class DLQReaper(ConsumerActor):
         dead_letter.first = min(dead_letter.first, dead_letter.last)
         return dead_letter
 
-    async def _store_bytes(self, held: _Held, error: Exception) -> None:
+    async def _store_bytes(self, held: ReapDeadLetter, error: Exception) -> None:
         if not held.stored:
             dead_letter = unhandled(held.delivery, error, self._now(), self._worker)
             await self._store_dead_letter(dead_letter)
@@ -226,7 +251,7 @@ class DLQReaper(ConsumerActor):
 
     # -- replay by policy
 
-    async def _replay(self, held: _Held, dead_letter: DeadLetter) -> None:
+    async def _replay(self, held: ReapDeadLetter, dead_letter: DeadLetter) -> None:
         """Republish a dead-lettered task, or leave the dead letter unchanged if the task cannot be replayed.
 
         Raises `BusError` if a publish fails.
@@ -288,9 +313,9 @@ class DLQReaper(ConsumerActor):
 
     def _take_result(self, delivery: Delivery) -> None:
         self._results.append(delivery)
-        # Schedule the step only for the first buffered result, because one step records all of them.
+        # Send a request only for the first buffered result, because one request records all of them.
         if len(self._results) == 1:
-            self.put(self._record_results)
+            self.put(RecordResults())
 
     async def _record_results(self) -> None:
         """Record all pending results concurrently, and schedule another pass if any remain."""
@@ -313,13 +338,13 @@ class DLQReaper(ConsumerActor):
         if not is_stalled:
             self._moved.clear()
         if deferred:
-            self.ctx.send_after(self._pause_before_moving(deferred), partial(self._move_to_back, deferred))
+            self.ctx.send_after(self._pause_before_moving(deferred), MoveResults(deferred))
         if remaining and is_stalled:
-            self.ctx.send_after(self._timings.retry_s, self._record_results)
+            self.ctx.send_after(self._timings.retry_s, RecordResults())
         elif self._results:
             # Retry immediately. The remaining results either arrived during this pass or were rejected while the
             # circuit breaker was half-open.
-            self.put(self._record_results)
+            self.put(RecordResults())
 
     def _pause_before_moving(self, deliveries: list[Delivery]) -> float:
         """Return the remaining pause in seconds. A pause starts when a moved result is delivered again."""
@@ -343,10 +368,6 @@ class DLQReaper(ConsumerActor):
                 self._moved.add(hash(delivery.body))
                 await delivery.ack()
 
-        async def record_again() -> None:
-            for delivery in deliveries:
-                self._take_result(delivery)
-
         if not self._moved:
             self._rotation_started = self.ctx.now()
         if not self.bus.is_blocked:
@@ -354,7 +375,7 @@ class DLQReaper(ConsumerActor):
                 for delivery in list(deliveries):
                     tasks.start_soon(move, delivery)
         if deliveries:  # The broker may reject publishes until this queue shrinks, so retrying the move is not enough.
-            self.ctx.send_after(self._timings.retry_s, record_again)
+            self.ctx.send_after(self._timings.retry_s, RetryResults(deliveries))
 
     async def _record_pending(self, delivery: Delivery) -> bool:
         """Record and acknowledge a result. Return false if the store is unavailable. Raises `FlowBackpressure`."""
@@ -456,9 +477,9 @@ class HistoryKeeper(Actor[None]):
 def tree(context: RoleContext) -> SupervisorSpec:
     bus = context.create_bus("dlq-reaper")
     config, writer = context.history, HistoryWriter(context.store, f"{context.node}/dlq-reaper")
-    keeper = (ChildSpec(id="history", factory=lambda: HistoryKeeper(context, config, writer)),) if config else ()
-    reaper = ChildSpec(id="reaper", factory=lambda: DLQReaper(context, bus, config and writer))
-    indexer = ChildSpec(id="indexer", factory=lambda: DLQIndexer(context, bus))
-    budget = ChildSpec(id="budget", factory=lambda: BudgetKeeper(context))
-    flows = ChildSpec(id="flows", factory=lambda: FlowRepairer(context, bus, config and writer))
+    keeper = (ChildSpec(id="history", factory=partial(HistoryKeeper, context, config, writer)),) if config else ()
+    reaper = ChildSpec(id="reaper", factory=partial(DLQReaper, context, bus, config and writer))
+    indexer = ChildSpec(id="indexer", factory=partial(DLQIndexer, context, bus))
+    budget = ChildSpec(id="budget", factory=partial(BudgetKeeper, context))
+    flows = ChildSpec(id="flows", factory=partial(FlowRepairer, context, bus, config and writer))
     return controlled(context, "dlq-reaper", bus, *keeper, budget, reaper, indexer, flows)
