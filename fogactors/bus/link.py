@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 from typing import Any, Final
 
 import anyio
@@ -66,7 +67,7 @@ def link_spec(bus: Bus, reconnect: Backoff, state: LinkState | None = None) -> C
     known = state or LinkState()
     return ChildSpec(
         id="link",
-        factory=lambda: BusLink(bus, known),
+        factory=partial(BusLink, bus, known),
         start_s=OPEN_TIMEOUT_S + 5.0,
         backoff=reconnect,
         slow_after=(AccessRefused,),

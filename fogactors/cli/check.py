@@ -16,7 +16,7 @@ from fogactors.config.load import SECRET_KEYS, masked
 from fogactors.core import ChildSpec, SupervisorSpec
 from fogactors.errors import ConfigError
 from fogactors.observe.terminal import PlainTable, create_console
-from fogactors.observe.trees import tree_live, tree_spec
+from fogactors.observe.trees import class_name, tree_live, tree_spec
 from fogactors.ops.trees import trees_by_process
 from fogactors.roles import ROLES, UP, up_tree
 from fogactors.runtime.connect import connect, tiers_of
@@ -109,7 +109,7 @@ def _as_data(spec: ChildSpec | SupervisorSpec) -> dict[str, Any]:
     row: dict[str, Any] = {"id": spec.id, "kind": spec.kind, "restart": spec.restart}
     row |= {"start_s": spec.start_s, "shutdown_s": spec.shutdown_s}
     if isinstance(spec, ChildSpec):
-        return row | {"mailbox": spec.mailbox, "overflow": spec.overflow}
+        return row | {"class": class_name(spec), "mailbox": spec.mailbox, "overflow": spec.overflow}
     row |= {"strategy": spec.strategy, "exceeded": spec.exceeded}
     row |= {"intensity": spec.intensity.max_restarts, "period_s": spec.intensity.period_s}
     return row | {"children": [_as_data(child) for child in spec.children]}

@@ -22,7 +22,7 @@ from fogactors.cluster.plan import View, recovery_blocker
 from fogactors.cluster.server import environment
 from fogactors.config.settings import Settings
 from fogactors.errors import ConfigError, StoreError
-from fogactors.roles.sentinel.builder import blank_lease
+from fogactors.roles.sentinel.actor import blank_lease
 from fogactors.runtime.connect import connect
 
 EXIT_REJECTED: Final = 1

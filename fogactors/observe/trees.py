@@ -20,7 +20,7 @@ def tree_spec(specs: Iterable[ChildSpec | SupervisorSpec]) -> Table:
 
     The `start` and `stop` columns show timeouts in seconds. A supervisor shows the sum of its children's timeouts.
     """
-    table = PlainTable("actor", "restart", "policy", "start", "stop", numbers=("start", "stop"))
+    table = PlainTable("actor", "restart", "class and policy", "start", "stop", numbers=("start", "stop"))
     for root in specs:
         for path, spec in walk(root):
             style = "bold" if spec.kind == "supervisor" else ""
@@ -33,7 +33,13 @@ def _policy(spec: ChildSpec | SupervisorSpec) -> str:
     if isinstance(spec, SupervisorSpec):
         intensity = f"{spec.intensity.max_restarts} in {spec.intensity.period_s:g} s"
         return f"{spec.strategy}, {intensity}, {spec.exceeded}"
-    return f"mailbox {spec.mailbox}, {spec.overflow}"
+    return ", ".join(filter(None, (class_name(spec), f"mailbox {spec.mailbox}", spec.overflow)))
+
+
+def class_name(spec: ChildSpec) -> str | None:
+    """Return the name of a child's class, if its factory is that class or a `partial` of it."""
+    factory: object = getattr(spec.factory, "func", spec.factory)
+    return factory.__name__ if isinstance(factory, type) else None
 
 
 def tree_live(nodes: Iterable[ActorNode]) -> Table:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, Literal
 
 import anyio
@@ -119,5 +120,5 @@ def store_watch(
     store: Store, health: Health, interval_s: float = 2.0, timings: Timings = DEFAULT_TIMINGS
 ) -> SupervisorSpec:
     """Return the store check's supervision tree. It is separate so that a failing check cannot affect the roles."""
-    child = ChildSpec(id="store", factory=lambda: StoreWatch(store, health, interval_s, timings))
+    child = ChildSpec(id="store", factory=partial(StoreWatch, store, health, interval_s, timings))
     return SupervisorSpec(id="probe", exceeded="pause", children=(child,))

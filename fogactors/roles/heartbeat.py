@@ -17,6 +17,7 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from typing import Any, Final
 
 import anyio
@@ -346,5 +347,5 @@ def tree(context: RoleContext) -> SupervisorSpec:
         exceeded="pause",
         intensity=context.intensity,
         backoff=context.backoff,
-        children=(ChildSpec(id="beat", factory=lambda: HeartbeatActor(context)),),
+        children=(ChildSpec(id="beat", factory=partial(HeartbeatActor, context)),),
     )

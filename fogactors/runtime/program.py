@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import asdict, dataclass, field, fields, replace
+from functools import partial
 from typing import Any, Final
 
 import anyio
@@ -171,7 +172,7 @@ class Program:
             is_draining=self._drain_started.is_set,
             timings=context.timings,
         )
-        tree = with_link(context, name, bus, ChildSpec(id="scheduler", factory=lambda: SchedulerActor(scheduler)))
+        tree = with_link(context, name, bus, ChildSpec(id="scheduler", factory=partial(SchedulerActor, scheduler)))
         await root.ask(StartChild(tree), timeout=START_S)
 
     async def drain(self) -> None:

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
 
 import anyio
@@ -247,4 +248,4 @@ def control_child(
     on_listening: Callable[[ControlActor], Awaitable[None]] | None = None,
 ) -> ChildSpec:
     """Return the child spec for a `ControlActor`."""
-    return ChildSpec(id="control", factory=lambda: ControlActor(bus, node, role, handlers, on_listening), mailbox=256)
+    return ChildSpec(id="control", factory=partial(ControlActor, bus, node, role, handlers, on_listening), mailbox=256)

@@ -26,7 +26,7 @@ def test_tree_specification_is_rendered_with_its_supervision_settings():
     )
     text = text_of(tree_spec((root,)), width=80)
     assert row_of(text, "root") == "root permanent rest_for_one, 2 in 7 s, pause 6 s 7 s"
-    assert row_of(text, "a") == "a transient mailbox 9, reject 3 s 4 s"
+    assert row_of(text, "a") == "a transient Actor, mailbox 9, reject 3 s 4 s"
     assert re.search(r"^  a", text, re.MULTILINE)
 
 

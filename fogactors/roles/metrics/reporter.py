@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from datetime import datetime
+from functools import partial
 from typing import Any, Final
 
 import anyio
@@ -203,7 +204,7 @@ def trees(context: RoleContext, roles: Iterable[str], tiers: tuple[str, ...]) ->
     queues = (DLQ, RESULTS_PENDING) if "dlq-reaper" in names else ()
     reporter = ChildSpec(
         id="reporter",
-        factory=lambda: Reporter(bus, config, clock, totals, context.node, role, context.executors, queues),
+        factory=partial(Reporter, bus, config, clock, totals, context.node, role, context.executors, queues),
         shutdown_s=LAST_S + CLOSE_S,
     )
     return (SupervisorSpec(id="metrics", exceeded="pause", backoff=context.backoff, children=(reporter,)),)

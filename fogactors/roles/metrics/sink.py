@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import datetime
+from functools import partial
 from typing import Any, Final
 
 import anyio
@@ -102,9 +103,9 @@ def trees(context: RoleContext) -> tuple[SupervisorSpec, ...]:
     if config is None or serve is None or config.port == 0:
         return ()
     reports = Reports(context.tiers.names, (DLQ, RESULTS_PENDING), silent_s=config.silent_s)
-    endpoint = ChildSpec(id="endpoint", factory=lambda: MetricsEndpoint(reports, serve))
+    endpoint = ChildSpec(id="endpoint", factory=partial(MetricsEndpoint, reports, serve))
     bus = context.create_bus(NAME)
-    sink = ChildSpec(id="sink", factory=lambda: MetricsSink(bus, reports))
+    sink = ChildSpec(id="sink", factory=partial(MetricsSink, bus, reports))
     return (
         SupervisorSpec(id="metrics-endpoint", exceeded="pause", backoff=context.backoff, children=(endpoint,)),
         controlled(context, NAME, bus, sink),

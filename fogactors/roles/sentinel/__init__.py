@@ -1,1 +1,1 @@
-"""The actors of `node-sentinel`. `fogactors.roles.sentinel.tree` assembles them into a supervision tree."""
+"""`NodeSentinel` (in `actor`) and the actors that support it. `tree` assembles them into a supervision tree."""

@@ -24,7 +24,7 @@ POLL_S: Final = 1.0
 class ServerKeeper(SentinelActor):
     """The actor that reports unexpected server exits, and stops the server after all other actors have stopped.
 
-    This actor never starts the server; `ClusterBuilder` does. If this actor crashes, the server keeps running.
+    This actor never starts the server; `NodeSentinel` does. If this actor crashes, the server keeps running.
     """
 
     async def run(self) -> None:

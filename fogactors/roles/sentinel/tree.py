@@ -10,6 +10,7 @@ import os
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -23,7 +24,7 @@ from fogactors.core import ChildSpec, StartChild, Stop, SupervisorSpec
 from fogactors.errors import ConfigError, SpecError
 from fogactors.roles import heartbeat
 from fogactors.roles.base import RoleContext, controlled
-from fogactors.roles.sentinel.builder import ClusterBuilder
+from fogactors.roles.sentinel.actor import NodeSentinel
 from fogactors.roles.sentinel.leases import LeaseKeeper
 from fogactors.roles.sentinel.setup import ClusterSetup
 from fogactors.roles.sentinel.state import SentinelActor, SentinelState
@@ -83,7 +84,7 @@ def tree(context: RoleContext, state: SentinelState | None = None) -> Supervisor
     state = state or state_of(context)
     config, bus = state.config, context.create_bus(ROLE)
     context.health.ready("broker", lambda: state.reason)
-    bus_branch = controlled(context, ROLE, bus, ChildSpec(id="announcer", factory=lambda: Announcer(state, bus)))
+    bus_branch = controlled(context, ROLE, bus, ChildSpec(id="announcer", factory=partial(Announcer, state, bus)))
     beats = replace(context, broker_node=lambda: state.node if state.has_started and state.server.running else "")
     prepare_s = config.total_stop_wait_s + STOP_DRAIN_S
     return SupervisorSpec(
@@ -92,13 +93,13 @@ def tree(context: RoleContext, state: SentinelState | None = None) -> Supervisor
         intensity=context.intensity,
         backoff=context.backoff,
         children=(
-            ChildSpec(id="server", factory=lambda: ServerKeeper(state), shutdown_s=config.stop_timeout_s + 15.0),
-            ChildSpec(id="builder", factory=lambda: ClusterBuilder(state)),
-            ChildSpec(id="leases", factory=lambda: LeaseKeeper(state, context.heartbeat.ttl_s)),
+            ChildSpec(id="server", factory=partial(ServerKeeper, state), shutdown_s=config.stop_timeout_s + 15.0),
+            ChildSpec(id="sentinel", factory=partial(NodeSentinel, state)),
+            ChildSpec(id="leases", factory=partial(LeaseKeeper, state, context.heartbeat.ttl_s)),
             heartbeat.tree(beats),
-            ChildSpec(id="bus", factory=lambda: BusBranchStarter(state, bus_branch), restart="transient"),
-            ChildSpec(id="stopper", factory=lambda: Stopper(state), shutdown_s=prepare_s + 10.0),
-            ChildSpec(id="setup", factory=lambda: ClusterSetup(state)),
-            ChildSpec(id="watcher", factory=lambda: Watcher(state)),
+            ChildSpec(id="bus", factory=partial(BusBranchStarter, state, bus_branch), restart="transient"),
+            ChildSpec(id="stopper", factory=partial(Stopper, state), shutdown_s=prepare_s + 10.0),
+            ChildSpec(id="setup", factory=partial(ClusterSetup, state)),
+            ChildSpec(id="watcher", factory=partial(Watcher, state)),
         ),
     )

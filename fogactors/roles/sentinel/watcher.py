@@ -1,7 +1,7 @@
 """Report cluster changes: missing nodes, alarms, partitions, and queues that are at risk of losing quorum.
 
-The watcher queries the peers' port mappers, which is cheap, and asks the builder to poll immediately when a reply
-changes. All other information comes from the builder's last poll.
+The watcher queries the peers' port mappers, which is cheap, and asks `NodeSentinel` to poll immediately when a reply
+changes. All other information comes from `NodeSentinel`'s last poll.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """A state machine model of three RabbitMQ nodes and their sentinels.
 
-The sentinels call the real `plan()` with views built the same way as in `ClusterBuilder._view`. Observing and acting
+The sentinels call the real `plan()` with views built the same way as in `NodeSentinel._view`. Observing and acting
 are separate steps, so any event can occur between them. One queue and one message represent all queues and messages.
 
 The model makes these assumptions about RabbitMQ:
@@ -327,7 +327,7 @@ class Cluster:
     # -- sentinel observations
 
     def look(self, i: int) -> View | None:
-        """Model `ClusterBuilder._view(fresh=True)`, including its effects on Redis.
+        """Model `NodeSentinel._view(fresh=True)`, including its effects on Redis.
 
         Return `None` if the node was stopped because it started as a standalone cluster instead of joining.
         """
@@ -378,7 +378,7 @@ class Cluster:
     # -- sentinel actions
 
     def settle(self, i: int, view: View) -> bool:
-        """Model `ClusterBuilder._settle` for a running node with a majority. Return `False` if peers disagree."""
+        """Model `NodeSentinel._settle` for a running node with a majority. Return `False` if peers disagree."""
         n = self.nodes[i]
         other = next((j for j in NODES if j != i and NAMES[j] in view.running), None)
         if other is not None and not (

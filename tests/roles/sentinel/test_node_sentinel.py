@@ -17,7 +17,7 @@ from fogactors.config.tables import DEFAULT_USERS
 from fogactors.core import ActorExited, SupervisorSpec, walk
 from fogactors.errors import ConfigError
 from fogactors.roles.sentinel import tree as node_sentinel
-from fogactors.roles.sentinel.builder import NotFormed, blank_lease
+from fogactors.roles.sentinel.actor import NotFormed, blank_lease
 from fogactors.roles.sentinel.state import (
     BrokerExited,
     BrokerStarted,
@@ -135,7 +135,7 @@ async def test_join_that_creates_separate_cluster_is_retried(tmp_path):
         async with running(here) as recorder:
             await recorder.wait_for(ClusterPlanned, action="Join")
             await recorder.wait_for(BrokerStarted, start=2, timeout=10)
-            failed = [each.exit.error for each in recorder.of(ActorExited, "node-sentinel/builder")]
+            failed = [each.exit.error for each in recorder.of(ActorExited, "node-sentinel/sentinel")]
             assert any(isinstance(each, NotFormed) and str(each) == Mentions("join") for each in failed)
             assert not recorder.of(ClusterSettled)
 
@@ -183,7 +183,7 @@ async def test_node_counts_as_a_member_only_after_a_peer_confirms_it(tmp_path):
         here.says(B, B, B)
         async with running(here) as recorder:
             await recorder.wait_for(BrokerStarted)
-            ended = await recorder.wait_for(ActorExited, path="node-sentinel/builder", timeout=30)
+            ended = await recorder.wait_for(ActorExited, path="node-sentinel/sentinel", timeout=30)
             assert str(ended.exit.error) == Mentions(A, B)
             assert not recorder.of(ClusterSettled)
             here.says(B, f"{A} {B}", f"{A} {B}")
@@ -192,7 +192,7 @@ async def test_node_counts_as_a_member_only_after_a_peer_confirms_it(tmp_path):
 
 async def test_wait_times_out_and_reports_reason(tmp_path):
     async with stage(tmp_path, A, B, C, timings=Timings(cluster_wait_s=0.3)) as here, running(here) as recorder:
-        ended = await recorder.wait_for(ActorExited, path="node-sentinel/builder")
+        ended = await recorder.wait_for(ActorExited, path="node-sentinel/sentinel")
         assert str(ended.exit.error) == Mentions(A, 0.3, B)
         assert not any("rabbitmq-server" in call for call in here.calls)
 

@@ -9,7 +9,7 @@ from unittest.mock import patch
 import anyio
 import pytest
 
-from fogactors.roles.sentinel import builder
+from fogactors.roles.sentinel import actor
 from fogactors.roles.sentinel.state import (
     ClusterChanged,
     ClusterPlanned,
@@ -87,7 +87,7 @@ async def test_unresponsive_broker_is_marked_not_ready_but_is_left_running(tmp_p
             (tmp_path / "hangs").touch()
             await eventually(lambda: not here.sentinel.settled, "it is not taken to be up", timeout=20)
             assert here.sentinel.reason == Mentions(0.5)  # Probes report this reason.
-            assert sum("cluster_status" in call for call in here.calls) >= builder.MAX_UNRESPONSIVE
+            assert sum("cluster_status" in call for call in here.calls) >= actor.MAX_UNRESPONSIVE
             assert sum("list_vhosts" in call for call in here.calls) == 1
             assert here.sentinel.server.running
             (tmp_path / "hangs").unlink()
@@ -157,12 +157,12 @@ async def test_polling_interval_grows_with_status_call_duration(tmp_path):
         here.says(A, A, A)
         slow = (tmp_path / "tool").read_text().replace("*cluster_status*)", "*cluster_status*) sleep 0.3")
         (tmp_path / "tool").write_text(slow)
-        who_looks = builder.ClusterBuilder(here.sentinel)
+        who_looks = actor.NodeSentinel(here.sentinel)
         assert who_looks._poll_interval(0.1) == 0.1
         await here.sentinel.server.start()
         await eventually((tmp_path / "up").exists, "the server is up")
         await who_looks._own()
-        assert 0.6 <= who_looks._poll_interval(0.1) <= builder.MAX_PAUSE_S
+        assert 0.6 <= who_looks._poll_interval(0.1) <= actor.MAX_PAUSE_S
         assert who_looks._poll_interval(20.0) == 20.0
 
 
@@ -178,8 +178,8 @@ async def wait_for_port_checks(here: Stage) -> None:
 @pytest.fixture
 def amqp_port(monkeypatch) -> Iterator[socket.socket]:
     """Provide a port that refuses connections until its `listen` method is called, and shorten the polling delays."""
-    monkeypatch.setattr(builder, "POLL_S", 0.02)
-    monkeypatch.setattr(builder, "BOOT_POLL_S", 0.02)
+    monkeypatch.setattr(actor, "POLL_S", 0.02)
+    monkeypatch.setattr(actor, "BOOT_POLL_S", 0.02)
     with socket.socket() as port:
         port.bind(("127.0.0.1", 0))
         yield port

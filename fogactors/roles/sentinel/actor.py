@@ -60,7 +60,7 @@ RETRY_S: Final = 5.0
 
 
 class NotFormed(FogError):
-    """Raised when a cluster formation step fails or times out. The supervisor then restarts `ClusterBuilder`."""
+    """Raised when a cluster formation step fails or times out. The supervisor then restarts `NodeSentinel`."""
 
 
 def blank_lease(node: str) -> str:
@@ -71,8 +71,10 @@ def blank_lease(node: str) -> str:
     return f"fog:cluster:blank:{node}"
 
 
-class ClusterBuilder(SentinelActor):
-    """The actor that carries out the actions chosen by `fogactors.cluster.plan`.
+class NodeSentinel(SentinelActor):
+    """The actor that forms and repairs the RabbitMQ cluster from one node.
+
+    It observes the cluster, lets `fogactors.cluster.plan` choose the next action, and executes that action.
 
     It can safely crash at any point, because all durable state is kept on disk or in RabbitMQ.
     """
